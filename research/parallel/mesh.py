@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 from typing import Annotated
 
 import jax
+from jax.experimental import mesh_utils
 from jax.sharding import AxisType, Mesh
 
 from research.configuration import COUNTABLE, Range, check
@@ -96,12 +97,10 @@ class MeshConfig:
         """
         devices = jax.devices() if devices is None else list(devices)
         sizes = self.sizes(len(devices))
-        return jax.make_mesh(
-            tuple(sizes[axis] for axis in AXES),
-            AXES,
-            axis_types=(AxisType.Auto,) * len(AXES),
-            devices=devices,
-        )
+        # `jax.make_mesh` refuses devices of several machines, each of which counts as a slice.
+        shape = [sizes[axis] for axis in AXES]
+        arranged = mesh_utils.create_device_mesh(shape, devices, allow_split_physical_axes=True)
+        return Mesh(arranged, AXES, axis_types=(AxisType.Auto,) * len(AXES))
 
 
 def _fitting(sizes: dict[str, int], devices: int) -> str:
