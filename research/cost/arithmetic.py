@@ -38,8 +38,24 @@ def flops_of(instruction: Instruction, computation: Computation) -> int:
     if instruction.opcode == "convolution":
         return _convolution(instruction, *computation.operands(instruction)[:2])
     if instruction.opcode == "custom-call":
-        return _attention(instruction, computation)
+        of_library = _attention if is_attention(instruction) else _cublas
+        return of_library(instruction, computation)
     return 0
+
+
+def is_attention(instruction: Instruction) -> bool:
+    """Returns whether an instruction calls cuDNN's attention."""
+    return 'custom_call_target="__cudnn$fmha' in instruction.attributes
+
+
+def _cublas(instruction: Instruction, computation: Computation) -> int:
+    """Returns the FLOPs of a call of cuBLAS, or 0 for other calls."""
+    listed = re.search(r'"lhs_contracting_dimensions": ?\[([^]]*)\]', instruction.attributes)
+    if listed is None:
+        return 0
+    left = computation.operands(instruction)[0]
+    contracted = [left.shape[int(axis)] for axis in re.findall(r"\d+", listed[1])]
+    return 2 * instruction.arrays[0].size * math.prod(contracted)
 
 
 def _attention(instruction: Instruction, computation: Computation) -> int:

@@ -7,7 +7,7 @@ slice of it in place, only the slice counts.
 
 from dataclasses import dataclass
 
-from research.cost.arithmetic import flops_of
+from research.cost.arithmetic import flops_of, is_attention
 from research.cost.hardware import ATTENTION, PRODUCTS, Hardware
 from research.cost.hlo import Array, Computation, Instruction, Program, bits_of
 
@@ -55,11 +55,12 @@ def _products(instruction: Instruction, computation: Computation, hardware: Hard
     flops = flops_of(instruction, computation)
     if not flops:
         return 0.0
-    if instruction.opcode == "custom-call":  # attention, which leaves out hidden tokens
+    if is_attention(instruction):  # it leaves out hidden tokens
         is_causal = '"CAUSAL"' in instruction.attributes
         return flops / (2 if is_causal else 1) / (ATTENTION * hardware.flops)
     # TensorFloat-32 has half of the rate.
-    is_short = all(bits_of(each.dtype) <= 16 for each in computation.operands(instruction))
+    factors = computation.operands(instruction)[:2]  # a third operand is added to the product
+    is_short = all(bits_of(each.dtype) <= 16 for each in factors)
     return flops / (PRODUCTS * hardware.flops) * (1 if is_short else 2)
 
 

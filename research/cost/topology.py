@@ -39,7 +39,7 @@ def _gpus(topology: str, name: str, size: str) -> list[Any]:
         "make setup EXTRA=cuda13",
         platform="cuda",
         topology_name=hardware.name,
-        topology=f"1x{hosts}x{count // hosts}",
+        topology=f"{hosts}x1x{count // hosts}",  # each host has an NVLink domain of its own
         target_config=_description(hardware),
     )
 

@@ -81,3 +81,14 @@ def test_a_slice_that_is_updated_in_place_is_all_that_is_written() -> None:
     [kernel] = step_time(parse(program(update)), {"data": 1}, H200).kernels
     assert kernel.bytes == 2 * 2 * SIDE + 4
     assert kernel.seconds == SHORTEST
+
+
+def test_a_call_of_cublas_is_a_product_also_if_it_adds_to_float32() -> None:
+    sums = f"f32[{SIDE},{SIDE}]{{1,0}}"
+    call = (
+        f"ROOT %z = ({sums}, s8[4194304]{{0}}) custom-call(%x, %x, %sums), "
+        'custom_call_target="__cublas$lt$matmul", backend_config={"gemm_backend_config":'
+        '{"beta":1,"dot_dimension_numbers":{"lhs_contracting_dimensions":["1"]}}}'
+    )
+    time = step_time(parse(program(f"%sums = {sums} parameter(4)", call)), {"data": 1}, H200)
+    assert time.total == time.products == pytest.approx(PRODUCT)
