@@ -37,7 +37,7 @@ experiment = Experiment(
         beta1=0.9,
         beta2=0.95,
         clip=1.0,
-        microbatches=20,
+        microbatches=5,  # nanoGPT's 12 sequences on each of 8 GPUs; one GPU needs 34 GB
     ),
     mesh=MeshConfig(data=-1),
     run=RunConfig(

@@ -31,6 +31,7 @@ experiment = Experiment(
         vocabulary_size=128_256,
         dtype="bfloat16",
         remat="dots_without_batch",
+        unroll=32,  # a loop would copy all saved results twice
     ),
     data=TextConfig(tokenizer="bpe", vocabulary_size=128_000, context=8192, batch=512),
     optimizer=AdamW(

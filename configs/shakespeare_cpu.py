@@ -25,6 +25,7 @@ experiment = Experiment(
         dropout=0.0,
         initial_deviation=0.05,
         unroll=4,
+        products="auto",  # bfloat16 where the processor has instructions for it
     ),
     data=TextConfig(source="tiny_shakespeare", tokenizer="character", context=64, batch=12),
     optimizer=AdamW(

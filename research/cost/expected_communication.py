@@ -101,12 +101,14 @@ def _parameters(step: Step, passes: Passes) -> Iterator[Expected]:
         # Gradients of matrix products are first summed over `context`, and then over the other
         # axes. Gradients of a lookup are summed over all axes at once.
         products = times - passes.embeds_back if is_embedding else times
+        # Normalizations compute in float32.
+        itemsize = 4 if "norm" in jax.tree_util.keystr(path) else step.itemsize
         for axes, count in (
             (over, times - products),
             (tuple(axis for axis in over if axis == "context"), products),
             (tuple(axis for axis in over if axis != "context"), products),
         ):
-            summed[axes] = summed.get(axes, 0) + size * step.itemsize * count
+            summed[axes] = summed.get(axes, 0) + size * itemsize * count
     if step.mesh["fsdp"] > 1:
         share = wire_share("all-gather", step.mesh["fsdp"])
         yield Expected(
@@ -159,9 +161,8 @@ def _vocabulary(step: Step, passes: Passes) -> Iterator[Expected]:
     )
     # Bytes of one float32 per token.
     floats = step.microbatches * step.tokens * step.share_of_tokens * 4
-    yield expected_sum(
-        step.mesh, ("tensor",), "head", "2 A (n-1)/n back, in float32", floats * step.width
-    )
+    activations = step.microbatches * step.share_of_tokens * step.activation
+    yield expected_sum(step.mesh, ("tensor",), "head", "2 A (n-1)/n back", activations)
     recomputed = 2 if step.mesh["stage"] > 1 else 0
     formula = "maximum, sum, target and most likely token of the logits"
     yield expected_sum(step.mesh, ("tensor",), "loss", formula, (4 + recomputed) * floats)

@@ -11,11 +11,11 @@ from typing import Any
 
 import jax
 
-from research.cost.arithmetic import matrix_flops
+from research.cost.arithmetic import is_attention, matrix_flops
 from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import Expected, expected
 from research.cost.hardware import hardware_of
-from research.cost.hlo import parse
+from research.cost.hlo import Program, parse
 from research.cost.saved_results import SavedResults, saved_results
 from research.cost.step import Step, passes_of
 from research.cost.step_time import StepTime, step_time
@@ -113,6 +113,7 @@ class Inspection:
     placed: tuple[ParameterSharding, ...]
     traffic: tuple[Traffic, ...]
     pipeline: Pipeline | None
+    attention: str | None  # its kernel, cudnn or xla; None for models other than transformers
     unit: str  # tokens or examples
     flops: float  # per unit, of the program's matrix products on all devices
     model_flops: float | None  # per unit, by the formula 6 N + 12 layers · width · context
@@ -167,12 +168,13 @@ def inspect(
         placed=placed,
         traffic=tuple(traffic(found, expected(step))),
         pipeline=_pipeline(found, step),
+        attention=_attention(program, step),
         unit=unit,
         flops=flops * devices.size / units,
         model_flops=model_flops,
         time=time,
         utilization=utilization,
-        warnings=tuple(_warnings(step, placed)),
+        warnings=(*_warnings(step, placed), *_float32_gathers(found, step)),
         lowering_seconds=seconds[0],
         compiling_seconds=seconds[1],
     )
@@ -279,6 +281,14 @@ def _row(
     )
 
 
+def _float32_gathers(found: list[Collective], step: Step) -> Iterator[str]:
+    """Yields a warning if a step in bfloat16 gathers parameters in float32."""
+    gathers = [each for each in found if (each.kind, each.axes) == ("all-gather", ("fsdp",))]
+    size = sum(each.total for each in gathers if each.dtypes == ("f32",))
+    if size >= LARGE and step.itemsize == 2:
+        yield f"{size / 1e6:,.0f} MB of parameters are gathered in float32, twice what is needed"
+
+
 def _place(each: Collective) -> str:
     """Returns its operation in JAX, such as `transpose(jvp())/while/body/dot_general`."""
     return "/".join(each.source.split("/")[-4:]) or "an unnamed operation"
@@ -318,6 +328,12 @@ def compiled_ticks(found: list[Collective], step: Step) -> int:
 
 
 # Arithmetic --------------------------------------------------------------------------------------
+
+
+def _attention(program: Program, step: Step) -> str | None:
+    if not isinstance(step.model, TransformerConfig):
+        return None
+    return "cudnn" if any(is_attention(visit.instruction) for visit in program.visits()) else "xla"
 
 
 def _model_flops(step: Step) -> float | None:

@@ -1,8 +1,8 @@
 """Results of the layers that a compiled step saves for its backward pass.
 
 The layers run in a loop, and so does their backward pass. What the second loop reads from the first
-one is in memory at the same time, for all layers. `--model.remat full` saves less, and computes
-more.
+one is in memory at the same time, for all layers. Unrolled layers have no loops. Then the names of
+the operations tell the two passes apart. `--model.remat full` saves less, and computes more.
 """
 
 from collections import defaultdict
@@ -20,19 +20,16 @@ class SavedResults:
     """Results of the same type and shape."""
 
     dtype: str
-    shape: tuple[int, ...]  # [layers, ...] on one device
+    shape: tuple[int, ...]  # on one device; [layers, ...] if the layers run in a loop
     count: int
     bytes: int  # of all together
     operations: tuple[str, ...]  # in JAX, such as `dot_general`
 
 
 def saved_results(program: Program) -> tuple[SavedResults, ...]:
-    """Returns what the layers save for the backward pass, largest first.
-
-    It is empty if the layers do not run in a loop.
-    """
+    """Returns what the layers save for the backward pass, largest first."""
     groups: dict[Array, list[str]] = defaultdict(list)
-    for array, operation in _saved(program):
+    for array, operation in list(_saved(program)) or _saved_without_loops(program):
         groups[array].append(operation)
     found = [
         SavedResults(
@@ -63,6 +60,29 @@ def _saved(program: Program) -> Iterator[tuple[Array, str]]:
                 body = program.computations[str(forward.attribute("body"))]
                 result = body.instructions[body.root.operands[int(str(part.attribute("index")))]]
                 yield part.arrays[0], _operation(program, body, result)
+
+
+def _saved_without_loops(program: Program) -> Iterator[tuple[Array, str]]:
+    """Yields each result of the forward pass that the backward pass reads, with its operation."""
+    visits = list(program.visits())
+    fusions = {visit.instruction.attribute("calls") for visit in visits}
+    seen: set[tuple[str, str]] = set()
+    for visit in visits:
+        computation = visit.computation
+        reads = _is_backward(visit.instruction) and computation.name not in fusions
+        for name in visit.instruction.operands if reads else ():
+            value = computation.instructions[name]
+            while value.opcode == "bitcast":
+                value = computation.instructions[value.operands[0]]
+            is_forward = "jvp(" in value.source and not _is_backward(value)
+            if is_forward and len(value.arrays) == 1 and (computation.name, value.name) not in seen:
+                seen.add((computation.name, value.name))
+                yield value.arrays[0], value.source.rpartition("/")[2]
+
+
+def _is_backward(instruction: Instruction) -> bool:
+    """Returns whether the outermost derivative around an instruction is a backward pass."""
+    return instruction.source.partition("jvp(")[0].endswith("transpose(")
 
 
 def _unchanged(computation: Computation, instruction: Instruction) -> Instruction:

@@ -80,7 +80,8 @@ class Step:
     @property
     def itemsize(self) -> int:
         """Bytes per number when devices send parameters, activations or gradients."""
-        return 4 if self.platform == "cpu" else jnp.dtype(self.model.dtype).itemsize
+        dtype = getattr(self.model, "dtype", "float32")
+        return 4 if self.platform == "cpu" else jnp.dtype(dtype).itemsize
 
     @property
     def width(self) -> int:

@@ -13,6 +13,10 @@ import jax.numpy as jnp
 
 from research.errors import UserError
 from research.losses.loss import Batch, TargetLoss
+from research.parallel.layout import is_split
+from research.parallel.mesh import platform
+
+Pair = tuple[jax.Array, jax.Array]
 
 
 @dataclass(frozen=True)
@@ -42,9 +46,7 @@ class CrossEntropy(TargetLoss):
         is_target = targets[..., None] == indexes
         target_logits = jnp.where(is_target, logits, 0.0) if soft is None else soft * logits
         losses = log_normalizer(logits) - jnp.sum(target_logits, axis=-1)
-        values = jax.lax.stop_gradient(logits)
-        is_highest = values == jnp.max(values, axis=-1, keepdims=True)
-        likeliest = jnp.min(jnp.where(is_highest, indexes, len(indexes)), axis=-1)
+        likeliest = _likeliest(jax.lax.stop_gradient(logits), indexes)
         correct = (likeliest == targets).astype(jnp.float32)
         counts = None if self.ignore is None else (targets != self.ignore).astype(jnp.float32)
         return losses, {"accuracy": correct}, counts
@@ -53,6 +55,8 @@ class CrossEntropy(TargetLoss):
 @jax.custom_jvp
 def log_normalizer(logits: jax.Array) -> jax.Array:
     """Returns log Σ_k exp(z_k) over the last dimension."""
+    if _reads_once():
+        return _log_normalizer_in_one_pass(logits)
     highest = jnp.max(logits, axis=-1, keepdims=True)
     return highest[..., 0] + jnp.log(jnp.sum(jnp.exp(logits - highest), axis=-1))
 
@@ -62,3 +66,33 @@ def _derivative(logits: tuple[jax.Array], change: tuple[jax.Array]) -> tuple[jax
     # From the result instead of the intermediate exponentials, which then need not be saved.
     result = log_normalizer(*logits)
     return result, jnp.sum(jnp.exp(logits[0] - result[..., None]) * change[0], axis=-1)
+
+
+def _reads_once() -> bool:
+    """Returns whether reductions over pairs of numbers pay, which read the logits only once.
+
+    A GPU is limited by its memory here. Over a split vocabulary, they would be no all-reduces.
+    """
+    return platform() == "gpu" and not is_split("vocab")
+
+
+def _log_normalizer_in_one_pass(logits: jax.Array) -> jax.Array:
+    """Returns m + log s from pairs of a maximum m and a sum s = Σ_k exp(z_k - m) (Milakov and
+    Gimelshein 2018, arXiv:1805.02867)."""
+
+    def join(first: Pair, second: Pair) -> Pair:
+        (m, s), (n, t) = first, second
+        factor = jnp.where(m == n, 1.0, jnp.exp(-jnp.abs(m - n)))  # both may be -∞
+        return jnp.maximum(m, n), jnp.where(m > n, s + factor * t, t + factor * s)
+
+    singles, nothing = (logits, jnp.ones_like(logits)), (-jnp.inf, 0.0)
+    highest, total = jax.lax.reduce(singles, nothing, join, (logits.ndim - 1,))
+    return highest + jnp.log(total)
+
+
+def _likeliest(logits: jax.Array, indexes: jax.Array) -> jax.Array:
+    """Returns the index of the first highest logit."""
+    if _reads_once():
+        return jnp.argmax(logits, axis=-1)
+    is_highest = logits == jnp.max(logits, axis=-1, keepdims=True)
+    return jnp.min(jnp.where(is_highest, indexes, len(indexes)), axis=-1)

@@ -19,7 +19,8 @@ import numpy as np
 from flax import nnx
 
 from research.errors import UserError
-from research.models.products import dot_general
+from research.models.fusion import for_three_products
+from research.models.products import dot_general_of
 from research.models.transformer_config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerConfig
 from research.parallel.layout import constrain, num_parts
 from research.parallel.mesh import platform
@@ -92,7 +93,7 @@ class Attention(nnx.Module):
                 (heads, head_dim),
                 use_bias=config.has_biases,
                 dtype=jnp.dtype(config.dtype),
-                dot_general=dot_general,
+                dot_general=dot_general_of(config),
                 kernel_init=nnx.initializers.normal(config.initial_deviation),
                 kernel_metadata={"axes": ("embed", name, "head_dim")},
                 bias_metadata={"axes": (name, "head_dim")},
@@ -108,7 +109,7 @@ class Attention(nnx.Module):
             axis=(-2, -1),
             use_bias=config.bias,
             dtype=jnp.dtype(config.dtype),
-            dot_general=dot_general,
+            dot_general=dot_general_of(config),
             kernel_init=nnx.initializers.normal(config.residual_deviation),
             kernel_metadata={"axes": ("heads", "head_dim", "embed")},
             bias_metadata={"axes": (None,)},
@@ -140,9 +141,10 @@ class Attention(nnx.Module):
         [batch, sequence], a token attends only to tokens of the same document.
         """
         # [batch, sequence, width] -> [batch, sequence, heads, head_dim]
-        query = constrain(self.query(x), "batch", "sequence", "heads", None)
-        key = constrain(self.key(x), "batch", "sequence", "key_value_heads", None)
-        value = constrain(self.value(x), "batch", "sequence", "key_value_heads", None)
+        query, key, value = for_three_products(x)
+        query = constrain(self.query(query), "batch", "sequence", "heads", None)
+        key = constrain(self.key(key), "batch", "sequence", "key_value_heads", None)
+        value = constrain(self.value(value), "batch", "sequence", "key_value_heads", None)
         if self.config.query_key_norm:
             query, key = self.query_norm(query), self.key_norm(key)
         if self.config.positions == "rotary":

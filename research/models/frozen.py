@@ -85,9 +85,9 @@ class _WithWeights:
         """Returns the shapes of the result."""
         return self._function.eval_shape(self._weights.abstract, *arguments)
 
-    def compile(self) -> "_WithWeights":
+    def compile(self, options: Any = None) -> "_WithWeights":
         """Returns the lowered function, compiled."""
-        return _WithWeights(self._function.compile(), self._weights)
+        return _WithWeights(self._function.compile(options), self._weights)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._function, name)

@@ -4,15 +4,46 @@ Only products `[rows, features] × [features, outputs]` are fast there. Two othe
 `[batch, sequence, features]` on the left, and the gradient of the weights, which sums over the rows
 of both sides. The code here brings them into the fast form by reshaping and transposing. A step of
 a small transformer then takes a quarter less time. On accelerators nothing is changed.
+
+Processors with AVX512-BF16 or AMX multiply bfloat16 faster than float32. `bfloat16_dot_general`
+rounds both factors to bfloat16 and sums in float32, also for the gradients.
 """
 
 import math
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import jax
+import jax.numpy as jnp
+from jax.experimental.layout import Layout, with_layout_constraint
 
+from research.models.transformer_config import TransformerConfig
+from research.parallel.compilation import processor
 from research.parallel.layout import is_split
 from research.parallel.mesh import platform
+
+Factors = tuple[jax.Array, jax.Array]
+
+BFLOAT16_INSTRUCTIONS = {"avx512_bf16", "amx_bf16"}
+
+
+def with_chosen_products(model: Any, mesh: jax.sharding.Mesh) -> Any:
+    """Returns the config of a `model` with a type in place of --model.products auto.
+
+    Only a single device gets bfloat16. Its rounding enlarges the differences between meshes, beyond
+    what the law of layouts allows for gradients.
+    """
+    if not isinstance(model, TransformerConfig) or model.products != "auto":
+        return model
+    is_one_cpu = mesh.devices.flat[0].platform == "cpu" and mesh.size == 1
+    is_faster = is_one_cpu and not BFLOAT16_INSTRUCTIONS.isdisjoint(processor().split())
+    return replace(model, products="bfloat16" if is_faster else None)
+
+
+def dot_general_of(config: TransformerConfig) -> Callable[..., jax.Array]:
+    """Returns the product for the linear layers of a transformer."""
+    return bfloat16_dot_general if config.products == "bfloat16" else dot_general
 
 
 def dot_general(
@@ -47,16 +78,60 @@ def _matrix_product(left: jax.Array, right: jax.Array) -> jax.Array:
     return left @ right
 
 
-def _forward(left: jax.Array, right: jax.Array) -> tuple[jax.Array, tuple[jax.Array, jax.Array]]:
+def _forward(left: jax.Array, right: jax.Array) -> tuple[jax.Array, Factors]:
     return left @ right, (left, right)
 
 
-def _backward(
-    saved: tuple[jax.Array, jax.Array], gradient: jax.Array
-) -> tuple[jax.Array, jax.Array]:
+def _backward(saved: Factors, gradient: jax.Array) -> Factors:
     left, right = saved
     # Without the barrier, XLA would merge the transposition into the product again.
     return gradient @ right.T, jax.lax.optimization_barrier(left.T) @ gradient
 
 
 _matrix_product.defvjp(_forward, _backward)
+
+
+# Factors in bfloat16 ----------------------------------------------------------------------------
+
+
+def bfloat16_dot_general(
+    left: jax.Array, right: jax.Array, dimension_numbers: Any, **_: Any
+) -> jax.Array:
+    """Contracts the last dimensions of `left` with the first of `right`, both rounded to bfloat16.
+
+    The result has the type of `left`.
+    """
+    (contracted, _right), _batch = dimension_numbers
+    count = len(contracted)
+    rows, outputs = left.shape[:-count], right.shape[count:]
+    inner = math.prod(right.shape[:count])
+    merged = rows if is_split("sequence") else (math.prod(rows),)
+    factors = left.reshape(*merged, inner), right.reshape(inner, -1)
+    product = _rounded_product(*(factor.astype(jnp.float32) for factor in factors))
+    return product.reshape(*rows, *outputs).astype(left.dtype)
+
+
+def _contract(left: jax.Array, right: jax.Array, axes: Any) -> jax.Array:
+    return jnp.tensordot(left, right, axes, preferred_element_type=jnp.float32)
+
+
+@jax.custom_vjp
+def _rounded_product(left: jax.Array, right: jax.Array) -> jax.Array:
+    return _rounded_forward(left, right)[0]
+
+
+def _rounded_forward(left: jax.Array, right: jax.Array) -> tuple[jax.Array, Factors]:
+    left, right = left.astype(jnp.bfloat16), right.astype(jnp.bfloat16)
+    return _contract(left, right, 1), (left, right)
+
+
+def _rounded_backward(saved: Factors, gradient: jax.Array) -> Factors:
+    # XLA would compute in float32 again with `right.T`, or with only a barrier around `columns`.
+    (left, right), gradient = saved, gradient.astype(jnp.bfloat16)
+    columns = jnp.moveaxis(left, -1, 0)
+    if platform() == "cpu" and jax.sharding.get_abstract_mesh().size <= 1:  # or XLA would gather
+        columns = with_layout_constraint(columns, Layout((0, 1)))
+    return _contract(gradient, right, (-1, -1)), _contract(columns, gradient, left.ndim - 1)
+
+
+_rounded_product.defvjp(_rounded_forward, _rounded_backward)

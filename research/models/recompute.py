@@ -5,6 +5,7 @@ result from memory. A CPU does not: there, the step of a small transformer would
 """
 
 from collections.abc import Callable
+from typing import Any
 
 import jax
 
@@ -14,5 +15,18 @@ Function = Callable[..., jax.Array]
 
 
 def compute_again_in_backward(function: Function) -> Function:
-    """Returns `function`. On accelerators, it saves only its arguments for the backward pass."""
-    return function if platform() == "cpu" else jax.checkpoint(function)
+    """Returns `function`. On accelerators, it saves only its arguments for the backward pass.
+
+    `jax.checkpoint` would not do: the policy of a checkpoint around the layer overrides it.
+    """
+    if platform() == "cpu":
+        return function
+
+    def backward(arguments: tuple[Any, ...], gradient: jax.Array) -> Any:
+        # Without the barrier, XLA would reuse the results of the forward pass.
+        arguments, gradient = jax.lax.optimization_barrier((arguments, gradient))
+        return jax.vjp(function, *arguments)[1](gradient)
+
+    computed_again = jax.custom_vjp(lambda *arguments: function(*arguments))
+    computed_again.defvjp(lambda *arguments: (function(*arguments), arguments), backward)
+    return computed_again

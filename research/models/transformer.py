@@ -15,6 +15,7 @@ runs all blocks. So the time to compile does not grow with depth.
 """
 
 import math
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -32,10 +33,11 @@ from research.models.attention import (
     to_token_order,
     token_order,
 )
+from research.models.fusion import on_rows
 from research.models.mixture import Mixture
 from research.models.model import Extras, Model, dropout, uses_dropout
-from research.models.products import dot_general
-from research.models.recompute import compute_again_in_backward
+from research.models.normalization import build_norm, fold_scale, folds_scales, normalize
+from research.models.products import dot_general_of
 from research.models.specification import Specification
 from research.models.transformer_config import TransformerConfig
 from research.parallel.gather import gather_again_in_backward, gather_module, gather_parameter
@@ -73,7 +75,7 @@ class MLP(nnx.Module):
                 config.hidden_units,
                 use_bias=config.bias,
                 dtype=jnp.dtype(config.dtype),
-                dot_general=dot_general,
+                dot_general=dot_general_of(config),
                 kernel_init=nnx.initializers.normal(config.initial_deviation),
                 kernel_metadata={"axes": ("embed", "mlp")},
                 bias_metadata={"axes": ("mlp",)},
@@ -89,7 +91,7 @@ class MLP(nnx.Module):
             config.width,
             use_bias=config.bias,
             dtype=jnp.dtype(config.dtype),
-            dot_general=dot_general,
+            dot_general=dot_general_of(config),
             kernel_init=nnx.initializers.normal(config.residual_deviation),
             kernel_metadata={"axes": ("mlp", "embed")},
             bias_metadata={"axes": (None,)},
@@ -107,13 +109,13 @@ class Block(nnx.Module):
     """One layer: attention and an MLP or mixture of experts, each added to the residual stream."""
 
     def __init__(self, config: TransformerConfig, rngs: nnx.Rngs):
-        self.attention_norm = _norm(config, rngs)
+        self.attention_norm = build_norm(config, rngs)
         self.attention = Attention(config, rngs)
-        self.mlp_norm = _norm(config, rngs)
+        self.mlp_norm = build_norm(config, rngs)
         self.mlp = Mixture(config, rngs) if config.experts else MLP(config, rngs)
         if config.output_norms:
-            self.attention_output_norm = _norm(config, rngs)
-            self.mlp_output_norm = _norm(config, rngs)
+            self.attention_output_norm = build_norm(config, rngs)
+            self.mlp_output_norm = build_norm(config, rngs)
         self.output_norms = config.output_norms
         self.dropout = config.dropout
 
@@ -131,19 +133,28 @@ class Block(nnx.Module):
         `recent` are earlier tokens of the same texts, for generation. `documents` [batch, sequence]
         are the numbers of the tokens' documents.
         """
-        attended = self.attention(_apply(self.attention_norm, x), index, recent, documents)
+        attended = self.attention(normalize(self.attention_norm, x), index, recent, documents)
         if self.output_norms:
-            attended = _apply(self.attention_output_norm, attended)
-        x = x + dropout(attended, self.dropout, keys, 2 * index + 1)
-        normed, extras = _apply(self.mlp_norm, x), Extras({}, {})
+            attended = normalize(self.attention_output_norm, attended)
+        x = on_rows(operator.add, x, dropout(attended, self.dropout, keys, 2 * index + 1))
+        normed, extras = normalize(self.mlp_norm, x), Extras({}, {})
         if isinstance(self.mlp, Mixture):
             output, extras = self.mlp(normed, training=training)
         else:
             output = self.mlp(normed)
         if self.output_norms:
-            output = _apply(self.mlp_output_norm, output)
-        x = x + dropout(output, self.dropout, keys, 2 * index + 2)
+            output = normalize(self.mlp_output_norm, output)
+        x = on_rows(operator.add, x, dropout(output, self.dropout, keys, 2 * index + 2))
         return constrain(x, "batch", "sequence", None), extras
+
+    def with_folded_scales(self) -> "Block":
+        """Returns a block with the same function, and the scales of its norms in its matrices."""
+        block = nnx.clone(self)
+        attention, mlp = block.attention, block.mlp
+        fold_scale(block.attention_norm, (attention.query, attention.key, attention.value))
+        if isinstance(mlp, MLP):
+            fold_scale(block.mlp_norm, (mlp.up, mlp.gate) if mlp.gated else (mlp.up,))
+        return block
 
 
 class Transformer(Model):
@@ -171,7 +182,7 @@ class Transformer(Model):
             self.position = table(context, config.width, (None, "embed"))
         keys = jax.random.split(rngs.params(), config.layers)
         self.blocks = jax.vmap(lambda key: Block(config, nnx.Rngs(key)))(keys)  # [layers, ...] each
-        self.final_norm = _norm(config, rngs)
+        self.final_norm = build_norm(config, rngs)
         if not config.tied_head:
             self.head = table(config.width, vocabulary, ("embed", "vocab"))
 
@@ -189,9 +200,12 @@ class Transformer(Model):
         self, inputs: jax.Array, *, train: bool = False, keys: jax.Array | None = None
     ) -> tuple[jax.Array, Extras]:
         """Returns the logits in the token order of `arrange`, and the extras of all layers."""
-        keys = keys if train else None
-        x, extras = self.run(self.embed(inputs, keys), keys, tokens=inputs)
+        x, extras = self.encode(inputs, keys if train else None)
         return self.read(x), extras
+
+    def encode(self, tokens: jax.Array, keys: jax.Array | None) -> tuple[jax.Array, Extras]:
+        """Returns the last layer's output, and the extras of all layers. Training has `keys`."""
+        return self.run(self.embed(tokens, keys), keys, tokens=tokens)
 
     def arrange(self, targets: jax.Array) -> jax.Array:
         """Reorders `targets` to zig-zag order if attention uses a ring. No token is sent."""
@@ -257,15 +271,18 @@ class Transformer(Model):
         def layer(x: jax.Array, block_and_index: tuple[Block, jax.Array]) -> tuple[jax.Array, Any]:
             block, index = block_and_index
             block, x = gather_module(block, x, config.dtype)
+            block = block.with_folded_scales() if folds_scales() else block
             return block(x, keys, index, training, documents=documents)
 
+        num_layers = jax.tree.leaves(self.blocks)[0].shape[0]
+        unroll = min(config.unroll, num_layers)
         if config.remat in REMAT_POLICIES:
-            layer = jax.checkpoint(layer, policy=REMAT_POLICIES[config.remat], prevent_cse=False)
+            # Without a loop between the two passes, XLA would reuse what should be recomputed.
+            policy, has_no_loop = REMAT_POLICIES[config.remat], 2 * unroll > num_layers > 1
+            layer = jax.checkpoint(layer, policy=policy, prevent_cse=has_no_loop)
         else:
             layer = gather_again_in_backward(layer)
-        num_layers = jax.tree.leaves(self.blocks)[0].shape[0]
         indexes = first + jnp.arange(num_layers)
-        unroll = min(config.unroll, num_layers)
         x, extras = jax.lax.scan(layer, x, (self.blocks, indexes), unroll=unroll)
         return x, jax.tree.map(lambda leaf: jnp.sum(leaf, axis=0), extras)
 
@@ -275,13 +292,15 @@ class Transformer(Model):
         They are float32, but rounded to the type of the computation: with bfloat16, a GPU reads and
         writes half as much memory for the loss.
         """
-        x = _apply(self.final_norm, x)
-        if self.config.tied_head:
-            head = self._table().T
-        else:
-            head = gather_parameter(self.head[...].astype(x.dtype), ("embed", "vocab"))
-        logits = jnp.matmul(x, head).astype(jnp.float32)
+        logits = jnp.matmul(*self.features_and_head(x)).astype(jnp.float32)
         return constrain(logits, "batch", "sequence", "vocab")
+
+    def features_and_head(self, x: jax.Array) -> tuple[jax.Array, jax.Array]:
+        """Returns the two factors of the logits: the normalized `x`, and [width, vocabulary]."""
+        x = normalize(self.final_norm, x)
+        if self.config.tied_head:
+            return x, self._table().T
+        return x, gather_parameter(self.head[...].astype(x.dtype), ("embed", "vocab"))
 
     def _documents(self, tokens: jax.Array) -> jax.Array | None:
         """Returns the number of each token's document, [batch, sequence], or None if there is no
@@ -315,21 +334,3 @@ class Transformer(Model):
         # the activations.
         table = self.embedding[...].astype(jnp.dtype(self.config.dtype))
         return gather_parameter(table, ("vocab", "embed"))
-
-
-def _norm(config: TransformerConfig, rngs: nnx.Rngs) -> nnx.LayerNorm | nnx.RMSNorm:
-    # The dimension has the name None, so that the stacked parameter can be split over layers.
-    unsplit = {"axes": (None,)}
-    settings: dict[str, Any] = {
-        "epsilon": config.epsilon,
-        "dtype": jnp.dtype(config.dtype),
-        "scale_metadata": unsplit,
-        "rngs": rngs,
-    }
-    if config.normalization == "rms":
-        return nnx.RMSNorm(config.width, **settings)
-    return nnx.LayerNorm(config.width, use_bias=config.bias, bias_metadata=unsplit, **settings)
-
-
-def _apply(norm: nnx.LayerNorm | nnx.RMSNorm, x: jax.Array) -> jax.Array:
-    return compute_again_in_backward(norm)(x)

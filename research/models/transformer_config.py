@@ -132,10 +132,18 @@ class TransformerConfig:
     dtype: Literal["float32", "bfloat16"] = "float32"
     """Type of the computation. Parameters, normalization, softmax and loss are always float32."""
 
+    products: Literal["bfloat16", "auto"] | None = None
+    """Type of the factors in the linear layers of attention and MLP, which then sum in float32.
+    auto: bfloat16 on a single CPU device with AVX512-BF16 or AMX (None: --model.dtype)."""
+
     remat: Remat = "none"
     """Results that the backward pass recomputes to save memory. full: all; dots: all but matrix
     products; dots_without_batch: all but products with weights; attention: only the attention
     scores."""
+
+    max_logits: PositiveInt = 2**29
+    """Number of logits that a device holds at most. With more, the head and the cross-entropy run
+    on chunks of tokens, with the same result."""
 
     unroll: PositiveInt = 1
     """Layers per iteration of the loop over layers. More may be faster, but take longer to
@@ -211,6 +219,14 @@ class TransformerConfig:
             max_context=self.max_context or specification.shape[0],
             vocabulary_size=self.vocabulary_size or specification.outputs,
         )
+
+    def loss_chunks(self, tokens: int, vocabulary: int) -> int:
+        """Returns the number of chunks for a device's logits [tokens, vocabulary].
+
+        Up to twice as many chunks as needed are preferred if they need no padding.
+        """
+        fewest = math.ceil(tokens / max(self.max_logits // vocabulary, 1))
+        return next((n for n in range(fewest, 2 * fewest) if tokens % n == 0), fewest)
 
     @property
     def gated(self) -> bool:

@@ -19,12 +19,21 @@ from typing import Any
 
 import jax
 
+from research.parallel import mesh
 from research.parallel.private_folders import check_parents, make_private
 from research.parallel.processes import barrier, count, is_first, rendezvous
 from research.parallel.saying import warn
 
 COMPILE_SECONDS = 3600
 """Time that a process waits for the others to compile."""
+
+GPU_OPTIONS = {
+    # cuBLAS computes GELU and sums together with a product. XLA's own products do not.
+    "xla_gpu_enable_triton_gemm": False,
+    # Each gradient is sent when it is ready. A combined message would wait for the last one.
+    "xla_gpu_reduce_scatter_combine_threshold_bytes": 256,
+}
+"""Options of XLA for GPUs, unless the user sets them in XLA_FLAGS."""
 
 _refused: set[Path] = set()
 
@@ -91,6 +100,14 @@ def optimizations(enabled: bool) -> Iterator[None]:
         disable(original)
 
 
+def compiler_options() -> dict[str, Any] | None:
+    """Returns the options of XLA for the devices of the current mesh (None: its defaults)."""
+    if mesh.platform() != "gpu":
+        return None
+    flags = os.environ.get("XLA_FLAGS", "")
+    return {name: value for name, value in GPU_OPTIONS.items() if name not in flags}
+
+
 def compile_on_all_processes(lowered: Any) -> Any:
     """Compiles `lowered`, the result of `jax.jit(...).lower(...)`, and waits for all processes.
 
@@ -99,7 +116,7 @@ def compile_on_all_processes(lowered: Any) -> Any:
     is_shared = _share_programs()
     if is_shared and not is_first():
         barrier("compilation by process 0", COMPILE_SECONDS)
-    compiled = lowered.compile()
+    compiled = lowered.compile(compiler_options())
     if is_shared and is_first():
         barrier("compilation by process 0", COMPILE_SECONDS)
     barrier("compilation", COMPILE_SECONDS)
@@ -117,10 +134,10 @@ def _share_programs() -> bool:
 def _hash_devices(hash_object: Any, devices: Any) -> None:
     """Hashes the properties of `devices` that a program depends on, equally in all processes."""
     properties = [(device.id, device.process_index, device.device_kind) for device in devices.flat]
-    hash_object.update(repr((properties, _processor())).encode())
+    hash_object.update(repr((properties, processor())).encode())
 
 
-def _processor() -> str:
+def processor() -> str:
     """Returns the processor's model and instruction sets: different hosts may share the folder."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()

@@ -21,6 +21,10 @@ MAX_SAVED = 5
 
 HIGH_RATIO = 1.05
 """Ratio of sent to expected bytes above which a number is colored."""
+ATTENTION = {
+    "cudnn": "cuDNN's flash attention, which keeps no scores in memory",
+    "xla": "XLA's products and softmax, with scores in memory",
+}
 
 
 def print_inspection(inspection: Inspection, console: Console | None = None) -> None:
@@ -64,6 +68,8 @@ def _heading(inspection: Inspection) -> Text:
         f"step lowered in {inspection.lowering_seconds:.1f} s, compiled in "
         f"{inspection.compiling_seconds:.1f} s",
     ]
+    if inspection.attention is not None:
+        lines.insert(2, f"attention: {ATTENTION[inspection.attention]}")
     return Text("\n".join(lines))
 
 

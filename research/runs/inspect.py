@@ -12,6 +12,7 @@ from research.cost.topology import devices_of
 from research.data import Dataset, TextConfig, load_data, shapes_only
 from research.errors import UserError
 from research.experiment import Experiment
+from research.parallel.compilation import compiler_options
 from research.parallel.spinner import spinner
 from research.runs.setup import RunSetup
 
@@ -66,7 +67,7 @@ def _data(experiment: Experiment) -> Dataset:
 
 def _compile(lowered: jax.stages.Lowered) -> jax.stages.Compiled:
     try:
-        return lowered.compile()
+        return lowered.compile(compiler_options())
     except jax.errors.JaxRuntimeError as error:
         if "RESOURCE_EXHAUSTED" not in str(error):
             raise

@@ -14,6 +14,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.losses import CrossEntropy, fitting_loss
 from research.models.lora import AdaptedModel
+from research.models.products import with_chosen_products
 from research.parallel.compilation import enable_compilation_cache
 from research.parallel.host_memory import keep_freed_memory
 from research.privacy.keys import RunSecret, StepKeys
@@ -54,7 +55,8 @@ class RunSetup:
                 f"--distillation replaces class labels, which --loss {loss.name} does not use: "
                 "leave one of them out"
             )
-        model = experiment.model
+        model = with_chosen_products(experiment.model, mesh)
+        experiment = replace(experiment, model=model)
         if experiment.adapter is not None:
             model = AdaptedModel(model, experiment.adapter)
         setup = Setup(

@@ -7,7 +7,7 @@ all sides train with the same weights and batches. The initial losses must agree
 losses after three updates to 1e-3. Then all sides run blocks of steps in turns. Each step loads a
 new batch and reads the loss, because nanoGPT's example logs every step. Our side is the compiled
 step. At the end, the speed of `research train` is measured too. PyTorch also runs with our malloc
-setting ("memory kept").
+setting ("memory kept"), and our side also with --model.products bfloat16.
 
 The default takes about ten minutes, a third of it for compilation and warm-up.
 """
@@ -26,7 +26,7 @@ from harness import REPOSITORY, contestants, results, workers
 
 from research.experiment import Experiment
 
-OURS = "reigen"
+OURS, BFLOAT16 = "reigen", "reigen, bfloat16 products"
 PYTORCH: dict[str, dict[str, bool]] = {
     "eager": {},
     "compiled": {"compiled": True},
@@ -40,8 +40,9 @@ def main() -> None:
     """Measures, prints a table and writes the result."""
     options = parse()
     experiment = Experiment.load(REPOSITORY / "configs/shakespeare_cpu.py")
-    if options.unroll is not None:
-        experiment = replace(experiment, model=replace(experiment.model, unroll=options.unroll))
+    model = replace(experiment.model, unroll=options.unroll or experiment.model.unroll)
+    experiment = replace(experiment, model=replace(model, products=None))
+    rounded = replace(experiment, model=replace(model, products="bfloat16"))
     cpus = workers.choose_cpus(options.threads)
     selected = [name for name in PYTORCH if name in options.only]
     if selected:
@@ -51,11 +52,16 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         weights = Path(folder, "weights.npz")
         running = {
-            OURS: contestants.reigen(OURS, experiment, cpus, {"JAX_PLATFORMS": "cpu"}),
+            name: contestants.reigen(name, side, cpus, {"JAX_PLATFORMS": "cpu"})
+            for name, side in {OURS: experiment, BFLOAT16: rounded}.items()
         }
         try:
-            losses = running[OURS].call("parity", path=str(weights), steps=contestants.UPDATES + 1)
+            losses, of_rounded = (
+                running[name].call("parity", path=str(weights), steps=contestants.UPDATES + 1)
+                for name in (OURS, BFLOAT16)
+            )
             parity = start_pytorch(running, selected, experiment, cpus, weights, losses)
+            parity[BFLOAT16] = contestants.check_parity(losses, of_rounded, BFLOAT16, 1e-2, 3e-2)
             timings = measure(running, options)
         finally:
             for worker in running.values():
@@ -163,7 +169,7 @@ def measure_command(
         *(sys.executable, "-m", "research", "train", "configs/shakespeare_cpu.py"),
         *("--run.directory", str(directory), "--run.steps", str(steps), "--run.sample-tokens", "0"),
         *("--run.log-every", str(every), "--run.evaluate-batches", "1"),
-        *("--model.unroll", str(experiment.model.unroll)),
+        *("--model.unroll", str(experiment.model.unroll), "--model.products", "None"),
     ]
     done = subprocess.run(
         command,
@@ -191,7 +197,7 @@ def report(timings: dict[str, workers.Timings], tokens: int, loop: dict[str, flo
         )
         rows.append(
             [
-                name if name == OURS else f"PyTorch {name}",
+                f"PyTorch {name}" if name in PYTORCH else name,
                 *(f"{1e3 * wall[part]:.1f}" for part in ("median", "quarter", "three_quarters")),
                 f"{1e3 * wall['minimum']:.1f}",
                 f"{1e3 * cpu['median']:.1f}",

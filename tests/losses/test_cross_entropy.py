@@ -80,3 +80,12 @@ def test_the_first_of_equal_logits_is_the_predicted_class() -> None:
     for targets, correct in (([1, 0], 2), ([2, 1], 0)):
         totals = cross_entropy(logits, np.array(targets))
         assert float(totals.metrics["accuracy"]) == correct
+
+
+def test_the_single_pass_of_gpus_takes_extreme_logits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("research.losses.cross_entropy.platform", lambda: "gpu")
+    logits = np.float32([[-np.inf, -np.inf, 1, 2], [500, -500, 500, 0], [-900, -901, -902, -900]])
+    targets = np.array([3, 1, 3])
+    totals = cross_entropy(logits, targets)
+    assert totals.loss == pytest.approx(reference(logits, targets).sum(), rel=1e-6)
+    assert totals.metrics["accuracy"] == 1  # of equal logits, the first counts

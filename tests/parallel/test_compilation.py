@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from research.parallel.compilation import GPU_OPTIONS, compiler_options
+
 ROOT = Path(__file__).parents[2]
 
 PROGRAM = """
@@ -60,3 +62,9 @@ def test_only_process_0_compiles(tmp_path: Path) -> None:
     first, second = (log for _, log in outputs)
     assert "CACHE MISS for 'jit__lambda'" in first
     assert "cache hit for 'jit__lambda'" in second
+
+
+def test_flags_of_the_user_replace_our_options_for_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("research.parallel.mesh.platform", lambda: "gpu")
+    monkeypatch.setenv("XLA_FLAGS", "--xla_gpu_enable_triton_gemm=true")
+    assert GPU_OPTIONS.keys() - compiler_options().keys() == {"xla_gpu_enable_triton_gemm"}

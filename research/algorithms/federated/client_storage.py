@@ -179,9 +179,9 @@ class HostWrapped:
             arguments = (arguments[0]._replace(clients=self._client_states), *arguments[1:])
         return HostWrapped(self._function.lower(*arguments), self._caller, self._client_states)
 
-    def compile(self) -> "HostWrapped":
+    def compile(self, options: Any = None) -> "HostWrapped":
         """Returns the lowered function, compiled."""
-        return HostWrapped(self._function.compile(), self._caller, self._client_states)
+        return HostWrapped(self._function.compile(options), self._caller, self._client_states)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._function, name)

@@ -22,6 +22,7 @@ from research.algorithms.synchronous.gradients import Sums, accumulated_gradient
 from research.algorithms.synchronous.pipelined import Pipelined, into_rounds, out_of_rounds
 from research.errors import UserError
 from research.losses import CrossEntropy, Loss, Totals
+from research.losses.chunks import num_chunks, totals_of_head
 from research.models.any_module import Structure, arrange, buffers_of, forward
 from research.models.lora import merged
 from research.models.model import Extras, Model
@@ -307,7 +308,11 @@ class ModelFunctions(Functions):
         A batch has `inputs`, and usually `targets`. Optional entries are `keys` (random keys for
         training), `weights` (0 for padding), and `soft` (probabilities of a teacher).
         """
-        outputs, extras = forward(module, batch["inputs"], train=train, keys=batch.get("keys"))
+        inputs, keys = batch["inputs"], batch.get("keys")
+        if num_chunks(self.loss, module, batch) > 1:
+            x, extras = module.encode(inputs, keys if train else None)
+            return totals_of_head(self.loss, module, x, arranged(module, batch)), extras
+        outputs, extras = forward(module, inputs, train=train, keys=keys)
         return self.loss.totals(outputs, arranged(module, batch)), extras
 
 

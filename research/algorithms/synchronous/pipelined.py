@@ -14,6 +14,7 @@ from research.algorithms.synchronous.gradients import Batch, Sums, Tree
 from research.configuration import multiples_near
 from research.errors import UserError
 from research.losses import Loss, TargetLoss, Totals
+from research.losses.chunks import totals_of_head
 from research.models.any_module import Structure
 from research.models.model import LAYERS
 from research.parallel import one_forward_one_backward
@@ -120,7 +121,7 @@ class Pipelined:
             if targets.shape[1] % self._schedule.stages:  # so there is padding
                 is_token = own(jnp.ones(targets.shape[:2], jnp.float32))
                 rows["weights"] = is_token * rows.get("weights", jnp.ones(len(targets)))[:, None]
-            totals = self._loss.totals(head.read(x), rows)
+            totals = totals_of_head(self._loss, head, x, rows)
             return Part(totals.loss, totals)
 
         return StagedModel(enter, run, leave)

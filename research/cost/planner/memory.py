@@ -3,13 +3,14 @@
     state          (4 + 4 + s) P        parameters, gradients, and s bytes of optimizer state each
     activations    L (saved results)    of all layers on the device, for one microbatch
     working        2 (saved results)    a layer that the backward pass computes again
-    logits         4 T V                in float32, for the T tokens of a microbatch
+    logits         4 T V                with their gradients, for the T tokens of a chunk
 
 A pipeline saves more: 1f1b the inputs of its layers for up to 2 S - 1 microbatches, the other
 schedules all results for all microbatches. Megatron-LM saves all results for S microbatches, and
 splits also those over `tensor` that no product with weights needs whole.
 """
 
+import math
 from dataclasses import dataclass
 from typing import Literal
 
@@ -62,7 +63,10 @@ def planned_memory(
         else:
             activations *= mesh.microbatches + mesh.stage - 1
     gathered = 2 * 2 * layer_parameters if mesh.fsdp > 1 else 0.0  # two layers, in bfloat16
-    logits = 4 * tokens * vocabulary / mesh.stage
+    chunks = model.loss_chunks(math.ceil(tokens / mesh.stage), math.ceil(vocabulary))
+    logits = 4 * tokens * vocabulary / mesh.stage / chunks
+    if chunks > 1:  # the gradient of the whole head is summed over them
+        logits += 4 * model.width * vocabulary
     return PlannedMemory(
         parameters=4 * parameters,
         gradients=4 * parameters,

@@ -27,7 +27,8 @@ FAMILIES: dict[str, ModuleType] = {
 """
 
 ONLY_FOR_TRAINING = {
-    *("dropout", "initial_deviation", "dtype", "remat", "unroll", "attention"),
+    *("dropout", "initial_deviation", "dtype", "products", "remat", "unroll", "attention"),
+    "max_logits",
     *("context_parallelism", "capacity_factor", "balance_loss", "router_z_loss", "separator"),
 }
 """Settings that do not change what a trained model computes."""

@@ -1,0 +1,56 @@
+"""What XLA makes of transformers for GPUs, compiled without any. Times are estimates."""
+
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from research.experiment import Experiment, MeshConfig, TextConfig, TransformerConfig
+from research.runs.inspect import inspect_experiment
+
+CONFIGS = Path(__file__).parents[2] / "configs"
+MODEL = TransformerConfig(layers=2, width=256, heads=4, positions="rotary", dtype="bfloat16")
+DATA = TextConfig(context=256, batch=16)
+
+pytestmark = pytest.mark.skipif(
+    find_spec("jax_plugins") is None, reason="needs a compiler: make setup EXTRA=cuda13"
+)
+
+
+@pytest.mark.parametrize(
+    ("name", "topology", "products", "seconds", "gigabytes"),
+    [("gpt2_124m", "h200:1", 0.533, 0.620, 36), ("llama3_8b", "h200:256", 1.206, 1.30, 60)],
+)
+def test_a_config_stays_close_to_the_time_of_its_products(
+    name: str, topology: str, products: float, seconds: float, gigabytes: float
+) -> None:
+    inspection = inspect_experiment(Experiment.load(CONFIGS / f"{name}.py"), topology)
+    # The model and the batch decide this time. A shorter one would mean an overlooked product.
+    assert inspection.time.products == pytest.approx(products, abs=1e-3)
+    assert inspection.time.total <= seconds
+    assert inspection.memory.total <= gigabytes * 1e9
+    assert 0.8 < sum(each.bytes for each in inspection.saved) / inspection.memory.activations < 1
+    assert inspection.attention == "cudnn" and not inspection.warnings
+    for each in inspection.traffic:
+        assert each.ratio == pytest.approx(1, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    "mesh",
+    [MeshConfig(data=8), MeshConfig(data=2, fsdp=4), MeshConfig(data=1, fsdp=4, tensor=2)],
+    ids=["data8", "data2-fsdp4", "fsdp4-tensor2"],
+)
+def test_a_transformer_with_chunks_sends_what_theory_states(mesh: MeshConfig) -> None:
+    model = replace(MODEL, vocabulary_size=1024, max_logits=2**17, tied_head=False)
+    messages = inspect_experiment(Experiment(model, DATA, mesh=mesh), "h200:8").traffic
+    for each in messages:
+        assert each.wire == pytest.approx(each.expected or 0, rel=0.01, abs=512), each
+
+
+def test_unrolled_layers_are_recomputed_too() -> None:
+    looped, unrolled = (
+        inspect_experiment(Experiment(replace(MODEL, remat="full", unroll=n), DATA), "h200:1")
+        for n in (1, 2)
+    )
+    assert unrolled.flops == looped.flops
