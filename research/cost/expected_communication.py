@@ -139,7 +139,7 @@ def _tensor(step: Step, passes: Passes) -> Iterator[Expected]:
     if step.recomputes:
         backward += attention
     count = forward * passes.forward + backward * passes.backward
-    if passes.forward > passes.backward and step.model.unroll >= passes.layers:
+    if passes.forward > passes.backward and step.model.unroll_on(step.platform) >= passes.layers:
         # The backward pass repeats the forward pass, but does not need the last layer's result.
         # Outside of a loop, XLA removes it.
         count -= mlp * passes.ticks_back

@@ -23,6 +23,7 @@ from research.models.fusion import for_three_products
 from research.models.products import dot_general_of
 from research.models.transformer_config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerConfig
 from research.parallel.layout import constrain, num_parts
+from research.parallel.local_attention import attend_locally, heads_for_all_devices
 from research.parallel.mesh import platform
 from research.parallel.ring_attention import ring_attention, zigzag
 
@@ -169,25 +170,21 @@ class Attention(nnx.Module):
     ) -> jax.Array:
         parts = num_parts("sequence")
         if uses_ring(self.config, query.shape[1]):
-            # With fewer key heads than devices, several devices get a copy of the same head.
-            copies = math.lcm(key.shape[2], num_parts("heads")) // key.shape[2]
-            if copies > 1:
-                key, value = (
-                    constrain(jnp.repeat(x, copies, axis=2), "batch", "sequence", "heads", None)
-                    for x in (key, value)
-                )
+            key, value = heads_for_all_devices(key), heads_for_all_devices(value)
             return ring_attention(query, key, value, parts)
         if parts > 1:  # queries stay split over the sequence
             key, value = gather_sequence(key), gather_sequence(value)
+        hidden = self._hidden(query.shape[1], layer, documents)
+        mask = hidden.pop("mask", None)
+        implementation = "xla" if parts > 1 else self._implementation(query.dtype)
         attend: Callable[..., jax.Array] = partial(
-            jax.nn.dot_product_attention,
-            is_causal=True,
-            **self._hidden(query.shape[1], layer, documents),
-            implementation="xla" if parts > 1 else self._implementation(query.dtype),
+            jax.nn.dot_product_attention, is_causal=True, implementation=implementation, **hidden
         )
+        if implementation == "cudnn":
+            attend = partial(attend_locally, attend)
         if self.config.remat == "attention":
             attend = jax.checkpoint(attend)
-        return attend(query, key, value)
+        return attend(query, key, value, mask=mask)
 
     def _hidden(
         self, length: int, layer: int | jax.Array, documents: jax.Array | None

@@ -43,6 +43,7 @@ from research.models.transformer_config import TransformerConfig
 from research.parallel.gather import gather_again_in_backward, gather_module, gather_parameter
 from research.parallel.layout import constrain, is_split, num_parts
 from research.parallel.lookup import take_rows
+from research.parallel.mesh import platform
 
 Policy = Callable[..., bool]
 
@@ -275,7 +276,7 @@ class Transformer(Model):
             return block(x, keys, index, training, documents=documents)
 
         num_layers = jax.tree.leaves(self.blocks)[0].shape[0]
-        unroll = min(config.unroll, num_layers)
+        unroll = min(config.unroll_on(platform()), num_layers)
         if config.remat in REMAT_POLICIES:
             # Without a loop between the two passes, XLA would reuse what should be recomputed.
             policy, has_no_loop = REMAT_POLICIES[config.remat], 2 * unroll > num_layers > 1

@@ -147,7 +147,7 @@ class TransformerConfig:
 
     unroll: PositiveInt = 1
     """Layers per iteration of the loop over layers. More may be faster, but take longer to
-    compile."""
+    compile. A CPU keeps the loop if --model.remat needs it."""
 
     attention: Literal["auto", "xla", "cudnn"] = "auto"
     """Implementation of attention (auto: cudnn for bfloat16 on a GPU, else xla)."""
@@ -219,6 +219,10 @@ class TransformerConfig:
             max_context=self.max_context or specification.shape[0],
             vocabulary_size=self.vocabulary_size or specification.outputs,
         )
+
+    def unroll_on(self, platform: str) -> int:
+        """Returns the layers per iteration. Without a loop, XLA for CPUs undoes recomputation."""
+        return 1 if platform == "cpu" and self.remat != "none" else self.unroll
 
     def loss_chunks(self, tokens: int, vocabulary: int) -> int:
         """Returns the number of chunks for a device's logits [tokens, vocabulary].

@@ -53,6 +53,8 @@ def gather_parameter(parameter: jax.Array, axes: Axes) -> jax.Array:
     """
     if "embed" not in axes or not is_split("embed"):
         return constrain(parameter, *axes)
+    if parameter.dtype != "float32":  # XLA must convert it before it is sent
+        parameter = constrain(parameter, *axes)
     return _gather(parameter, axes)
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from research.experiment import Experiment, MeshConfig, TextConfig, TransformerConfig
+from research.algorithms import Algorithm, DiLoCo, Synchronous
+from research.experiment import AdamW, Experiment, MeshConfig, TextConfig, TransformerConfig
 from research.runs.inspect import inspect_experiment
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -54,3 +55,27 @@ def test_unrolled_layers_are_recomputed_too() -> None:
         for n in (1, 2)
     )
     assert unrolled.flops == looped.flops
+
+
+@pytest.mark.parametrize(
+    ("mesh", "algorithm", "changes"),
+    [
+        (MeshConfig(data=8), Synchronous(), {}),
+        (MeshConfig(data=2, tensor=4), Synchronous(), {"key_value_heads": 2, "window": 128}),
+        (MeshConfig(data=2, fsdp=4), Synchronous(), {"separator": 0, "remat": "dots"}),
+        (MeshConfig(data=1, stage=2, fsdp=2, tensor=2), Synchronous(), {}),
+        (MeshConfig(data=2, expert=4), Synchronous(), {"experts": 4}),
+        (MeshConfig(data=1, replica=4, fsdp=2), DiLoCo(), {}),
+        (MeshConfig(data=1, replica=2, fsdp=2, tensor=2), DiLoCo(replicas=4, schedule="vmap"), {}),
+    ],
+    ids=["data", "tensor", "documents", "pipeline", "experts", "diloco", "diloco-vmap"],
+)
+def test_flash_attention_compiles_in_loops_over_parts_of_the_mesh(
+    mesh: MeshConfig, algorithm: Algorithm, changes: dict[str, object]
+) -> None:
+    model = replace(MODEL, vocabulary_size=8192, max_logits=2**19, **changes)
+    optimizer = AdamW(microbatches=2)
+    experiment = Experiment(model, DATA, algorithm=algorithm, optimizer=optimizer, mesh=mesh)
+    inspection = inspect_experiment(experiment, "h200:8")
+    assert inspection.attention == "cudnn"
+    assert not [warning for warning in inspection.warnings if "float32" in warning]

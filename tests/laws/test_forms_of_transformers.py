@@ -1,6 +1,7 @@
 """Laws 1 and 4 for the forms of a transformer that only change its speed or its memory: the loss in
 chunks, the forms for GPUs (computed here on a CPU), and products of bfloat16."""
 
+import jax
 import pytest
 
 from research.algorithms import Algorithm, DiLoCo, Synchronous
@@ -13,6 +14,7 @@ from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
 from research.losses import cross_entropy
 from research.models import fusion, normalization, recompute
+from research.models.attention import Attention
 from tests.laws.models import MESHES, MODELS, PIPELINES, SMALL, Case, deep
 from tests.laws.run import OF_LARGEST, RELATIVE, Run, largest_error, on_one_device
 from tests.laws.test_communication_of_models import assert_as_stated
@@ -27,6 +29,14 @@ def use_forms_for_gpus(monkeypatch: pytest.MonkeyPatch):
     def use() -> None:
         for module in (cross_entropy, fusion, normalization, recompute):
             monkeypatch.setattr(module, "platform", lambda: "gpu")
+        # XLA's attention runs where cuDNN's would.
+        attend = jax.nn.dot_product_attention
+        monkeypatch.setattr(Attention, "_implementation", lambda *_: "cudnn")
+        monkeypatch.setattr(
+            jax.nn,
+            "dot_product_attention",
+            lambda *arrays, implementation, **settings: attend(*arrays, **settings),
+        )
 
     return use
 
@@ -93,11 +103,12 @@ def test_a_form_sends_what_theory_states(form: dict[str, object], place: str) ->
         (SMALL["text"], "data8"),
         (MODELS["gpt2"], "context2-fsdp2-tensor2"),
         (MODELS["gemma"], "one"),
+        (MODELS["gemma"], "data2-tensor4"),
         (MODELS["llama-lora"], "one"),
         (MODELS["mixture"], "data2-expert4"),
         (deep("llama"), "1f1b-stage4-data2"),
     ],
-    ids=["small", "gpt2", "gemma", "llama-lora", "mixture", "llama"],
+    ids=["small", "gpt2", "gemma", "gemma-tensor", "llama-lora", "mixture", "llama"],
 )
 def test_the_forms_for_gpus_compute_the_same(case: Case, place: str, use_forms_for_gpus) -> None:
     plain = on_one_device(case)
