@@ -98,12 +98,12 @@ class MLP(nnx.Module):
             bias_metadata={"axes": (None,)},
             rngs=rngs,
         )
-        self.activation = config.activation
+        self.activation, self.is_recomputed = config.activation, config.remat in REMAT_POLICIES
 
     def __call__(self, x: jax.Array) -> jax.Array:
         hidden = constrain(self.up(x), "batch", "sequence", "mlp")
         gate = constrain(self.gate(x), "batch", "sequence", "mlp") if self.gated else None
-        return self.down(activate(self.activation, hidden, gate))
+        return self.down(activate(self.activation, hidden, gate, self.is_recomputed))
 
 
 class Block(nnx.Module):
