@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 
@@ -26,12 +27,16 @@ from research.cost.planner.search import (
     search,
 )
 from research.cost.planner.workload import Workload
+from research.cost.topology import devices_of
 from research.data import load_data
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.models import TransformerConfig
+from research.parallel.spinner import spinner
 from research.runs.inspect import inspect_experiment
 
+COMPILING_THREADS = 4
+"""Number of plans that are compiled at a time. Each takes about one core."""
 SAMPLE = 256
 """Width of the matrix on which the size of the optimizer's state is measured."""
 
@@ -83,9 +88,9 @@ def compiled_plans(experiment: Experiment, plans: Sequence[Plan], hardware: str)
 
     Raises UserError if none fits, or if the compiler is not installed.
     """
-    assert isinstance(experiment.model, TransformerConfig)
-    results = []
-    for plan in plans:
+
+    def compiled(plan: Plan) -> Plan:
+        assert isinstance(experiment.model, TransformerConfig)
         division = plan.division
         planned = replace(
             experiment,
@@ -95,7 +100,11 @@ def compiled_plans(experiment: Experiment, plans: Sequence[Plan], hardware: str)
         )
         inspection = inspect_experiment(planned, f"{hardware}:{division.devices}")
         assert inspection.time is not None, "the hardware is known"
-        results.append(corrected(plan, inspection.memory, inspection.time))
+        return corrected(plan, inspection.memory, inspection.time)
+
+    devices_of(f"{hardware}:{plans[0].division.devices}")  # loads the compiler for all threads
+    with spinner("compiling"), ThreadPoolExecutor(COMPILING_THREADS) as threads:
+        results = list(threads.map(compiled, plans))
     usable = USABLE * HARDWARE[hardware].memory
     if (missing := min(plan.memory.total for plan in results) - usable) > 0:
         raise UserError(

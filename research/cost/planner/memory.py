@@ -3,7 +3,7 @@
     state          (4 + 4 + s) P        parameters, gradients, and s bytes of optimizer state each
     activations    L (saved results)    of all layers on the device, for one microbatch
     working        2 (saved results)    a layer that the backward pass computes again
-    logits         4 T V                with their gradients, for the T tokens of a chunk
+    logits         2 T V                for the T tokens of a chunk; their gradients replace them
 
 A pipeline saves more: 1f1b the inputs of its layers for up to 2 S - 1 microbatches, the other
 schedules all results for all microbatches. Megatron-LM saves all results for S microbatches, and
@@ -64,7 +64,7 @@ def planned_memory(
             activations *= mesh.microbatches + mesh.stage - 1
     gathered = 2 * 2 * layer_parameters if mesh.fsdp > 1 else 0.0  # two layers, in bfloat16
     chunks = model.loss_chunks(math.ceil(tokens / mesh.stage), math.ceil(vocabulary))
-    logits = 4 * tokens * vocabulary / mesh.stage / chunks
+    logits = 2 * tokens * vocabulary / mesh.stage / chunks
     if chunks > 1:  # the gradient of the whole head is summed over them
         logits += 4 * model.width * vocabulary
     return PlannedMemory(
