@@ -3,7 +3,7 @@
     research train configs/llama3_8b.py --data.source 'corpus/**/*.txt'
 
 Sequences of 8,192, and four million tokens per step. Parameters, gradients and optimizer state are
-split over all devices: 0.5 GB on each. Activations take 59 GB. With less memory, use --model.remat
+split over all devices: 0.5 GB on each. Activations take 55 GB. With less memory, use --model.remat
 full. To start from published weights: --run.initialize-from FOLDER (safetensors).
 """
 

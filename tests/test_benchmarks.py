@@ -17,13 +17,7 @@ TINY_GPT2 = "--allow-cpu --layers 2 --width 64 --heads 2 --context 64 --vocabula
 OPTIONS = {"gpt2_gpu": f"{TINY_GPT2} --batch 2"}
 
 
-TAKE_MINUTES = {"slow_worker"}
-"""Benchmarks that are not tested, because their quick forms train several whole runs."""
-
-
-@pytest.mark.parametrize(
-    "name", sorted({path.stem for path in BENCHMARKS.glob("*.py")} - TAKE_MINUTES)
-)
+@pytest.mark.parametrize("name", sorted(path.stem for path in BENCHMARKS.glob("*.py")))
 def test_the_quick_form_works(name: str) -> None:
     """Benchmarks of two systems also compare their losses or parameters."""
     done = subprocess.run(
@@ -44,6 +38,8 @@ FIGURES = {
         "{reigen/seconds/three_quarters:ms}) | {eager/seconds/median:ms} ms eager "
         "({eager/speed_of_ours/median:.2f} ×), {compiled/seconds/median:ms} ms compiled "
         "({compiled/speed_of_ours/median:.2f} ×) |",
+        "| {reigen, bfloat16 products/seconds/median:ms} ms "
+        "({reigen, bfloat16 products/speed_of_ours/median:.2f} × the time of float32)",
     ],
     "nanogpt_cpu_2_threads": [
         "| {reigen/seconds/median:ms} ms ({reigen/seconds/quarter:ms} to "
