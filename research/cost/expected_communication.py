@@ -87,7 +87,9 @@ def _parameters(step: Step, passes: Passes) -> Iterator[Expected]:
             summed[late] = summed.get(late, 0) + size * 4
         if "fsdp" in split:
             count = passes.gathers / passes.layers
-            if not is_layer:
+            if not is_layer and step.platform == "gpu" and step.mesh["stage"] == 1:
+                count = times  # for each use; other backends keep the gathered parameter
+            elif not is_layer:
                 count = passes.gathers_of_ends * (is_embedding or not is_head)
                 count += (passes.gathers_of_head - is_embedding) * is_head
             gathered_size = size * step.mesh["fsdp"] * step.itemsize
