@@ -37,8 +37,9 @@ def with_chosen_products(model: Any, mesh: jax.sharding.Mesh) -> Any:
     if not isinstance(model, TransformerConfig) or model.products != "auto":
         return model
     is_one_cpu = mesh.devices.flat[0].platform == "cpu" and mesh.size == 1
-    is_faster = is_one_cpu and not BFLOAT16_INSTRUCTIONS.isdisjoint(processor().split())
-    return replace(model, products="bfloat16" if is_faster else None)
+    if is_one_cpu and not BFLOAT16_INSTRUCTIONS.isdisjoint(processor().split()):
+        return replace(model, products="bfloat16")
+    return replace(model, products="float32" if model.dtype == "float32" else None)
 
 
 def dot_general_of(config: TransformerConfig) -> Callable[..., jax.Array]:

@@ -132,7 +132,7 @@ class TransformerConfig:
     dtype: Literal["float32", "bfloat16"] = "float32"
     """Type of the computation. Parameters, normalization, softmax and loss are always float32."""
 
-    products: Literal["bfloat16", "auto"] | None = None
+    products: Literal["float32", "bfloat16", "auto"] | None = None
     """Type of the factors in the linear layers of attention and MLP, which then sum in float32.
     auto: bfloat16 on a single CPU device with AVX512-BF16 or AMX (None: --model.dtype)."""
 
@@ -183,6 +183,11 @@ class TransformerConfig:
             raise UserError(
                 f"--model.positions rotary needs an even --model.head-dim, but it is "
                 f"{self.size_of_head}"
+            )
+        if self.products == "float32" and self.dtype != "float32":
+            raise UserError(
+                f"--model.products float32 needs --model.dtype float32, but it is {self.dtype}: "
+                "change it, or use --model.products None"
             )
         if self.window is None and self.full_attention_every is not None:
             raise UserError(

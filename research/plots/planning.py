@@ -99,8 +99,9 @@ def _length(planning: Planning) -> Text:
     length = planning.length
     shares = ", ".join(f"{name} {100 * share:.1f} %" for name, share in planning.goodput.items())
     tokens = f"{length.tokens / 1e9:,.{0 if length.tokens > 1e10 else 2}f} B tokens"
+    duration = f"{length.days:,.1f} days" if length.days >= 1 else f"{24 * length.days:.2g} hours"
     return Text(
         f"\ngoodput with failures: {shares}\n"
-        f"length of the run: {tokens} in {length.steps:,} steps take {length.days:,.1f} days, "
+        f"length of the run: {tokens} in {length.steps:,} steps take {duration}, "
         f"{length.device_hours:,.0f} hours of device time"
     )

@@ -54,8 +54,8 @@ def test_xla_keeps_bfloat16_in_all_three_products(optimized):
     [
         ("avx2 avx512_bf16", 1, "bfloat16"),
         ("amx_bf16", 1, "bfloat16"),
-        ("avx2 avx512f", 1, None),
-        ("amx_bf16", 2, None),
+        ("avx2 avx512f", 1, "float32"),
+        ("amx_bf16", 2, "float32"),
     ],
 )
 def test_a_run_records_what_auto_has_chosen(flags, devices, chosen, monkeypatch):
@@ -63,4 +63,4 @@ def test_a_run_records_what_auto_has_chosen(flags, devices, chosen, monkeypatch)
     run = Run(SMALL["text"].with_model(products="auto"), MeshConfig(data=devices))
     assert run.setup.experiment.model.products == chosen
     with jax.set_mesh(run.mesh):
-        assert ("bf16" in run.training.lower().as_text()) == (chosen is not None)
+        assert ("bf16" in run.training.lower().as_text()) == (chosen == "bfloat16")

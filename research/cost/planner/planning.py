@@ -7,6 +7,7 @@ from typing import Any
 from research.cost.goodput import METHODS, Assumptions, goodput
 from research.cost.planner.replicas import ReplicatedPlan
 from research.cost.planner.search import Plan
+from research.errors import UserError
 
 DAYS = 400.0
 """Simulated time for the goodput."""
@@ -70,11 +71,16 @@ def remaining(devices: int, hours_between_failures: float) -> dict[str, float]:
 
 def length_of(plan: Plan, step: int, share: float, budget: Budget) -> Length:
     """Returns how long a run takes, if the share `share` of its time is useful and each step has
-    `step` tokens."""
+    `step` tokens. Raises UserError if the budget is less than a step."""
     devices, speed = plan.division.devices, share * plan.tokens_per_second
     tokens = budget.tokens
     if tokens is None:
         assert budget.hours is not None, "a budget has hours or tokens"
         tokens = budget.hours * 3600 / devices * speed
+    if 0 < tokens < step:
+        raise UserError(
+            f"--budget allows {tokens:,.0f} tokens, but a step has {step:,}: use more, such "
+            "as 10B (tokens) or 100h (hours)"
+        )
     seconds = tokens / speed
     return Length(int(tokens // step), tokens, seconds * devices / 3600, seconds / 86400)

@@ -133,10 +133,12 @@ def search(setting: Setting, devices: int) -> list[Plan]:
         raise UserError(_no_mesh(setting, devices))
     if not fastest:
         needed, usable = smallest.memory.total / 1e9, USABLE * setting.hardware.memory / 1e9
+        state_fits = needed - smallest.memory.activations / 1e9 < usable
+        smaller = "--data.batch or --data.context" if state_fits else "model"
         raise UserError(
             f"no plan fits --devices {devices:,}: the smallest needs {needed:.0f} GB on each, "
             f"but {usable:.0f} GB are usable, so {needed - usable:.0f} GB are missing "
-            f"({smallest.options}): use more --devices, or a smaller --data.batch or --data.context"
+            f"({smallest.options}): use more --devices, or a smaller {smaller}"
         )
     return sorted(fastest.values(), key=rank)
 
