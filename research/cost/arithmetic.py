@@ -31,10 +31,8 @@ def matrix_flops(program: Program, trips: float = 1, branches: bool = True) -> f
 def flops_of(instruction: Instruction, computation: Computation) -> int:
     """Returns the FLOPs of an instruction, or 0 if it contains no matrix product."""
     if instruction.opcode == "dot":
-        left = computation.operands(instruction)[0]
         listed = re.search(r"lhs_contracting_dims=\{([\d,]*)\}", instruction.attributes)
-        contracted = [int(axis) for axis in listed[1].split(",") if axis] if listed else []
-        return 2 * instruction.arrays[0].size * math.prod(left.shape[d] for d in contracted)
+        return _product(instruction, computation, listed[1] if listed else "")
     if instruction.opcode == "convolution":
         return _convolution(instruction, *computation.operands(instruction)[:2])
     if instruction.opcode == "custom-call":
@@ -51,10 +49,13 @@ def is_attention(instruction: Instruction) -> bool:
 def _cublas(instruction: Instruction, computation: Computation) -> int:
     """Returns the FLOPs of a call of cuBLAS, or 0 for other calls."""
     listed = re.search(r'"lhs_contracting_dimensions": ?\[([^]]*)\]', instruction.attributes)
-    if listed is None:
-        return 0
+    return _product(instruction, computation, listed[1]) if listed else 0
+
+
+def _product(instruction: Instruction, computation: Computation, axes: str) -> int:
+    """Returns the FLOPs of a product. The text `axes` lists the contracted axes on its left."""
     left = computation.operands(instruction)[0]
-    contracted = [left.shape[int(axis)] for axis in re.findall(r"\d+", listed[1])]
+    contracted = [left.shape[int(axis)] for axis in re.findall(r"\d+", axes)]
     return 2 * instruction.arrays[0].size * math.prod(contracted)
 
 
