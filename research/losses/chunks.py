@@ -123,7 +123,7 @@ def _backward(
 
 
 def _sum_over_parts(gradients: jax.Array) -> jax.Array:
-    """Returns the sum of [parts, width, vocabulary], split like the head.
+    """Returns the sum of [parts, width, vocabulary], sharded like the head.
 
     XLA's partitioner would sum whole matrices over `data` and `fsdp` at once, and split afterwards.
     """

@@ -1,4 +1,4 @@
-"""What XLA makes of transformers for GPUs, compiled without any. Times are estimates."""
+"""Compiles transformers for GPUs, and checks their messages, memory and estimated time."""
 
 from dataclasses import replace
 from importlib.util import find_spec
