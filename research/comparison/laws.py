@@ -19,8 +19,8 @@ from research.comparison.entry import load_method
 from research.comparison.records import Comparison, Method, load_comparison
 from research.cost.collectives import collectives
 from research.cost.expected_communication import expected
-from research.cost.inspect_program import STATISTICS, TOLERANCE
 from research.cost.step import Step
+from research.cost.traffic import STATISTICS, TOLERANCE
 from research.errors import UserError
 from research.experiment import MeshConfig
 from research.parallel import processes

@@ -13,23 +13,18 @@ import jax
 
 from research.cost.arithmetic import is_attention, matrix_flops
 from research.cost.collectives import Collective, collectives
-from research.cost.expected_communication import Expected, expected
+from research.cost.expected_communication import expected
 from research.cost.hardware import hardware_of
 from research.cost.hlo import Program, parse
 from research.cost.saved_results import SavedResults, saved_results
 from research.cost.step import Step, passes_of
 from research.cost.step_time import StepTime, step_time
+from research.cost.traffic import Traffic, traffic
 from research.models import TransformerConfig
 from research.parallel.layout import axes_of_dimension, axes_of_spec, bytes_per_device
 
 LARGE = 2**20
 """Minimum size (bytes per device) for a warning about a replicated parameter."""
-TOLERANCE = 0.01
-"""Accepted difference between the bytes of a message and its formula, relative to the formula."""
-STATISTICS = 512
-"""Additional accepted difference (bytes), for norms and counts, which the formulas omit."""
-SMALL = 4096
-"""Maximum size (bytes per call) at which a message without a formula counts as statistics."""
 
 
 @dataclass(frozen=True)
@@ -63,26 +58,6 @@ class ParameterSharding:
     bytes: int  # on one device
     is_whole: bool  # replicated on all devices, although the mesh has axes that split parameters
     is_large: bool
-
-
-@dataclass(frozen=True)
-class Traffic:
-    """All messages of one kind along the same mesh axes in a step."""
-
-    kind: str
-    axes: tuple[str, ...]
-    calls: int
-    payload: int  # bytes of all calls
-    wire: float  # bytes that a device sends
-    expected: float | None  # the same by theory; None if no formula includes such messages
-    purposes: tuple[str, ...]  # with their formulas
-    largest: str  # operation in JAX that causes most of it
-    note: str
-
-    @property
-    def ratio(self) -> float | None:
-        """Bytes that a device sends, relative to theory."""
-        return self.wire / self.expected if self.expected else None
 
 
 @dataclass(frozen=True)
@@ -227,71 +202,12 @@ def _warnings(step: Step, placed: tuple[ParameterSharding, ...]) -> Iterator[str
 # Messages ----------------------------------------------------------------------------------------
 
 
-def traffic(found: list[Collective], theory: list[Expected]) -> Iterator[Traffic]:
-    """Yields the messages of a program next to those of the theory, by kind and axes, largest
-    first."""
-    rows: dict[tuple[str, tuple[str, ...]], list[Collective]] = {}
-    for each in found:
-        rows.setdefault((each.kind, each.axes), []).append(each)
-    purposes: dict[tuple[str, tuple[str, ...]], list[Expected]] = {}
-    for row in theory:
-        purposes.setdefault((row.kind, row.axes), []).append(row)
-        rows.setdefault((row.kind, row.axes), [])
-
-    def size(key: tuple[str, tuple[str, ...]]) -> float:
-        return max(sum(each.total for each in rows[key]), _wire(purposes.get(key, [])))
-
-    for key in sorted(rows, key=lambda key: -size(key)):
-        yield _row(*key, rows[key], purposes.get(key, []))
-
-
-def _wire(theory: list[Expected]) -> float:
-    return sum(row.wire for row in theory)
-
-
-def _row(
-    kind: str, axes: tuple[str, ...], found: list[Collective], theory: list[Expected]
-) -> Traffic:
-    wire, theoretical = sum(each.total for each in found), _wire(theory)
-    largest = max(found, key=lambda each: each.total, default=None)
-    notes = []
-    if any(each.printed for each in found):
-        notes.append("printed as all-reduce, of which each device keeps a slice")
-    if not theory:
-        is_small = all(each.payload <= SMALL for each in found)
-        source = f"in no formula, mostly from {_place(largest)}" if largest else ""
-        notes.append("statistics: norms, counts" if is_small else source)
-    elif abs(wire - theoretical) > TOLERANCE * theoretical + STATISTICS and found:
-        assert largest is not None
-        notes.append(f"differs from theory, mostly from {_place(largest)}")
-    if any(each.branches for each in found):
-        notes.append("in a branch that may not run")
-    if not all(each.is_certain for each in found):
-        notes.append("in a loop of unknown length, counted once")
-    return Traffic(
-        kind=kind,
-        axes=axes,
-        calls=sum(each.calls for each in found),
-        payload=sum(each.calls * each.payload for each in found),
-        wire=wire,
-        expected=theoretical if theory else None,
-        purposes=tuple(dict.fromkeys(f"{row.purpose}: {row.formula}" for row in theory)),
-        largest=largest.source if largest else "",
-        note="; ".join(notes),
-    )
-
-
 def _float32_gathers(found: list[Collective], step: Step) -> Iterator[str]:
     """Yields a warning if a step in bfloat16 gathers parameters in float32."""
     gathers = [each for each in found if (each.kind, each.axes) == ("all-gather", ("fsdp",))]
     size = sum(each.total for each in gathers if each.dtypes == ("f32",))
     if size >= LARGE and step.itemsize == 2:
         yield f"{size / 1e6:,.0f} MB of parameters are gathered in float32, twice what is needed"
-
-
-def _place(each: Collective) -> str:
-    """Returns its operation in JAX, such as `transpose(jvp())/while/body/dot_general`."""
-    return "/".join(each.source.split("/")[-4:]) or "an unnamed operation"
 
 
 def _pipeline(found: list[Collective], step: Step) -> Pipeline | None:

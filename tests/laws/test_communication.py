@@ -15,8 +15,8 @@ from research.algorithms import PostLocalSGD, StreamingDiLoCo
 from research.communication import Int8, Mean
 from research.cost.collectives import collectives
 from research.cost.expected_communication import expected
-from research.cost.inspect_program import STATISTICS, TOLERANCE, traffic
 from research.cost.step import Step
+from research.cost.traffic import STATISTICS, TOLERANCE, traffic
 from research.errors import UserError
 from research.experiment import SGD, MeshConfig
 from tests.laws.algorithms import (

@@ -8,15 +8,9 @@ import pytest
 
 from research.cost.collectives import collectives
 from research.cost.expected_communication import expected
-from research.cost.inspect_program import (
-    SMALL,
-    STATISTICS,
-    TOLERANCE,
-    Traffic,
-    compiled_ticks,
-    traffic,
-)
+from research.cost.inspect_program import compiled_ticks
 from research.cost.step import Step
+from research.cost.traffic import SMALL, STATISTICS, TOLERANCE, Traffic, traffic
 from research.experiment import MeshConfig, PipelineConfig
 from research.models import transformer
 from research.parallel.layout import constrain

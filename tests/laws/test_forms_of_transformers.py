@@ -9,8 +9,8 @@ from research.cost.arithmetic import matrix_flops
 from research.cost.collectives import collectives
 from research.cost.expected_communication import expected
 from research.cost.hlo import parse
-from research.cost.inspect_program import traffic
 from research.cost.step import Step
+from research.cost.traffic import traffic
 from research.experiment import MeshConfig, PipelineConfig
 from research.losses import cross_entropy
 from research.models import fusion, normalization, recompute
