@@ -20,8 +20,8 @@ from research.data.download import cache_folder
 from research.data.feature_partition import Feature
 from research.data.federation import PARTITIONS, FederatedDataset, federate
 from research.data.held_out import HeldOut
-from research.data.image_folder import ImageFolderConfig
 from research.data.images import ImagesConfig
+from research.data.images.config import ImageFolderConfig
 from research.data.label_partitions import Dirichlet, DirichletByLabel, Shards, Similarity
 from research.data.loading import load_data
 from research.data.members import MemberBatches
@@ -34,8 +34,8 @@ from research.data.shapes import shapes_of_run, shapes_only
 from research.data.shift import ImageShift
 from research.data.source import Source, read_rows
 from research.data.synthetic import SyntheticConfig
-from research.data.table_files import CSVConfig, ParquetConfig
 from research.data.tables import TableConfig
+from research.data.tables.config import CSVConfig, ParquetConfig
 from research.data.text import TextConfig, TokenWindows
 from research.data.tokenizer import SubwordTokenizer, Tokenizer, tokenizer_from_json
 

@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from research.data.csv_numbers import to_number, to_numbers
-from research.data.csv_table import read_csv
-from research.data.table import Table
+from research.data.tables.csv_file import read_csv
+from research.data.tables.numbers import to_number, to_numbers
+from research.data.tables.table import Table
 from research.errors import UserError
 
 ROWS = "city,rooms,price\nKöln,2,950.5\nParis,3,2100\n"

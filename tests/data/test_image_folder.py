@@ -6,9 +6,12 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from research.data import image_folder, read_rows
+from research.data import read_rows
 from research.data.dataset import LabeledArrays
-from research.data.image_folder import ImageFiles, ImageFolderConfig, decode
+from research.data.images import source as image_source
+from research.data.images.config import ImageFolderConfig
+from research.data.images.pixels import decode
+from research.data.images.source import ImageFiles
 from research.errors import UserError
 
 
@@ -50,7 +53,7 @@ def test_large_folders_are_read_in_every_epoch(
 ) -> None:
     config = ImageFolderConfig(path=str(write(tmp_path / "photos")), size=8)
     in_memory = config.load()
-    monkeypatch.setattr(image_folder, "MAX_BYTES_IN_MEMORY", 0)
+    monkeypatch.setattr(image_source, "MAX_BYTES_IN_MEMORY", 0)
     data = config.load()
     assert isinstance(data.train, ImageFiles) and data.digest == in_memory.digest
     indexes = np.array([3, 15, 0])

@@ -7,7 +7,7 @@ import tarfile
 import numpy as np
 import pytest
 
-from research.data.images import ImagesConfig, read_cifar, read_idx
+from research.data.images.published import ImagesConfig, read_cifar, read_idx
 from research.errors import UserError
 
 needs_data = pytest.mark.skipif(

@@ -8,7 +8,7 @@ import pytest
 
 from research.data import read_rows
 from research.data.dataset import Dataset, LabeledArrays
-from research.data.table_files import CSVConfig, ParquetConfig
+from research.data.tables.config import CSVConfig, ParquetConfig
 from research.errors import UserError
 
 N = 200

@@ -14,7 +14,7 @@ from typing import Literal
 import numpy as np
 
 from research.data.coupling import CATEGORIES, CLASSES, SCALING, Coupling
-from research.data.table import Column, Table
+from research.data.tables.table import Column, Table
 from research.errors import UserError
 
 Problem = Literal["auto", "classification", "regression"]

@@ -6,11 +6,21 @@ file decide, or the user does.
 
 import re
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 
 Decimal = Literal[".", ","]
+
+
+class NumberFormat(NamedTuple):
+    """How the numbers of a column are written."""
+
+    decimal: Decimal | None = None
+    """Decimal separator. None if no number showed it."""
+    unit: str = ""
+    """Sign beside the numbers, such as `€` or `%`. It does not change their values."""
+
 
 _SPACES = " \u00a0\u202f'’"  # between groups of three digits, in many countries
 _SIGN, _EXPONENT = r"[+\-\u2212]?", r"(?:[eE][+\-]?\d+)?"

@@ -11,12 +11,12 @@ import numpy as np
 
 from research.data.dataset import LabeledArrays
 from research.data.splits import draw_splits
-from research.data.table import Table
-from research.data.table_encoding import Feature, encode_known_classes, encode_table
+from research.data.tables.encoding import Feature, encode_known_classes, encode_table
+from research.data.tables.table import Table
 from research.errors import UserError
 
 if TYPE_CHECKING:
-    from research.data.table_files import TableFile
+    from research.data.tables.config import TableFile
 
 
 def check_own_preparation(config: "TableFile") -> None:

@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from research.data.csv_numbers import Decimal, decisive_numbers, to_number, to_numbers
-from research.data.table import Choose, Column, Table
+from research.data.tables.numbers import Decimal, decisive_numbers, to_number, to_numbers
+from research.data.tables.table import Choose, Column, Table
 from research.errors import UserError
 
 SEPARATORS = ",;\t|"

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from research.data.table import Choose, Column, Table
+from research.data.tables.table import Choose, Column, Table
 from research.errors import UserError
 from research.extras import install_command
 
