@@ -37,7 +37,7 @@ class Clients:
 
         `owners` is an integer array `[examples]` of client numbers, or NOBODY. `labels` is
         `[examples]`, or `[examples, ...]` for text, whose examples have several labels. All labels
-        are below `classes`.
+        are below `classes`. Negative ones mark targets that do not count.
         """
         if len(owners) != len(labels):
             raise ValueError(f"{len(owners)} owners and {len(labels)} labels")
@@ -45,7 +45,7 @@ class Clients:
         client = owners[assigned].astype(np.int64)  # [assigned]
         sizes = np.bincount(client, minlength=len(names))
         label = labels[assigned].reshape(len(assigned), math.prod(labels.shape[1:]))
-        cells = client[:, None] * classes + label  # positions in the flat histogram
+        cells = (client[:, None] * classes + label)[label >= 0]  # places in the flat histogram
         return cls(
             names=names,
             offsets=np.concatenate([[0], np.cumsum(sizes)]),

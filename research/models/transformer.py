@@ -32,11 +32,13 @@ from research.models.attention import (
     from_token_order,
     to_token_order,
     token_order,
+    uses_ring,
 )
 from research.models.fusion import on_rows
 from research.models.mixture import Mixture
 from research.models.model import Extras, Model, dropout, uses_dropout
 from research.models.normalization import build_norm, fold_scale, folds_scales, normalize
+from research.models.packing import PackedTokens, positions_in, unpack
 from research.models.products import dot_general_of
 from research.models.specification import Specification
 from research.models.transformer_config import TransformerConfig
@@ -44,6 +46,7 @@ from research.parallel.gather import gather_again_in_backward, gather_module, ga
 from research.parallel.layout import constrain, is_split, num_parts
 from research.parallel.lookup import take_rows
 from research.parallel.mesh import platform
+from research.parallel.saying import warn_once
 
 Policy = Callable[..., bool]
 
@@ -166,6 +169,7 @@ class Transformer(Model):
     """
 
     splits = ("batch", "sequence")
+    reads_packed_tokens = True
 
     def __init__(self, config: TransformerConfig, specification: Specification, rngs: nnx.Rngs):
         config.check(specification)
@@ -215,6 +219,12 @@ class Transformer(Model):
     def check_mesh(self, specification: Specification) -> None:
         """Raises UserError if the mesh cannot split the sequence."""
         check_context(self.config, specification.shape[0])
+        is_packed = "documents" in (specification.example or ())
+        if is_packed and uses_ring(self.config, specification.shape[0]):
+            warn_once(
+                "ring attention lets packed conversations attend to each other: use "
+                "--model.context-parallelism gather, or --data.pack False"
+            )
         if self.config.experts and self.config.capacity_factor is not None and is_split("sequence"):
             raise UserError(
                 f"--model.capacity-factor {self.config.capacity_factor} needs whole sequences, but "
@@ -224,7 +234,7 @@ class Transformer(Model):
 
     def embed(
         self,
-        tokens: jax.Array,
+        tokens: jax.Array | PackedTokens,
         keys: jax.Array | None = None,
         positions: jax.Array | None = None,
     ) -> jax.Array:
@@ -232,11 +242,12 @@ class Transformer(Model):
 
         `positions` [batch, sequence] are those of the tokens (None: from 0 on).
         """
+        tokens, documents = unpack(tokens, self.config.separator)
         x = take_rows(self._table(), self.arrange(tokens))
         if self.config.scale_embedding:
             x = x * jnp.asarray(math.sqrt(self.config.width), x.dtype)
-        if positions is None:
-            positions = self._positions(tokens)
+        if positions is None and documents is not None:
+            positions = self.arrange(positions_in(documents))
         if self.config.positions == "learned" and positions is not None:
             x = x + jnp.take(self.position[...], positions, axis=0, mode="clip").astype(x.dtype)
         elif self.config.positions == "learned":
@@ -258,14 +269,14 @@ class Transformer(Model):
         x: jax.Array,
         keys: jax.Array | None = None,
         first: int | jax.Array = 0,
-        tokens: jax.Array | None = None,
+        tokens: jax.Array | PackedTokens | None = None,
     ) -> tuple[jax.Array, Extras]:
         """Runs the blocks of this module on `x` [batch, sequence, width].
 
         `first` is the number of the module's first block in the whole model. `tokens` are those of
         `embed`, which show where documents begin. Also returns the sum of the layers' extras.
         """
-        documents = None if tokens is None else self._documents(tokens)
+        documents = None if tokens is None else unpack(tokens, self.config.separator)[1]
         training, keys = keys is not None, self._token_keys(keys, x)
         config = self.config
 
@@ -302,22 +313,6 @@ class Transformer(Model):
         if self.config.tied_head:
             return x, self._table().T
         return x, gather_parameter(self.head[...].astype(x.dtype), ("embed", "vocab"))
-
-    def _documents(self, tokens: jax.Array) -> jax.Array | None:
-        """Returns the number of each token's document, [batch, sequence], or None if there is no
-        separator. A separator belongs to the document after it."""
-        if self.config.separator is None:
-            return None
-        return jnp.cumsum(tokens == self.config.separator, axis=1)
-
-    def _positions(self, tokens: jax.Array) -> jax.Array | None:
-        """Returns the position of each token in its document, [batch, sequence], or None if there
-        is no separator."""
-        if self.config.separator is None:
-            return None
-        order = jnp.arange(tokens.shape[1])
-        starts = jnp.where(tokens == self.config.separator, order, 0)
-        return order - jax.lax.cummax(starts, axis=1)
 
     def _token_keys(self, keys: jax.Array | None, x: jax.Array) -> jax.Array | None:
         """Returns a key for each token of `x`, [batch, sequence], from `keys` [batch].

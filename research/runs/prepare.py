@@ -1,9 +1,12 @@
 """Prepares an experiment for training: checks it, builds the mesh and loads the data."""
 
+from dataclasses import replace
+
 import jax
 
 from research.data import load_data
-from research.experiment import Experiment
+from research.experiment import ChatConfig, Experiment, TransformerConfig
+from research.parallel.saying import warn_once
 from research.paths import with_absolute_paths
 from research.privacy.keys import RunSecret
 from research.runs.distillation import label_data
@@ -23,10 +26,21 @@ def prepare(
     Raises UserError if the experiment is invalid, or does not fit the devices or the data.
     """
     experiment.check()
-    experiment = with_absolute_paths(experiment)
+    experiment = _without_separator(with_absolute_paths(experiment))
     tune_process(experiment)
     mesh = experiment.mesh.build() if mesh is None else mesh
     secret = secret or RunSecret.random()
     data = label_data(load_data(experiment.data), experiment.distillation, secret.labels)
     data = experiment.algorithm.prepare_data(data, experiment.run.seed)
     return RunSetup(experiment, mesh, data, secret)
+
+
+def _without_separator(experiment: Experiment) -> Experiment:
+    """Removes a separator from a model for conversations. It could hide a question from its
+    answer, since many templates begin every turn with the same token."""
+    model = experiment.model
+    has_separator = isinstance(model, TransformerConfig) and model.separator is not None
+    if not has_separator or not isinstance(experiment.data, ChatConfig):
+        return experiment
+    warn_once("--model.separator is ignored: --data chat knows where each conversation begins")
+    return replace(experiment, model=replace(model, separator=None))  # type: ignore[type-var]

@@ -28,6 +28,7 @@ from research.losses import Loss, Totals
 from research.models.any_module import Structure
 from research.models.convolution import patches
 from research.models.model import Extras, Model
+from research.models.packing import inputs_of
 from research.privacy import Groups, clip_factors, scaled_sum
 from research.privacy.clipping import EXACT
 
@@ -178,7 +179,7 @@ def _forward(
     record: dict[Path, list[Any]] = {}
     for path, parent, layer in list(_layers(module)):
         setattr(parent, path[-1], TappedLayer(layer, path, taps, record))
-    logits, extras = module.forward(rows["inputs"], train=True, keys=rows.get("keys"))
+    logits, extras = module.forward(inputs_of(module, rows), train=True, keys=rows.get("keys"))
     if extras.penalties or extras.statistics:
         raise TypeError("the model adds penalties to its loss")
     return loss.totals_of_each(logits, {"targets": module.arrange(rows["targets"])}), record

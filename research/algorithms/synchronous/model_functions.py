@@ -26,6 +26,7 @@ from research.losses.chunks import num_chunks, totals_of_head
 from research.models.any_module import Structure, arrange, buffers_of, forward
 from research.models.lora import merged
 from research.models.model import Extras, Model
+from research.models.packing import inputs_of
 from research.models.specification import Specification
 from research.optimizers import trained_parameters, with_parameter_layout
 from research.parallel.layout import abstract, constrain, parameter_shardings, unused_axes
@@ -274,7 +275,7 @@ class ModelFunctions(Functions):
                 f"{self.mesh.shape['stage']}: use --mesh.stage 1"
             )
         module = self.module(parameters, buffers)
-        outputs, _ = forward(module, batch["inputs"])
+        outputs, _ = forward(module, inputs_of(module, batch))
         return self.loss.totals_of_each(outputs, arranged(module, batch))
 
     def outputs(self) -> Any:
@@ -308,7 +309,7 @@ class ModelFunctions(Functions):
         A batch has `inputs`, and usually `targets`. Optional entries are `keys` (random keys for
         training), `weights` (0 for padding), and `soft` (probabilities of a teacher).
         """
-        inputs, keys = batch["inputs"], batch.get("keys")
+        inputs, keys = inputs_of(module, batch), batch.get("keys")
         if num_chunks(self.loss, module, batch) > 1:
             x, extras = module.encode(inputs, keys if train else None)
             return totals_of_head(self.loss, module, x, arranged(module, batch)), extras

@@ -17,6 +17,7 @@ from research.losses import Loss, TargetLoss, Totals
 from research.losses.chunks import totals_of_head
 from research.models.any_module import Structure
 from research.models.model import LAYERS
+from research.models.packing import inputs_of
 from research.parallel import one_forward_one_backward
 from research.parallel.pipeline import Gradients, Own, StageContext, StagedModel, forward, on_stages
 from research.parallel.pipeline import Sums as Part
@@ -103,13 +104,15 @@ class Pipelined:
             return batch["keys"] if train else None
 
         def enter(shared: Tree, batch: Batch) -> jax.Array:
-            return model(shared).embed(batch["inputs"], keys(batch))
+            module = model(shared)
+            return module.embed(inputs_of(module, batch), keys(batch))
 
         def run(
             layers: tuple[Tree, Tree], x: jax.Array, batch: Batch, first: jax.Array
         ) -> tuple[jax.Array, Part]:
             parts = ({LAYERS: part} if part else {} for part in layers)
-            x, extras = model(*parts).run(x, keys(batch), first, batch["inputs"])
+            module = model(*parts)
+            x, extras = module.run(x, keys(batch), first, inputs_of(module, batch))
             return x, Part(sum(extras.penalties.values(), jnp.zeros(())), extras)
 
         def leave(shared: Tree, x: jax.Array, batch: Batch, own: Own) -> Part:
