@@ -1,0 +1,32 @@
+"""Keeps a user's text from acting as a command in a terminal or as a formula in a spreadsheet."""
+
+import re
+from typing import Any
+
+# Control characters, halves of surrogate pairs, and the marks that reverse the direction of text.
+_UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff\u202a-\u202e\u2066-\u2069]")
+_NUMBER = re.compile(r"[+-](\d+\.?\d*|\.\d+)([eE][+-]?\d+)?")
+
+
+def printable(text: str) -> str:
+    r"""Returns `text` with control characters written out, such as `\x1b`.
+
+    Line feeds and tabs stay.
+    """
+    return _UNPRINTABLE.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+def quoted(text: str, length: int = 60) -> str:
+    """Returns a cell or a name for a message: in quotes, on one line, and cut to `length`."""
+    return repr(text if len(text) <= length else text[: length - 1] + "…")
+
+
+def csv_cell(value: Any) -> Any:
+    """Returns `value` for a CSV file, with an apostrophe before a text that looks like a formula.
+
+    Spreadsheets evaluate cells that begin with `=`, `+`, `-` or `@`. Numbers stay as they are.
+    """
+    if not isinstance(value, str) or _NUMBER.fullmatch(value) or value in ("+", "-"):
+        return value
+    is_formula = value.lstrip().startswith(("=", "+", "-", "@")) or value.startswith(("\t", "\r"))
+    return "'" + value if is_formula else value
