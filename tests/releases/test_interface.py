@@ -14,7 +14,7 @@ from research.compatibility.members import OldMember, resolve
 from research.compatibility.sections import Section
 from tests.releases import listing
 
-RELEASES = ["3891d6e", "bfaad10"]
+RELEASES = ["30fb2d6", "3891d6e", "bfaad10"]
 NEEDS_EXTRA = {
     "research.deployment.federation.final_model": "grpc",
     "research.runs.harness": "lm_eval",
@@ -129,7 +129,7 @@ def test_names_and_parameters(release):
 @pytest.mark.parametrize("module", NEEDS_EXTRA)
 def test_names_and_parameters_that_need_an_extra(module):
     pytest.importorskip(NEEDS_EXTRA[module])
-    names = dict(line.partition(" ")[::2] for line in lines("3891d6e", "name"))
+    names = dict(line.partition(" ")[::2] for line in lines(RELEASES[0], "name"))
     places = [place for place in names if place.startswith(f"{module}:")]
     assert places
     for place in places:
@@ -144,11 +144,12 @@ def test_options_of_commands(release):
         assert set(options.split()) <= set(listing.command_options(main, command)), command
 
 
-def test_values_of_options():
+@pytest.mark.parametrize("release", RELEASES[:-1])
+def test_values_of_options(release):
     def pairs(texts):
         return {(text.split()[0], value) for text in texts for value in text.split()[1:]}
 
     today = listing.settings()[1]
-    assert not {f"choice {line}" for line in lines("3891d6e", "choice")} - today
+    assert not {f"choice {line}" for line in lines(release, "choice")} - today
     values = pairs(line.removeprefix("values ") for line in today)
-    assert not pairs(lines("3891d6e", "values")) - values
+    assert not pairs(lines(release, "values")) - values

@@ -25,10 +25,14 @@ from tests.releases.stored import contents, unpack, use_one_device, with_run
 FAMILIES = ("diloco", "async-sgd", "deep-ensemble", "fedavg", "dp-sgd")
 SYNCHRONOUS = ("csv", "text", "tokens", "lora", "own-model")
 CORRECTED = ("scaffold", "powersgd", "demo", "soap")
-"""The release computed wrong steps for these, so later losses may differ."""
+"""Release 3891d6e computed wrong steps for these, so later losses may differ."""
 
 RUNS = [
-    *(("3891d6e", name) for name in (*FAMILIES, *SYNCHRONOUS, *CORRECTED)),
+    *(
+        (release, name)
+        for release in ("30fb2d6", "3891d6e")
+        for name in (*FAMILIES, *SYNCHRONOUS, *CORRECTED)
+    ),
     ("3275e07", "text"),
     *(
         pytest.param("3275e07", name, marks=pytest.mark.exhaustive)
@@ -53,12 +57,13 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     resume(run, with_run(steps=5))
     said = "".join(capsys.readouterr())
     assert "restored step 2" in said
-    assert ("resuming does not repair it" in said) == (name == "scaffold")
+    corrected = name if release == "3891d6e" and name in CORRECTED else None
+    assert ("resuming does not repair it" in said) == (corrected == "scaffold")
     records = read(run / "metrics.jsonl")
     losses = [record["loss"] for record in records]
     assert len(losses) == 5 and all(map(math.isfinite, losses))
     # The loss of step 3 comes before its update. Other code draws other noise and other samples.
-    same = 2 if name in ("dp-sgd", "scaffold") else 3 if name in CORRECTED else 5
+    same = 2 if name == "dp-sgd" or corrected == "scaffold" else 3 if corrected else 5
     assert losses[:same] == pytest.approx(expected["losses"][:same], **CLOSE)
     if name == "dp-sgd":
         assert records[2]["epsilon"] > evaluation["epsilon"]
@@ -75,16 +80,19 @@ def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):
     assert tokenizer.encode("round and round").tolist() == expected
 
 
-def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(tmp_path, capsys):
+@pytest.mark.parametrize("release", ["30fb2d6", "3891d6e"])
+def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
+    release, tmp_path, capsys
+):
     pytest.importorskip("grpc")
     from research.deployment.federation.final_model import load_model
 
-    expected, site = unpack("3891d6e", tmp_path)["federation"], tmp_path / "federation/sites/east"
+    expected, site = unpack(release, tmp_path)["federation"], tmp_path / "federation/sites/east"
     with pytest.raises(UserError, match="is valid from 01 January 2020"):
         FederationFolder.read(site)
     assert main(["federate", "verify", str(site)]) == 0
     first, *others = capsys.readouterr().out.splitlines()
-    assert first.endswith("this experiment and the code of release 3891d6e.")
+    assert first.endswith(f"this experiment and the code of release {release}.")
     assert others == expected["verdict"][1:]
     logits = load_model(site)(np.eye(2, dtype=np.float32))
     assert logits == pytest.approx(np.array(expected["logits"]), **CLOSE)
