@@ -37,6 +37,7 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
     from research.data.corpus import tokenize_files
     from research.data.text import published_tokenizer
     from research.data.tokenizer import ByteTokenizer, Tokenizer
+    from research.parallel.saying import warn
 
     if options.tokenizer in ("character", "bpe"):
         raise UserError(
@@ -46,6 +47,8 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
     tokenizer: Tokenizer = ByteTokenizer()
     if options.tokenizer != "byte":
         tokenizer = published_tokenizer(expand_home(options.tokenizer))
+        if tokenizer.special("eos_token") is None:
+            warn(f"{options.tokenizer} has no end token, so nothing separates the documents")
     columns = TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn()
     start = time.monotonic()
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:

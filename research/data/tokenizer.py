@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from research.data.auto_tokenizer import GENERATION, TOKEN_IDS, read_tokenizer
 from research.data.download import cache_folder, read_cached, save_atomically
 from research.errors import UserError
 
@@ -143,6 +144,7 @@ class SubwordTokenizer:
         tokenizer.no_truncation()
         tokenizer.no_padding()
         self.settings = settings or {}
+        tokenizer.encode_special_tokens = bool(self.settings.get("split_special_tokens"))
         self._tokenizer = tokenizer
         self.size: int = max(tokenizer.get_vocab(with_added_tokens=True).values()) + 1
         self._line_break = self._encode_one("\n")
@@ -152,23 +154,8 @@ class SubwordTokenizer:
         """Returns the tokenizer of a published model. Raises UserError if there is none."""
         from tokenizers import Tokenizer
 
-        path = folder / "tokenizer.json"
-        if not path.is_file():
-            raise UserError(
-                f"{folder} has no tokenizer.json, so the meaning of its tokens is unknown: copy "
-                "the file from the model, or write it with "
-                "AutoTokenizer.from_pretrained(...).save_pretrained(...) of transformers"
-            )
-        settings = folder / "tokenizer_config.json"
-        try:
-            content = json.loads(settings.read_text(encoding="utf-8")) if settings.exists() else {}
-            if (template := folder / "chat_template.jinja").exists():
-                content["chat_template"] = template.read_text(encoding="utf-8")
-            return cls(Tokenizer.from_file(str(path)), content)
-        except Exception as error:  # `tokenizers` raises plain exceptions
-            raise UserError(
-                f"{path} and {settings.name} cannot be read ({error}): download them again"
-            ) from error
+        content, settings = read_tokenizer(folder)
+        return cls(Tokenizer.from_str(content), settings)
 
     @classmethod
     def of_text(cls, text: str, size: int) -> "SubwordTokenizer":
@@ -210,6 +197,12 @@ class SubwordTokenizer:
             tokens += [np.array(encoding.ids, dtype) for encoding in encodings]
         return np.concatenate([tokens[0], *(piece[start:] for piece in tokens[1:])])
 
+    def encode_with_places(self, text: str) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the tokens of `text`, int32 `[tokens]`, and the start and end of each among its
+        characters, `[tokens, 2]`."""
+        encoding = self._tokenizer.encode(text, add_special_tokens=False)
+        return np.array(encoding.ids, np.int32), np.array(encoding.offsets, int).reshape(-1, 2)
+
     def begin(self, text: str) -> np.ndarray:
         """Returns the tokens of `text` after the token for the beginning, if the model has one.
 
@@ -226,6 +219,19 @@ class SubwordTokenizer:
         """Returns a special token by its name in `settings`, or None if there is none."""
         text = self.special_text(name)
         return None if text is None else self._tokenizer.token_to_id(text)
+
+    def ends(self) -> list[int]:
+        """Returns all tokens with which a model ends a text. Chat models often have several."""
+        listed = self.settings.get(GENERATION) or self.settings.get(TOKEN_IDS) or {}
+        tokens = listed.get("eos_token_id")
+        tokens = [self.special("eos_token"), *(tokens if isinstance(tokens, list) else [tokens])]
+        return [token for token in tokens if token is not None]
+
+    def has_tokens_of(self, other: Tokenizer | None) -> bool:
+        """Returns whether each number means the same text to the `other` tokenizer."""
+        if not isinstance(other, SubwordTokenizer):
+            return False
+        return self._tokenizer.get_vocab() == other._tokenizer.get_vocab()
 
     def special_text(self, name: str) -> str | None:
         """Returns the text of a special token by its name in `settings`, or None."""

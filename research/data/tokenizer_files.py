@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from research.data.auto_tokenizer import GENERATION, TOKEN_IDS
 from research.data.tokenizer import (
     ByteTokenizer,
     CharacterTokenizer,
@@ -16,19 +17,27 @@ SPECIAL_TOKENS = ("bos_token", "eos_token", "pad_token")
 
 
 def write_tokenizer(tokenizer: Tokenizer, folder: Path) -> None:
-    """Writes `tokenizer.json` and `tokenizer_config.json` into an existing `folder`."""
+    """Writes `tokenizer.json` and `tokenizer_config.json` into an existing `folder`.
+
+    The tokenizer of a published model also has its `generation_config.json`.
+    """
     settings: dict[str, Any] = {"clean_up_tokenization_spaces": False}
     if isinstance(tokenizer, SubwordTokenizer):
         settings |= tokenizer.settings
+    settings.pop(TOKEN_IDS, None)
+    if generation := settings.pop(GENERATION, None):
+        (folder / "generation_config.json").write_text(json.dumps(generation, indent=2) + "\n")
     # The class of any tokenizer.json. Special classes would change it when they read it.
     settings["tokenizer_class"] = "PreTrainedTokenizerFast"
     (folder / "tokenizer.json").write_text(_to_huggingface(tokenizer), encoding="utf-8")
     (folder / "tokenizer_config.json").write_text(json.dumps(settings, indent=2) + "\n")
 
 
-def special_tokens(tokenizer: Tokenizer) -> dict[str, int]:
+def special_tokens(tokenizer: Tokenizer) -> dict[str, Any]:
     """Returns the entries of a model's `config.json` for the special tokens that exist."""
     tokens = {f"{name}_id": tokenizer.special(name) for name in SPECIAL_TOKENS}
+    if isinstance(tokenizer, SubwordTokenizer):
+        tokens |= tokenizer.settings.get(TOKEN_IDS, {})
     return {name: token for name, token in tokens.items() if token is not None}
 
 

@@ -15,7 +15,7 @@ from research.models import huggingface
 def check_tokenizer(place: str, data: Dataset) -> None:
     """Raises UserError if the weights at `place` belong to another tokenizer than `data` has."""
     source, tokenizer = huggingface.find_model(place), data.tokenizer
-    if tokenizer is None or tokenizer.to_json() != SubwordTokenizer.of_folder(source).to_json():
+    if not SubwordTokenizer.of_folder(source).has_tokens_of(tokenizer):
         raise UserError(
             f"the weights of {place} belong to its own tokenizer, but the data have another one: "
             f"use --data.tokenizer {place}"

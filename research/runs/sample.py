@@ -11,7 +11,8 @@ import numpy as np
 
 from research.algorithms import Functions
 from research.data import SubwordTokenizer, Tokenizer, tokenizer_from_json
-from research.data.chat import ChatConfig, ask
+from research.data.chat import ChatConfig
+from research.data.chat_template import ChatTemplate
 from research.errors import UserError
 from research.experiment import Experiment
 from research.models import TransformerConfig
@@ -50,7 +51,11 @@ def sample(
     hidden = [0] * len(prompts)  # characters of each text that are not shown
     if isinstance(data, ChatConfig):
         assert isinstance(tokenizer, SubwordTokenizer)
-        prompts = [ask(prompt, tokenizer, data.template) for prompt in prompts]
+        template = ChatTemplate(tokenizer, data.template)
+        prompts = [template.ask(prompt) for prompt in prompts]
+        if loaded.specification.example is None:  # up to version 0.3, training added this token
+            start = tokenizer.special_text("bos_token") or ""
+            prompts = [start + prompt.removeprefix(start) for prompt in prompts]
         hidden = [len(prompt) for prompt in prompts]
     show = _Stream(hidden[0]) if len(prompts) == 1 else None
     with jax.set_mesh(loaded.mesh):
@@ -65,6 +70,7 @@ def sample(
             longest_context(loaded),
             stop,
             show,
+            is_templated=isinstance(data, ChatConfig),
         )
     texts = [text[start:] for text, start in zip(texts, hidden, strict=True)]
     if show is None:
@@ -95,13 +101,15 @@ def texts_of(
     stop: Sequence[str] = (),
     show: Callable[[str], None] | None = None,
     programs: dict[str, Any] | None = None,
+    is_templated: bool = False,
 ) -> list[str]:
     """Returns `prompts`, each with generated text. `show` gets a single text while it grows.
 
     `context` is the number of tokens that the model can read (None: that of the data). `programs`
-    keeps the compiled programs for later calls, as for `generate`.
+    keeps the compiled programs for later calls, as for `generate`. Prompts from a chat template
+    (`is_templated`) already have their special tokens.
     """
-    begun = [tokenizer.begin(prompt) for prompt in prompts]
+    begun = [(tokenizer.encode if is_templated else tokenizer.begin)(prompt) for prompt in prompts]
     # Some tokenizers drop a space at the beginning. So the whole text is decoded, and cut.
     starts = [len(tokenizer.decode(tokens_of_prompt)) for tokens_of_prompt in begun]
     ends = _End(tokenizer, stop)
@@ -140,12 +148,15 @@ class _End:
     """Where a text ends: before the model's token for it, or before one of the user's texts."""
 
     def __init__(self, tokenizer: Tokenizer, stop: Sequence[str]):
-        self._token = tokenizer.special("eos_token")
+        end = tokenizer.special("eos_token")
+        self._tokens = [] if end is None else [end]
+        if isinstance(tokenizer, SubwordTokenizer):
+            self._tokens = tokenizer.ends()
         self._stop = stop
 
     def cut(self, tokens: np.ndarray) -> tuple[np.ndarray, bool]:
         """Returns `tokens` up to the end, and whether there is one."""
-        ends = np.flatnonzero(tokens == (-1 if self._token is None else self._token))
+        ends = np.flatnonzero(np.isin(tokens, self._tokens))
         return (tokens[: ends[0]], True) if len(ends) else (tokens, False)
 
     def cut_text(self, text: str) -> tuple[str, bool]:

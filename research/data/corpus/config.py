@@ -13,8 +13,12 @@ from research.data.coupling import OVERLAP
 from research.data.dataset import Dataset
 from research.data.source import Example, Source, map_arrays, read_one
 from research.data.text import TokenWindows, published_tokenizer
+from research.data.tokenizer import SubwordTokenizer
 from research.errors import UserError
+from research.parallel.saying import warn_once
 from research.paths import FilePath, PublishedModel
+
+GPT2_END = "<|endoftext|>"
 
 
 @dataclass(frozen=True)
@@ -56,11 +60,13 @@ class TokensConfig:
         tokenizer = published_tokenizer(self._tokenizer(corpora[0]))
         for corpus in corpora[1:]:
             other = published_tokenizer(self._tokenizer(corpus))
-            if other.to_json() != tokenizer.to_json():
+            if not tokenizer.has_tokens_of(other):
                 raise UserError(
                     f"{corpora[0].place} and {corpus.place} have different tokenizers: tokenize "
                     "one of them again, with --tokenizer"
                 )
+        for corpus in corpora:
+            _check_ends(corpus, tokenizer)
         train = [self._windows(corpus, "training") for corpus in corpora]
         validation = Joined([self._windows(corpus, "validation") for corpus in corpora])
         digests = "".join(corpus.digest for corpus in corpora)
@@ -104,6 +110,21 @@ class TokensConfig:
                 "shorter --data.context, another --data.validation-fraction, or more text"
             )
         return joined
+
+
+def _check_ends(corpus: Tokens, tokenizer: SubwordTokenizer) -> None:
+    """Warns of a folder whose documents lack the token for their end."""
+    if not corpus.place.is_dir() or not corpus.files or not len(corpus.files[-1]):
+        return
+    end = tokenizer.special("eos_token")
+    if end is None:  # up to version 0.3, the folder did not name GPT-2's token
+        spelled = tokenizer.encode(GPT2_END)
+        end = int(spelled[0]) if len(spelled) == 1 else None
+    if end is not None and corpus.files[-1][-1] != end:
+        warn_once(
+            f"the documents in {corpus.place} have no end token between them: repeat "
+            "`research tokenize` with the model's name as --tokenizer, into a new folder"
+        )
 
 
 class Joined:

@@ -9,7 +9,7 @@ from pathlib import Path
 from research.errors import UserError
 from research.parallel.outages import despite_outages
 
-TEXT_FILES = ("*.json", "*.jinja")
+TEXT_FILES = ("*.json", "*.jinja", "merges.txt", "vocab.txt", "tokenizer.model")
 """Files with the form of a model and its tokenizer."""
 
 WEIGHTS = ("model*.safetensors",)
