@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from research.algorithms import Algorithm, Synchronous
-from research.algorithms.synchronous.model_functions import ModelConfig
 from research.configuration import check, check_texts, choices
 from research.data import (
     ArraysConfig,
@@ -28,6 +27,7 @@ from research.data.corpus import TokensConfig
 from research.data.distillation import Distillation
 from research.errors import UserError
 from research.json_settings import Find, from_json, to_json
+from research.learner import ModelConfig
 from research.losses import (
     AbsoluteError,
     BinaryCrossEntropy,

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import islice
 from typing import Any, ClassVar, NamedTuple, Self
 
 import jax
@@ -19,12 +20,15 @@ import numpy as np
 import optax
 
 from research.algorithms.functions import Functions, State
-from research.algorithms.synchronous.model_functions import ModelConfig, ModelFunctions
 from research.data import Batches, Dataset, Source, evaluated_examples, evaluation_batches
+from research.data.source import read_rows
 from research.errors import UserError
 from research.evaluation.totals import Sums, evaluate, sums_of
+from research.learner import Learner, ModelConfig, num_rows
+from research.learner.evaluate import parts_of_evaluation
 from research.losses import CrossEntropy, Loss
 from research.optimizers import Optimizer, is_schedule_free, logged_learning_rate
+from research.optimizers.groups import first_match
 from research.parallel.batch_layout import BatchLayout, shared_batch
 from research.parallel.compilation import compile_on_all_processes
 from research.parallel.layout import abstract
@@ -51,32 +55,21 @@ class Setup(NamedTuple):
     """The secret keys of the run (None: new ones), for private algorithms."""
     loss: Loss = CrossEntropy()
 
-    def model_functions(
-        self, schedule: optax.Schedule | None = None, rate: optax.Schedule | None = None
-    ) -> ModelFunctions:
-        """Returns the functions of one model, for algorithms with several models along the mesh
-        axis `replica`.
+    def learner(
+        self,
+        schedule: optax.Schedule | None = None,
+        rate: optax.Schedule | None = None,
+        outside: tuple[str, ...] = ("replica",),
+        kind: type[Learner] = Learner,
+    ) -> Learner:
+        """Returns the learner of one model. The algorithm uses the mesh axes `outside` itself.
 
         `schedule` replaces the learning-rate schedule of the optimizer. `rate` replaces only the
         factor of the updates, while `schedule` is still logged as the learning rate.
         """
-        functions = self._model_functions(schedule, rate, ("replica",))
-        if is_schedule_free(functions.abstract_state.optimizer):
-            raise UserError(
-                "a schedule-free optimizer evaluates other parameters than it trains, and this "
-                "algorithm does not know them: use --algorithm synchronous, or another optimizer"
-            )
-        return functions
-
-    def whole_mesh(self) -> ModelFunctions:
-        """Returns the functions of one model that uses all axes of the mesh."""
-        return self._model_functions(None, None, ())
-
-    def _model_functions(
-        self, schedule: optax.Schedule | None, rate: optax.Schedule | None, outside: tuple[str, ...]
-    ) -> ModelFunctions:
         specification = self.data.specification
-        return ModelFunctions(
+        factors = getattr(self.optimizer, "rate_factors", {})
+        learner = kind(
             self.model,
             replace(specification, example=specification.example_of(self.data.unit)),
             self.optimizer.build(self.steps, rate or schedule),
@@ -87,7 +80,29 @@ class Setup(NamedTuple):
             self.pipeline,
             outside,
             self.loss,
+            lambda name: factors.get(first_match(factors, name)) == 0,
         )
+        if outside and is_schedule_free(learner.abstract_state.optimizer):
+            raise UserError(
+                "a schedule-free optimizer evaluates other parameters than it trains, and this "
+                "algorithm does not know them: use --algorithm synchronous, or another optimizer"
+            )
+        return learner
+
+    def model_functions(
+        self, schedule: optax.Schedule | None = None, rate: optax.Schedule | None = None
+    ) -> Any:
+        """Returns `learner(schedule, rate)`, which is also the `Functions` of its synchronous
+        training."""
+        from research.compatibility.model_functions import ModelFunctions
+
+        return self.learner(schedule, rate, kind=ModelFunctions)
+
+    def whole_mesh(self) -> Any:
+        """Returns `model_functions()` for a model that uses all axes of the mesh."""
+        from research.compatibility.model_functions import ModelFunctions
+
+        return self.learner(outside=(), kind=ModelFunctions)
 
 
 class Training:
@@ -98,8 +113,6 @@ class Training:
     """The privacy budget, and the part that is spent, if the algorithm is private."""
     mean_client_steps: float | None = None
     """Local steps of a client in a step of the run, averaged over clients, if there are clients."""
-    deterministic: bool = False
-    """Whether programs for GPUs are compiled to give the same bits in every run."""
 
     def __init__(
         self,
@@ -108,17 +121,29 @@ class Training:
         batches: Callable[[], Any],
         batch_layout: BatchLayout,
         evaluation_layout: BatchLayout | None = None,
+        rows_at_once: int | None = None,
     ):
         """`batches()` is called when the first batch is needed. It returns an object with the
-        interface of `Batches`."""
+        interface of `Batches`. `rows_at_once` is the number of examples whose activations a step
+        holds at the same time, on all devices (None: a microbatch)."""
         self.setup, self.functions = setup, functions
         self.data = setup.data
         self._make_batches = batches
         self.batch_layout = batch_layout
         self.evaluation_layout = evaluation_layout or batch_layout
+        self.rows_at_once = rows_at_once or setup.batch_size // setup.optimizer.microbatches
         self.compiling_seconds = 0.0  # of the step
         self._program: Any = None
-        self._compiled: dict[str, Any] = {}
+        self._compiled: dict[Any, Any] = {}
+
+    @property
+    def deterministic(self) -> bool:
+        """Whether programs for GPUs are compiled to give the same bits in every run."""
+        return self.functions.single.compiler.deterministic
+
+    @deterministic.setter
+    def deterministic(self, value: bool) -> None:
+        self.functions.single.compiler.deterministic = value
 
     # Training -----------------------------------------------------------------------------------
 
@@ -209,11 +234,35 @@ class Training:
         results. `metrics` are those of the test split."""
         return {}, []
 
+    @cached_property
+    def evaluation_part(self) -> BatchLayout:
+        """The part of an evaluation's batch that is computed at once. It needs no more memory than
+        a training step."""
+        layout, learner = self.evaluation_layout, self.functions.single
+        if layout.count <= self.rows_at_once or learner.loss.compares_examples:
+            return layout
+        devices = layout.count // layout.sharding.shard_shape((layout.count,))[0]
+        if self.setup.mesh.shape["stage"] > 1:  # a pipeline divides each part again
+            devices *= learner.microbatches
+        affordable = learner.affordable_rows(self.rows_at_once)
+        parts = parts_of_evaluation(layout.count, devices, affordable)
+        return BatchLayout.of(layout.sharding, layout.count // parts)
+
     def evaluation_batches(self, source: Source, limit: int = 0) -> Iterator[dict[str, jax.Array]]:
-        """Yields the batches of `source` for an evaluation, on the devices."""
-        layout = self.evaluation_layout
-        parts = evaluation_batches(source, layout.count, layout.local_rows, limit)
-        return map(layout.place, parts)
+        """Yields the examples of `source` for an evaluation, on the devices. `limit` counts batches
+        of `evaluation_layout`, each of which may come in several parts."""
+        layout = self.evaluation_part
+        limit *= self.evaluation_layout.count // layout.count
+        chosen = evaluated_examples(len(source), layout.count, limit)
+        whole, rest = divmod(len(chosen), layout.count)
+        batches = evaluation_batches(source, layout.count, layout.local_rows, limit)
+        if not (rest and self.setup.loss.needs_whole_batch):
+            yield from map(layout.place, batches)
+            return
+        yield from map(layout.place, islice(batches, whole))
+        # Padding would change this loss, so all devices get the last examples as they are.
+        last = BatchLayout.of(self.functions.replicated, rest)
+        yield last.place(read_rows(source, chosen[-rest:]))
 
     def sums_of_examples(
         self, state: State, source: Source, limit: int = 0
@@ -228,10 +277,10 @@ class Training:
         """Returns the function `name` of `functions`. It is compiled at its first call."""
 
         def compiled(state: Any, batch: dict[str, jax.Array]) -> Any:
-            if name not in self._compiled:
+            if (key := (name, num_rows(batch))) not in self._compiled:
                 lowered = getattr(self.functions, name).lower(state, batch)
-                self._compiled[name] = compile_on_all_processes(lowered, self.deterministic)
-            return self._compiled[name](state, batch)
+                self._compiled[key] = compile_on_all_processes(lowered, self.deterministic)
+            return self._compiled[key](state, batch)
 
         return compiled
 
@@ -313,6 +362,8 @@ def on_shared_batches(
     """Returns a training whose steps have one batch of the whole data set, split over the mesh.
     `kind` is its class."""
     layout = shared_batch(setup.mesh, setup.batch_size, setup.optimizer.microbatches, per_device)
-    return kind(
+    training = kind(
         setup, functions, lambda: Batches(setup.data.train, setup.batch_size, setup.seed), layout
     )
+    training.rows_at_once //= per_device
+    return training

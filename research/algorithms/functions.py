@@ -1,8 +1,8 @@
 """The interface of the compiled functions of all algorithms.
 
 The training loop calls `init` and `step`. The commands `evaluate`, `sample`, `export` and `inspect`
-call the others. Each family of algorithms has a subclass, which sets the attributes below and
-overrides methods.
+call the others. Each family of algorithms has a subclass, which holds a `Learner`, writes
+`_initial` and `_step`, and calls `define`.
 """
 
 from collections.abc import Callable
@@ -10,8 +10,12 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.sharding import NamedSharding, PartitionSpec
 
 from research.communication.expected import Expected
+from research.learner import Batch, Learner, StepMetrics
+from research.learner.stack import replica_at, stack_copies
+from research.parallel.layout import abstract
 
 Tree = Any
 State = Any
@@ -21,7 +25,7 @@ class Functions:
     """Functions of a training state on one mesh. Call them within `jax.set_mesh(mesh)`."""
 
     init: Any
-    """`init()`: returns the initial state."""
+    """`init(weights=None)`: returns the initial state. See `Learner.start` for the `weights`."""
     step: Any
     """`step(state, batch)`: returns the next state, and the metrics of the step."""
     evaluate: Any
@@ -39,14 +43,45 @@ class Functions:
     """Sharding of every array of the state."""
     abstract_state: Any
     """Shapes and shardings of the state."""
+    copies: int | None = None
+    """Size of the leading axis of the state's parameters, if it has several models."""
 
-    def __init__(self, single: Any):
-        """`single` are the functions of a single model (`ModelFunctions`)."""
+    def __init__(self, single: Learner):
+        """`single` is the learner of a single model."""
         self.single = single
         self.mesh = single.mesh
         self.specification = single.specification
         self.structure = single.structure
         self.jit = single.jit
+        self.replicated: Any = NamedSharding(single.mesh, PartitionSpec())
+
+    def _initial(self, weights: Tree = None) -> State:
+        """Returns the state before the first step."""
+        return self.single.init(weights)
+
+    def _step(self, state: State, batch: Batch) -> tuple[State, StepMetrics]:
+        """Returns the next state, and the metrics of the step."""
+        return self.single.update(state, batch)
+
+    def _evaluated(self, state: State) -> tuple[Tree, Tree]:
+        """Returns the parameters and buffers that evaluations use."""
+        return self.single.trained(state), state.buffers
+
+    def define(self, shapes: State, shardings: State, of_metrics: Any = None) -> None:
+        """Sets the attributes above for a state with these `shapes` and `shardings`. `of_metrics`
+        is the sharding of a step's metrics (None: replicated)."""
+        self.shardings, self.abstract_state = shardings, abstract(shapes, shardings)
+        self.init = jax.jit(self._initial, out_shardings=shardings)
+        results = shardings, of_metrics or self.replicated
+        self.step = self.jit(self._step, donate_argnums=0, out_shardings=results)
+        self.evaluate = self.jit(self._evaluate, out_shardings=self.replicated)
+        self.evaluate_each = self.jit(self._evaluate_each, out_shardings=self.replicated)
+
+    def _evaluate(self, state: State, batch: Batch) -> Any:
+        return self.single.totals(*self._evaluated(state), batch)
+
+    def _evaluate_each(self, state: State, batch: Batch) -> Any:
+        return self.single.totals_of_each(*self._evaluated(state), batch)
 
     def model(self, state: State) -> Any:
         """Returns the trained model, which can be called on inputs [batch, ...]."""
@@ -59,14 +94,18 @@ class Functions:
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Converts parameters from the layout of the model to the layout of the state: the inverse
         of `parameters`."""
-        return self.single.to_pipeline_layout(parameters)
+        parameters = self.single.to_pipeline_layout(parameters)
+        return parameters if self.copies is None else stack_copies(parameters, self.copies)
 
     def with_parameters(self, state: State, parameters: Tree) -> State:
-        """Returns the initial `state` with other `parameters`, which are in the layout of the
-        state."""
-        # Some optimizers, such as Prodigy, remember the parameters from which they start.
-        init = jax.jit(self.single.optimizer.init, out_shardings=self.shardings.optimizer)
-        return state._replace(parameters=parameters, optimizer=init(parameters))
+        """Returns the initial state with other `parameters`, which are in the layout of the state.
+        Optimizers and rules start from those of the first model."""
+        if self.copies is None:
+            return self.init(parameters)
+        state = self.init(replica_at(parameters, 0))
+        pairs = zip(jax.tree.leaves(state.parameters), jax.tree.leaves(parameters), strict=True)
+        given = {id(old): new for old, new in pairs}
+        return jax.tree.map(lambda leaf: given.get(id(leaf), leaf), state)
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns the inputs of `step` (from 0) that are not in its batch. They are replicated on

@@ -24,13 +24,14 @@ from research.aggregation import Stage
 from research.aggregation.stages import StackedUpdates, check_chain
 from research.algorithms.federated.aggregation import Aggregation, build_chain
 from research.algorithms.federated.server import Server, difference
-from research.algorithms.replicas_on_a_device import check_divides, stack_copies
 from research.algorithms.replicated.on_devices import is_finite, step_on_devices, where
 from research.algorithms.replicated.replicated import ReplicatedAlgorithm
 from research.algorithms.replicated.rule import unchanged
 from research.communication import Replicas, StepContext, sent
 from research.communication.replicas import DEVICE
 from research.errors import UserError
+from research.learner.program import Compiler
+from research.learner.stack import check_divides, stack_copies
 from research.parallel.mesh import MeshConfig
 
 Tree = Any
@@ -83,7 +84,7 @@ class ReplicatedLoop:
         shardings: Any = LoopState(whole, by_replica)  # type: ignore[arg-type]
         self.init = jax.jit(self._initial, out_shardings=shardings)
         """`init(parameters)` returns the state of replicas that all begin with `parameters`."""
-        self.step = jax.jit(self._next, donate_argnums=0, out_shardings=(shardings, whole))
+        self.step = Compiler().jit(self._next, donate_argnums=0, out_shardings=(shardings, whole))
         """`step(state, batch)` returns the next state, and the metrics averaged over replicas. Each
         replica gets a part of the rows of every array in `batch`."""
         self.parameters = jax.jit(self._mean, out_shardings=whole)
@@ -181,8 +182,7 @@ class FederatedLoop:
         check_chain(self._aggregation.stages)
         self._start, self._step = init, step
         self._optimizer = server_optimizer or optax.sgd(1.0)
-        self._prepare = jax.jit(self._sent)
-        self._finish = jax.jit(self._update)
+        self._prepare, self._finish = map(Compiler().jit, (self._sent, self._update))
 
     def init(self, parameters: Tree) -> ServerState:
         """Returns the server before the first round."""

@@ -22,11 +22,13 @@ def examples_have_bounded_influence(trial: Trial) -> Iterator[str]:
     weights = np.ones(count, np.float32)
     bound = float(np.linalg.norm(state.bounds)) * ROUNDING
     with jax.set_mesh(trial.alone.mesh):
-        compiled, key = jax.jit(functions.clipped_sum), jax.random.key(0)
+        compiled, key = functions.jit(functions.clipped_sum), jax.random.key(0)
 
         def clipped_sum(weights: np.ndarray) -> np.ndarray:
             batch = training.batch_layout.place(rows | {"weights": weights})
-            gradients = compiled(state.parameters, state.bounds, batch, key).gradients
+            gradients = compiled(
+                state.parameters, state.bounds, batch, key, state.buffers
+            ).gradients
             return np.concatenate([np.ravel(x) for x in jax.tree.leaves(jax.device_get(gradients))])
 
         whole = clipped_sum(weights)

@@ -60,7 +60,7 @@ def _programs(run: RunSetup) -> Iterator[tuple[str, Callable[[], Any], bool]]:
 
 
 def _lower_evaluation(training: Training) -> Any:
-    functions, layout = training.functions, training.evaluation_layout
+    functions, layout = training.functions, training.evaluation_part
     rows = next(evaluation_batches(training.data.train, layout.count, [0], limit=1))
     return functions.evaluate.lower(functions.abstract_state, layout.abstract(rows))
 

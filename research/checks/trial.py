@@ -88,7 +88,7 @@ class Trial:
         """Returns the outputs of the trained model in evaluation. Compiles it anew."""
         functions, mesh = self.alone.training.functions, self.alone.mesh
         with jax.set_mesh(mesh):
-            outputs = jax.jit(lambda state, inputs: functions.model(state)(inputs))(
+            outputs = functions.jit(lambda state, inputs: functions.model(state)(inputs))(
                 self.steps_alone.state, inputs
             )
         return [np.asarray(leaf) for leaf in jax.tree.leaves(outputs)]

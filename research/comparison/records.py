@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from research.algorithms import Algorithm
-from research.algorithms.synchronous.model_functions import ModelConfig
 from research.configuration import nearest
 from research.cost.goodput import Assumptions
 from research.errors import UserError
 from research.experiment import Experiment
+from research.learner import ModelConfig
 from research.optimizers import Optimizer, ScheduledOptimizer, with_learning_rate
 from research.user_code.modules import load_file
 from research.user_code.source import source_of

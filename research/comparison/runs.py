@@ -24,6 +24,7 @@ from research.comparison.records import Comparison, Method, Size, run_name, sett
 from research.data import load_data, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
+from research.models.any_module import abstract_module
 from research.parallel.locks import try_lock
 from research.plots.communication import read_run
 from research.reproduction.reproduce import finish
@@ -257,5 +258,5 @@ def train_run(run: PlannedRun, path: Path, command: str = "") -> RunResult:
 
 def _num_parameters(experiment: Experiment, folder: RunFolder) -> int:
     specification = shapes_of_run(folder.read("data")).specification
-    model = nnx.eval_shape(lambda: experiment.model.build(specification, nnx.Rngs(0)))
+    model = abstract_module(experiment.model, specification)
     return sum(leaf.size for leaf in jax.tree.leaves(nnx.state(model, nnx.Param)))

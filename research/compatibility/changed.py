@@ -14,7 +14,7 @@ MEMBERS = {
     "algorithms.federated.state:FederatedState": "shared=server",
     "algorithms.federated.state:Population": "minimum=min_clients",
     "algorithms.private.private_functions:PrivateState": "past=past_noise",
-    "algorithms.synchronous.model_functions:ModelFunctions": "merged=module updated=update",
+    "compatibility.model_functions:ModelFunctions": "merged=module updated=update",
     "communication:Replicas": "seats=per_device sum_inside=sum_in_group trade=all_to_all "
     "sum_of_groups=sum_over_groups",
     "communication:StepContext": "each=map_leaves living=num_alive own_key=replica_key",

@@ -7,7 +7,7 @@ from typing import Any
 import jax.numpy as jnp
 
 from research.algorithms import Functions
-from research.algorithms.synchronous.model_functions import ModelFunctions
+from research.learner import Learner
 from research.models.model import LAYERS
 from research.parallel.layout import LAYOUT, axes_of_spec
 from research.parallel.schedules import PipelineConfig
@@ -29,7 +29,7 @@ class Step:
         return cls(functions, model, functions.rows_of_a_model(batch), pipeline)
 
     @property
-    def single(self) -> ModelFunctions:
+    def single(self) -> Learner:
         """The functions of one model."""
         return self.functions.single
 

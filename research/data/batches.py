@@ -18,7 +18,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from research.data.source import Example, Source, read_rows
+from research.data.source import Example, Source, read_rows, weighted
 from research.errors import UserError
 
 ROUNDS = 8
@@ -108,7 +108,8 @@ def evaluation_batches(
     """Yields every example once, in order, in batches of equal size.
 
     Each batch contains only the given `rows`, and every leaf is `[len(rows), ...]`. The leaf
-    `weights`, float32 `[len(rows)]`, is 1 for examples and 0 for padding in the last batch.
+    `weights`, float32 `[len(rows)]`, is 0 for padding in the last batch, and 1 for examples without
+    weights of their own.
 
     `limit` is the maximum number of batches (0: no limit). Their examples are spread evenly over
     the source, because the first ones may all come from the same file.
@@ -120,7 +121,7 @@ def evaluation_batches(
         positions = start + rows
         weights = (positions < len(chosen)).astype(np.float32)
         examples = read_rows(source, chosen[np.minimum(positions, len(chosen) - 1)])
-        yield {**examples, "weights": weights}
+        yield weighted(examples, weights)
 
 
 def evaluated_examples(count: int, batch: int, limit: int = 0) -> np.ndarray:

@@ -16,7 +16,7 @@ import numpy as np
 
 from research.data.dataset import Dataset
 from research.data.random_streams import RandomStreams
-from research.data.source import Example, Source, map_arrays, read_one, read_rows
+from research.data.source import Example, Source, map_arrays, read_one, read_rows, weighted
 from research.errors import UserError
 
 CANARIES = 17
@@ -66,7 +66,7 @@ class Canaries:
             array[is_included] = contents[canary[is_included]]
 
         map_arrays(insert, {name: examples[name] for name in self.contents}, self.contents)
-        return examples | {"weights": (~is_excluded).astype(np.float32)}
+        return weighted(examples, (~is_excluded).astype(np.float32))
 
     def as_source(self) -> list[Example]:
         """Returns the canaries only, including those that are not in the training set."""

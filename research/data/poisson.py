@@ -24,7 +24,7 @@ import numpy as np
 from research.data.batches import PREFETCHED_STEPS, read_ahead
 from research.data.random_streams import RandomStreams
 from research.data.secret_sampling import Keys, poisson_sample
-from research.data.source import Example, Source, read_rows
+from research.data.source import Example, Source, read_rows, weighted
 
 TAIL = 1e-20
 """Maximum probability per step that more examples are sampled than fit into the batch."""
@@ -86,7 +86,7 @@ class PoissonBatches:
         padded = np.append(sampled, 0)
         examples = read_rows(self.source, padded[np.minimum(position, len(sampled))])
         # The source can have its own weights, such as 0 for canaries that are not included.
-        return {**examples, "weights": weights * examples.get("weights", np.float32(1))}
+        return weighted(examples, weights)
 
     def iterate(
         self, start: int, rows: Sequence[int] | np.ndarray

@@ -55,6 +55,15 @@ def map_arrays(function: Callable[..., Any], example: Any, *others: Any) -> Any:
     return function(example, *others)
 
 
+def weighted(examples: Example, factors: Any) -> Example:
+    """Returns `examples` with their `weights` multiplied by `factors` [examples]. Examples without
+    weights count as 1."""
+    own = examples.get("weights")
+    if own is not None:
+        factors = factors.reshape(-1, *[1] * (own.ndim - 1)) * own.astype(np.float32)
+    return {**examples, "weights": factors}
+
+
 def split_first_axis(examples: Example, shape: tuple[int, ...]) -> Example:
     """Returns `examples` whose first axis is split into several axes, with the sizes `shape`."""
     return map_arrays(lambda array: array.reshape(*shape, *array.shape[1:]), examples)

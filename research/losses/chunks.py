@@ -53,12 +53,36 @@ def totals_of_head(loss: Loss, model: Transformer, x: jax.Array, batch: Batch) -
     count = num_chunks(loss, model, batch)
     if count == 1:
         return loss.totals(model.read(x), batch)
+    return _totals(loss, *_chunks_of_tokens(model, x, batch, count))
+
+
+def totals_of_each_of_head(loss: Loss, model: Transformer, x: jax.Array, batch: Batch) -> Totals:
+    """Returns `loss.totals_of_each(model.read(x), batch)` in chunks, for evaluations."""
+    features, head, tokens = _chunks_of_tokens(model, x, batch, num_chunks(loss, model, batch))
+
+    def of_chunk(chunk: tuple[jax.Array, Batch]) -> Totals:
+        features, tokens = chunk
+        return jax.vmap(jax.vmap(loss.totals_of_each))(_logits(features, head), tokens)
+
+    def sum_by_example(terms: jax.Array) -> jax.Array:  # [count, parts, tokens] to [batch]
+        terms = jnp.moveaxis(terms, 0, 2).reshape(*terms.shape[1:3], -1)
+        (rows, length), parts = batch["targets"].shape, terms.shape[:2]
+        terms = terms[..., : rows * length // math.prod(parts)]
+        return jnp.sum(terms.reshape(*parts, rows // parts[0], -1), axis=(1, 3)).reshape(rows)
+
+    return jax.tree.map(sum_by_example, jax.lax.map(of_chunk, (features, tokens)))
+
+
+def _chunks_of_tokens(
+    model: Transformer, x: jax.Array, batch: Batch, count: int
+) -> tuple[jax.Array, jax.Array, Batch]:
+    """Returns the features in `count` chunks, the head, and the targets and weights in chunks."""
     features, head = model.features_and_head(x)
     targets = batch["targets"]
     weights = batch.get("weights", jnp.ones(len(targets))).reshape(len(targets), -1)
     tokens = {"targets": targets, "weights": jnp.broadcast_to(weights, targets.shape)}
     features, tokens = jax.tree.map(partial(_into_chunks, count=count), (features, tokens))
-    return _totals(loss, features, head, tokens)
+    return features, head, tokens
 
 
 def _parts(axis: str, size: int) -> int:

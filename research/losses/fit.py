@@ -13,10 +13,12 @@ from research.errors import UserError
 from research.json_settings import is_shipped
 from research.losses.binary_cross_entropy import BinaryCrossEntropy
 from research.losses.cross_entropy import CrossEntropy
-from research.losses.function import LossFunction, examined
-from research.losses.loss import Loss
+from research.losses.examination import ROWS, examined
+from research.losses.function import FunctionLoss, LossFunction
+from research.losses.loss import Loss, TargetLoss
 from research.losses.regression import SquaredError
-from research.models.any_module import Structure, forward
+from research.models.any_module import Structure, abstract_module, forward
+from research.models.modes import name_of
 from research.models.specification import Specification
 
 
@@ -41,12 +43,21 @@ def fitting_loss(
     loss = usual_loss(specification) if choice is None else choice
     if isinstance(loss, CrossEntropy) and loss.ignore is None:
         loss = replace(loss, ignore=specification.ignored)
-    if is_shipped(type(model)) and isinstance(loss, Loss) and is_shipped(type(loss)):
+    if is_shipped(type(model)) and isinstance(loss, Loss) and not _is_own(loss):
         return loss
-    outputs = _outputs(model, specification)
-    batch = specification.batch(2)
-    if not isinstance(loss, Loss):
-        return examined(loss, outputs, batch)
+    module = _module(model, specification)
+    if isinstance(loss, FunctionLoss) or not isinstance(loss, Loss):
+        return _function_loss(loss, module, specification)
+    outputs, batch = _outputs(module, specification, 2), specification.batch(2)
+    if (
+        not _is_own(loss)
+        and isinstance(loss, TargetLoss)
+        and not isinstance(outputs, jax.ShapeDtypeStruct)
+    ):
+        raise UserError(
+            f"{name_of(module)} returns a {type(outputs).__name__}, and --loss {loss.name} needs "
+            "one array: return one, or write a function loss(outputs, batch)"
+        )
     jax.eval_shape(loss.totals, outputs, batch)  # raises UserError for wrong shapes
     classes = jax.tree.leaves(outputs)[0].shape[-1]
     if isinstance(loss, CrossEntropy) and classes < specification.outputs:
@@ -57,21 +68,46 @@ def fitting_loss(
     return loss
 
 
-def _outputs(model: Any, specification: Specification) -> Any:
-    """Returns the shapes of the outputs of `model` for a batch of two examples."""
-    name = type(model).__name__
-    batch = specification.batch(2)
-    shapes = jax.tree.map(lambda leaf: f"{leaf.dtype} {leaf.shape}", batch["inputs"])
-    try:
-        module = nnx.eval_shape(lambda: model.build(specification, nnx.Rngs(0)))
-    except Exception as error:
-        raise _explained(f"{name}.build fails", error) from error
-    if not isinstance(module, nnx.Module):
+def _is_own(loss: Loss) -> bool:
+    return isinstance(loss, FunctionLoss) or not is_shipped(type(loss))
+
+
+def _function_loss(
+    choice: FunctionLoss | LossFunction, module: nnx.Module, specification: Specification
+) -> FunctionLoss:
+    """Returns the loss of a user's function, which knows what it needs of a batch."""
+    is_stated = isinstance(choice, FunctionLoss)
+    loss = choice if isinstance(choice, FunctionLoss) else FunctionLoss(choice)
+    outputs, others = (_outputs(module, specification, rows) for rows in (ROWS, ROWS + 1))
+    pairs = enumerate(zip(jax.tree.leaves(outputs), jax.tree.leaves(others), strict=True))
+    shared = tuple(i for i, (a, b) in pairs if a.shape[:1] + b.shape[:1] != (ROWS, ROWS + 1))
+    parameters, batch = nnx.to_pure_dict(nnx.state(module, nnx.Param)), specification.batch(ROWS)
+    loss = examined(replace(loss, shared_outputs=shared), outputs, batch, parameters, is_stated)
+    weights = batch.get("weights")
+    is_stuck = weights is not None and (loss.needs_whole_batch or weights.ndim > 1)
+    if is_stuck and not loss.takes_weights:
         raise UserError(
-            f"{name}.build returns a {type(module).__name__}, but must return a Flax nnx.Module"
+            f"the data have `weights`, which cannot be applied to the sums of {loss.name}: give it "
+            "a parameter `weights`, and multiply its terms by them"
         )
+    return loss
+
+
+def _module(model: Any, specification: Specification) -> nnx.Module:
+    try:
+        return abstract_module(model, specification)
+    except Exception as error:
+        raise _explained(f"{type(model).__name__}.build fails", error) from error
+
+
+def _outputs(module: nnx.Module, specification: Specification, rows: int) -> Any:
+    """Returns the shapes of the outputs of `module` for a batch of `rows` examples."""
+    batch = specification.batch(rows)
+    shapes = jax.tree.map(lambda leaf: f"{leaf.dtype} {leaf.shape}", batch["inputs"])
     structure = Structure(module)
-    states = nnx.to_pure_dict(structure.parameters), nnx.to_pure_dict(structure.buffers)
+    states = tuple(
+        map(nnx.to_pure_dict, (structure.parameters, structure.buffers, structure.frozen))
+    )
     try:
         return jax.eval_shape(
             lambda states, inputs, keys: forward(
@@ -79,10 +115,10 @@ def _outputs(model: Any, specification: Specification) -> Any:
             )[0],
             states,
             batch["inputs"],
-            jax.eval_shape(lambda: jax.random.split(jax.random.key(0), 2)),
+            jax.eval_shape(lambda: jax.random.split(jax.random.key(0), rows)),
         )
     except Exception as error:
-        kind = type(module).__name__
+        kind = name_of(module)
         raise _explained(f"{kind} fails for a batch with inputs {shapes}", error) from error
 
 

@@ -5,22 +5,26 @@
         return errors.sum(), errors.size, {}
 
 The function returns the sum of the losses over the batch, the number of targets, and the sums of
-other metrics by name. Batches can contain padding: examples that only fill up a device. The
-function need not know: if its sums are those of the single examples, padding is left out here.
+other metrics by name. It may have further parameters:
 
-A function that compares the examples of a batch, such as a contrastive loss, cannot be split like
-that. If it has a third parameter, it receives the weights [batch], which are 0 for padding.
-Otherwise, batches with padding do not count.
+    parameters      those of the model, as a nested dict (also called `params`)
+    key             a random key (also called `rng`)
+    any other name  the weights of the examples [batch], which are 0 for padding
+
+Batches can contain padding: examples that only fill up a device. A function without weights need
+not know. If its sums are those of the single examples, padding is left out here. Otherwise it gets
+the batch's own examples again in place of the padding, and its sums are scaled down.
 """
 
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
+from flax import nnx
 
 from research.errors import UserError
 from research.losses.loss import Batch, Loss, Totals
@@ -28,8 +32,7 @@ from research.losses.loss import Batch, Loss, Totals
 LossFunction = Callable[..., tuple[Any, Any, dict[str, Any]]]
 RESERVED = ("loss", "targets", "gradient_norm", "parameter_norm", "learning_rate", "step")
 """Names of other metrics."""
-RELATIVE = 1e-3
-"""Tolerance of the comparison with the sums of single examples, in float32."""
+PARAMETERS, KEYS = ("parameters", "params"), ("key", "rng")
 
 
 @dataclass(frozen=True)
@@ -38,31 +41,83 @@ class FunctionLoss(Loss):
 
     function: LossFunction
     compares_examples: bool = field(default=False, kw_only=True)  # type: ignore[misc]
+    shared_outputs: tuple[int, ...] = field(default=(), kw_only=True)
+    """Positions of the model's outputs that belong to the whole batch, such as scalars."""
+
+    @property
+    def _further(self) -> list[str]:
+        return list(inspect.signature(self.function).parameters)[2:]
+
+    @property
+    def _name_of_weights(self) -> str | None:
+        return next((name for name in self._further if name not in PARAMETERS + KEYS), None)
 
     @property
     def takes_weights(self) -> bool:
-        """Whether the function has a third parameter, for the weights of the examples."""
-        return len(inspect.signature(self.function).parameters) > 2
+        """Whether the function has a parameter for the weights of the examples."""
+        return self._name_of_weights is not None
+
+    @property
+    def uses_key(self) -> bool:  # type: ignore[override]
+        return any(name in KEYS for name in self._further)
+
+    @property
+    def uses_model(self) -> bool:
+        return any(name in PARAMETERS + KEYS for name in self._further)
+
+    @property
+    def needs_whole_batch(self) -> bool:
+        return self.compares_examples or bool(self.shared_outputs)
+
+    def of_model(self, module: Any, keys: jax.Array | None) -> Loss:
+        if not self.uses_model:
+            return self
+        return self.given(nnx.to_pure_dict(nnx.state(module, nnx.Param)), keys)
+
+    def given(self, parameters: Any, keys: jax.Array | None) -> "FunctionLoss":
+        """Returns the loss for these `parameters`, and for a batch with these `keys` [batch]."""
+        return _GivenLoss(**vars(self), parameters=parameters, keys=keys)
+
+    def _arguments(self, row: Any = 0) -> dict[str, Any]:
+        """Returns the function's parameters and key, for a batch that begins with `row`."""
+        return {}
 
     def totals(self, outputs: Any, batch: Batch) -> Totals:
         weights = batch.get("weights")
-        batch = {name: leaf for name, leaf in batch.items() if name != "weights"}
-        if self.takes_weights:
-            count = len(jax.tree.leaves(batch)[0])
-            weights = jnp.ones((count,), jnp.float32) if weights is None else weights
-            return self._call(outputs, batch, weights)
-        if weights is None:
+        if self.takes_weights or weights is None:
             return self._call(outputs, batch)
-        if self.compares_examples:
-            is_complete = jnp.all(weights > 0)
-            return jax.tree.map(
-                lambda total: jnp.where(is_complete, total, 0), self._call(outputs, batch)
-            )
-        each = self.totals_of_each(outputs, batch)
-        return jax.tree.map(lambda term: jnp.sum(jnp.where(weights > 0, weights * term, 0)), each)
+        if not self.needs_whole_batch:
+            return jax.tree.map(jnp.sum, self.totals_of_each(outputs, batch))
+        count = jnp.sum(weights > 0)
+        rows = jnp.argsort(weights <= 0)[jnp.arange(len(weights)) % jnp.maximum(count, 1)]
+        leaves, structure = jax.tree.flatten(outputs)
+        leaves = [x if i in self.shared_outputs else x[rows] for i, x in enumerate(leaves)]
+        batch = jax.tree.map(lambda leaf: leaf[rows], batch)
+        totals = self._call(jax.tree.unflatten(structure, leaves), batch)
+        return jax.tree.map(partial(_scaled, jnp.mean(weights)), totals)
 
-    def _call(self, outputs: Any, batch: Batch, *weights: jax.Array) -> Totals:
-        result = self.function(outputs, batch, *weights)
+    def totals_of_each(self, outputs: Any, batch: Batch) -> Totals:
+        if self.needs_whole_batch:
+            return super().totals_of_each(outputs, batch)  # raises UserError
+
+        def of_one(row: jax.Array, outputs: Any, example: Batch) -> Totals:
+            totals = self._call(*jax.tree.map(lambda leaf: leaf[None], (outputs, example)), row)
+            if self.takes_weights or "weights" not in example:
+                return totals
+            return jax.tree.map(partial(_scaled, example["weights"]), totals)
+
+        return jax.vmap(of_one)(jnp.arange(len(jax.tree.leaves(batch)[0])), outputs, batch)
+
+    def _call(self, outputs: Any, batch: Batch, row: Any = 0) -> Totals:
+        weights = batch.get("weights", jnp.ones(len(jax.tree.leaves(batch)[0]), jnp.float32))
+        batch = {name: leaf for name, leaf in batch.items() if name != "weights"}
+        arguments = self._arguments(row)
+        if self._name_of_weights is None:
+            result = self.function(outputs, batch, **arguments)
+        elif self._further[0] == self._name_of_weights and self._name_of_weights != "weights":
+            result = self.function(outputs, batch, weights, **arguments)
+        else:
+            result = self.function(outputs, batch, **arguments, **{self._name_of_weights: weights})
         if not isinstance(result, tuple) or len(result) != 3 or not isinstance(result[2], dict):
             raise UserError(
                 f"the loss {self.name} must return (sum, count, metrics), where metrics is a dict "
@@ -88,35 +143,19 @@ class FunctionLoss(Loss):
         return getattr(self.function, "__name__", type(self.function).__name__)
 
 
-def examined(function: LossFunction, outputs: Any, batch: Batch) -> FunctionLoss:
-    """Returns the loss of `function`, and finds out whether it compares examples.
+@dataclass(frozen=True)
+class _GivenLoss(FunctionLoss):
+    """A `FunctionLoss` within one traced forward pass."""
 
-    It computes the loss of random numbers with the shapes of `outputs` and `batch`, for all
-    examples together and for each one. Raises UserError if the function fails.
-    """
-    loss = FunctionLoss(function)
-    random = np.random.default_rng(0)
-    outputs, batch = jax.tree.map(lambda leaf: _random(random, leaf), (outputs, batch))
-    try:
-        together = jax.jit(loss.totals)(outputs, batch)
-        each = jax.jit(loss.totals_of_each)(outputs, batch)
-    except UserError:
-        raise
-    except Exception as error:
-        shapes = jax.tree.map(lambda leaf: leaf.shape, (outputs, batch.get("targets")))
-        reason = str(error).strip().split("\n")[0]
-        raise UserError(
-            f"the loss {loss.name} fails for outputs {shapes[0]} and targets {shapes[1]}: "
-            f"{type(error).__name__}: {reason}"
-        ) from error
-    sums = jax.tree.map(lambda term: jnp.sum(term, axis=0), each)
-    pairs = zip(jax.tree.leaves(together), jax.tree.leaves(sums), strict=True)
-    is_sum = all(np.allclose(a, b, rtol=RELATIVE, atol=RELATIVE) for a, b in pairs)
-    return FunctionLoss(function, compares_examples=not is_sum)
+    parameters: Any = field(default=None, kw_only=True)
+    keys: Any = field(default=None, kw_only=True)
+
+    def _arguments(self, row: Any = 0) -> dict[str, Any]:
+        given = {name: self.parameters for name in self._further if name in PARAMETERS}
+        for name in set(KEYS) & set(self._further):
+            given[name] = jax.random.fold_in(self.keys[row], 2**31 - 2)
+        return given
 
 
-def _random(random: np.random.Generator, leaf: Any) -> np.ndarray:
-    """Returns random numbers with the shape and type of `leaf`. Whole numbers are 0 or 1."""
-    if np.issubdtype(leaf.dtype, np.integer) or leaf.dtype == bool:
-        return random.integers(0, 2, leaf.shape).astype(leaf.dtype)
-    return random.normal(size=leaf.shape).astype(leaf.dtype)
+def _scaled(weight: jax.Array, term: jax.Array) -> jax.Array:
+    return jnp.where(weight > 0, weight * term, 0)

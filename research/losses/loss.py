@@ -38,6 +38,23 @@ class Loss:
     compares_examples: ClassVar[bool] = False
     """Whether the loss of an example depends on the other examples of the batch."""
 
+    uses_key: ClassVar[bool] = False
+    """Whether the loss draws random numbers."""
+
+    @property
+    def needs_whole_batch(self) -> bool:
+        """Whether the totals of a batch differ from the sum of those of its parts."""
+        return self.compares_examples
+
+    @property
+    def uses_model(self) -> bool:
+        """Whether the loss needs more than the outputs and the batch."""
+        return False
+
+    def of_model(self, module: Any, keys: jax.Array | None) -> "Loss":
+        """Returns the loss for the outputs of `module`, and a batch with these random `keys`."""
+        return self
+
     @property
     def name(self) -> str:
         """Name of the loss, such as `cross-entropy`, for messages."""
@@ -52,7 +69,7 @@ class Loss:
 
         Raises UserError for a loss that compares examples.
         """
-        if self.compares_examples:
+        if self.needs_whole_batch:
             raise UserError(
                 f"the loss {self.name} compares the examples of a batch, so that single "
                 "examples have none: choose another --algorithm or --loss"

@@ -1,48 +1,113 @@
-"""Calls any Flax NNX module the same way: a `Model` of this package, or a module of the user.
+"""Builds and calls any Flax module the same way: a `Model` of this package, or one of the user.
 
-A user's module needs no base class. Its `__call__` receives the `inputs` of a batch, or one keyword
-argument for each entry if the inputs are a dict. It may have these further parameters:
+A user's module needs no base class, and may be written with NNX or Linen. Its `__call__` receives
+the `inputs` of a batch, or one keyword argument for each entry if the inputs are a dict. `modes.py`
+decides all further arguments.
 
-    train            true in training
-    deterministic    false in training
-    rngs             random numbers, in training
-
-Dropout and BatchNorm layers know by themselves whether the model trains. A module may keep random
-number generators (`nnx.Rngs`). They are no part of the training state: every step sets them from
-(seed, step), so that a resumed run has the same random numbers.
+A module may keep random number generators (`nnx.Rngs`). They are no part of the training state:
+every step sets them from (seed, step), so that a resumed run has the same random numbers.
 """
 
-import inspect
+from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-from flax import nnx
+from flax import linen, nnx
 
+from research.errors import UserError
+from research.models.batch_layers import Rows, aware_of_rows, drops_by_example
 from research.models.frozen import FrozenWeights, is_frozen
 from research.models.model import Extras, Model
+from research.models.modes import LinenWithModes, call_arguments, in_mode, wrapped_linen
+from research.models.specification import Specification
+
+
+def build_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
+    """Returns the module of a model's `config`. A Linen module is initialized and wrapped.
+
+    Raises UserError if `build` returns no module.
+    """
+    module = config.build(specification, rngs)
+    if isinstance(module, LinenWithModes):
+        module, modes = nnx.bridge.ToNNX(module.module, rngs), module.modes
+        module.stated_modes = modes
+    elif isinstance(module, linen.Module):
+        module = nnx.bridge.ToNNX(module, rngs)
+    elif isinstance(module, nnx.Module):
+        return module
+    else:
+        raise UserError(
+            f"{type(config).__name__}.build returns a {type(module).__name__}, but must return a "
+            "Flax nnx.Module or linen.Module"
+        )
+    inputs = jax.tree.map(jnp.zeros_like, specification.batch(2)["inputs"])
+    with in_mode(module, train=True):
+        arguments = call_arguments(module, inputs, True, rngs.params())
+        return _call(module.lazy_init, inputs, arguments)
+
+
+def abstract_module(config: Any, specification: Specification) -> Any:
+    """Returns the module of a model's `config` with shapes in place of arrays."""
+    graphs = []
+
+    def variables() -> Any:  # `nnx.eval_shape` would leak arrays that are plain attributes
+        graph, state = nnx.split(build_module(config, specification, nnx.Rngs(0)))
+        graphs.append(graph)
+        return state
+
+    state = jax.eval_shape(variables)
+    return nnx.merge(graphs[0], state)
 
 
 def forward(
-    module: nnx.Module, inputs: Any, *, train: bool = False, keys: jax.Array | None = None
+    module: nnx.Module,
+    inputs: Any,
+    *,
+    train: bool = False,
+    keys: jax.Array | None = None,
+    present: jax.Array | None = None,
 ) -> tuple[Any, Extras]:
     """Returns the outputs of `module` for `inputs` [batch, ...], and its penalties and statistics.
 
-    `keys` [batch] are the random keys of the examples, for training. A `Model` has its own dropout
-    for each example. Other modules use the key of the first example for the whole batch.
+    `keys` [batch] are the random keys of the examples (None: fixed ones). Each example has its own
+    dropout. Other random numbers of a user's module come from the key of the first example.
+    `present` [batch] is false for padding, which BatchNorm leaves out.
     """
     if isinstance(module, Model):
-        return module.forward(inputs, train=train, keys=keys)
-    accepted = inspect.signature(type(module).__call__).parameters
-    options: dict[str, Any] = {"train": train, "deterministic": not train}
-    if keys is not None:
-        key = keys.reshape(-1)[0]
-        _reseed(module, key)
-        options["rngs"] = nnx.Rngs(key)
-    (module.train if train else module.eval)()
-    known = {name: value for name, value in options.items() if name in accepted}
-    outputs = module(**inputs, **known) if isinstance(inputs, dict) else module(inputs, **known)
-    return outputs, Extras({}, {})
+        with aware_of_rows(module, Rows(None, present)):
+            return module.forward(inputs, train=train, keys=keys if train else None)
+    if keys is None:
+        keys = jax.random.split(jax.random.key(0), len(jax.tree.leaves(inputs)[0]))
+    keys = keys.reshape(-1)
+    _reseed(module, keys[0])
+    arguments = call_arguments(module, inputs, train, jax.random.fold_in(keys[0], 2**31 - 1))
+    if train and wrapped_linen(module) is not None:
+        arguments["mutable"] = _linen_collections(module) or False
+    with in_mode(module, train), aware_of_rows(module, Rows(keys, present, arguments.get("rngs"))):
+        return _call(module, inputs, arguments), Extras({}, {})
+
+
+def _call(function: Callable[..., Any] | Any, inputs: Any, arguments: dict[str, Any]) -> Any:
+    if isinstance(inputs, dict):
+        return function(**inputs, **arguments)
+    return function(inputs, **arguments)
+
+
+def _linen_collections(module: nnx.Module) -> list[str]:
+    """Returns the collections of a wrapped Linen module that training may change."""
+    others = nnx.to_flat_state(nnx.state(module, nnx.Not(nnx.Any(nnx.Param, nnx.RngState))))
+    return sorted({nnx.variable_name_from_type(type(variable)) for _, variable in others})
+
+
+class Predictor:
+    """A user's module as a function of inputs [batch, ...], in evaluation mode."""
+
+    def __init__(self, module: nnx.Module):
+        self.module = module
+
+    def __call__(self, inputs: Any) -> Any:
+        return forward(self.module, inputs)[0]
 
 
 def arrange(module: nnx.Module, targets: Any) -> Any:
@@ -51,13 +116,26 @@ def arrange(module: nnx.Module, targets: Any) -> Any:
 
 
 class Structure:
-    """A module without its variables."""
+    """A module without its variables.
+
+    Algorithms and optimizers compute in float32. So `parameters` are float32 copies of those with
+    fewer bits, and `merge` rounds them (mixed precision).
+    """
 
     def __init__(self, module: nnx.Module):
         """The arrays of `module` may be abstract."""
         graph, *states = nnx.split(module, is_frozen, nnx.Param, nnx.RngState, ...)
         frozen, parameters, random, buffers = states
         self._graph, self._random = graph, random
+        self.is_model = isinstance(module, Model)
+        self.rounded = {
+            path: leaf.dtype
+            for path, leaf in jax.tree_util.tree_leaves_with_path(nnx.to_pure_dict(parameters))
+            if _is_narrow(leaf)
+        }
+        """The module's type of each parameter that has a float32 copy, by path."""
+        if self.rounded:
+            parameters = jax.tree.map(_widened, parameters)
         self.frozen, self.parameters, self.buffers = frozen, parameters, buffers
         """States of Flax with the variables, and their metadata."""
         self.weights = FrozenWeights()
@@ -69,12 +147,34 @@ class Structure:
         """
         frozen = self.weights.values if frozen is None else frozen
         random = jax.tree.map(_unseeded, self._random)
-        return nnx.merge(self._graph, frozen, parameters, random, buffers)
+        return nnx.merge(self._graph, frozen, self.in_own_types(parameters), random, buffers)
+
+    def in_own_types(self, parameters: Any) -> Any:
+        """Returns `parameters` with the types that the module has declared."""
+        if not self.rounded:
+            return parameters
+        return jax.tree_util.tree_map_with_path(
+            lambda path, leaf: _cast(leaf, self.rounded.get(path, leaf.dtype)), parameters
+        )
+
+
+def _is_narrow(leaf: Any) -> bool:
+    return jnp.issubdtype(leaf.dtype, jnp.floating) and leaf.dtype.itemsize < 4
+
+
+def _widened(leaf: Any) -> Any:
+    return _cast(leaf, jnp.float32) if _is_narrow(leaf) else leaf
+
+
+def _cast(leaf: Any, dtype: Any) -> Any:
+    return (
+        leaf.update(dtype=dtype) if isinstance(leaf, jax.ShapeDtypeStruct) else leaf.astype(dtype)
+    )
 
 
 def buffers_of(module: nnx.Module) -> Any:
-    """Returns the variables of a module that are neither parameters nor random numbers, as a nested
-    dict."""
+    """Returns the variables of a module that are neither parameters nor random numbers, and the
+    arrays that are plain attributes, as a nested dict."""
     nnx.pop(module, nnx.Intermediate)
     return nnx.to_pure_dict(nnx.state(module, nnx.All(nnx.Not(nnx.Param), nnx.Not(nnx.RngState))))
 
@@ -87,9 +187,13 @@ def _unseeded(leaf: Any) -> jax.Array:
 
 
 def _reseed(module: nnx.Module, key: jax.Array) -> None:
-    """Sets every random number generator of `module` from `key`."""
-    streams = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.RngStream)]
+    """Sets every random number generator of `module` from `key`. Those of Dropout layers only tell
+    the layers apart, and are the same in all batches."""
+    nodes = [node for _, node in nnx.iter_graph(module)]
+    of_dropout = {id(node.rngs) for node in nodes if drops_by_example(node)}
+    streams = [node for node in nodes if isinstance(node, nnx.RngStream)]
     for number, stream in enumerate(streams):
-        seed, shape = jax.random.fold_in(key, number), stream.key[...].shape
+        source = jax.random.key(0) if id(stream) in of_dropout else key
+        seed, shape = jax.random.fold_in(source, number), stream.key[...].shape
         stream.key[...] = jax.random.split(seed, shape) if shape else seed
         stream.count[...] = jnp.zeros_like(stream.count[...])

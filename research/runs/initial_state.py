@@ -49,11 +49,11 @@ def initial_state(
     if place is not None:
         log(f"starting from the weights of {place}")
         _check_learning_rate(run_setup.experiment)
-    state = compile_on_all_processes(functions.init.lower())()
+    weights = None
     if place is not None and run_setup.experiment.adapter is None:
-        abstract = functions.abstract_state.parameters
-        state = functions.with_parameters(state, published_weights(place, functions, abstract))
-    return state, 0
+        learner = functions.single
+        weights = published_weights(place, learner, learner.abstract_state.parameters)
+    return compile_on_all_processes(functions.init.lower(weights))(weights), 0
 
 
 def _check_learning_rate(experiment: Experiment) -> None:

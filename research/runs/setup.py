@@ -81,9 +81,8 @@ class RunSetup:
         self.training.deterministic = experiment.run.deterministic or self.needs_secret
         place = experiment.run.initialize_from
         if experiment.adapter is not None and place is not None:
-            functions = self.training.functions
-            frozen = functions.single.frozen
-            frozen.read = lambda: published_weights(place, functions, frozen.abstract)
+            learner = self.training.functions.single
+            learner.frozen.read = lambda: published_weights(place, learner, learner.frozen.abstract)
 
     def with_experiment(self, experiment: Experiment) -> "RunSetup":
         """Returns the setup of another `experiment` with the same mesh and data."""

@@ -11,12 +11,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.algorithms import replicas_on_a_device
 from research.algorithms.private import per_example
-from research.algorithms.synchronous import model_functions
 from research.communication import Replicas
 from research.errors import UserError
 from research.experiment import Experiment
+from research.learner import learner, stack
 from research.training.checkpoints import Checkpoints
 from tests.laws import (
     test_communication,
@@ -52,7 +51,7 @@ def test_the_layout_law_catches_gradients_that_depend_on_the_mesh(factor, plant)
             gradients = jax.tree.map(lambda leaf: factor * leaf, gradients)
         return gradients, sums
 
-    plant(model_functions, "batch_gradient", scaled)
+    plant(learner, "batch_gradient", scaled)
     with pytest.raises(AssertionError, match="the mesh changes"):
         test_layout.assert_equal_on_one_device(SYNCHRONOUS, SYNCHRONOUS.run(SYNCHRONOUS.places[0]))
 
@@ -90,7 +89,7 @@ def test_the_replica_law_catches_models_that_swap_their_results_side_by_side(pla
     def swapped(mapped):
         return lambda *stacked: jax.tree.map(lambda leaf: leaf[::-1], mapped(*stacked))
 
-    plant(replicas_on_a_device, "side_by_side", swapped)
+    plant(stack, "side_by_side", swapped)
     with pytest.raises(AssertionError, match="^vmap"):
         test_replica.test_a_schedule_changes_nothing(DILOCO)
 

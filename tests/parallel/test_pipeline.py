@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.algorithms.synchronous.pipelined import Pipelined
+from research.learner.pipelined import Pipelined
 from research.losses import CrossEntropy
 from research.models import Specification, TransformerConfig
 from research.models.any_module import Structure

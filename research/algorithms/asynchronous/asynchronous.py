@@ -21,8 +21,8 @@ from research.algorithms.asynchronous.local_step_timeline import LocalStepTimeli
 from research.algorithms.asynchronous.update_rule import UpdateRule
 from research.algorithms.asynchronous.virtual_time import Arrivals
 from research.algorithms.functions import Functions
-from research.algorithms.replicas_on_a_device import check_divides
 from research.configuration import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
+from research.learner.stack import check_divides
 from research.optimizers import with_learning_rate
 
 
@@ -85,7 +85,7 @@ class GradientAlgorithm(ParameterServerAlgorithm):
         raise NotImplementedError
 
     def functions(self, setup: Setup) -> GradientFunctions:
-        single, rule = setup.model_functions(), self.rule()
+        single, rule = setup.learner(), self.rule()
         arrivals = Arrivals(
             self.durations,
             self.workers,
@@ -114,7 +114,7 @@ class LocalStepAlgorithm(ParameterServerAlgorithm):
     def functions(self, setup: Setup) -> LocalStepFunctions:
         # The learning rate depends on the step of the run, but a worker only counts its own steps.
         rate = with_learning_rate(setup.optimizer).learning_rate_schedule(setup.steps)
-        single = setup.model_functions(rate=optax.constant_schedule(1.0))
+        single = setup.learner(rate=optax.constant_schedule(1.0))
         timeline = LocalStepTimeline(
             self.durations,
             self.workers,

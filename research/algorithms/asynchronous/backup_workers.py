@@ -22,21 +22,21 @@ from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import NamedSharding, PartitionSpec
 
 from research.algorithms.algorithm import Setup
 from research.algorithms.asynchronous.asynchronous import AsynchronousAlgorithm
 from research.algorithms.asynchronous.durations import BLOCK, Durations
 from research.algorithms.functions import Functions
-from research.algorithms.synchronous.gradients import Batch
-from research.algorithms.synchronous.model_functions import (
-    ModelFunctions,
+from research.configuration import NonNegativeInt, multiples_near
+from research.data.source import weighted
+from research.errors import UserError
+from research.learner import (
+    Batch,
+    Learner,
     StepMetrics,
     TrainState,
     num_rows,
 )
-from research.configuration import NonNegativeInt, multiples_near
-from research.errors import UserError
 from research.optimizers import Optimizer
 from research.parallel.layout import constrain
 from research.parallel.mesh import MeshConfig
@@ -64,7 +64,7 @@ class BackupWorkers(AsynchronousAlgorithm):
             )
 
     def functions(self, setup: Setup) -> "BackupWorkersFunctions":
-        single, needed = setup.model_functions(), self.workers - self.backup
+        single, needed = setup.learner(), self.workers - self.backup
         round_trip = self.round_trip_seconds(2 * single.size)
         timeline = BackupTimeline(self.durations, self.workers, needed, setup.seed, round_trip)
         return BackupWorkersFunctions(single, timeline)
@@ -74,14 +74,10 @@ class BackupWorkersFunctions(Functions):
     """Compiled functions of one model whose steps ignore late workers. Each worker has consecutive
     rows of the batch."""
 
-    def __init__(self, single: ModelFunctions, timeline: "BackupTimeline"):
+    def __init__(self, single: Learner, timeline: "BackupTimeline"):
         super().__init__(single)
         self.timeline = timeline
-        self.shardings, self.abstract_state = single.shardings, single.abstract_state
-        self.init, self.evaluate = single.init, single.evaluate
-        self.evaluate_each = single.evaluate_each
-        whole = NamedSharding(single.mesh, PartitionSpec())
-        self.step = self.jit(self._step, donate_argnums=0, out_shardings=(single.shardings, whole))
+        self.define(single.abstract_state, single.shardings)
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns which workers are in time: float32 [workers], 1 or 0."""
@@ -102,7 +98,7 @@ class BackupWorkersFunctions(Functions):
         in_time = batch.pop("in_time")  # [workers]
         rows_per_worker = num_rows(batch) // self.timeline.workers
         weights = constrain(jnp.repeat(in_time, rows_per_worker), "batch")
-        return self.single.update(state, batch | {"weights": weights})
+        return self.single.update(state, weighted(batch, weights))
 
 
 class BackupTimeline:

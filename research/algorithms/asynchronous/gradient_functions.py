@@ -22,8 +22,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from research.algorithms.asynchronous.gradient_rule import (
     DelayedGradient,
@@ -33,12 +31,10 @@ from research.algorithms.asynchronous.gradient_rule import (
 )
 from research.algorithms.asynchronous.server_functions import ServerFunctions, WorkerStep
 from research.algorithms.asynchronous.virtual_time import Arrivals, staleness_metrics
-from research.algorithms.replicas_on_a_device import stack_copies
-from research.algorithms.replicated.state import stacked_sharding
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import ModelFunctions, StepMetrics
 from research.communication.expected import Expected, expected_sum
-from research.parallel.layout import abstract, bytes_per_device
+from research.learner import Batch, Learner, StepMetrics, Tree
+from research.learner.stack import stack_copies, stacked_sharding
+from research.parallel.layout import bytes_per_device
 
 KEY_OF_RULE = 2**32 - 1
 """Separates the random key of the rule from those of the rows of a batch, which are fewer."""
@@ -64,7 +60,7 @@ class GradientFunctions(ServerFunctions):
 
     def __init__(
         self,
-        single: ModelFunctions,
+        single: Learner,
         rule: GradientRule,
         arrivals: Arrivals,
         maximum_staleness: int | None = None,
@@ -72,11 +68,10 @@ class GradientFunctions(ServerFunctions):
         super().__init__(single)
         self.rule, self.arrivals = rule, arrivals
         self.workers, self.maximum_staleness = arrivals.workers, maximum_staleness
-        self.evaluate = single.evaluate  # only reads parameters and buffers
 
         shapes = jax.eval_shape(self._initial)
         placed = single.shardings
-        self.shardings: Any = GradientServerState(
+        shardings = GradientServerState(
             step=placed.step,
             parameters=placed.parameters,
             buffers=placed.buffers,
@@ -84,18 +79,9 @@ class GradientFunctions(ServerFunctions):
             rule=placed.parameters if jax.tree.leaves(shapes.rule) else (),
             fetched=jax.tree.map(stacked_sharding, placed.parameters),
         )
-        self.init: jax.stages.Wrapped = jax.jit(self._initial, out_shardings=self.shardings)
-        self.abstract_state: GradientServerState = abstract(shapes, self.shardings)
-        whole = NamedSharding(single.mesh, P())
-        self.step = self.jit(self._step, donate_argnums=0, out_shardings=(self.shardings, whole))
+        self.define(shapes, shardings)
 
     # The common interface ------------------------------------------------------------------------
-
-    def with_parameters(self, state: GradientServerState, parameters: Tree) -> GradientServerState:
-        """Returns the initial `state` with other `parameters`, for the server and all workers."""
-        fetch = jax.jit(self._copy_to_workers, out_shardings=self.shardings.fetched)
-        state = super().with_parameters(state, parameters)
-        return state._replace(fetched=fetch(parameters))
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns the worker whose gradient is applied, and the staleness of this gradient."""
@@ -132,7 +118,7 @@ class GradientFunctions(ServerFunctions):
     ) -> WorkerStep:
         key = self.single.key(step)
         gradients, sums, buffers = self.single.gradients(parameters, buffers, batch, key)
-        # As in `ModelFunctions`: without the barrier, XLA's CPU backend computes the update twice.
+        # As in `Learner.apply`: without it, XLA's CPU backend computes the update twice.
         gradients = jax.lax.optimization_barrier(gradients)
         norm, placeholder = optax.tree.norm(gradients), jnp.float32(0)  # the server adds its norms
         metrics = self.single.metrics(step, sums, norm, placeholder)
@@ -171,17 +157,13 @@ class GradientFunctions(ServerFunctions):
 
     # A step in virtual time -----------------------------------------------------------------------
 
-    def _initial(self) -> GradientServerState:
-        initial = self.single.init()
+    def _initial(self, weights: Tree = None) -> GradientServerState:
+        initial = self.single.init(weights)
         rule = self.rule.init(initial.parameters)
-        fetched = self._copy_to_workers(initial.parameters)
+        fetched = stack_copies(initial.parameters, self.workers)
         return GradientServerState(
             initial.step, initial.parameters, initial.buffers, initial.optimizer, rule, fetched
         )
-
-    def _copy_to_workers(self, parameters: Tree) -> Tree:
-        """Returns [workers, ...]: a copy of `parameters` for every worker."""
-        return stack_copies(parameters, self.workers)
 
     def _step(
         self, state: GradientServerState, batch: Batch

@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
+from research.learner import apply_gradients
+
 Tree = Any
 
 
@@ -68,7 +70,11 @@ def apply_gradient(
 ) -> tuple[GradientServer, Tree]:
     """Returns the server after one gradient, and the gradient that the optimizer received."""
     gradient, rule_state = rule.on_gradient(delayed, server.parameters, server.rule)
-    updates, optimizer_state = optimizer.update(gradient, server.optimizer, server.parameters)
-    updates = rule.on_update(updates, delayed)
-    parameters = optax.apply_updates(server.parameters, updates)
+    parameters, optimizer_state = apply_gradients(
+        optimizer,
+        gradient,
+        server.parameters,
+        server.optimizer,
+        change=lambda updates: rule.on_update(updates, delayed),
+    )
     return GradientServer(parameters, optimizer_state, rule_state), gradient

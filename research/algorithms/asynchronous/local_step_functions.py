@@ -19,19 +19,16 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from research.algorithms.asynchronous.local_step_timeline import LocalStepTimeline
 from research.algorithms.asynchronous.server_functions import ServerFunctions, WorkerStep
 from research.algorithms.asynchronous.update_rule import Update, UpdateRule, UpdateServer
 from research.algorithms.asynchronous.virtual_time import staleness_metrics
-from research.algorithms.replicas_on_a_device import stack_copies
-from research.algorithms.replicated.state import stacked_sharding
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import ModelFunctions, StepMetrics
 from research.communication.expected import Expected, expected_sum
-from research.parallel.layout import abstract, bytes_per_device
+from research.learner import Batch, Learner, StepMetrics, Tree
+from research.learner.stack import stack_copies, stacked_sharding
+from research.learner.state import divisor
+from research.parallel.layout import bytes_per_device
 
 
 class Worker(NamedTuple):
@@ -67,7 +64,7 @@ class LocalStepFunctions(ServerFunctions):
 
     def __init__(
         self,
-        single: ModelFunctions,
+        single: Learner,
         rule: UpdateRule,
         timeline: LocalStepTimeline,
         rate: optax.Schedule,
@@ -78,11 +75,10 @@ class LocalStepFunctions(ServerFunctions):
         self.workers, self.period, self.policy = timeline.workers, timeline.period, timeline.policy
         self.maximum_staleness = maximum_staleness
         self.workers_fetch = rule.collects
-        self.evaluate = single.evaluate  # only reads parameters and buffers
 
         shapes = jax.eval_shape(self._initial)
         placed, stacked = single.shardings, partial(jax.tree.map, stacked_sharding)
-        self.shardings: Any = LocalStepState(
+        shardings = LocalStepState(
             step=placed.step,
             parameters=placed.parameters,
             buffers=placed.buffers,
@@ -94,23 +90,15 @@ class LocalStepFunctions(ServerFunctions):
                 stacked(placed.optimizer),
             ),
         )
-        self.init: jax.stages.Wrapped = jax.jit(self._initial, out_shardings=self.shardings)
-        self.abstract_state: LocalStepState = abstract(shapes, self.shardings)
-        whole = NamedSharding(single.mesh, P())
-        self.step = self.jit(self._step, donate_argnums=0, out_shardings=(self.shardings, whole))
+        self.define(shapes, shardings)
         self._initial_optimizers = jax.jit(
-            lambda: self._copy_to_workers(self.worker_optimizer()),
-            out_shardings=self.shardings.workers.optimizer,
+            jax.vmap(single.optimizer.init), out_shardings=shardings.workers.optimizer
         )
 
     # The common interface ------------------------------------------------------------------------
 
-    def with_parameters(self, state: LocalStepState, parameters: Tree) -> LocalStepState:
-        """Returns the initial `state` with other `parameters`, for the server and all workers."""
-        copy = jax.jit(self._copy_to_workers, out_shardings=self.shardings.workers.parameters)
-        fetched = copy(parameters) if self.rule.collects else ()
-        workers = state.workers._replace(parameters=copy(parameters), fetched=fetched)
-        return state._replace(parameters=parameters, workers=workers)
+    def _evaluated(self, state: LocalStepState) -> tuple[Tree, Tree]:
+        return state.parameters, state.buffers
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns the worker that takes the step, and the consequences of the step (see
@@ -157,22 +145,22 @@ class LocalStepFunctions(ServerFunctions):
     def bytes_per_update(self) -> int:
         return 2 * self.single.size
 
-    def worker_optimizer(self) -> Tree:
-        return self.single.init().optimizer
+    def worker_optimizer(self, parameters: Tree = None) -> Tree:
+        return self.single.init(parameters).optimizer
 
     def worker_step(
         self, parameters: Tree, buffers: Tree, optimizer: Tree, batch: Batch, step: jax.Array
     ) -> WorkerStep:
         key = self.single.key(step)
         gradients, sums, buffers = self.single.gradients(parameters, buffers, batch, key)
-        # As in `ModelFunctions`: without the barrier, XLA's CPU backend computes the update twice.
-        gradients = jax.lax.optimization_barrier(gradients)
-        updates, optimizer = self.single.optimizer.update(gradients, optimizer, parameters)
         rate = jnp.asarray(self.rate(step), jnp.float32)
-        updates = jax.tree.map(lambda u: rate.astype(u.dtype) * u, updates)
-        parameters = jax.lax.optimization_barrier(optax.apply_updates(parameters, updates))
-        norm, placeholder = optax.tree.norm(gradients), jnp.float32(0)  # the server adds its norm
-        metrics = self.single.metrics(step, sums, norm, placeholder)
+        parameters, optimizer, (norm, _) = self.single.apply(
+            gradients,
+            Worker(parameters, (), optimizer),
+            sums.totals.loss / divisor(sums.totals.targets),
+            change=partial(jax.tree.map, lambda u: rate.astype(u.dtype) * u),
+        )
+        metrics = self.single.metrics(step, sums, norm, jnp.float32(0))  # the server adds its norm
         return WorkerStep(parameters, buffers, optimizer, metrics)
 
     def server_of(self, state: LocalStepState) -> UpdateServer:
@@ -199,7 +187,7 @@ class LocalStepFunctions(ServerFunctions):
         self, step: int, server: UpdateServer, buffers: Tree, workers: Tree
     ) -> LocalStepState:
         fetched = workers if self.rule.collects else ()
-        worker_states = Worker(workers, fetched, self._initial_optimizers())
+        worker_states = Worker(workers, fetched, self._initial_optimizers(workers))
         return LocalStepState(
             jnp.int32(step),
             server.parameters,
@@ -211,8 +199,8 @@ class LocalStepFunctions(ServerFunctions):
 
     # A step in virtual time -----------------------------------------------------------------------
 
-    def _initial(self) -> LocalStepState:
-        initial = self.single.init()
+    def _initial(self, weights: Tree = None) -> LocalStepState:
+        initial = self.single.init(weights)
         server = self.rule.init(initial.parameters)
         parameters = self._copy_to_workers(initial.parameters)
         fetched = parameters if self.rule.collects else ()

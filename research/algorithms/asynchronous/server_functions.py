@@ -12,8 +12,7 @@ import jax
 
 from research.algorithms.asynchronous.local_step_timeline import MergePolicy
 from research.algorithms.functions import Functions, State, Tree
-from research.algorithms.synchronous.gradients import Batch
-from research.algorithms.synchronous.model_functions import StepMetrics
+from research.learner import Batch, StepMetrics
 
 
 class WorkerStep(NamedTuple):
@@ -44,8 +43,9 @@ class ServerFunctions(Functions):
         """Bytes to send an update to the server and the parameters back."""
         raise NotImplementedError
 
-    def worker_optimizer(self) -> Tree:
-        """Returns the initial state of a worker's optimizer."""
+    def worker_optimizer(self, parameters: Tree = None) -> Tree:
+        """Returns the state of a worker's optimizer, which starts at `parameters` (None: at random
+        ones)."""
         return ()
 
     def worker_step(

@@ -23,7 +23,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from flax import nnx
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -36,21 +35,23 @@ from research.algorithms.ensembles.ensemble_functions import (
     EnsembleFunctions,
     Member,
 )
-from research.algorithms.replicas_on_a_device import Schedule, map_models, replica_at, stack_copies
 from research.algorithms.replicated.rule import ScheduledMessages, always, expected_of
-from research.algorithms.replicated.state import stacked_sharding
-from research.algorithms.synchronous.gradients import Batch, Sums, Tree
-from research.algorithms.synchronous.model_functions import (
-    ModelFunctions,
-    StepMetrics,
-    key_of_model,
-)
 from research.communication.expected import Expected
 from research.communication.message import of_leaves, sent
 from research.communication.replicas import DEVICE
 from research.data.members import MemberData
 from research.errors import UserError
 from research.evaluation.combination import Combination
+from research.learner import (
+    Batch,
+    Learner,
+    StepMetrics,
+    Sums,
+    Tree,
+    key_of_model,
+)
+from research.learner.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
+from research.learner.state import divisor
 from research.models import CNNConfig, LinearConfig, MLPConfig, ResNetConfig
 from research.parallel.layout import abstract
 from research.parallel.state_layout import state_shardings
@@ -75,7 +76,7 @@ class BatchEnsemble(SideBySideEnsemble):
                 "resnet, or --algorithm deep-ensemble"
             )
         functions = BatchEnsembleFunctions(
-            setup.model_functions(),
+            setup.learner(),
             self.num_members(setup.mesh),
             self.combination_for(setup.loss),
             self.current_schedule,
@@ -135,12 +136,10 @@ class BatchEnsembleFunctions(EnsembleFunctions):
 
     own_batches = True
 
-    def __init__(
-        self, single: ModelFunctions, count: int, combination: Combination, schedule: Schedule
-    ):
+    def __init__(self, single: Learner, count: int, combination: Combination, schedule: Schedule):
         super().__init__(single, count, combination, schedule)
         self.models_per_device = self.replicas.per_device
-        whole = NamedSharding(single.mesh, P())
+        whole = self.replicated
         with jax.set_mesh(single.mesh):
             shapes = jax.eval_shape(self._initial)
         of_model = {
@@ -157,22 +156,20 @@ class BatchEnsembleFunctions(EnsembleFunctions):
             }
             for part in shapes.parameters
         }
-        self.shardings: Any = BatchEnsembleState(
-            step=whole,  # type: ignore[arg-type]
+        shardings = BatchEnsembleState(
+            step=whole,
             parameters=parameters,
             buffers=jax.tree.map(stacked_sharding, single.shardings.buffers),
             optimizer=state_shardings(
                 shapes.optimizer, abstract(shapes.parameters, parameters), whole
             ),
         )
-        self.init: jax.stages.Wrapped = jax.jit(self._initial, out_shardings=self.shardings)
-        self.abstract_state: BatchEnsembleState = abstract(shapes, self.shardings)
-        self.step = self.jit(self._step, donate_argnums=0, out_shardings=(self.shardings, whole))
+        self.define(shapes, shardings)
 
     # A step: ∂W, ∂r_m and ∂s_m, then one update of all --------------------------------------------
 
-    def _initial(self) -> BatchEnsembleState:
-        parameters, buffers = self.single.drawn()
+    def _initial(self, weights: Tree = None) -> BatchEnsembleState:
+        parameters, buffers = self.single.start(weights)
         key = jax.random.fold_in(jax.random.key(self.single.seed), 2)
         keys = jax.vmap(partial(jax.random.fold_in, key))(self._member_indexes())
         parts = jax.vmap(lambda key: split_parameters(parameters, key))(keys)
@@ -201,13 +198,8 @@ class BatchEnsembleFunctions(EnsembleFunctions):
             check_vma=False,
         )(state.step, shared, self._member_indexes(), members, batch)
         gradients = jax.tree.map(lambda leaf: leaf / self.count, {SHARED: of_shared, **of_members})
-        gradients = jax.lax.optimization_barrier(gradients)
-        updates, optimizer = self.single.optimizer.update(
-            gradients, state.optimizer, state.parameters
-        )
-        parameters = optax.apply_updates(state.parameters, updates)
-        parameters = jax.lax.optimization_barrier(parameters)
-        norms = optax.tree.norm(gradients), optax.tree.norm(parameters)
+        loss = sums.totals.loss / divisor(sums.totals.targets)
+        parameters, optimizer, norms = self.single.apply(gradients, state, loss)
         metrics = self.single.metrics(state.step, sums, *norms)
         return BatchEnsembleState(state.step + 1, parameters, buffers, optimizer), metrics
 
@@ -240,14 +232,6 @@ class BatchEnsembleFunctions(EnsembleFunctions):
     def parameters(self, state: BatchEnsembleState) -> Tree:
         """Returns the parameters of member 0, in the layout of the model."""
         return self._first_model(state)[0]
-
-    def with_parameters(self, state: BatchEnsembleState, parameters: Tree) -> BatchEnsembleState:
-        """Returns the initial `state` with W and the vectors of all members from `parameters`."""
-        parts, initial = split_parameters(parameters, jax.random.key(0)), state.parameters
-        vectors = jax.tree.map(
-            lambda new, old: jnp.broadcast_to(new, old.shape), parts[VECTORS], initial[VECTORS]
-        )
-        return state._replace(parameters=initial | {SHARED: parts[SHARED], VECTORS: vectors})
 
     def extra_metrics(self, step: int, state: BatchEnsembleState) -> dict[str, Any]:
         """Returns the bytes that a device sends: `bytes_sent` per step, and `bytes_sent_total` in

@@ -24,9 +24,7 @@ from typing import Annotated, Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Setup, Training
 from research.algorithms.ensembles.ensemble import SideBySideEnsemble
@@ -41,18 +39,19 @@ from research.algorithms.ensembles.member_hyperparameters import (
     Values,
     member_hyperparameters,
 )
-from research.algorithms.replicas_on_a_device import Schedule, map_models, replica_at, stack_copies
-from research.algorithms.replicated.state import stacked_sharding
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import (
-    ModelFunctions,
-    StepMetrics,
-    key_of_model,
-)
 from research.configuration import NonNegativeFloat, PositiveInt, Range
 from research.data.members import MemberData
 from research.errors import UserError
 from research.evaluation.combination import Combination
+from research.learner import (
+    Batch,
+    Learner,
+    StepMetrics,
+    Tree,
+    key_of_model,
+)
+from research.learner.stack import Schedule, map_models, replica_at, stacked_sharding
+from research.learner.state import divisor
 from research.models.model import override_dropout
 from research.optimizers import Optimizer, with_learning_rate
 from research.parallel.layout import abstract
@@ -118,7 +117,7 @@ class DeepEnsemble(SideBySideEnsemble):
             width=self.widths,
         )
         functions = DeepEnsembleFunctions(
-            setup.model_functions(),
+            setup.learner(),
             count,
             self.combination_for(setup.loss),
             self.current_schedule,
@@ -155,7 +154,7 @@ class DeepEnsembleFunctions(EnsembleFunctions):
 
     def __init__(
         self,
-        single: ModelFunctions,
+        single: Learner,
         count: int,
         combination: Combination,
         schedule: Schedule,
@@ -164,13 +163,13 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         super().__init__(single, count, combination, schedule)
         self.models_per_device = self.replicas.per_device
         self.hyperparameters = hyperparameters
-        whole = NamedSharding(single.mesh, P())
+        self.copies, whole = count, self.replicated
         by_member = NamedSharding(single.mesh, BY_MEMBER)
         with jax.set_mesh(single.mesh):
             shapes = jax.eval_shape(self._initial)
         parameters = jax.tree.map(stacked_sharding, single.shardings.parameters)
-        self.shardings: Any = DeepEnsembleState(
-            step=whole,  # type: ignore[arg-type]
+        shardings = DeepEnsembleState(
+            step=whole,
             members=Member(
                 parameters=parameters,
                 buffers=jax.tree.map(stacked_sharding, single.shardings.buffers),
@@ -182,23 +181,22 @@ class DeepEnsembleFunctions(EnsembleFunctions):
                 frozen_at=by_member,  # type: ignore[arg-type]
             ),
         )
-        self.init: jax.stages.Wrapped = jax.jit(self._initial, out_shardings=self.shardings)
-        self.abstract_state: DeepEnsembleState = abstract(shapes, self.shardings)
-        self.step = self.jit(
-            self._step, donate_argnums=0, out_shardings=(self.shardings, by_member)
-        )
+        self.define(shapes, shardings, by_member)
         self.reduce_metrics = jax.jit(_reduce_metrics, out_shardings=whole)
 
     # A step: ∇ℓ(θ_m; batch of m), then the update -------------------------------------------------
 
-    def _initial(self) -> DeepEnsembleState:
-        def initialize(number: jax.Array, values: Values) -> Member:
-            parameters, buffers = self.single.drawn(number)
+    def _initial(self, weights: Tree = None) -> DeepEnsembleState:
+        def initialize(weights: Tree, number: jax.Array, values: Values) -> Member:
+            parameters, buffers = self.single.start(weights, number)
             parameters = self.hyperparameters.initialize(values, parameters)
             optimizer = self.hyperparameters.optimizer(values).init(parameters)
             return Member(parameters, buffers, optimizer, jnp.int32(ACTIVE))
 
-        members = self._on_devices(partial(map_models, self._schedule, initialize))(
+        def on_device(weights: Tree, *members: Tree) -> Member:
+            return map_models(self._schedule, partial(initialize, weights), *members)
+
+        members = self._on_devices(on_device, weights)(
             self._member_indexes(), self.hyperparameters.values
         )
         return DeepEnsembleState(jnp.zeros((), jnp.int32), members)
@@ -212,7 +210,6 @@ class DeepEnsembleFunctions(EnsembleFunctions):
             inputs = (numbers, values, members.parameters, members.buffers, batch)
             gradients = map_models(self._schedule, partial(self._gradients, step), *inputs)
             # The updates of all members are computed as one batch, for any schedule.
-            gradients = jax.lax.optimization_barrier(gradients)
             return jax.vmap(partial(self._update, step))(values, members, gradients)
 
         arguments = (self._member_indexes(), self.hyperparameters.values, state.members, batch)
@@ -228,7 +225,7 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         buffers: Tree,
         batch: Batch,
     ) -> Any:
-        """Returns gradients, sums and buffers of one member, like `ModelFunctions.gradients`."""
+        """Returns gradients, sums and buffers of one member, like `Learner.gradients`."""
         key = key_of_model(self.single.key(step), number)
         with override_dropout(values.get("dropout")):
             return self.single.gradients(parameters, buffers, batch, key)
@@ -239,12 +236,10 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         """Returns a member after its update with the `result` of `_gradients`, and its metrics. The
         member is frozen if the loss or a norm is not finite."""
         gradients, sums, buffers = result
-        updates, optimizer = self.hyperparameters.optimizer(values).update(
-            gradients, member.optimizer, member.parameters
+        loss = sums.totals.loss / divisor(sums.totals.targets)
+        parameters, optimizer, norms = self.single.apply(
+            gradients, member, loss, self.hyperparameters.optimizer(values)
         )
-        parameters = optax.apply_updates(member.parameters, updates)
-        parameters = jax.lax.optimization_barrier(parameters)
-        norms = optax.tree.norm(gradients), optax.tree.norm(parameters)
         metrics = self.single.metrics(step, sums, *norms)
         if "learning_rate" in values:
             metrics["learning_rate"] *= values["learning_rate"]
@@ -261,13 +256,6 @@ class DeepEnsembleFunctions(EnsembleFunctions):
     def parameters(self, state: DeepEnsembleState) -> Tree:
         """Returns the parameters of member 0, in the layout of the model."""
         return self.single.parameters(replica_at(state.members, 0))
-
-    def to_pipeline_layout(self, parameters: Tree) -> Tree:
-        """Returns the model's `parameters` in the layout of the state, with a copy per member."""
-        return stack_copies(self.single.to_pipeline_layout(parameters), self.count)
-
-    def with_parameters(self, state: DeepEnsembleState, parameters: Tree) -> DeepEnsembleState:
-        return state._replace(members=state.members._replace(parameters=parameters))
 
     def stop_reason(self, metrics: dict[str, float]) -> str | None:
         if metrics["members_frozen"] < self.count:

@@ -8,7 +8,6 @@ from jax.sharding import Mesh
 
 from research.algorithms.algorithm import Algorithm, Setup, State, Training
 from research.algorithms.ensembles.ensemble_functions import EnsembleFunctions
-from research.algorithms.replicas_on_a_device import Schedule, check_divides
 from research.configuration import PositiveInt
 from research.data import MemberBatches, Source, evaluated_examples, ood_examples
 from research.data.members import MemberData
@@ -21,6 +20,7 @@ from research.evaluation.combination import (
     mean_of_outputs,
 )
 from research.evaluation.ensembles import MemberPredictions, evaluate_ensemble, predict_batches
+from research.learner.stack import Schedule, check_divides
 from research.losses import CrossEntropy, Loss
 from research.parallel.batch_layout import (
     BatchLayout,
@@ -120,6 +120,8 @@ class EnsembleTraining(Training):
         )
         super().__init__(setup, functions, batches, batch_layout, evaluation_layout)
         self._ood_data = ood_data
+        # A combination needs all logits at once, of which training may hold only a chunk.
+        self.rows_at_once //= functions.single.loss_chunks(self.rows_at_once)
 
     def summary(self) -> str:
         count = self.functions.count

@@ -6,26 +6,25 @@ collects these sums.
 """
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.functions import Functions
-from research.algorithms.replicas_on_a_device import Schedule, map_models, replica_at
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import ModelFunctions, arranged
 from research.communication.replicas import DEVICE, Replicas
 from research.errors import UserError
 from research.evaluation.combination import Combination
 from research.evaluation.predictions import Predictions
+from research.learner import Batch, Learner, Tree
+from research.learner.evaluate import arranged, evaluation_keys
+from research.learner.stack import Schedule, map_models, replica_at
 from research.losses import CrossEntropy, Totals
 from research.models.any_module import forward
 from research.models.convolution import convolutions_as_products
+from research.models.packing import inputs_of
 from research.parallel.layout import LAYOUT
 
 ACTIVE = -1
@@ -53,7 +52,7 @@ class EnsembleFunctions(Functions):
 
     def __init__(
         self,
-        single: ModelFunctions,
+        single: Learner,
         count: int,
         combination: Combination,
         schedule: Schedule = "scan",
@@ -73,9 +72,7 @@ class EnsembleFunctions(Functions):
         devices = single.mesh.shape[DEVICE]
         self.replicas = Replicas(devices, count // devices)
         self._combination, self._schedule = combination, schedule
-        whole = NamedSharding(single.mesh, P())
-        self.evaluate = self.jit(self._evaluate, out_shardings=whole)
-        self.predict = self.jit(self._predict, out_shardings=whole)
+        self.predict = self.jit(self._predict, out_shardings=self.replicated)
         """`predict(state, batch)`: the `Predictions` of all members, replicated on all devices."""
 
     @property
@@ -91,7 +88,11 @@ class EnsembleFunctions(Functions):
     def model(self, state: Any) -> Callable[[jax.Array], jax.Array]:
         """Returns a function that maps inputs [batch, ...] to the combined log-probabilities
         [batch, ..., classes], or to the mean of the predicted numbers."""
-        return partial(self._combine, state)
+        return lambda inputs: self._combine(state, {"inputs": inputs})
+
+    def define(self, shapes: Any, shardings: Any, of_metrics: Any = None) -> None:
+        super().define(shapes, shardings, of_metrics)
+        self.evaluate_each = None  # of a combination, only sums are evaluated
 
     def _split(self, state: Any) -> tuple[Tree, Member]:
         """Returns the arrays that all members share, and the members [members, ...]."""
@@ -109,16 +110,17 @@ class EnsembleFunctions(Functions):
     # Predictions ----------------------------------------------------------------------------------
 
     def _evaluate(self, state: Any, batch: Batch) -> Totals:
-        outputs = self._combine(state, batch["inputs"])
-        return self.single.loss.totals(outputs, self._arrange(state, batch))
+        keys, module = evaluation_keys(batch), self.single.module(*self._first_model(state))
+        outputs = self._combine(state, batch | {"keys": keys})
+        return self.single.loss.of_model(module, keys).totals(outputs, arranged(module, batch))
 
-    def _combine(self, state: Any, inputs: jax.Array) -> jax.Array:
+    def _combine(self, state: Any, batch: Batch) -> jax.Array:
         """Returns the combined predictions [batch, ...] of all active members."""
         combination, (shared, members) = self._combination, self._split(state)
 
-        def on_device(inputs: jax.Array, shared: Tree, members: Member) -> jax.Array:
+        def on_device(batch: Batch, shared: Tree, members: Member) -> jax.Array:
             def add(total: jax.Array | None, member: Member) -> tuple[jax.Array, None]:
-                term = combination.term(self._predictions(inputs, shared, member))
+                term = combination.term(self._predictions(batch, shared, member))
                 term = jnp.where(member.frozen_at == ACTIVE, term, combination.zero)
                 return term if total is None else combination.add(total, term), None
 
@@ -136,28 +138,29 @@ class EnsembleFunctions(Functions):
                 total = combination.add(total, other)
             return combination.finish(total)
 
-        return self._on_devices(on_device, inputs, shared, out_specs=P())(members)
+        return self._on_devices(on_device, batch, shared, out_specs=P())(members)
 
     def _predict(self, state: Any, batch: Batch) -> Predictions:
         shared, members = self._split(state)
 
-        def on_device(inputs: jax.Array, shared: Tree, members: Member) -> jax.Array:
+        def on_device(batch: Batch, shared: Tree, members: Member) -> jax.Array:
             def predict(member: Member) -> jax.Array:
-                log_p = self._predictions(inputs, shared, member)
+                log_p = self._predictions(batch, shared, member)
                 return jnp.where(member.frozen_at == ACTIVE, log_p, jnp.nan)
 
             log_p = map_models(self._schedule, predict, members)
             gathered = Replicas(self.replicas.devices).gather(log_p)  # [devices, per device, ...]
             return gathered.reshape(-1, *log_p.shape[1:])
 
-        log_p = self._on_devices(on_device, batch["inputs"], shared, out_specs=P())(members)
+        log_p = self._on_devices(on_device, batch, shared, out_specs=P())(members)
         return Predictions(log_p, self._arrange(state, batch)["targets"])
 
-    def _predictions(self, inputs: Any, shared: Tree, member: Member) -> jax.Array:
+    def _predictions(self, batch: Batch, shared: Tree, member: Member) -> jax.Array:
         """Returns the log-probabilities [batch, ..., classes] of one member, or the numbers that it
         predicts."""
-        outputs, _ = forward(self.single.module(*self._model_of(shared, member)), inputs)
-        return jax.nn.log_softmax(outputs) if self.classifies else outputs
+        module = self.single.module(*self._model_of(shared, member))
+        outputs, _ = forward(module, inputs_of(module, batch), keys=batch.get("keys"))
+        return jax.nn.log_softmax(outputs.astype(jnp.float32)) if self.classifies else outputs
 
     def _arrange(self, state: Any, batch: Batch) -> Batch:
         """Returns `batch` with the targets in the order of the predictions, which is the same for

@@ -23,7 +23,6 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Setup, Training
 from research.algorithms.ensembles.ensemble import EnsembleAlgorithm, EnsembleTraining
@@ -33,16 +32,14 @@ from research.algorithms.ensembles.ensemble_functions import (
     EnsembleFunctions,
     Member,
 )
-from research.algorithms.replicas_on_a_device import stack_copies
-from research.algorithms.replicated.state import stacked_sharding
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import ModelFunctions, StepMetrics, TrainState
 from research.communication.expected import Expected, expected_sum
 from research.data import Batches
 from research.evaluation.combination import Combination
+from research.learner import Batch, Learner, StepMetrics, TrainState, Tree
+from research.learner.stack import stack_copies, stacked_sharding
 from research.optimizers import with_learning_rate
 from research.parallel.batch_layout import shared_batch
-from research.parallel.layout import abstract, bytes_per_device
+from research.parallel.layout import bytes_per_device
 
 NOT_STARTED = 0
 """Value of `frozen_at` for a member that has not started."""
@@ -57,7 +54,7 @@ class SnapshotEnsemble(EnsembleAlgorithm):
         peak = with_learning_rate(setup.optimizer).learning_rate
         schedule = cyclic_learning_rate(peak, setup.steps, count)
         functions = SnapshotEnsembleFunctions(
-            setup.model_functions(schedule), count, self.combination_for(setup.loss), setup.steps
+            setup.learner(schedule), count, self.combination_for(setup.loss), setup.steps
         )
         return EnsembleTraining(
             setup,
@@ -102,12 +99,12 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
     `single` has the functions of one model with the learning rate of `cyclic_learning_rate`.
     """
 
-    def __init__(self, single: ModelFunctions, count: int, combination: Combination, steps: int):
+    def __init__(self, single: Learner, count: int, combination: Combination, steps: int):
         super().__init__(single, count, combination)
         self._steps_per_cycle = steps_per_cycle(steps, count)
-        whole, placed = NamedSharding(single.mesh, P()), single.shardings
-        self.shardings: Any = SnapshotState(
-            step=whole,  # type: ignore[arg-type]
+        self.copies, placed = count, single.shardings
+        shardings = SnapshotState(
+            step=placed.step,
             members=Member(
                 parameters=jax.tree.map(stacked_sharding, placed.parameters),
                 buffers=jax.tree.map(stacked_sharding, placed.buffers),
@@ -116,15 +113,12 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
             ),
             optimizer=placed.optimizer,
         )
-        self.init: jax.stages.Wrapped = jax.jit(self._initial, out_shardings=self.shardings)
-        shapes = jax.eval_shape(self._initial)
-        self.abstract_state: SnapshotState = abstract(shapes, self.shardings)
-        self.step = self.jit(self._step, donate_argnums=0, out_shardings=(self.shardings, whole))
+        self.define(jax.eval_shape(self._initial), shardings)
 
     # A step ---------------------------------------------------------------------------------------
 
-    def _initial(self) -> SnapshotState:
-        first = self.single.init()
+    def _initial(self, weights: Tree = None) -> SnapshotState:
+        first = self.single.init(weights)
         frozen_at = jnp.full((self.count,), NOT_STARTED, jnp.int32).at[0].set(ACTIVE)
         members = Member(self._copies(first.parameters), self._copies(first.buffers), (), frozen_at)
         return SnapshotState(first.step, members, first.optimizer)
@@ -169,13 +163,6 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
     def parameters(self, state: SnapshotState) -> Tree:
         """Returns the parameters of the current member, in the layout of the model."""
         return self.single.parameters(self._current_member(state))
-
-    def to_pipeline_layout(self, parameters: Tree) -> Tree:
-        """Returns the model's `parameters` in the layout of the state, with a copy per member."""
-        return self._copies(self.single.to_pipeline_layout(parameters))
-
-    def with_parameters(self, state: SnapshotState, parameters: Tree) -> SnapshotState:
-        return state._replace(members=state.members._replace(parameters=parameters))
 
     def expected_messages(self) -> list[Expected]:
         size = bytes_per_device(self.single.abstract_state.parameters)

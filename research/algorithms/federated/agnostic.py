@@ -32,8 +32,8 @@ import jax.numpy as jnp
 from research.algorithms.federated.client import Client, ClientUpdate
 from research.algorithms.federated.server import MeanUpdate, Server, difference
 from research.algorithms.federated.settings import LocalEpochSettings
-from research.algorithms.synchronous.gradients import Tree
 from research.configuration import NonNegativeFloat
+from research.learner import Tree
 
 
 @dataclass(frozen=True)

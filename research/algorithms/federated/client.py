@@ -8,8 +8,9 @@ import jax.numpy as jnp
 import optax
 
 from research.algorithms.federated.parts import join, select_like
-from research.algorithms.synchronous.gradients import Batch, Sums, Tree
-from research.algorithms.synchronous.model_functions import ModelFunctions
+from research.data.source import weighted
+from research.learner import Batch, Learner, Sums, Tree, apply_gradients
+from research.learner.state import divisor
 from research.losses import Totals
 
 ChangeGradient = Callable[[Tree, Tree], Tree]
@@ -19,7 +20,7 @@ ChangeGradient = Callable[[Tree, Tree], Tree]
 class LocalTraining(NamedTuple):
     """The model and the optimizer that all clients use in a round."""
 
-    model: ModelFunctions
+    model: Learner
     optimizer: optax.GradientTransformation  # with the peak learning rate in every step
     learning_rate: jax.Array  # [] float32: learning rate of this round
     learning_rate_factor: jax.Array  # [] float32: learning_rate / peak learning rate
@@ -52,12 +53,15 @@ class LocalBatches(NamedTuple):
     order: jax.Array  # [max batches, batch] int32: positions in `examples`; 0 for padding
 
     def at(self, i: jax.Array) -> Batch:
-        """Returns batch i, [batch, ...], with `weights` of 0 for padding."""
+        """Returns batch i, [batch, ...]. Padding has `weights` of 0, and repeats the batch's own
+        examples, so that a model never sees those of another client."""
         positions = jax.lax.dynamic_index_in_dim(self.order, i, 0, keepdims=False)
+        is_present = positions > 0  # the examples come first
+        positions = positions[jnp.arange(len(positions)) % divisor(jnp.sum(is_present))]
         batch = jax.tree.map(
             lambda rows: rows.at[positions].get(mode="promise_in_bounds"), self.examples
         )
-        return batch | {"weights": (positions > 0).astype(jnp.float32)}
+        return weighted(batch, is_present.astype(jnp.float32)) | {"padding": ~is_present}
 
 
 class Client(NamedTuple):
@@ -121,10 +125,15 @@ class Client(NamedTuple):
                 all_parameters, buffers, batch_index(i), i
             )
             gradient = change_gradient(select_like(parameters, gradient), parameters)
-            updates, optimizer_state = optimizer.update(gradient, optimizer_state, parameters)
             factor = self._learning_rate_factor_after(gradient)
-            updates = jax.tree.map(lambda u: factor * u, updates)
-            parameters = optax.apply_updates(parameters, updates)
+            parameters, optimizer_state = apply_gradients(
+                optimizer,
+                gradient,
+                parameters,
+                optimizer_state,
+                step_metrics.totals.loss / divisor(step_metrics.totals.targets),
+                lambda updates: jax.tree.map(lambda u: factor * u, updates),
+            )
             metrics = jax.tree.map(jnp.add, metrics, step_metrics)
             return parameters, buffers, optimizer_state, metrics
 
@@ -160,13 +169,13 @@ class Client(NamedTuple):
         zeros = jax.tree.map(jnp.zeros_like, parameters)
         initial = (zeros, jnp.zeros(()))
         total, count = self.loop(self.num_steps, self.max_steps, add, initial)
-        return jax.tree.map(lambda t: t / count, total)
+        return jax.tree.map(lambda t: t / divisor(count), total)
 
     def loss(self, parameters: Tree) -> jax.Array:
         """Returns the mean loss over all examples of the client at `parameters`, without
         dropout."""
         totals = self.totals(parameters, self.batches, self.steps_per_epoch)
-        return totals.loss / totals.targets
+        return totals.loss / divisor(totals.targets)
 
     def totals(self, parameters: Tree, batches: LocalBatches, count: jax.Array) -> Totals:
         """Returns the totals over the first `count` of `batches`."""

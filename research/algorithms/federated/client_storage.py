@@ -14,19 +14,16 @@ stores all of them.
 import math
 import mmap
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import jax
 import numpy as np
 
 from research.algorithms.algorithm import Setup
 from research.algorithms.federated.federated_functions import FederatedFunctions
+from research.algorithms.federated.method import FederatedMethod
 from research.algorithms.federated.state import FederatedState
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import StepMetrics
-
-if TYPE_CHECKING:
-    from research.algorithms.federated.federated import FederatedAlgorithm
+from research.learner import Batch, StepMetrics, Tree
 
 MAX_SHARE_OF_MEMORY = 1 / 4
 """Share of a device's memory that `auto` uses at most for the states of the clients."""
@@ -38,7 +35,7 @@ class HostStorageFunctions(FederatedFunctions):
 
     client_states_cross_devices = False
 
-    def __init__(self, algorithm: "FederatedAlgorithm", setup: Setup):
+    def __init__(self, algorithm: FederatedMethod, setup: Setup):
         super().__init__(algorithm, setup)
         self._on_devices = self.abstract_state
         self.abstract_state = self._with_all_clients(self._on_devices, _without_memory)
@@ -54,10 +51,6 @@ class HostStorageFunctions(FederatedFunctions):
     @property
     def state_on_devices(self) -> FederatedState:
         return self._on_devices
-
-    def with_parameters(self, state: FederatedState, parameters: Tree) -> FederatedState:
-        with_parameters = super().with_parameters
-        return self._initialize(lambda: with_parameters(state, parameters))
 
     # On the devices -------------------------------------------------------------------------------
 
@@ -85,9 +78,9 @@ class HostStorageFunctions(FederatedFunctions):
         )
         return state._replace(clients=clients)
 
-    def _initialize(self, init: Callable[[], FederatedState]) -> FederatedState:
+    def _initialize(self, init: Callable[..., FederatedState], *weights: Tree) -> FederatedState:
         """Returns the initial state, in which the states of all clients are equal."""
-        on_devices = init()
+        on_devices = init(*weights)
         state = self._with_all_clients(on_devices, zeros)
         for table, rows in zip(
             jax.tree.leaves(state.clients), jax.tree.leaves(on_devices.clients), strict=True
@@ -173,9 +166,8 @@ class HostWrapped:
         return self._caller(self._function, *arguments)
 
     def lower(self, *arguments: Any) -> "HostWrapped":
-        """Returns the function lowered for the shapes of `arguments`. The first argument, if there
-        is one, must be a state."""
-        if arguments:
+        """Returns the function lowered for the shapes of `arguments`."""
+        if arguments and isinstance(arguments[0], FederatedState):
             arguments = (arguments[0]._replace(clients=self._client_states), *arguments[1:])
         return HostWrapped(self._function.lower(*arguments), self._caller, self._client_states)
 

@@ -41,9 +41,8 @@ from research.algorithms.federated.federated_functions import FederatedFunctions
 from research.algorithms.federated.server import difference
 from research.algorithms.federated.settings import AggregationSettings, LocalStepSettings
 from research.algorithms.federated.state import FederatedState
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import StepMetrics
 from research.configuration import PositiveInt
+from research.learner import Batch, StepMetrics, Tree
 
 ARRIVAL_ORDER = 2**32
 """Second word of the random key for the order of arrivals, which no other use of the seed has."""

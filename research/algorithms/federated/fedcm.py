@@ -34,8 +34,8 @@ import jax.numpy as jnp
 from research.algorithms.federated.client import Client, ClientUpdate
 from research.algorithms.federated.server import MeanUpdate, Server, difference, zeros_like
 from research.algorithms.federated.settings import LocalStepSettings, check_plain_sgd
-from research.algorithms.synchronous.gradients import Tree
 from research.configuration import PositiveShare
+from research.learner import Tree
 from research.optimizers import Optimizer
 from research.parallel.mesh import MeshConfig
 

@@ -41,8 +41,8 @@ from research.algorithms.federated.settings import (
     ClientStorageSettings,
     LocalStepSettings,
 )
-from research.algorithms.synchronous.gradients import Tree
 from research.configuration import PositiveFloat
+from research.learner import Tree
 
 
 @dataclass(frozen=True)

@@ -5,48 +5,42 @@ the clients once. Each device computes its clients one after another, and adds u
 Then the sums are reduced over `replica`. A client's model may be split over all other axes of the
 mesh.
 
-Clients that fail, or whose update is not finite, have weight 0, and are counted in
-`clients_dropped`. Random numbers depend only on (seed, round, client), not on the other clients or
-on the device.
+`round.py` has the round itself. This file compiles it, and stores the states of the clients.
 
 Communication over `replica`: an all-reduce of the sums. If a stage of the aggregation needs all
 updates side by side, there is an all-gather of the updates instead. If clients keep a state, it is
 sent to the device that computes the client, and back.
 """
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.aggregation.stages import size_of
 from research.algorithms.algorithm import Setup
 from research.algorithms.federated.aggregation import Aggregation
-from research.algorithms.federated.client_loop import ClientLoop
+from research.algorithms.federated.client import LocalBatches
+from research.algorithms.federated.client_loop import joined
 from research.algorithms.federated.communication import expected_messages
-from research.algorithms.federated.server_round import ClientResults, ServerRound
+from research.algorithms.federated.method import FederatedMethod
+from research.algorithms.federated.round import ClientResults, LocalOptimizer, Round
 from research.algorithms.federated.state import FederatedState, Population, shardings
 from research.algorithms.functions import Functions
-from research.algorithms.replicas_on_a_device import stack_copies
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import StepMetrics
 from research.communication.expected import Expected
 from research.communication.replicas import DEVICE
 from research.data import FederatedDataset
 from research.errors import UserError
+from research.learner import Batch, StepMetrics, Tree
+from research.learner.stack import stack_copies
 from research.losses import Totals
-from research.parallel.layout import abstract
+from research.models.convolution import convolutions_as_products
 from research.privacy import Ledger
 from research.privacy.keys import NOISE
 from research.privacy.noise import KEY
-
-if TYPE_CHECKING:
-    from research.algorithms.federated.federated import FederatedAlgorithm
 
 HELD_OUT = "held_"
 """Prefix of the names of held-out examples in a batch (see `HeldOut`)."""
@@ -70,9 +64,9 @@ class FederatedFunctions(Functions):
     """Whether the state of a client is sent over `replica` to the device that computes the client,
     and back."""
 
-    def __init__(self, algorithm: "FederatedAlgorithm", setup: Setup):
+    def __init__(self, algorithm: FederatedMethod, setup: Setup):
         """Raises UserError for a model with BatchNorm, if the aggregation is not a plain mean."""
-        single = setup.model_functions()
+        single = setup.learner()
         super().__init__(single)
         self.algorithm, self._keys = algorithm, algorithm.keys(setup)
         data, num_clients = setup.data, setup.data.num_clients
@@ -86,28 +80,25 @@ class FederatedFunctions(Functions):
                 attack = [update_attack.stage(byzantine)]
         self.aggregation = Aggregation(algorithm.stages(attack, num_clients), setup.seed)
         local = setup.optimizer
-        self.loop = ClientLoop(
-            algorithm,
-            single,
-            self.aggregation,
-            local.constant().build(setup.steps),
-            local.known_learning_rate(setup.steps) or optax.constant_schedule(1.0),
-            getattr(local, "learning_rate", 1.0),
-            getattr(local, "momentum", 0.0),
-            algorithm.clients_side_by_side(self.models_per_device),
-            self._devices,
-        )
         self.population = Population(num_clients, cohort, self._min_clients())
-        self._server = ServerRound(
+        self.copies = algorithm.num_server_models()
+        self.round = Round(
             algorithm,
             single,
+            LocalOptimizer(
+                local.constant().build(setup.steps),
+                local.known_learning_rate(setup.steps) or optax.constant_schedule(1.0),
+                getattr(local, "learning_rate", 1.0),
+                getattr(local, "momentum", 0.0),
+            ),
+            algorithm.clients_side_by_side(self.models_per_device),
             self.aggregation,
             algorithm.server_optimizer.build(setup.steps),
             self.population,
             byzantine,
             len(data.train_clients.indexes) if isinstance(data, FederatedDataset) else None,
         )
-        if not self.aggregation.is_mean and jax.tree.leaves(single.abstract_state.buffers):
+        if not self.aggregation.is_mean and single.keeps_statistics:
             raise UserError(
                 "this model keeps statistics of its batches, which are averaged over clients and "
                 "do not go through --algorithm.aggregate: use --model.normalization group"
@@ -122,31 +113,13 @@ class FederatedFunctions(Functions):
         return max(self.algorithm.min_clients, min_updates)
 
     def _compile(self) -> None:
-        single, whole = self.single, NamedSharding(self.mesh, P())
         shapes = jax.eval_shape(self._initial)
-        self.shardings: Any = shardings(
-            shapes,
-            single.shardings,
-            has_several_models=self.algorithm.num_server_models() is not None,
-            divides=self.num_client_states % self._devices == 0,
+        divides = self.num_client_states % self._devices == 0
+        has_several_models = self.copies is not None
+        self.define(shapes, shardings(shapes, self.single.shardings, has_several_models, divides))
+        self.evaluate_personal: Any = self.jit(
+            self._evaluate_personal, out_shardings=self.replicated
         )
-        self.init: Any = jax.jit(self._initial, out_shardings=self.shardings)
-        self.abstract_state: FederatedState = abstract(shapes, self.shardings)
-        self.step: Any = self.jit(
-            self._step, donate_argnums=0, out_shardings=(self.shardings, whole)
-        )
-
-        def on_server(totals: Callable[[Tree, Tree, Batch], Totals]) -> jax.stages.Wrapped:
-            return self.jit(
-                lambda state, batch: totals(
-                    self._one_model(state).parameters, state.buffers, batch
-                ),
-                out_shardings=whole,
-            )
-
-        self.evaluate: Any = on_server(single.totals)
-        self.evaluate_each: Any = on_server(single.totals_of_each)
-        self.evaluate_personal: Any = self.jit(self._evaluate_personal, out_shardings=whole)
         """`evaluate_personal(state, batch)`: the totals of each client's own model on its held-out
         examples in `batch` (see `HeldOut`), [cohort] each."""
 
@@ -163,15 +136,8 @@ class FederatedFunctions(Functions):
     def parameters(self, state: FederatedState) -> Tree:
         return self.single.parameters(self._one_model(state))
 
-    def to_pipeline_layout(self, parameters: Tree) -> Tree:
-        parameters = self.single.to_pipeline_layout(parameters)
-        count = self.algorithm.num_server_models()
-        return parameters if count is None else stack_copies(parameters, count)
-
-    def with_parameters(self, state: FederatedState, parameters: Tree) -> FederatedState:
-        one_model = self._one_model(state._replace(parameters=parameters)).parameters
-        initialize = jax.jit(self._initial_clients, out_shardings=self.shardings.clients)
-        return state._replace(parameters=parameters, clients=initialize(one_model))
+    def _evaluated(self, state: FederatedState) -> tuple[Tree, Tree]:
+        return self._one_model(state).parameters, state.buffers
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns the key of the noise, if the algorithm has client-level privacy."""
@@ -211,7 +177,8 @@ class FederatedFunctions(Functions):
         return None
 
     def expected_messages(self) -> list[Expected]:
-        return expected_messages(self)
+        state, cross = self.state_on_devices, self.client_states_cross_devices
+        return expected_messages(self.round, state, cross)
 
     def ledger(self, state: FederatedState) -> Ledger:
         """Returns the record of the privacy budget spent so far."""
@@ -223,12 +190,12 @@ class FederatedFunctions(Functions):
 
     # A round --------------------------------------------------------------------------------------
 
-    def _initial(self) -> FederatedState:
-        algorithm, count = self.algorithm, self.algorithm.num_server_models()
-        one_model, buffers = self.single.drawn()
+    def _initial(self, weights: Tree = None) -> FederatedState:
+        algorithm, count = self.algorithm, self.copies
+        one_model, buffers = self.single.start(weights)
         parameters = one_model
         if count is not None:
-            models = [self.single.drawn(number)[0] for number in range(count)]
+            models = [self.single.start(weights, number)[0] for number in range(count)]
             parameters = jax.tree.map(lambda *leaves: jnp.stack(leaves), *models)
         zero = jnp.zeros((), jnp.int32)
         server = algorithm.server_state(one_model, self.population.clients)
@@ -236,16 +203,12 @@ class FederatedFunctions(Functions):
             zero,
             parameters,
             buffers,
-            self._server.optimizer.init(parameters),
+            self.round.optimizer.init(parameters),
             server,
-            self._initial_clients(one_model),
+            stack_copies(algorithm.client_state(one_model), self.num_client_states),
             zero,
             self.aggregation.init(algorithm.upload(parameters, server)),
         )
-
-    def _initial_clients(self, parameters: Tree) -> Tree:
-        """Returns the initial states of all clients, [clients, ...]."""
-        return stack_copies(self.algorithm.client_state(parameters), self.num_client_states)
 
     @property
     def num_client_states(self) -> int:
@@ -289,14 +252,7 @@ class FederatedFunctions(Functions):
         A client uses the server's parameters, buffers, `server`, step, and the states of the
         stages that it applies itself. Arrays are [clients, ...].
         """
-        sums, client_states, updates = jax.shard_map(
-            self.loop.run,
-            in_specs=(P(), P(DEVICE), P(DEVICE), P(DEVICE)),
-            out_specs=(P(), P(DEVICE), P(DEVICE)),
-            axis_names={DEVICE},
-            check_vma=False,
-        )(state, info, client_states, examples)
-        return ClientResults(sums, updates), client_states
+        return self.round.run_clients(state, info, client_states, examples)
 
     def run_server(
         self,
@@ -309,7 +265,7 @@ class FederatedFunctions(Functions):
 
         `secret` is the key of the round's noise, if the algorithm has client-level privacy.
         """
-        return self._server.run(state, info, results, secret, self.shardings)
+        return self.round.run_server(state, info, results, secret, self.shardings)
 
     # Personal models ------------------------------------------------------------------------------
 
@@ -322,8 +278,21 @@ class FederatedFunctions(Functions):
         }
         client_states = self._load(state, info) if self.algorithm.has_personal_models else ()
 
+        def on_device(
+            state: FederatedState, info: Batch, client_states: Tree, own: Batch, held_out: Batch
+        ) -> Totals:
+            def evaluate(inputs: Any) -> Totals:
+                info, client_state = inputs
+                client = self.round.client(state, info, client_state, joined(own))
+                client = self.algorithm.personalized(client)
+                pieces = LocalBatches(joined(held_out), info["held_order"])
+                return client.totals(client.parameters, pieces, info["pieces"])
+
+            with convolutions_as_products():
+                return jax.lax.map(evaluate, (info, client_states))
+
         return jax.shard_map(
-            self.loop.evaluate_personal,
+            on_device,
             in_specs=(P(), *4 * (P(DEVICE),)),
             out_specs=P(DEVICE),
             axis_names={DEVICE},

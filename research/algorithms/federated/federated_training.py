@@ -1,6 +1,6 @@
 """The interface of the training loop for federated algorithms, with evaluations by client."""
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from jax.sharding import NamedSharding
@@ -8,6 +8,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Setup, Training
 from research.algorithms.federated.federated_functions import FederatedFunctions
+from research.algorithms.federated.method import FederatedMethod
 from research.algorithms.functions import State
 from research.configuration import option_name
 from research.data import FederatedDataset, HeldOut, Source
@@ -24,12 +25,9 @@ from research.evaluation.totals import Sums, means
 from research.parallel.batch_layout import BatchLayout
 from research.parallel.layout import batch_sharding
 
-if TYPE_CHECKING:
-    from research.algorithms.federated.federated import FederatedAlgorithm
-
 EVALUATION_BATCH_SIZE = 512
-"""Batch size of evaluations, rounded up to a multiple of the number of devices. (`--data.batch` is
-the batch size of a client.)"""
+"""Number of examples that --run.evaluate-batches counts as one batch, rounded up to a multiple of
+the number of devices. (`--data.batch` is the batch size of a client.)"""
 
 
 class ClientSums(NamedTuple):
@@ -47,9 +45,7 @@ class FederatedTraining(Training):
 
     functions: FederatedFunctions
 
-    def __init__(
-        self, algorithm: "FederatedAlgorithm", setup: Setup, functions: FederatedFunctions
-    ):
+    def __init__(self, algorithm: FederatedMethod, setup: Setup, functions: FederatedFunctions):
         mesh, cohort = setup.mesh, functions.population.cohort
         batch_size = -(-EVALUATION_BATCH_SIZE // mesh.size) * mesh.size
         super().__init__(
@@ -58,6 +54,7 @@ class FederatedTraining(Training):
             lambda: algorithm.cohorts(setup),
             BatchLayout.of(NamedSharding(mesh, P("replica")), cohort),
             BatchLayout.of(batch_sharding(mesh, batch_size), batch_size),
+            setup.batch_size // setup.optimizer.microbatches * mesh.shape["replica"],
         )
         self.algorithm = algorithm
         self._last_sums: tuple[Sums, Sums | None, tuple[str, ...]] | None = None
@@ -89,7 +86,7 @@ class FederatedTraining(Training):
         if self.setup.mesh.shape["stage"] > 1:
             return f"--mesh.stage {self.setup.mesh.shape['stage']}"
         loss = self.setup.loss
-        return f"--loss {loss.name}" if loss.compares_examples else ""
+        return f"--loss {loss.name}" if loss.needs_whole_batch else ""
 
     def evaluate(self, state: State, split: str, limit: int = 0) -> dict[str, float]:
         """Returns the metrics over a split, and their spread over clients. If there is a backdoor

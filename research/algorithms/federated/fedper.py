@@ -35,7 +35,7 @@ from research.algorithms.federated.settings import (
     ClientStorageSettings,
     LocalStepSettings,
 )
-from research.algorithms.synchronous.gradients import Tree
+from research.learner import Tree
 
 
 @dataclass(frozen=True)

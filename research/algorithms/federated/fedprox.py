@@ -27,8 +27,8 @@ import jax
 from research.algorithms.federated.client import Client, ClientUpdate
 from research.algorithms.federated.server import difference
 from research.algorithms.federated.settings import LocalStepSettings, UpdateOnlySettings
-from research.algorithms.synchronous.gradients import Tree
 from research.configuration import NonNegativeFloat
+from research.learner import Tree
 
 
 @dataclass(frozen=True)

@@ -43,8 +43,8 @@ from research.algorithms.federated.settings import (
     ClientStorageSettings,
     LocalStepSettings,
 )
-from research.algorithms.synchronous.gradients import Tree
 from research.configuration import NonNegativeFloat, PositiveInt, PositiveShare
+from research.learner import Tree
 
 
 @dataclass(frozen=True)

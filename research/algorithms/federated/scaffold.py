@@ -45,7 +45,7 @@ from research.algorithms.federated.settings import (
     LocalStepSettings,
     check_plain_sgd,
 )
-from research.algorithms.synchronous.gradients import Tree
+from research.learner import Tree
 from research.optimizers import Optimizer
 from research.parallel.mesh import MeshConfig
 

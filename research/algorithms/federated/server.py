@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from research.algorithms.federated.parts import fill
+from research.learner import apply_gradients
 
 Tree = Any
 
@@ -46,10 +47,9 @@ class Server:
         zero.
         """
         gradient = fill(gradient, jax.tree.map(jnp.zeros_like, self.parameters))
-        updates, optimizer_state = self.optimizer.update(
-            gradient, self.optimizer_state, self.parameters
+        parameters, optimizer_state = apply_gradients(
+            self.optimizer, gradient, self.parameters, self.optimizer_state
         )
-        parameters = optax.apply_updates(self.parameters, updates)
         state = self.state if state is None else state
         return Server(parameters, state, optimizer_state, self.optimizer)
 

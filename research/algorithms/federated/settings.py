@@ -29,11 +29,11 @@ from research.algorithms.federated.client_storage import HostStorageFunctions, f
 from research.algorithms.federated.federated import FederatedAlgorithm
 from research.algorithms.federated.federated_functions import FederatedFunctions
 from research.algorithms.federated.server import zeros_like
-from research.algorithms.synchronous.gradients import Tree
 from research.configuration import Decay, PositiveInt, Share, option_name
 from research.data.cohorts import LocalWork, Sampling
 from research.data.poisson import padded_batch_size
 from research.errors import UserError
+from research.learner import Tree
 from research.optimizers import SGD, Optimizer
 from research.parallel.mesh import MeshConfig
 from research.parallel.processes import count

@@ -7,9 +7,8 @@ import jax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.replicated.state import stacked_sharding
-from research.algorithms.synchronous.gradients import Tree
-from research.algorithms.synchronous.model_functions import TrainState
+from research.learner import TrainState, Tree
+from research.learner.stack import stacked_sharding
 from research.parallel.layout import abstract
 from research.parallel.state_layout import state_shardings
 

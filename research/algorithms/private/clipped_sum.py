@@ -15,7 +15,8 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.synchronous.gradients import Batch, Sums, Tree
+from research.learner import Batch, Sums, Tree
+from research.learner.state import divisor
 from research.losses import Totals
 from research.models.convolution import convolutions_as_products
 from research.models.model import Extras
@@ -35,9 +36,18 @@ class ClippedSum(NamedTuple):
     clipped: jax.Array  # [] number of examples with a norm above a bound
 
 
-ClipMicrobatch = Callable[[Tree, Batch, jax.Array], ClippedSum]
-"""`clip(parameters, rows, bounds)`: the clipped sum of a microbatch. The `weights` of its rows are
-1 for examples, and 0 for padding."""
+ClipMicrobatch = Callable[[tuple[Tree, Tree], Batch, jax.Array], ClippedSum]
+"""`clip((parameters, buffers), rows, bounds)`: the clipped sum of a microbatch. The `weights` of
+its rows are 0 for padding."""
+
+
+def weights_of_examples(rows: Batch) -> jax.Array:
+    """Returns the weight of each row, [rows]: the mean of its weights that are not 0.
+
+    It scales the gradient before clipping, so that no weight can raise an example's influence.
+    """
+    weights = rows["weights"].reshape(len(rows["weights"]), -1)
+    return jnp.sum(weights, axis=1) / divisor(jnp.sum(weights > 0, axis=1))
 
 
 def statistics(
@@ -54,9 +64,9 @@ def statistics(
 
     is_clipped = jnp.any(clipping.within == 0, axis=-1) & clipping.finite
     return {
-        "within": jnp.sum(weights[:, None] * (clipping.within - 0.5), axis=0),
+        "within": jnp.sum(is_used[:, None] * (clipping.within - 0.5), axis=0),
         "metrics": jax.tree.map(sum_of, Sums(totals, extras)),
-        "examples": jnp.sum(weights),
+        "examples": jnp.sum(is_used, dtype=jnp.float32),
         "dropped": jnp.sum(is_used & ~clipping.finite),
         "clipped": jnp.sum(is_used & is_clipped),
     }
@@ -73,7 +83,7 @@ def padded_batch(examples: int, microbatch: int, mesh: Mesh) -> tuple[int, int]:
 
 def sum_over_microbatches(
     clip: ClipMicrobatch,
-    parameters: Tree,
+    model: tuple[Tree, Tree],
     batch: Batch,
     bounds: jax.Array,
     microbatches: int,
@@ -83,15 +93,15 @@ def sum_over_microbatches(
 
     As in gradient accumulation, the loop is manual over the mesh axis `data`, and the sums are
     reduced once after it. The gradient of an example must not be summed over devices before it is
-    clipped. With `check_vma`, `shard_map` would do that silently, because the `parameters` are
-    replicated over `data`.
+    clipped. With `check_vma`, `shard_map` would do that silently, because the parameters of the
+    `model` are replicated over `data`.
     """
     manual = {"data"} if mesh.shape["data"] > 1 else set()
-    has_examples = jnp.any(into_microbatches(batch["weights"], microbatches) > 0, axis=1)
+    has_examples = jnp.any(into_microbatches(weights_of_examples(batch), microbatches) > 0, axis=1)
     count = jnp.max(jnp.where(has_examples, jnp.arange(1, microbatches + 1), 0))
 
     def on_device(
-        parameters: Tree, bounds: jax.Array, count: jax.Array, batch: Batch
+        model: tuple[Tree, Tree], bounds: jax.Array, count: jax.Array, batch: Batch
     ) -> ClippedSum:
         parts = jax.tree.map(lambda rows: into_microbatches(rows, microbatches), batch)
 
@@ -101,20 +111,20 @@ def sum_over_microbatches(
             )
 
         def add(number: Any, total: ClippedSum) -> ClippedSum:
-            return jax.tree.map(jnp.add, total, clip(parameters, microbatch_at(number), bounds))
+            return jax.tree.map(jnp.add, total, clip(model, microbatch_at(number), bounds))
 
-        shapes = jax.eval_shape(lambda: clip(parameters, microbatch_at(0), bounds))
+        shapes = jax.eval_shape(lambda: clip(model, microbatch_at(0), bounds))
         zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), shapes)
         with convolutions_as_products():
             total = jax.lax.fori_loop(0, count, add, zeros)
         return jax.lax.psum(total, "data") if manual else total
 
     if not manual:
-        return on_device(parameters, bounds, count, batch)
+        return on_device(model, bounds, count, batch)
     return jax.shard_map(
         on_device,
         in_specs=(P(), P(), P(), P("data")),
         out_specs=P(),
         axis_names=manual,
         check_vma=False,
-    )(parameters, bounds, count, batch)
+    )(model, bounds, count, batch)

@@ -22,8 +22,15 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from research.algorithms.private.clipped_sum import ClipMicrobatch, ClippedSum, statistics
-from research.algorithms.synchronous.gradients import Batch, Tree
+from research.algorithms.private.clipped_sum import (
+    ClipMicrobatch,
+    ClippedSum,
+    statistics,
+    weights_of_examples,
+)
+from research.learner import Batch, Tree
+from research.learner.evaluate import arranged
+from research.learner.state import divisor
 from research.losses import Loss, Totals
 from research.models.any_module import Structure
 from research.models.convolution import patches
@@ -92,17 +99,18 @@ class KernelGradients(NamedTuple):
         return jnp.einsum("bti,bto->io", _where(factors, self.x), delta, precision=EXACT)
 
 
-def ghost(structure: Structure, loss: Loss, buffers: Tree, groups: Groups) -> ClipMicrobatch:
-    """Returns the function that clips a microbatch, for a model without an `obstacle`."""
+def ghost(structure: Structure, loss: Loss, groups: Groups, fixed: Tree) -> ClipMicrobatch:
+    """Returns the function that clips a microbatch, for a model without an `obstacle`. `fixed`
+    parameters get no gradient."""
 
-    def clip(parameters: Tree, rows: Batch, bounds: jax.Array) -> ClippedSum:
-        weights = rows["weights"]
+    def clip(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
+        (parameters, buffers), weights = model, weights_of_examples(rows)
         shapes = _inputs_and_outputs(structure, loss, parameters, buffers, rows)
         taps = {path: jnp.zeros(y.shape, y.dtype) for path, ((_, y),) in shapes.items()}
 
         def objective(taps: Any) -> tuple[jax.Array, tuple[Totals, Any]]:
             totals, record = _forward(structure, loss, parameters, buffers, rows, taps)
-            return jnp.sum(totals.loss / totals.targets), (totals, record)
+            return jnp.sum(weights * totals.loss / divisor(totals.targets)), (totals, record)
 
         deltas, (totals, record) = jax.grad(objective, has_aux=True)(taps)
         module = structure.merge(parameters, buffers)
@@ -118,12 +126,13 @@ def ghost(structure: Structure, loss: Loss, buffers: Tree, groups: Groups) -> Cl
         squared_norms = [jnp.zeros(weights.shape)] * groups.size
         for path, kernel in kernels.items():
             numbers = _at(groups.numbers, path)
-            squared_norms[numbers["kernel"]] += kernel.squared_norms(gradients[path])
-            if "bias" in numbers:
+            if not _at(fixed, path)["kernel"]:
+                squared_norms[numbers["kernel"]] += kernel.squared_norms(gradients[path])
+            if "bias" in numbers and not _at(fixed, path)["bias"]:
                 bias = jnp.sum(kernel.delta, axis=1)
                 squared_norms[numbers["bias"]] += jnp.sum(bias**2, axis=-1)
         clipping = clip_factors(jnp.stack(squared_norms, axis=-1), bounds)
-        factors = clipping.factors * weights[:, None]
+        factors = clipping.factors * (weights > 0)[:, None]
 
         summed: Tree = {}
         for path, kernel in kernels.items():
@@ -136,6 +145,7 @@ def ghost(structure: Structure, loss: Loss, buffers: Tree, groups: Groups) -> Cl
             if "bias" in numbers:
                 bias = jnp.sum(kernel.delta, axis=1)
                 layer["bias"] = scaled_sum(bias, factors[:, numbers["bias"]])
+        summed = jax.tree.map(lambda g, stop: jnp.zeros_like(g) if stop else g, summed, fixed)
         return ClippedSum(summed, **statistics(clipping, weights, totals, Extras({}, {})))
 
     return clip
@@ -152,6 +162,8 @@ def obstacle(
     module = structure.merge(parameters, buffers)
     if not isinstance(module, Model):
         return f"{type(module).__name__} is your own module, and may mix the examples of a batch"
+    if loss.uses_model:
+        return f"the loss {loss.name} uses the parameters or random numbers"
     layers = {path: layer for path, _, layer in _layers(module)}
     leaves = jax.tree_util.tree_leaves_with_path(parameters)
     other_layers = {tuple(key.key for key in path)[:-1] for path, _ in leaves} - layers.keys()
@@ -182,7 +194,7 @@ def _forward(
     logits, extras = module.forward(inputs_of(module, rows), train=True, keys=rows.get("keys"))
     if extras.penalties or extras.statistics:
         raise TypeError("the model adds penalties to its loss")
-    return loss.totals_of_each(logits, {"targets": module.arrange(rows["targets"])}), record
+    return loss.totals_of_each(logits, arranged(module, rows)), record
 
 
 def _inputs_and_outputs(

@@ -8,36 +8,46 @@ A microbatch of n examples needs the memory of n gradients.
 import jax
 import jax.numpy as jnp
 
-from research.algorithms.private.clipped_sum import ClipMicrobatch, ClippedSum, statistics
-from research.algorithms.synchronous.gradients import Batch, Objective, Sums, Tree
+from research.algorithms.private.clipped_sum import (
+    ClipMicrobatch,
+    ClippedSum,
+    statistics,
+    weights_of_examples,
+)
+from research.learner import Batch, Sums, Tree
+from research.learner.gradients import Objective
+from research.learner.learner import without_gradients
+from research.learner.state import divisor
 from research.parallel.side_by_side import side_by_side
 from research.privacy import Groups, clip_factors, scaled_sum
 from research.privacy.exact_noise import Grid
 
 
 def per_example(
-    objective: Objective, buffers: Tree, groups: Groups, grid: Grid | None = None
+    objective: Objective, groups: Groups, fixed: Tree, grid: Grid | None = None
 ) -> ClipMicrobatch:
     """Returns the function that clips a microbatch. `objective` is the loss of a batch. That of an
-    example is the mean over its targets. With a `grid`, sums are integers."""
+    example is the mean over its targets, times its weight. `fixed` parameters get no gradient. With
+    a `grid`, sums are integers."""
 
-    def clip(parameters: Tree, rows: Batch, bounds: jax.Array) -> ClippedSum:
-        weights = rows["weights"]
+    def clip(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
+        (parameters, buffers), weights = model, weights_of_examples(rows)
 
         def mean_loss(parameters: Tree, row: Batch) -> tuple[jax.Array, Sums]:
-            total, (metrics, _) = objective(
-                parameters, buffers, jax.tree.map(lambda x: x[None], row)
-            )
-            return total / metrics.totals.targets, metrics
+            batch = jax.tree.map(lambda x: x[None], row)
+            weight = weights_of_examples(batch)[0]
+            batch["weights"] /= divisor(weight)
+            total, (metrics, _) = objective(without_gradients(parameters, fixed), buffers, batch)
+            weighted = jax.tree.map(lambda x: weight * x, metrics)
+            return weight * total / divisor(metrics.totals.targets), weighted
 
         def gradient(row: Batch) -> tuple[Tree, jax.Array, Sums]:
             g, metrics = jax.grad(mean_loss, has_aux=True)(parameters, row)
             return g, groups.squared_norms(g), metrics
 
-        examples = {name: leaf for name, leaf in rows.items() if name != "weights"}
-        gradients, squared_norms, metrics = side_by_side(gradient)(examples)
+        gradients, squared_norms, metrics = side_by_side(gradient)(rows)
         clipping = clip_factors(squared_norms, bounds)
-        factors = clipping.factors * weights[:, None]
+        factors = clipping.factors * (weights > 0)[:, None]
         bound = jnp.sqrt(jnp.sum(bounds**2))
 
         def sum_of(number: int, leaf: jax.Array) -> jax.Array:

@@ -26,7 +26,8 @@ from research.parallel.mesh import MeshConfig
 from research.privacy import Account, Budget, Event, Plan, SimulationSeed, StepKeys
 
 EVALUATION_BATCH_SIZE = 512
-"""Batch size of evaluations. (`--data.batch` is the expected size of a random batch.)"""
+"""Number of examples that --run.evaluate-batches counts as one batch. (`--data.batch` is the
+expected size of a random batch.)"""
 
 
 @dataclass(frozen=True)
@@ -131,12 +132,13 @@ class PrivateAlgorithm(AuditableAlgorithm):
         rows, microbatches = padded_batch(plan.most, self.microbatch, setup.mesh)
         training = AuditableTraining(
             setup,
-            PrivateFunctions(setup.whole_mesh(), mechanism, microbatches, self.norm_method),
+            PrivateFunctions(setup.learner(outside=()), mechanism, microbatches, self.norm_method),
             lambda: self.batches(setup.data.train, plan.event, rows, microbatches, keys),
             BatchLayout.of(batch_sharding(setup.mesh, rows // microbatches), rows),
             BatchLayout.of(
                 batch_sharding(setup.mesh, EVALUATION_BATCH_SIZE), EVALUATION_BATCH_SIZE
             ),
+            rows // microbatches,
         )
         training.account = Account(
             self.budget,

@@ -17,12 +17,12 @@ metrics.jsonl, unless the training data may be published.
 Communication is that of synchronous training: one all-reduce of summed gradients over `data`.
 """
 
+import operator
 from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -34,10 +34,10 @@ from research.algorithms.private.clipped_sum import (
 )
 from research.algorithms.private.ghost import ghost, obstacle
 from research.algorithms.private.per_example import per_example
-from research.algorithms.synchronous.gradients import Batch, Tree
-from research.algorithms.synchronous.model_functions import ModelFunctions, StepMetrics, num_rows
 from research.errors import UserError
-from research.parallel.layout import abstract, constrain
+from research.learner import Batch, Learner, StepMetrics, Tree, num_rows
+from research.learner.traits import never_updated
+from research.parallel.layout import constrain
 from research.privacy import (
     Event,
     Groups,
@@ -90,7 +90,7 @@ class PrivateFunctions(Functions):
 
     def __init__(
         self,
-        single: ModelFunctions,
+        single: Learner,
         mechanism: Mechanism,
         microbatches: int,
         norm_method: NormMethod = "auto",
@@ -108,24 +108,19 @@ class PrivateFunctions(Functions):
         self.grid, self.count_noise = self._exact_noise(parameters)
         self._clip = self._clip_function(norm_method)
 
-        replicated = NamedSharding(single.mesh, P())
+        replicated = self.replicated
         shapes = jax.eval_shape(self._initial)
         past_noise = ()
         if mechanism.bands > 1:
             past_noise = jax.tree.map(_with_leading_axis, single.shardings.parameters)
-        self.shardings: Any = PrivateState(
+        shardings = PrivateState(
             **single.shardings._asdict(),
-            bounds=replicated,  # type: ignore[arg-type]
-            dropped=replicated,  # type: ignore[arg-type]
+            bounds=replicated,
+            dropped=replicated,
             ledger=jax.tree.map(lambda _: replicated, shapes.ledger),
             past_noise=past_noise,
         )
-        self.init: jax.stages.Wrapped = jax.jit(self._initial, out_shardings=self.shardings)
-        self.abstract_state: PrivateState = abstract(shapes, self.shardings)
-        self.step = self.jit(
-            self._step, donate_argnums=0, out_shardings=(self.shardings, replicated)
-        )
-        self.evaluate, self.evaluate_each = single.evaluate, single.evaluate_each
+        self.define(shapes, shardings)
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
         """Returns the keys of noise and dropout, uint32 [10]. Exact noise itself is an input,
@@ -139,8 +134,8 @@ class PrivateFunctions(Functions):
 
     # A step -------------------------------------------------------------------------------------
 
-    def _initial(self) -> PrivateState:
-        single = self.single.init()
+    def _initial(self, weights: Tree = None) -> PrivateState:
+        single = self.single.init(weights)
         bound = self.mechanism.clip_norm / self.groups.size**0.5
         return PrivateState(
             **single._asdict(),
@@ -160,6 +155,7 @@ class PrivateFunctions(Functions):
             state.bounds,
             batch,
             jax.random.wrap_key_data(dropout, impl="threefry2x32"),
+            state.buffers,
         )
 
         bound = jnp.sqrt(jnp.sum(state.bounds**2))  # C
@@ -180,12 +176,7 @@ class PrivateFunctions(Functions):
         if quantile is not None:
             bounds = adapt_bounds(bounds, within, quantile, expected)
 
-        gradients = jax.lax.optimization_barrier(gradients)
-        updates, optimizer = self.single.optimizer.update(
-            gradients, state.optimizer, state.parameters
-        )
-        parameters = optax.apply_updates(state.parameters, updates)
-        parameters = jax.lax.optimization_barrier(parameters)
+        parameters, optimizer, norms = self.single.apply(gradients, state)  # the loss is private
         after = PrivateState(
             state.step + 1,
             parameters,
@@ -196,7 +187,6 @@ class PrivateFunctions(Functions):
             ledger.add_event(state.ledger, self.mechanism.event),
             past_noise,
         )
-        norms = optax.tree.norm(gradients), optax.tree.norm(parameters)
         return after, self._metrics(state.step, summed, norms, bound, after.dropped)
 
     def _metrics(
@@ -207,10 +197,8 @@ class PrivateFunctions(Functions):
         bound: jax.Array,
         dropped: jax.Array,
     ) -> StepMetrics:
-        """Returns the metrics of `ModelFunctions`, and those of clipping."""
-        totals = summed.metrics.totals
-        totals = totals._replace(targets=jnp.maximum(totals.targets, 1))  # a batch may be empty
-        metrics = self.single.metrics(step, summed.metrics._replace(totals=totals), *norms)
+        """Returns the metrics of `Learner`, and those of clipping."""
+        metrics = self.single.metrics(step, summed.metrics, *norms)
         return metrics | {
             "clip_norm": bound,
             "examples_drawn": summed.examples,
@@ -219,9 +207,15 @@ class PrivateFunctions(Functions):
         }
 
     def clipped_sum(
-        self, parameters: Tree, bounds: jax.Array, batch: Batch, key: jax.Array
+        self,
+        parameters: Tree,
+        bounds: jax.Array,
+        batch: Batch,
+        key: jax.Array,
+        buffers: Tree = None,
     ) -> ClippedSum:
-        """Returns Σ ḡ_i over a `batch`, in which padding has `weights` of 0.
+        """Returns Σ ḡ_i over a `batch`, in which padding has `weights` of 0. `buffers` are the
+        model's constants (None: it has none).
 
         Adding or removing one example changes the sum by at most the norm of `bounds`. Replacing
         one example changes it by at most twice that norm.
@@ -239,7 +233,7 @@ class PrivateFunctions(Functions):
         keys = jax.vmap(lambda position: jax.random.fold_in(key, position))(positions)
         batch = batch | {"keys": constrain(keys, "batch")}
         return sum_over_microbatches(
-            self._clip, parameters, batch, bounds, self.microbatches, self.mesh
+            self._clip, (parameters, buffers or {}), batch, bounds, self.microbatches, self.mesh
         )
 
     def _exact_noise(self, parameters: Tree) -> tuple[Any, Any]:
@@ -254,6 +248,9 @@ class PrivateFunctions(Functions):
 
     def _clip_function(self, norm_method: NormMethod) -> ClipMicrobatch:
         state = self.single.abstract_state
+        # A parameter that is never updated must not use up a part of the clipping norm.
+        unmoved = never_updated(self.single.optimizer, state)
+        fixed = jax.tree.map(operator.or_, self.single.fixed, unmoved)
         if self.grid is not None and norm_method == "ghost":
             raise UserError(
                 "--algorithm.exact-noise True rounds the gradient of each example, which "
@@ -268,23 +265,23 @@ class PrivateFunctions(Functions):
                 self.specification.batch(2),
             )
             if reason is None:
-                return ghost(self.structure, self.single.loss, state.buffers, self.groups)
+                return ghost(self.structure, self.single.loss, self.groups, fixed)
             if norm_method == "ghost":
                 raise UserError(
                     f"--algorithm.norm-method ghost does not work for this model, as {reason}: "
                     "use auto"
                 )
-        return per_example(self.single.objective, state.buffers, self.groups, self.grid)
+        return per_example(self.single.objective, self.groups, fixed, self.grid)
 
 
-def check_separable(single: ModelFunctions) -> None:
+def check_separable(single: Learner) -> None:
     """Raises UserError if the gradient of a single example cannot be computed."""
     if single.loss.compares_examples:
         raise UserError(
             f"the loss {single.loss.name} compares the examples of a batch, so that clipping does "
             "not bound the effect of a single example: use another --loss"
         )
-    if jax.tree.leaves(single.abstract_state.buffers):
+    if single.keeps_statistics:
         raise UserError(
             "BatchNorm mixes the examples of a batch, so that clipping does not bound the effect "
             "of a single example: use --model.normalization group"

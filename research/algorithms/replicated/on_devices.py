@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.replicas_on_a_device import Schedule, map_models, replica_at
 from research.communication.replicas import DEVICE, LOCAL_REPLICA, Replicas
+from research.learner.stack import Schedule, map_models, replica_at
 
 Tree = Any
 

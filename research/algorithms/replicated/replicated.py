@@ -11,13 +11,13 @@ from typing import Literal, Self
 from research.aggregation.attacks import UpdateAttack
 from research.aggregation.robust import PlainMean, RobustRule, combine_gathered
 from research.algorithms.algorithm import Algorithm, Setup, Training, on_shared_batches
-from research.algorithms.replicas_on_a_device import check_divides
 from research.algorithms.replicated.local_clipping import with_local_clipping
 from research.algorithms.replicated.replicated_functions import ReplicatedFunctions
 from research.algorithms.replicated.rule import Rule
 from research.communication import Collective, Exchange, Mean, Replicas
 from research.configuration import PositiveInt, option_name
 from research.errors import UserError
+from research.learner.stack import check_divides
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class ReplicatedAlgorithm(Algorithm):
         if self.clips_before_exchange():
             of_replica, rule = with_local_clipping(setup, rule)
         functions = ReplicatedFunctions(
-            of_replica.model_functions(),
+            of_replica.learner(),
             rule,
             count,
             "vmap" if self.schedule == "vmap" else "scan",

@@ -21,10 +21,6 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.algorithms.functions import Functions
-from research.algorithms.replicas_on_a_device import (
-    Schedule,
-    stack_copies,
-)
 from research.algorithms.replicated.on_devices import is_finite, step_on_devices, where
 from research.algorithms.replicated.rule import (
     Rule,
@@ -40,14 +36,17 @@ from research.algorithms.replicated.state import (
     ReplicatedState,
     consensus_distance,
     like_parameters,
-    stacked_sharding,
 )
-from research.algorithms.synchronous.gradients import Batch, Sums, Tree
-from research.algorithms.synchronous.model_functions import ModelFunctions, StepMetrics, TrainState
 from research.communication import Replicas, StepContext
 from research.communication.expected import Expected
 from research.communication.replicas import DEVICE
-from research.parallel.layout import abstract
+from research.learner import Batch, Learner, StepMetrics, Sums, TrainState, Tree, apply_gradients
+from research.learner.stack import (
+    Schedule,
+    replica_at,
+    stack_copies,
+    stacked_sharding,
+)
 
 
 class ReplicatedFunctions(Functions):
@@ -62,7 +61,7 @@ class ReplicatedFunctions(Functions):
 
     def __init__(
         self,
-        single: ModelFunctions,
+        single: Learner,
         rule: Rule,
         count: int,
         schedule: Literal["scan", "vmap"] = "scan",
@@ -76,12 +75,12 @@ class ReplicatedFunctions(Functions):
         self._schedule: Schedule = schedule
         self._drop = drop
 
-        whole = NamedSharding(single.mesh, P())
+        whole = self.replicated
         shapes = jax.eval_shape(self._initial)
         of_model = single.shardings
         by_replica = NamedSharding(single.mesh, P(DEVICE))
-        self.shardings: Any = ReplicatedState(
-            step=whole,  # type: ignore[arg-type]
+        shardings = ReplicatedState(
+            step=whole,
             replicas=Replica(
                 parameters=jax.tree.map(stacked_sharding, of_model.parameters),
                 buffers=jax.tree.map(stacked_sharding, of_model.buffers),
@@ -90,13 +89,8 @@ class ReplicatedFunctions(Functions):
                 dropped=by_replica,  # type: ignore[arg-type]
             ),
         )
-        self.init: jax.stages.Wrapped = jax.jit(self._initial, out_shardings=self.shardings)
-        self.abstract_state: ReplicatedState = abstract(shapes, self.shardings)
-        self.step = self.jit(self._step, donate_argnums=0, out_shardings=(self.shardings, whole))
-        self.evaluate = self.jit(
-            lambda state, batch: single.evaluate(self._average_model(state), batch),
-            out_shardings=whole,
-        )
+        self.copies = count
+        self.define(shapes, shardings)
         self._specs = tuple(sharding.spec for sharding in jax.tree.leaves(of_model.parameters))
         self._distance = jax.jit(consensus_distance, out_shardings=whole)
         complete_shapes = jax.tree.map(
@@ -118,23 +112,8 @@ class ReplicatedFunctions(Functions):
         """Returns the mean parameters of all replicas, in the layout of the model."""
         return self.single.parameters(self._average_model(state))
 
-    def to_pipeline_layout(self, parameters: Tree) -> Tree:
-        """Returns the model's `parameters` in the layout of the state, with a copy per replica."""
-        return self._copy_to_replicas(self.single.to_pipeline_layout(parameters))
-
-    def with_parameters(self, state: ReplicatedState, parameters: Tree) -> ReplicatedState:
-        """Returns the initial `state` with other `parameters`, which are equal on all replicas."""
-        inits, shardings = (self.rule.init, self.single.optimizer.init), self.shardings.replicas
-        initialize = jax.jit(
-            lambda parameters: self._copy_to_replicas([init(parameters) for init in inits]),
-            out_shardings=[shardings.exchange, shardings.optimizer],
-        )
-        exchange, optimizer = initialize(jax.tree.map(lambda leaf: leaf[0], parameters))
-        return state._replace(
-            replicas=state.replicas._replace(
-                parameters=parameters, exchange=exchange, optimizer=optimizer
-            )
-        )
+    def _evaluated(self, state: ReplicatedState) -> tuple[Tree, Tree]:
+        return super()._evaluated(self._average_model(state))
 
     def extra_metrics(self, step: int, state: ReplicatedState) -> dict[str, Any]:
         """Returns the communication of a replica and the distance between replicas.
@@ -164,12 +143,12 @@ class ReplicatedFunctions(Functions):
 
     # A step -------------------------------------------------------------------------------------
 
-    def _initial(self) -> ReplicatedState:
-        model = self.single.init()
+    def _initial(self, weights: Tree = None) -> ReplicatedState:
+        model = self.single.init(weights)
         rule_state = self.rule.init(model.parameters)
         dropped = jnp.zeros((), jnp.int32)
         replica = Replica(model.parameters, model.buffers, model.optimizer, rule_state, dropped)
-        return ReplicatedState(model.step, self._copy_to_replicas(replica))
+        return ReplicatedState(model.step, stack_copies(replica, self.replicas.count))
 
     def _step(self, state: ReplicatedState, batch: Batch) -> tuple[ReplicatedState, StepMetrics]:
         replicas, metrics = step_on_devices(
@@ -201,11 +180,16 @@ class ReplicatedFunctions(Functions):
             self.replicas, step, number, self.single.key(step), alive, self._specs
         )
         gradients, rule_state = self.rule.on_gradients(gradients, replica.exchange, context)
-        updates, optimizer = self.single.optimizer.update(
-            gradients, replica.optimizer, replica.parameters
+        updates = None
+
+        def exchange(own: Tree) -> Tree:
+            nonlocal updates, rule_state
+            updates, rule_state = self.rule.on_updates(own, rule_state, context)
+            return updates
+
+        parameters, optimizer = apply_gradients(
+            self.single.optimizer, gradients, replica.parameters, replica.optimizer, change=exchange
         )
-        updates, rule_state = self.rule.on_updates(updates, rule_state, context)
-        parameters = optax.apply_updates(replica.parameters, updates)
         # The exchanged gradient may also be infinite.
         can_update = is_finite(gradients) if self._drop else None
         optimizer = where(can_update, optimizer, replica.optimizer)
@@ -230,7 +214,7 @@ class ReplicatedFunctions(Functions):
         context: StepContext,
         can_update: jax.Array | None,
     ) -> StepMetrics:
-        """Returns the metrics of `ModelFunctions`, from sums and mean norms over all replicas."""
+        """Returns the metrics of `Learner`, from sums and mean norms over all replicas."""
         total = partial(jax.tree.map, self.replicas.sum)
         zeros = jax.tree.map(jnp.zeros_like, sums)
         sums = total(where(context.alive, sums, zeros))
@@ -242,14 +226,9 @@ class ReplicatedFunctions(Functions):
         parameter_norm = total(optax.tree.norm(updated.parameters)) / self.replicas.count
         metrics = self.single.metrics(step, sums, total(norm) / count, parameter_norm)
         if self._drop:
+            metrics["loss"] = jnp.where(count > 0, metrics["loss"], jnp.nan)
             metrics["replicas_dropped"] = total(updated.dropped.astype(jnp.float32))
         return metrics
-
-    # Conversion between one model and all replicas ----------------------------------------------
-
-    def _copy_to_replicas(self, tree: Tree) -> Tree:
-        """Returns [replicas, ...]: a copy of `tree` for every replica."""
-        return stack_copies(tree, self.replicas.count)
 
     def _average_model(self, state: ReplicatedState) -> TrainState:
         """Returns the state of one model with the mean parameters and buffers of all replicas."""
@@ -258,6 +237,7 @@ class ReplicatedFunctions(Functions):
             return jnp.mean(leaf, axis=0).astype(leaf.dtype)
 
         parameters, buffers, *_ = state.replicas
-        return TrainState(
-            state.step, jax.tree.map(average, parameters), jax.tree.map(average, buffers), ()
+        buffers = self.single.with_statistics(
+            replica_at(buffers, 0), lambda _, stacked: average(stacked), buffers
         )
+        return TrainState(state.step, jax.tree.map(average, parameters), buffers, ())

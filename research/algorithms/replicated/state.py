@@ -9,8 +9,9 @@ import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.synchronous.model_functions import TrainState
 from research.communication.replicas import DEVICE
+from research.learner import TrainState
+from research.learner.stack import stacked_sharding
 from research.parallel.layout import axes_of_dimension
 
 Tree = Any
@@ -51,12 +52,6 @@ def consensus_distance(parameters: Tree) -> jax.Array:
     )
     count = jax.tree.leaves(parameters)[0].shape[0]
     return optax.tree.norm(differences) / jnp.sqrt(count)
-
-
-def stacked_sharding(sharding: NamedSharding) -> NamedSharding:
-    """Returns the sharding of an array [replicas, ...] from the `sharding` of one replica's
-    array."""
-    return NamedSharding(sharding.mesh, P(DEVICE, *sharding.spec))
 
 
 def like_parameters(state: Tree, parameters: Tree, placed: TrainState) -> Tree:

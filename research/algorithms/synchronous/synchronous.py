@@ -9,6 +9,8 @@ from typing import ClassVar
 
 from research.algorithms.algorithm import Setup, Training, on_shared_batches
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
+from research.algorithms.functions import Functions
+from research.learner import Learner
 
 
 @dataclass(frozen=True)
@@ -18,4 +20,13 @@ class Synchronous(AuditableAlgorithm):
     uses_replicas: ClassVar[bool] = False
 
     def build(self, setup: Setup) -> Training:
-        return on_shared_batches(setup, setup.whole_mesh(), kind=AuditableTraining)
+        functions = SynchronousFunctions(setup.learner(outside=()))
+        return on_shared_batches(setup, functions, kind=AuditableTraining)
+
+
+class SynchronousFunctions(Functions):
+    """Compiled functions of one learner, which gets the whole batch."""
+
+    def __init__(self, single: Learner):
+        super().__init__(single)
+        self.define(single.abstract_state, single.shardings)

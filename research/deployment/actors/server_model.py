@@ -37,11 +37,11 @@ class ServerModel:
             for number in range(functions.workers)
         ]
         shardings = functions.server_of(functions.shardings)
-        self._receive = jax.jit(
+        self._receive = functions.jit(
             functions.receive,
             out_shardings=(shardings, functions.single.shardings.parameters, None),
         )
-        self._merge = jax.jit(functions.merge, out_shardings=shardings)
+        self._merge = functions.jit(functions.merge, out_shardings=shardings)
         self._stack = jax.jit(_stack, out_shardings=functions.workers_of(functions.shardings))
 
     @property

@@ -1,14 +1,15 @@
 """A worker of a parameter server: it computes a gradient or some local steps for every lease."""
 
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from research.algorithms.asynchronous.server_functions import ServerFunctions, WorkerStep
-from research.algorithms.synchronous.gradients import Batch
 from research.deployment.actors.leases import Lease
 from research.deployment.actors.server_model import Push
+from research.learner import Batch
 
 
 class Worker:
@@ -17,11 +18,11 @@ class Worker:
     def __init__(self, functions: ServerFunctions, batch: Callable[[int], Batch]):
         """`batch(step)` returns the batch of a step, on the devices."""
         self._functions, self._batch = functions, batch
-        self._optimizer = functions.worker_optimizer()
+        self._optimizer: Any = None  # it starts at the parameters of the first lease
         model = functions.single.shardings
-        optimizer = jax.tree.map(lambda leaf: leaf.sharding, self._optimizer)
+        optimizer = model.optimizer if jax.eval_shape(functions.worker_optimizer) != () else ()
         shardings = WorkerStep(model.parameters, model.buffers, optimizer, None)  # type: ignore[arg-type]
-        self._step = jax.jit(functions.worker_step, donate_argnums=2, out_shardings=shardings)
+        self._step = functions.jit(functions.worker_step, donate_argnums=2, out_shardings=shardings)
 
     def compile(self) -> None:
         """Compiles the training step before the first lease. Discards the result of the step."""
@@ -32,6 +33,8 @@ class Worker:
     def work(self, lease: Lease) -> Push:
         """Computes the steps of `lease` and returns the worker's push."""
         update, buffers, all_metrics = lease.parameters, lease.buffers, []
+        if self._optimizer is None:
+            self._optimizer = self._functions.worker_optimizer(lease.parameters)
         for step in lease.steps:
             update, buffers, self._optimizer, metrics = self._step(
                 update, buffers, self._optimizer, self._batch(step), jnp.int32(step)

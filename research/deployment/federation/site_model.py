@@ -15,10 +15,8 @@ from research.aggregation import Clip
 from research.algorithms.federated.federated import FederatedAlgorithm
 from research.algorithms.federated.federated_functions import FederatedFunctions, split_client_info
 from research.algorithms.federated.federated_training import FederatedTraining
-from research.algorithms.federated.server_round import ClientResults
+from research.algorithms.federated.round import ClientResults
 from research.algorithms.federated.state import FederatedState
-from research.algorithms.replicas_on_a_device import replica_at
-from research.algorithms.synchronous.gradients import Batch, Tree
 from research.data import Dataset
 from research.data.one_site import data_of_site
 from research.deployment.federation.deployable import federated
@@ -27,6 +25,8 @@ from research.deployment.federation.rounds import NEVER
 from research.deployment.federation.secure_sums import secure_stage, to_integers
 from research.deployment.federation.training import sent_results, sent_to_sites
 from research.experiment import Experiment
+from research.learner import Batch, Tree
+from research.learner.stack import replica_at
 from research.models.convolution import convolutions_as_products
 from research.parallel.compilation import compiler_options
 from research.parallel.private_folders import write_private
@@ -60,7 +60,7 @@ class SiteFunctions(FederatedFunctions):
     def personal_model(self, state: FederatedState, batch: Batch) -> tuple[Tree, Tree, jax.Array]:
         """Returns the parameters and buffers of the site's own model, and the number of rounds."""
         info, examples = split_client_info(batch)
-        client = self.loop.client(state, *replica_at((info, state.clients, examples), 0))
+        client = self.round.client(state, *replica_at((info, state.clients, examples), 0))
         with convolutions_as_products():
             client = self.algorithm.personalized(client)
         return client.parameters, client.buffers, state.step

@@ -21,10 +21,9 @@ import numpy as np
 
 from research.algorithms import FedAvg
 from research.algorithms.federated.client import Client, ClientUpdate, LocalResult
+from research.algorithms.federated.round import ClientResults
 from research.algorithms.federated.server import difference
-from research.algorithms.federated.server_round import ClientResults
 from research.algorithms.federated.state import FederatedState
-from research.algorithms.synchronous.gradients import Batch, Tree
 from research.configuration import option_name
 from research.deployment.federation.deployable import federated
 from research.deployment.federation.messages import to_arrays, to_tree
@@ -32,6 +31,7 @@ from research.deployment.federation.site_model import SiteModel
 from research.deployment.federation.training import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment
+from research.learner import Batch, Tree
 from research.losses import Totals
 
 
@@ -102,7 +102,7 @@ class TrainerModel(SiteModel):
         self, state: FederatedState, info: Batch, examples: Batch
     ) -> tuple[ClientResults, Tree]:
         step = int(state.step)
-        rate = float(self._functions.loop.learning_rate(jnp.int32(step)))
+        rate = float(self._functions.round.learning_rate(jnp.int32(step)))
         arrays = {name: array.copy() for name, array in to_arrays(state.parameters).items()}
         answer = self._trainer(arrays, Round(step + 1, rate, batches_of(info, examples)))
         try:

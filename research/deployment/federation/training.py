@@ -21,7 +21,7 @@ from research.algorithms.federated.client_loop import UpdateSums
 from research.algorithms.federated.federated import FederatedAlgorithm
 from research.algorithms.federated.federated_functions import FederatedFunctions, split_client_info
 from research.algorithms.federated.federated_training import ClientSums, FederatedTraining
-from research.algorithms.federated.server_round import ClientResults
+from research.algorithms.federated.round import ClientResults
 from research.algorithms.federated.state import FederatedState
 from research.algorithms.functions import State
 from research.data import Source

@@ -10,9 +10,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from research.algorithms.synchronous.gradients import Batch, Sums, Tree
 from research.configuration import multiples_near
 from research.errors import UserError
+from research.learner.state import Batch, Sums, Tree
 from research.losses import Loss, TargetLoss, Totals
 from research.losses.chunks import totals_of_head
 from research.models.any_module import Structure

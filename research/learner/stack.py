@@ -1,4 +1,4 @@
-"""Computes several models on one device: replicas, members of an ensemble, or clients."""
+"""Several models along the mesh axis `replica`: replicas, members, workers or clients."""
 
 from collections.abc import Callable
 from functools import partial
@@ -6,8 +6,9 @@ from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import Mesh
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from research.communication.replicas import DEVICE
 from research.configuration import multiples_near
 from research.errors import UserError
 from research.models.convolution import convolutions_as_products
@@ -46,6 +47,11 @@ def replica_at(stacked: Tree, number: int) -> Tree:
 def stack_copies(tree: Tree, count: int) -> Tree:
     """Returns `count` copies of every array, stacked as [count, ...]."""
     return jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (count, *leaf.shape)), tree)
+
+
+def stacked_sharding(sharding: NamedSharding) -> NamedSharding:
+    """Returns the sharding of an array [models, ...] from the `sharding` of one model's array."""
+    return NamedSharding(sharding.mesh, PartitionSpec(DEVICE, *sharding.spec))
 
 
 def _zero_after(results: Tree) -> jax.Array:

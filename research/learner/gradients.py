@@ -5,28 +5,15 @@ up to the sum of the batch, on any mesh and for any number of microbatches.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from research.losses import Totals
+from research.learner.state import Batch, Sums, Tree
 from research.models.convolution import convolutions_as_products
-from research.models.model import Extras
 from research.parallel.layout import into_microbatches
-
-Tree = Any
-Batch = dict[str, Any]
-
-
-class Sums(NamedTuple):
-    """Sums over the examples of a batch."""
-
-    totals: Totals
-    extras: Extras
-
 
 Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Sums, Tree]]]
 """`objective(parameters, buffers, batch)`: the sum to differentiate, and (sums, new buffers)."""
@@ -45,15 +32,15 @@ def accumulated_gradient(
     buffers: Tree,
     batch: Batch,
     microbatches: int,
-    mesh: Mesh,
+    by_device: bool,
 ) -> tuple[Tree, tuple[Sums, Tree]]:
     """Returns the same as `batch_gradient`, with the memory of one microbatch.
 
     XLA's partitioner would reduce the gradients of every microbatch over `data`. To reduce them
-    only once, after the last microbatch, the loop is manual over `data`. Models with buffers are an
-    exception, because they need statistics of complete microbatches.
+    only once, after the last microbatch, the loop is manual over `data` if `by_device` is true. It
+    must be false for a model or a loss that needs complete microbatches.
     """
-    manual_axes = {"data"} if mesh.shape["data"] > 1 and not jax.tree.leaves(buffers) else set()
+    manual_axes = {"data"} if by_device else set()
 
     def sum_gradients(
         parameters: Tree, buffers: Tree, batch: Batch

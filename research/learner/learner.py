@@ -1,0 +1,352 @@
+"""One model on one mesh: its start, its gradients, its update and its evaluation.
+
+    g_t = 1/n · Σ_i ∇ℓ(w_t; x_i)        over the n targets of a batch
+    w_{t+1} = w_t + update(g_t)          by any optax optimizer
+
+This file contains no communication. XLA's partitioner derives it from the shardings of state and
+batch: all-reduces of gradients over `data`, all-gathers of parameters and reduce-scatters of
+gradients over `fsdp`, and all-reduces of activations over `tensor`.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from typing import Any, Protocol
+
+import jax
+import jax.numpy as jnp
+import optax
+from flax import nnx
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+from research.errors import UserError
+from research.learner.evaluate import totals_of
+from research.learner.gradients import accumulated_gradient, batch_gradient
+from research.learner.pipelined import Pipelined, into_rounds, out_of_rounds
+from research.learner.placement import place
+from research.learner.program import Compiler
+from research.learner.state import (
+    Batch,
+    StepMetrics,
+    Sums,
+    TrainState,
+    Tree,
+    divisor,
+    num_rows,
+    with_weights,
+    without_shardings,
+)
+from research.learner.traits import Traits, traits_of
+from research.learner.update import apply_gradients
+from research.losses import CrossEntropy, Loss, Totals
+from research.losses.chunks import num_chunks
+from research.models.any_module import (
+    Predictor,
+    Structure,
+    abstract_module,
+    buffers_of,
+    build_module,
+    forward,
+)
+from research.models.lora import merged
+from research.models.model import Model
+from research.models.specification import Specification
+from research.optimizers import trained_parameters, with_parameter_layout
+from research.optimizers.groups import name_of
+from research.parallel.layout import abstract, constrain
+from research.parallel.schedules import PipelineConfig
+from research.parallel.state_layout import state_shardings
+
+
+class ModelConfig(Protocol):
+    """The interface of all model configs."""
+
+    def build(self, specification: Specification, rngs: nnx.Rngs) -> nnx.Module: ...
+
+
+class Learner:
+    """Pure functions of one model. `jit` compiles them, alone or as parts of an algorithm's step.
+
+    Raises UserError if the model cannot use the mesh.
+    """
+
+    def __init__(
+        self,
+        model: ModelConfig,
+        specification: Specification,
+        optimizer: optax.GradientTransformation,
+        learning_rate: optax.Schedule | None,
+        mesh: Mesh,
+        seed: int = 0,
+        microbatches: int = 1,
+        pipeline: PipelineConfig | None = None,
+        outside: Sequence[str] = (),
+        loss: Loss | None = None,
+        is_fixed: Callable[[str], bool] = lambda name: False,
+    ):
+        """`learning_rate` is only logged (None: unknown). `outside` are the mesh axes that the
+        algorithm uses outside the model. `loss` is cross-entropy if it is None. `is_fixed` says by
+        its name whether a parameter gets no gradient."""
+        self.mesh, self.specification, self.seed = mesh, specification, seed
+        self.microbatches, self.loss = microbatches, loss or CrossEntropy()
+        self._config, self._learning_rate = model, learning_rate
+        pipeline = pipeline or PipelineConfig()
+        self._rounds = pipeline.rounds_of(mesh.shape["stage"])
+
+        self._shapes = module = abstract_module(model, specification)
+        self.structure = structure = Structure(module)
+        self.frozen, self.compiler = structure.weights, Compiler(structure.weights)
+        self.jit = self.compiler.jit
+        states = structure.parameters, structure.frozen
+        states = jax.eval_shape(lambda states: tuple(map(self.to_pipeline_layout, states)), states)
+        parameters, self.frozen.abstract = place(module, states, specification, mesh, outside)
+        if jax.tree.leaves(self.frozen.abstract):
+            placed = _shardings(self.frozen.abstract)
+            self.frozen.read = jax.jit(self._drawn_frozen, out_shardings=placed)
+        self.fixed = jax.tree_util.tree_map_with_path(
+            lambda path, _: is_fixed(name_of(path)), parameters
+        )
+        """Whether each parameter stays as it starts, like the parameters."""
+        self._pipeline = None
+        if mesh.shape["stage"] > 1:
+            sequence = specification.shape[0]
+            self._pipeline = Pipelined(structure, self.loss, pipeline, mesh, microbatches, sequence)
+
+        self.optimizer = with_parameter_layout(optimizer, parameters)
+        self._start_optimizer = optimizer.init
+        whole: Any = NamedSharding(mesh, PartitionSpec())
+        buffers = nnx.to_pure_dict(structure.buffers)
+        shapes = jax.eval_shape(self._state_of, *without_shardings((parameters, buffers)))
+        self.shardings: Any = TrainState(
+            whole,
+            _shardings(parameters),
+            jax.tree.map(lambda _: whole, buffers),
+            state_shardings(shapes.optimizer, parameters, whole),
+        )
+        self.abstract_state: TrainState = abstract(shapes, self.shardings)
+        self.init: Any = jax.jit(
+            lambda weights=None: self._state_of(*self.start(weights)), out_shardings=self.shardings
+        )
+        """`init(weights=None)`: the state before the first step. See `start`."""
+
+    # The start ------------------------------------------------------------------------------------
+
+    def start(self, weights: Tree = None, number: int | jax.Array = 0) -> tuple[Tree, Tree]:
+        """Returns the first parameters and buffers of model `number`.
+
+        `weights` has pretrained parameters and buffers in one nested dict, in the layout of the
+        state. All arrays that it lacks are random.
+        """
+        drawn = self._drawn(number)
+        parameters = self.to_pipeline_layout(nnx.to_pure_dict(drawn.parameters))
+        return with_weights((parameters, nnx.to_pure_dict(drawn.buffers)), weights)
+
+    def _state_of(self, parameters: Tree, buffers: Tree) -> TrainState:
+        zero = jnp.zeros((), jnp.int32)
+        return TrainState(zero, parameters, buffers, self._start_optimizer(parameters))
+
+    def _drawn(self, number: int | jax.Array = 0) -> Structure:
+        key = key_of_model(jax.random.fold_in(jax.random.key(self.seed), 0), number)
+        return Structure(build_module(self._config, self.specification, nnx.Rngs(key)))
+
+    def _drawn_frozen(self) -> Tree:
+        return self.to_pipeline_layout(nnx.to_pure_dict(self._drawn().frozen))
+
+    # A step ---------------------------------------------------------------------------------------
+
+    def update(self, state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
+        """Returns the state after one update with the gradient of `batch`, and its metrics."""
+        key = self.key(state.step)
+        gradients, sums, buffers = self.gradients(state.parameters, state.buffers, batch, key)
+        loss = sums.totals.loss / divisor(sums.totals.targets)
+        parameters, optimizer, norms = self.apply(gradients, state, loss)
+        metrics = self.metrics(state.step, sums, *norms)
+        return TrainState(state.step + 1, parameters, buffers, optimizer), metrics
+
+    def gradients(
+        self, parameters: Tree, buffers: Tree, batch: Batch, key: jax.Array
+    ) -> tuple[Tree, Sums, Tree]:
+        """Returns the gradient of the mean loss over `batch`, the sums over the batch, and the
+        updated buffers. The dropout of an example depends on `key` and its row number."""
+        rows = jnp.arange(num_rows(batch))
+        keys = jax.vmap(lambda row: jax.random.fold_in(key, row))(rows)
+        batch = batch | {"keys": constrain(keys, "batch")}
+        arguments = (self.objective, parameters, buffers, batch)
+        if self._pipeline is not None:
+            total, sums = self._pipeline.gradients(parameters, buffers, batch)
+        elif self.microbatches == 1:
+            total, (sums, buffers) = batch_gradient(*arguments)
+        else:
+            by_device = self.mesh.shape["data"] > 1 and self.separates_examples
+            total, (sums, buffers) = accumulated_gradient(*arguments, self.microbatches, by_device)
+        scale = 1 / divisor(sums.totals.targets)  # multiplication is faster than division
+        return jax.tree.map(lambda g: scale * g, total), sums, buffers
+
+    def objective(self, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
+        """Returns the sum of losses and penalties over `batch`, for differentiation, and (the sums
+        over the batch, the updated buffers)."""
+        module = self.structure.merge(without_gradients(parameters, self.fixed), buffers)
+        totals, extras = totals_of(self.loss, module, batch, train=True)
+        updated = buffers_of(module)
+        if "padding" in batch:  # a microbatch may have no examples
+            updated = jax.tree.map(partial(jnp.where, jnp.all(batch["padding"])), buffers, updated)
+        return totals.loss + sum(extras.penalties.values()), (Sums(totals, extras), updated)
+
+    def apply(
+        self,
+        gradients: Tree,
+        state: Any,
+        loss: jax.Array | None = None,
+        optimizer: optax.GradientTransformation | None = None,
+        change: Callable[[Tree], Tree] = lambda updates: updates,
+    ) -> tuple[Tree, Tree, tuple[jax.Array, jax.Array]]:
+        """Returns the `parameters` and the `optimizer` of `state` after an update, and the norms of
+        the gradients and of the new parameters. See `apply_gradients`."""
+        # Without the barriers, XLA's CPU backend computes the update twice: once for its norm.
+        gradients = jax.lax.optimization_barrier(gradients)
+        parameters, after = apply_gradients(
+            optimizer or self.optimizer, gradients, state.parameters, state.optimizer, loss, change
+        )
+        parameters = jax.lax.optimization_barrier(parameters)
+        return parameters, after, (optax.tree.norm(gradients), optax.tree.norm(parameters))
+
+    def key(self, step: jax.Array) -> jax.Array:
+        """Returns the random key of step `step` (from 0)."""
+        return jax.random.fold_in(jax.random.fold_in(jax.random.key(self.seed), 1), step)
+
+    def metrics(
+        self, step: jax.Array, sums: Sums, gradient_norm: jax.Array, parameter_norm: jax.Array
+    ) -> StepMetrics:
+        """Returns the metrics of step `step` (from 0), from the sums over its batch."""
+        totals, (penalties, statistics) = sums
+        rate, targets = self._learning_rate, divisor(totals.targets)
+        return {
+            "loss": totals.loss / targets,
+            **{name: total / targets for name, total in totals.metrics.items()},
+            "gradient_norm": gradient_norm,
+            "parameter_norm": parameter_norm,
+            **({} if rate is None else {"learning_rate": jnp.asarray(rate(step), jnp.float32)}),
+            **{name: total / targets for name, total in (penalties | statistics).items()},
+        }
+
+    # Evaluation -----------------------------------------------------------------------------------
+
+    def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
+        """Returns the totals of an evaluation over `batch`."""
+        if self._pipeline is not None:
+            return self._pipeline.totals(parameters, buffers, batch)
+        return totals_of(self.loss, self.module(parameters, buffers), batch)[0]
+
+    def totals_of_each(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
+        """Returns the totals of each example, [batch] each.
+
+        Raises UserError with pipeline parallelism, which returns only sums.
+        """
+        if self._pipeline is not None:
+            raise UserError(
+                "single examples cannot be evaluated with pipeline stages, and --mesh.stage is "
+                f"{self.mesh.shape['stage']}: use --mesh.stage 1"
+            )
+        return totals_of(self.loss, self.module(parameters, buffers), batch, of_each=True)[0]
+
+    def affordable_rows(self, in_training: int) -> int:
+        """Returns the number of examples that an evaluation can hold in the memory of a training
+        step, which holds `in_training` examples and the gradients."""
+        return in_training + self.size // self.traits.bytes_per_example
+
+    def loss_chunks(self, rows: int) -> int:
+        """Returns the number of chunks in which a step computes the logits of `rows` examples."""
+        with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):
+            return num_chunks(self.loss, self._shapes, self.specification.batch(rows))
+
+    # The model ------------------------------------------------------------------------------------
+
+    def module(self, parameters: Tree, buffers: Tree) -> Any:
+        """Returns the Flax module with `parameters` in the layout of the state."""
+        parts = parameters, self.frozen.values
+        parameters, frozen = (out_of_rounds(part, self._rounds) for part in parts)
+        return self.structure.merge(parameters, buffers, frozen)
+
+    def model(self, state: TrainState) -> Any:
+        """Returns the trained model: a function of inputs [batch, ...]."""
+        module = self.module(self.trained(state), state.buffers)
+        return module if isinstance(module, Model) else Predictor(module)
+
+    def parameters(self, state: TrainState) -> Tree:
+        """Returns the parameters of `state` in the layout of the model. Stacked layers are in
+        order, even if the state stores them by pipeline round. Adapters are added to the frozen
+        weights."""
+        if jax.tree.leaves(self.frozen.abstract):
+            return merged(self.module(self.trained(state), state.buffers))
+        return self.structure.in_own_types(out_of_rounds(self.trained(state), self._rounds))
+
+    def trained(self, state: TrainState) -> Tree:
+        """Returns the parameters to evaluate. They differ from those in `state` for schedule-free
+        optimizers and for moving averages."""
+        return trained_parameters(state.parameters, state.optimizer)
+
+    def to_pipeline_layout(self, parameters: Tree) -> Tree:
+        """Returns the model's `parameters` in the layout of the state. Inverts `parameters`."""
+        return into_rounds(parameters, self._rounds, self.mesh.shape["stage"])
+
+    @property
+    def size(self) -> int:
+        """Size of all parameters (bytes)."""
+        leaves = jax.tree.leaves(self.abstract_state.parameters)
+        return sum(leaf.size * leaf.dtype.itemsize for leaf in leaves)
+
+    def outputs(self) -> Any:
+        """Returns the shapes of the model's outputs for a batch of two examples."""
+
+        def outputs(state: TrainState, inputs: Any) -> Any:
+            return forward(self.module(state.parameters, state.buffers), inputs)[0]
+
+        batch = self.specification.batch(2)
+        return self.jit(outputs).eval_shape(self.abstract_state, batch["inputs"])
+
+    @cached_property
+    def traits(self) -> Traits:
+        """What the model does in training."""
+        return traits_of(self.module, self.abstract_state, self.frozen, self.specification.batch(2))
+
+    @property
+    def keeps_statistics(self) -> bool:
+        """Whether a step changes buffers, as BatchNorm does."""
+        has_buffers = bool(jax.tree.leaves(self.abstract_state.buffers))
+        return has_buffers and any(jax.tree.leaves(self.traits.changes))
+
+    @property
+    def separates_examples(self) -> bool:
+        """Whether a part of a batch can be computed without the others, with the same result."""
+        if self.loss.needs_whole_batch or self.loss.uses_key or self.keeps_statistics:
+            return False
+        return self.structure.is_model or not self.traits.draws
+
+    def with_statistics(self, buffers: Tree, changed: Callable[..., Any], *others: Tree) -> Tree:
+        """Returns `buffers` with `changed(buffer, *others)` in place of those that steps change.
+        Constants stay exact."""
+        if not jax.tree.leaves(buffers):
+            return buffers
+        return jax.tree.map(
+            lambda changes, *leaves: changed(*leaves) if changes else leaves[0],
+            self.traits.changes,
+            buffers,
+            *others,
+        )
+
+
+def without_gradients(parameters: Tree, fixed: Tree) -> Tree:
+    """Returns `parameters`, of which the `fixed` ones have a gradient of 0."""
+    if not any(jax.tree.leaves(fixed)):
+        return parameters
+    return jax.tree.map(lambda w, stop: jax.lax.stop_gradient(w) if stop else w, parameters, fixed)
+
+
+def key_of_model(key: jax.Array, number: int | jax.Array) -> jax.Array:
+    """Returns the random key of model `number`. Model 0 uses `key` itself, like a single model."""
+    if isinstance(number, int):
+        return jax.random.fold_in(key, number) if number else key
+    return jnp.where(number == 0, key, jax.random.fold_in(key, number))
+
+
+def _shardings(tree: Tree) -> Tree:
+    return jax.tree.map(lambda leaf: leaf.sharding, tree)

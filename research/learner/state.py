@@ -1,0 +1,72 @@
+"""The state of one model, its batches, and the sums over a batch."""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from research.losses import Totals
+from research.models.model import Extras
+
+Tree = Any
+
+Batch = dict[str, Any]
+"""Arrays [batch, ...] by name: `inputs`, and usually `targets`. Optional entries are `weights` (of
+the examples; 0 for padding), `padding` (true for rows that only fill up a training batch), `keys`
+(random keys), and `soft` (probabilities of a teacher)."""
+
+StepMetrics = dict[str, jax.Array]
+"""Metrics of a step over the global batch, [] float32 each: `loss` (mean over the targets, before
+the update and without penalties), the other metrics of the loss such as `accuracy`, `gradient_norm`
+(before clipping), `parameter_norm` (after the update), `learning_rate` (if it is known), and the
+penalties and statistics of the model (divided by the number of targets)."""
+
+
+class TrainState(NamedTuple):
+    """The training state, a pytree of arrays that a checkpoint stores."""
+
+    step: jax.Array  # [] int32: number of previous updates
+    parameters: Tree  # nested dict of float32
+    buffers: Tree  # nested dict of arrays without gradients: BatchNorm's statistics, constants
+    optimizer: Tree  # state of the optax optimizer
+
+
+class Sums(NamedTuple):
+    """Sums over the examples of a batch."""
+
+    totals: Totals
+    extras: Extras
+
+
+def num_rows(batch: Batch) -> int:
+    """Returns the number of examples of a batch, including padding."""
+    return len(jax.tree.leaves(batch)[0])
+
+
+def divisor(targets: jax.Array) -> jax.Array:
+    """Returns the number of `targets`, or 1 if all are ignored. Their mean is then 0."""
+    return jnp.where(targets > 0, targets, 1)
+
+
+def with_weights(drawn: tuple[Tree, Tree], weights: Tree) -> tuple[Tree, Tree]:
+    """Returns `drawn` parameters and buffers, with the arrays that `weights` has in their place.
+
+    Raises ValueError for an array that the model lacks, or that has another shape.
+    """
+    given = dict(jax.tree_util.tree_leaves_with_path(weights))
+
+    def choose(path: tuple[Any, ...], leaf: jax.Array) -> jax.Array:
+        weight = given.pop(path, leaf)
+        if weight.shape != leaf.shape:
+            raise ValueError(f"{jax.tree_util.keystr(path)} is {weight.shape}, not {leaf.shape}")
+        return weight.astype(leaf.dtype)
+
+    parameters, buffers = (jax.tree_util.tree_map_with_path(choose, part) for part in drawn)
+    if given:
+        raise ValueError(f"the model has no {jax.tree_util.keystr(next(iter(given)))}")
+    return parameters, buffers
+
+
+def without_shardings(tree: Tree) -> Tree:
+    """Returns the shapes of all arrays."""
+    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), tree)

@@ -1,0 +1,109 @@
+"""Facts about a model and an optimizer, read from their traced programs. Nothing is computed."""
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from flax import nnx
+from jax.extend.core import Literal
+from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
+
+from research.learner.state import Batch, TrainState, Tree, without_shardings
+from research.models.any_module import buffers_of, forward
+from research.models.batch_layers import drops_by_example
+from research.models.frozen import FrozenWeights
+from research.models.packing import inputs_of
+
+
+class Traits(NamedTuple):
+    """What a model does in a forward pass of training."""
+
+    changes: Tree
+    """Whether it changes each buffer, like the buffers. The others are constants."""
+    draws: int
+    """Number of its operations that draw random numbers."""
+    bytes_per_example: int
+    """Size of all intermediate results of one example: an upper estimate of their memory."""
+
+
+def traits_of(
+    module_of: Callable[[Tree, Tree], Any],
+    state: TrainState,
+    frozen: FrozenWeights,
+    batch: Batch,
+    with_dropout: bool = False,
+) -> Traits:
+    """Traces `module_of(parameters, buffers)` on one device, for the shapes of `state` and `batch`.
+
+    Dropout whose masks come from the keys of the examples counts only `with_dropout`.
+    """
+    changes = []
+
+    def call(weights: Tree, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
+        with frozen.replaced(weights):
+            module = module_of(parameters, buffers)
+        for _, layer in nnx.iter_graph(module):
+            if drops_by_example(layer) and not with_dropout:
+                layer.rate = 0.0
+        keys = jax.random.split(jax.random.key(0), rows)
+        outputs, _ = forward(module, inputs_of(module, batch), train=True, keys=keys)
+        # A plain attribute is a constant, also if a transform of Flax has handed it on.
+        variables = nnx.to_flat_state(nnx.state(module, nnx.Variable)).paths
+
+        def is_changed(path: tuple[Any, ...], old: jax.Array, new: jax.Array) -> bool:
+            return new is not old and tuple(key.key for key in path) in variables
+
+        changes.append(jax.tree_util.tree_map_with_path(is_changed, buffers, buffers_of(module)))
+        return outputs
+
+    rows = len(jax.tree.leaves(batch)[0])
+    shapes = without_shardings((frozen.abstract, state.parameters, state.buffers, batch))
+    with _on_one_device(state.step.sharding.mesh):  # type: ignore[attr-defined]
+        traced = jax.make_jaxpr(call)(*shapes)
+    equations = list(_equations(traced.jaxpr))
+    results = [variable.aval for equation in equations for variable in equation.outvars]
+    size = sum(4 * math.prod(getattr(result, "shape", ())) for result in results)
+    draws = sum(equation.primitive.name == "random_bits" for equation in equations)
+    return Traits(changes[0], draws, max(size // rows, 1))
+
+
+def never_updated(optimizer: optax.GradientTransformation, state: TrainState) -> Tree:
+    """Returns whether the update of each parameter is the constant 0, as with `optax.set_to_zero`
+    and `optax.freeze`. The result is like the parameters."""
+
+    def updates(parameters: Tree, of_optimizer: Tree) -> Tree:
+        update = optax.with_extra_args_support(optimizer).update
+        return update(parameters, of_optimizer, parameters, value=jnp.float32(1))[0]
+
+    jaxpr = jax.make_jaxpr(updates)(*without_shardings((state.parameters, state.optimizer))).jaxpr
+    sources = {
+        equation.outvars[0]: equation.invars[0]
+        for equation in jaxpr.eqns
+        if equation.primitive.name == "broadcast_in_dim"
+    }
+    results = [out if isinstance(out, Literal) else sources.get(out) for out in jaxpr.outvars]
+    is_zero = [isinstance(result, Literal) and bool(result.val == 0) for result in results]
+    return jax.tree.unflatten(jax.tree.structure(state.parameters), is_zero)
+
+
+@contextmanager
+def _on_one_device(mesh: Mesh) -> Iterator[None]:
+    """Traces for the first device of `mesh`, so that any number of examples fits."""
+    first = mesh.devices.reshape(-1)[:1].reshape([1] * mesh.devices.ndim)
+    alone = Mesh(first, mesh.axis_names, mesh.axis_types).abstract_mesh
+    # A mesh can only replace one of its own size, or none.
+    with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(alone):
+        yield
+
+
+def _equations(jaxpr: Any) -> Iterator[Any]:
+    """Yields the equations of a traced program, with those of its loops and calls."""
+    for equation in jaxpr.eqns:
+        yield equation
+        for value in jax.tree.leaves(equation.params):
+            if hasattr(value, "eqns"):
+                yield from _equations(value)
