@@ -1,5 +1,6 @@
 """`ModelFunctions` of versions 0.2 and 0.3: a learner and its synchronous step in one object."""
 
+from functools import wraps
 from typing import Any
 
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
@@ -31,6 +32,7 @@ __all__ = [
 class ModelFunctions(Learner, SynchronousFunctions):  # type: ignore[misc]
     """Takes the arguments of `Learner`."""
 
+    @wraps(Learner.__init__)
     def __init__(self, *arguments: Any, **options: Any):
         Learner.__init__(self, *arguments, **options)
         init = self.init  # the step's own one would call itself
