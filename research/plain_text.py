@@ -1,10 +1,12 @@
-"""Keeps a user's text from acting as a command in a terminal or as a formula in a spreadsheet."""
+"""Keeps users' text from acting as a command in terminals, or a formula in figures and sheets."""
 
 import re
 from typing import Any
 
 # Control characters, halves of surrogate pairs, and the marks that reverse the direction of text.
-_UNPRINTABLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff\u202a-\u202e\u2066-\u2069]")
+_UNPRINTABLE = re.compile(
+    "[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff\u202a-\u202e\u2066-\u2069\ufffe\uffff]"
+)
 _NUMBER = re.compile(r"[+-](\d+\.?\d*|\.\d+)([eE][+-]?\d+)?")
 
 
@@ -19,6 +21,15 @@ def printable(text: str) -> str:
 def quoted(text: str, length: int = 60) -> str:
     """Returns a cell or a name for a message: in quotes, on one line, and cut to `length`."""
     return repr(text if len(text) <= length else text[: length - 1] + "…")
+
+
+def figure_text(text: str) -> str:
+    """Returns `text` so that matplotlib draws it as it is.
+
+    matplotlib reads a formula between dollar signs, and hides legend entries that begin with `_`.
+    """
+    text = printable(text).replace("$", r"\$")
+    return "\u200b" + text if text.startswith("_") else text
 
 
 def csv_cell(value: Any) -> Any:

@@ -38,6 +38,7 @@ from research.configuration import nearest
 from research.errors import INTERRUPTED, Preempted, RunError, UserError
 from research.parallel import failures
 from research.parallel.supervision import is_elastic
+from research.plain_text import printable
 
 STAND_BY = "stand-by"
 """Internal command, with which a supervisor starts standby workers."""
@@ -84,7 +85,7 @@ def main(arguments: list[str] | None = None) -> int:
 def _failed(message: str, status: int, is_permanent: bool = True) -> int:
     """Prints the error, and returns the exit status. An elastic launch repeats a run whose error is
     not permanent."""
-    message = " ".join(message.split())
+    message = printable(" ".join(message.split()))
     if is_permanent or not is_elastic():
         message, status = failures.agree(message, status)
     print(f"error: {message}", file=sys.stderr, flush=True)

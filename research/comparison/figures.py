@@ -12,6 +12,7 @@ from matplotlib.ticker import EngFormatter, NullFormatter
 from research.comparison.records import Network
 from research.comparison.scaling import PowerLaw
 from research.comparison.summary import Row, last
+from research.plain_text import figure_text
 from research.plots.picture import SERIES, STYLE, Picture
 
 MARKERS = "os^Dx+v"
@@ -26,7 +27,7 @@ def draw_results(rows: Sequence[Row], networks: Sequence[Network]) -> Picture:
     panels: Any = picture.subplots(1, 3 if networks else 2, sharey=True)
     for line, row in enumerate(rows):
         panels[0].plot(row.losses, [line] * len(row.losses), "o", color=SERIES[0], markersize=3.5)
-    panels[0].set_yticks(lines, [row.method.name for row in rows])
+    panels[0].set_yticks(lines, [figure_text(row.method.name) for row in rows])
     panels[0].set(xlabel="validation loss, a dot per seed", ylim=(len(rows) - 0.5, -0.5))
     panels[1].plot([row.bytes_sent for row in rows], lines, "o", markersize=4)
     panels[1].set(xlabel="sent by a replica", xscale="log")
@@ -64,7 +65,7 @@ def draw_curves(rows: Sequence[Row], networks: Sequence[Network]) -> Picture:
                 marker=MARKERS[number // len(SERIES) % len(MARKERS)],  # colors repeat
                 markersize=3,
                 linewidth=0.8,
-                label=row.method.name,
+                label=figure_text(row.method.name),
             )
         axes.set(xlabel=label, xscale="linear" if label == "tokens" else "log")
         axes.xaxis.set_major_formatter("{x:g}" if label.startswith("seconds") else EngFormatter())

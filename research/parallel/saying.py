@@ -6,18 +6,19 @@ import sys
 from collections.abc import Iterator
 
 from research.parallel.processes import is_first
+from research.plain_text import printable
 
 
 def log(line: str) -> None:
     """Prints one line on standard output."""
     if is_first():
-        print(line, flush=True)
+        print(printable(line), flush=True)
 
 
 def warn(line: str) -> None:
     """Prints one warning on standard error."""
     if is_first():
-        print(f"warning: {line}", file=sys.stderr, flush=True)
+        print(f"warning: {printable(line)}", file=sys.stderr, flush=True)
 
 
 warn_once = functools.cache(warn)

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from research.plain_text import figure_text
+
 if TYPE_CHECKING:  # matplotlib is imported only by functions that draw
     from matplotlib.axes import Axes
 
@@ -35,7 +37,15 @@ def client_results(
                 color = SERIES[client % len(SERIES)]
                 inside = color if client < len(SERIES) else "white"
                 label = names[client] if names and row == 0 else None
-                axes.scatter(value, row, 26, inside, edgecolors=color, zorder=2, label=label)
+                axes.scatter(
+                    value,
+                    row,
+                    26,
+                    inside,
+                    edgecolors=color,
+                    zorder=2,
+                    label=label and figure_text(label),
+                )
             axes.plot([mean, mean], [row - 0.32, row + 0.32], color=TEXT_COLOR, linewidth=2)
             axes.annotate(
                 f"{mean:.3f}",
@@ -45,10 +55,10 @@ def client_results(
                 textcoords="offset points",
                 verticalalignment="center",
             )
-        axes.set_yticks(range(len(results)), list(results))
+        axes.set_yticks(range(len(results)), [*map(figure_text, results)])
         axes.set_ylim(len(results) - 0.5, -0.5)
         axes.tick_params(length=0)
-        axes.set_xlabel(measure)
+        axes.set_xlabel(figure_text(measure))
         axes.set_title("a dot for each client, and their mean", size=9, color=MUTED_COLOR)
         if names:
             figure = axes.get_figure()

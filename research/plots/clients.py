@@ -8,6 +8,7 @@ import numpy as np
 
 from research.data import Clients
 from research.errors import UserError
+from research.plain_text import figure_text, printable
 
 if TYPE_CHECKING:  # matplotlib and rich are imported only by functions that draw or print
     from matplotlib.axes import Axes
@@ -70,13 +71,15 @@ def draw_client_labels(axes: "Axes", clients: Summary, labels: Sequence[str] = (
         start = ends[:, group - 1] if group else np.zeros(len(drawn))
         size = ends[:, group] - start
         if as_rows:
-            axes.barh(np.arange(count), size, 0.78, start, color=color, label=name)
+            axes.barh(np.arange(count), size, 0.78, start, color=color, label=figure_text(name))
         else:
             width = 1.0 if len(drawn) > 60 else 0.86
-            axes.bar(np.arange(len(drawn)), size, width, start, color=color, label=name)
+            axes.bar(
+                np.arange(len(drawn)), size, width, start, color=color, label=figure_text(name)
+            )
     unit = "tokens" if histogram.sum() > content["examples"] else "examples"
     if as_rows:
-        axes.set_yticks(range(count), content["names"])
+        axes.set_yticks(range(count), [*map(figure_text, content["names"])])
         axes.set_ylim(count - 0.5, -0.5)
         axes.set_xlabel(unit)
     else:
@@ -110,6 +113,7 @@ def client_table(clients: Summary) -> "Table":
     """
     from rich import box
     from rich.table import Table
+    from rich.text import Text
 
     content = _content(clients)
     histogram, sizes = np.array(content["histogram"]), np.array(content["sizes"])
@@ -125,7 +129,7 @@ def client_table(clients: Summary) -> "Table":
         total = max(counts.sum(), 1)
         distance = np.abs(counts / total - overall_shares).sum() / 2 if counts.any() else 0.0
         table.add_row(
-            content["names"][client],
+            Text(printable(content["names"][client])),
             f"{sizes[client]:,}",
             str(np.count_nonzero(counts)),
             str(counts.argmax()) if counts.any() else "-",

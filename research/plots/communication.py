@@ -25,6 +25,7 @@ from research.cost.step import Step
 from research.errors import UserError
 from research.json_settings import from_json
 from research.parallel.mesh import MeshConfig
+from research.plain_text import figure_text
 from research.plots.curves import Curve, loss_name, read_curve
 from research.training.folder import RunFolder
 
@@ -178,7 +179,7 @@ def exchange_curves(
         panels: Any = picture.subplots(1, len(over), sharey=True, squeeze=False)[0]
         for axes, horizontal in zip(panels, over, strict=True):
             _draw_over(axes, curves, metric, horizontal, latency)
-        panels[0].set_ylabel(_metric_label(metric, curves))
+        panels[0].set_ylabel(figure_text(_metric_label(metric, curves)))
         handles, names = panels[0].get_legend_handles_labels()
         picture.legend(
             handles, names, loc="outside lower center", ncols=columns, labelcolor=TEXT_COLOR
@@ -210,7 +211,7 @@ def _draw_over(
             linewidth=1.2,
             marker="o" if sum(has_metric) < 20 else None,
             markersize=3,
-            label=curve.name,
+            label=figure_text(curve.name),
         )
     if over != "steps":
         axes.set_xscale("log")

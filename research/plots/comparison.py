@@ -5,6 +5,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from research.plain_text import figure_text
+
 if TYPE_CHECKING:  # matplotlib is imported only by functions that draw
     from matplotlib.axes import Axes
 
@@ -28,7 +30,9 @@ def draw_curves(axes: "Axes", curves: Curves) -> None:
         length = max(len(x) for x, _ in seeds)
         complete = [(x, y) for x, y in seeds if len(x) == length]
         mean = np.mean([y for _, y in complete], axis=0)
-        axes.plot(complete[0][0], mean, color=color, linewidth=1.4, label=name, zorder=3)
+        axes.plot(
+            complete[0][0], mean, color=color, linewidth=1.4, label=figure_text(name), zorder=3
+        )
     axes.grid(axis="y")
     axes.set_axisbelow(True)
     axes.legend(labelcolor=TEXT_COLOR)

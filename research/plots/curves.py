@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from research.errors import UserError
+from research.plain_text import figure_text
 from research.training.folder import RunFolder
 from research.training.metrics import Record, read
 
@@ -77,7 +78,7 @@ def draw_losses(axes: "Axes", curves: Sequence[Curve]) -> None:
             *_points(curve, "loss"),
             color=color,
             linewidth=1.1,
-            label="training" if single else curve.name,
+            label="training" if single else figure_text(curve.name),
             zorder=2,
         )
         if validation[0]:
@@ -94,7 +95,7 @@ def draw_losses(axes: "Axes", curves: Sequence[Curve]) -> None:
                 zorder=3,
             )
     axes.set_xlabel("step")
-    axes.set_ylabel(name)
+    axes.set_ylabel(figure_text(name))
     axes.set_xlim(left=0)
     axes.xaxis.set_major_locator(MaxNLocator(6, integer=True, steps=TICK_STEPS))
     axes.grid(axis="y")

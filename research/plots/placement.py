@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding
 from research.errors import UserError
 from research.parallel.layout import axes_of_dimension
 from research.parallel.mesh import describe
+from research.plain_text import figure_text
 
 if TYPE_CHECKING:  # matplotlib is imported only by functions that draw
     from matplotlib.axes import Axes
@@ -104,7 +105,7 @@ def draw_placement(axes: "Axes", arrays: Mapping[str, ShardedArray]) -> None:
         array_copies = copies(array.shape, sharding)
         top = number * line + (line - height) / 2
         middle = top + height / 2
-        axes.text(0, middle - 0.17, name, va="center", color=TEXT_COLOR)
+        axes.text(0, middle - 0.17, figure_text(name), va="center", color=TEXT_COLOR)
         axes.text(
             0,
             middle + 0.17,

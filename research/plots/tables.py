@@ -6,6 +6,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.colors import LinearSegmentedColormap
 
+from research.plain_text import figure_text
 from research.plots.picture import TEXT_COLOR
 
 BAD_TO_GOOD = LinearSegmentedColormap.from_list("results", ["#eb9a5f", "#f7f3ee", "#86b6dc"])
@@ -31,8 +32,14 @@ def draw_colored_table(
     for (row, column), value in np.ndenumerate(values):
         text = "–" if np.isnan(value) else f"{value:.0f}"
         axes.text(column, row, text, ha="center", va="center", fontsize=8, color=TEXT_COLOR)
-    axes.set_xticks(range(len(columns)), columns, rotation=40, ha="right", rotation_mode="anchor")
-    axes.set_yticks(range(len(rows)), rows)
+    axes.set_xticks(
+        range(len(columns)),
+        [*map(figure_text, columns)],
+        rotation=40,
+        ha="right",
+        rotation_mode="anchor",
+    )
+    axes.set_yticks(range(len(rows)), [*map(figure_text, rows)])
     axes.tick_params(length=0)
     axes.spines[:].set_visible(False)
     axes.grid(False)

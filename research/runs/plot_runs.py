@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from research.configuration import nearest
 from research.errors import UserError
 from research.parallel.saying import warn
+from research.plain_text import figure_text
 from research.runs.comparison import RunGroup, describe, differences, group_by_seed
 from research.runs.pages.index_page import read_run
 from research.training.folder import RunFolder
@@ -86,11 +87,11 @@ def _draw(axes: "Axes", groups: Sequence[RunGroup], metric: str, over: str) -> N
             linewidth=1.4,
             marker=marker,
             markersize=3,
-            label=label,
+            label=label and figure_text(label),
             zorder=3,
         )
     axes.set_xlabel("bytes sent" if over == "bytes" else over)
-    axes.set_ylabel(metric.replace("_", " "))
+    axes.set_ylabel(figure_text(metric.replace("_", " ")))
     axes.xaxis.set_major_formatter(EngFormatter(sep=" "))
     axes.grid(axis="y")
     axes.set_axisbelow(True)

@@ -8,6 +8,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Column
 
 from research.parallel.spinner import is_terminal
+from research.plain_text import printable
 from research.training.metrics import Record
 
 DRAW_EVERY = 1.0
@@ -100,7 +101,7 @@ class ProgressReport:
     def line(self, text: str) -> None:
         """Prints a line above the live bar, or to the log."""
         if not self._quiet:
-            print(text, flush=True)
+            print(printable(text), flush=True)
 
     def close(self) -> None:
         """Does nothing. Every tracker needs this method, and the context stops the bar."""
