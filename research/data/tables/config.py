@@ -15,7 +15,6 @@ from research.data.coupling import SCALING, SPLIT
 from research.data.dataset import Dataset, LabeledArrays, NaturalClients
 from research.data.splits import draw_splits, number_clients
 from research.data.tables.by_client import check_own_preparation, encode_client
-from research.data.tables.csv_file import read_csv
 from research.data.tables.encoding import (
     Feature,
     Problem,
@@ -25,8 +24,8 @@ from research.data.tables.encoding import (
     encode_targets,
 )
 from research.data.tables.numbers import Decimal
-from research.data.tables.parquet_file import read_parquet
-from research.data.tables.table import MISSING_VALUES, Table
+from research.data.tables.read import read_table
+from research.data.tables.table import MISSING_VALUES, ReadOptions, Table
 from research.errors import UserError
 from research.json_settings import to_json
 from research.paths import FilePath
@@ -280,15 +279,9 @@ class CSVConfig(TableFile):
 
     def read(self) -> Table:
         """Returns the table in the file."""
-        return read_csv(
-            Path(self.path),
-            self.separator,
-            self.decimal,
-            self.encoding,
-            self.missing_values,
-            self.categories,
-            self._choose_columns,
-        )
+        dialect = self.separator, self.decimal, self.encoding
+        options = ReadOptions(*dialect, missing_values=self.missing_values, texts=self.categories)
+        return read_table(self.path, options, self._choose_columns)
 
 
 @dataclass(frozen=True)
@@ -297,4 +290,5 @@ class ParquetConfig(TableFile):
 
     def read(self) -> Table:
         """Returns the table in the file."""
-        return read_parquet(Path(self.path), self.categories, self._choose_columns)
+        options = ReadOptions(texts=self.categories, kind="parquet")
+        return read_table(self.path, options, self._choose_columns)

@@ -1,212 +1,225 @@
-"""Reads CSV files as programs and spreadsheets save them.
+"""Reads CSV files as programs and spreadsheets save them, in blocks of lines.
 
-The separator, the decimal separator and the encoding are found, if the file shows them without
-doubt. If it does not, an error names the option.
+Arrow parses a block in which each line is a complete row. Python's `csv` parses the others, since
+it tells the line of each row and refuses a quote that does not end.
 """
 
-import codecs
+import contextlib
 import csv
 import io
+import itertools
+import re
 from collections import Counter
-from pathlib import Path
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.csv
 
-from research.data.tables.numbers import Decimal, decisive_numbers, to_number, to_numbers
-from research.data.tables.table import Choose, Column, Table
+from research.data.file_contents import MAX_LINE
+from research.data.tables.header import EXAMINED_ROWS, Header, Row, filled, find_header, note_total
+from research.data.tables.reading import Batch, Cells, Reading
+from research.data.tables.text_file import TextFile
 from research.errors import UserError
 
 SEPARATORS = ",;\t|"
-EXAMINED_ROWS = 100
-"""Number of rows that show the separator."""
-_BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-
-Row = tuple[int, list[str]]
-"""Number of the line in the file, and its values."""
+BLOCK = 2**22
+"""Number of characters that are parsed at once."""
 
 
-def read_csv(
-    path: Path,
-    separator: str | None = None,
-    decimal: Decimal | None = None,
-    encoding: str | None = None,
-    missing_values: tuple[str, ...] = ("",),
-    categories: tuple[str, ...] = (),
-    choose: Choose = iter,
-) -> Table:
-    """Returns the columns that `choose` names (default: all) of a CSV file.
-
-    Its first line has the names of the columns.
-    `separator`, `decimal` and `encoding` are found if they are None. `missing_values` are the texts
-    of missing values. The columns `categories` have texts, even if all are numbers.
-
-    Raises UserError, with the line, if the file is no table or can be read in several ways.
-    """
-    text = _decode(path, encoding)
-    if text[:4].lower() == "sep=" and len(text) > 4:  # Excel's way to name the separator
-        separator = separator or text[4]
-        text = "\n" + text.partition("\n")[2]  # keeps the numbers of the lines
-    separator = separator or find_separator(text)
-    header, rows = _split_header(path, _rows(path, text, separator), separator)
-    place = _names(path, header, rows)
-    columns: dict[str, list[str | None]] = {
-        name: [None if row[place[name]] in missing_values else row[place[name]] for _, row in rows]
-        for name in choose(list(place))
-    }
-    decimal = decimal or _find_decimal(path, columns)
-    return Table(
-        file=str(path),
-        columns={
-            name: _to_column(path, name, texts, rows, decimal, name in categories)
-            for name, texts in columns.items()
-        },
-        lines=np.array([line for line, _ in rows]),
-    )
-
-
-def _decode(path: Path, encoding: str | None) -> str:
-    content = path.read_bytes()
-    if encoding is None:
-        found = [name for mark, name in _BYTE_ORDER_MARKS.items() if content.startswith(mark)]
-        encoding = found[0] if found else "utf-8"
-        if not found and b"\0" in content[:1000]:
-            raise UserError(
-                f"{path} is no text in UTF-8: save the table as CSV in UTF-8, or add "
-                "--data.encoding, such as utf-16-le"
-            )
-    try:
-        text = content.decode(encoding)
-    except LookupError as error:
-        raise UserError(f"--data.encoding {encoding} is no encoding that Python knows") from error
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        raise UserError(
-            f"{path}, line {line}: the byte 0x{content[error.start]:02x} is not {encoding}: add "
-            "--data.encoding with the right one, such as cp1252 for files of Windows, or save the "
-            "file as UTF-8"
-        ) from error
-    return text
+def csv_batches(text: TextFile, reading: Reading) -> Iterator[Batch]:
+    """Yields the rows of a CSV file."""
+    start = "".join(itertools.islice(text.lines(), EXAMINED_ROWS))
+    separator = reading.options.separator
+    first, _, rest = start.partition("\n")
+    if named := re.match(r'"?sep=(.)', first, re.IGNORECASE):  # Excel's way to name it
+        separator, start = separator or named[1], "\n" + rest
+    elif first.strip('" ') in reading.stated - set(reading.options.labels):
+        separator = separator or "\x1f"  # a single column, in which `1,5` is one value
+    separator = {"\\t": "\t", "tab": "\t"}.get(separator or "", separator) or find_separator(start)
+    if len(separator) != 1 or separator in '"\r\n':
+        raise UserError(f"--data.separator must be one character, but is {separator!r}")
+    reading.separator = separator
+    rows = _rows(start, 1, text, reading)
+    header = find_header([row for row in rows if any(row[1])], reading)
+    parser = _Parser(header, reading)
+    yield parser.of_rows(row for row in rows if row[0] > header.line - header.is_row)
+    while block := text.block(BLOCK):
+        line = text.line - block.count("\n")
+        yield parser.of_block(block, line) or parser.of_rows(_rows(block, line, text, reading))
+    parser.finish()
 
 
 def find_separator(text: str) -> str:
     """Returns the separator with which most of the first rows have the same number of values."""
 
     def agreement(separator: str) -> tuple[int, int]:
-        reader = _reader(text, separator)
-        rows = (len(row) for row, _ in zip(reader, range(EXAMINED_ROWS), strict=False) if any(row))
-        [(values, count)] = Counter(rows).most_common(1) or [(0, 0)]
+        widths: Counter[int] = Counter()
+        with _long_cells(), contextlib.suppress(csv.Error):
+            for row in csv.reader(io.StringIO(text), delimiter=separator, skipinitialspace=True):
+                widths[len(row)] += any(row)
+        [(values, count)] = widths.most_common(1) or [(0, 0)]
         return (count if values > 1 else 0), values
 
-    return max(SEPARATORS, key=agreement)
+    # Without a header, `1,5;2,5` fits commas too. But few files have semicolons in every row.
+    scores = {separator: agreement(separator) for separator in SEPARATORS}
+    best = max(SEPARATORS, key=scores.__getitem__)
+    other = max(SEPARATORS[1:], key=scores.__getitem__)
+    has_only_numbers = not re.search(r"\D,|,\D", text)
+    return other if has_only_numbers and scores[other][0] >= max(scores[best][0], 1) else best
 
 
-def _reader(text: str, separator: str, strict: bool = False) -> Any:
-    """Returns a reader of the rows. A strict one raises csv.Error for a quote that does not end."""
-    lines = io.StringIO(text, newline="")
-    return csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=strict)
-
-
-def _rows(path: Path, text: str, separator: str) -> list[Row]:
-    """Returns all lines with a value, without spaces around the values."""
-    rows, start = [], 1
-    reader = _reader(text, separator, strict=True)
+@contextlib.contextmanager
+def _long_cells() -> Iterator[None]:
+    before = csv.field_size_limit(MAX_LINE)
     try:
-        for row in reader:
-            values = [value.replace("\u00a0", " ").strip() for value in row]
-            if any(values):
-                rows.append((start, values))
-            start = reader.line_num + 1
-    except csv.Error as error:
-        raise UserError(f"{path}, line {start}: this is no CSV ({error})") from error
+        yield
+    finally:
+        csv.field_size_limit(before)
+
+
+def _rows(block: str, first: int, text: TextFile, reading: Reading) -> list[Row]:
+    """Returns the rows that begin in a block, whose first line has the number `first`.
+
+    The last row may continue in `text`.
+    """
+    separator = reading.separator or ","
+    lines = itertools.chain(io.StringIO(block), text.lines())
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
+    rows: list[Row] = []
+    count = block.count("\n")
+    with _long_cells():
+        while (done := reader.line_num) < count:
+            try:
+                values = next(reader)
+            except csv.Error as error:
+                cause = "has text after its closing quote, or no closing quote"
+                reading.problem(
+                    "quote",
+                    first + done,
+                    f"this is no CSV, because a value in quotes "
+                    f"{cause if 'expected after' in str(error) else 'does not end'}: add the "
+                    'closing ", and write "" for a quote inside of quotes',
+                )
+                continue
+            if reader.line_num > done + 1 and _has_rows(values, separator):
+                reading.note(
+                    f"a value in quotes runs from line {first + done} to "
+                    f"{first + reader.line_num - 1} and looks like rows: check its quotes"
+                )
+            rows.append((first + done, [value.replace("\u00a0", " ").strip() for value in values]))
+    if not any(any(values) for _, values in rows[1:]):
+        reading.check()  # an open quote has taken all rows
     return rows
 
 
-def _split_header(path: Path, rows: list[Row], separator: str) -> tuple[Row, list[Row]]:
-    """Returns the header and the other rows, all with the same number of values.
+def _has_rows(values: list[str], separator: str) -> bool:
+    """Returns whether each line of a row with several lines has the separators of a whole row."""
+    lines = separator.join(values).split("\n")
+    return len(values) > 1 and all(line.count(separator) == len(values) - 1 for line in lines)
 
-    Leaves out titles above the header, and empty values at the end of a line.
-    """
-    filled = [next(i for i in range(len(row), 0, -1) if row[i - 1]) for _, row in rows]
-    while len(rows) > 1 and filled[0] == 1 and max(filled) > 1:
-        rows, filled = rows[1:], filled[1:]
-    if len(rows) < 2 or max(filled) < 2:
-        raise UserError(
-            f"{path} is no table with named columns and rows: its first line has to name at least "
-            "two columns, separated by commas, semicolons, tabs or --data.separator"
-        )
-    (header_line, header), *others = rows
-    width = filled[0]
-    table = []
-    for line, row in others:
-        if len(row) < width or any(row[width:]):
-            raise UserError(
-                f"{path}, line {line} has {len(row)} values, but line {header_line} names {width} "
-                f"columns: correct the line, or use another --data.separator than {separator!r}"
+
+class _Parser:
+    """Turns the lines below a header into batches."""
+
+    def __init__(self, header: Header, reading: Reading):
+        self._header, self._reading = header, reading
+        self._separator = reading.separator or ","
+        self._width = len(header.cells)
+        self._values = self._width
+        """Number of values in a line, with empty ones at its end."""
+        self._drops_headers = not header.is_row and not reading.options.legacy
+        self._left_out: Counter[str] = Counter()
+        self._last: Row = (0, [])
+
+    def of_rows(self, rows: Iterable[Row]) -> Batch:
+        """Returns the batch of some parsed rows. Reports those with too few or too many values."""
+        width, kept = self._width, []
+        for line, values in rows:
+            if not any(values):
+                self._left_out["are empty"] += bool(values)
+            elif len(values) < width or any(values[width:]):
+                self._reading.problem(
+                    ("width", len(values) < width),
+                    line,
+                    f"there are {len(values) if len(values) < width else filled(values)} values, "
+                    f"but line {self._header.line} has {width} columns: correct the line, or use "
+                    f"another --data.separator than {self._separator!r}",
+                )
+            elif self._drops_headers and values[:width] == self._header.cells:
+                self._left_out["repeat the names of the columns"] += 1
+            else:
+                kept.append((line, values))
+        if kept:
+            self._last, self._values = kept[-1], len(kept[-1][1])
+        columns = {
+            name: Cells(pa.array([values[place] for _, values in kept], pa.string()))
+            for name, place in self._header.places.items()
+        }
+        return Batch(columns, np.array([line for line, _ in kept], np.int64))
+
+    def of_block(self, block: str, first: int) -> Batch | None:
+        """Returns the batch of a block, or None unless each line is a row like the last one."""
+        content = block.encode()
+        if not self._separator.isascii() or block[0] == "\ufeff":
+            return None
+        if b'"' in content and not self._has_plain_quotes(content):
+            return None
+        names = [str(i) for i in range(self._values)]
+        try:
+            table = pyarrow.csv.read_csv(
+                pa.BufferReader(content),
+                pyarrow.csv.ReadOptions(
+                    column_names=names, use_threads=False, block_size=len(content) + 1
+                ),
+                pyarrow.csv.ParseOptions(delimiter=self._separator, ignore_empty_lines=False),
+                pyarrow.csv.ConvertOptions(
+                    column_types=dict.fromkeys(names, pa.string()), check_utf8=False
+                ),
             )
-        table.append((line, row[:width]))
-    return (header_line, header[:width]), table
-
-
-def _names(path: Path, header: Row, rows: list[Row]) -> dict[str, int]:
-    """Returns the position of each column, by name. Leaves out a column of row numbers without a
-    name, which pandas writes."""
-    line, names = header
-    if all(to_number(name, ".") is not None for name in names if name):
-        raise UserError(
-            f"{path}, line {line} has numbers, but must have the names of the columns: add a line "
-            "with names at the top"
-        )
-    repeated = [name for name, count in Counter(names).items() if count > 1 and name]
-    if repeated:
-        raise UserError(f"{path}, line {line} has two columns `{repeated[0]}`: rename one of them")
-    for i, name in enumerate(names):
-        if not name and [row[i] for _, row in rows] not in (
-            [str(number) for number in range(start, start + len(rows))] for start in (0, 1)
+        except pa.ArrowInvalid:
+            return None
+        columns = [column.combine_chunks() for column in table.columns]
+        if (
+            any(_count(column, "") < len(table) for column in columns[self._width :])
+            or _has_row(columns, [""] * self._width)
+            or (self._drops_headers and _has_row(columns, self._header.cells))
         ):
-            raise UserError(f"{path}, line {line}: column {i + 1} has no name: add one")
-    return {name: i for i, name in enumerate(names) if name}
+            return None
+        self._last = first + len(table) - 1, [c[-1].as_py().strip() for c in columns[:3]]
+        chosen = {name: Cells(columns[place]) for name, place in self._header.places.items()}
+        return Batch(chosen, np.arange(first, first + len(table)))
+
+    def finish(self) -> None:
+        """Notes what was left out."""
+        for reason, count in self._left_out.items():
+            if count:
+                self._reading.note(f"{count:,} lines are left out, because they {reason}")
+        note_total(self._last[1], self._last[0], self._reading)
+
+    def _has_plain_quotes(self, content: bytes) -> bool:
+        """Returns whether all quotes enclose whole values without line breaks."""
+        separator = rf"\x{ord(self._separator):02x}"
+        value = rf'"(?:[^"\n]|"")*"|[^"\n{separator}]*'
+        pattern = rf"\A(?:(?:{value})[\n{separator}])*\z"
+        return pc.match_substring_regex(pa.scalar(content), pattern).as_py()
 
 
-def _find_decimal(path: Path, columns: dict[str, list[str | None]]) -> Decimal:
-    """Returns the decimal separator. Raises UserError if the numbers do not show a single one."""
-    column_of = {text: name for name, texts in columns.items() for text in texts if text}
-    examples = decisive_numbers(column_of)
-    decided = [mark for mark in examples if mark is not None]
-    if len(decided) == 1 or not examples:
-        return decided[0] if decided else "."
-    shown = " and ".join(f"`{text}` in column `{column_of[text]}`" for text in examples.values())
-    raise UserError(
-        f"{path}: {shown} do not tell whether the comma is a decimal separator: add --data.decimal "
-        "with , or ."
-    )
+def _count(column: Any, text: str) -> int:
+    return _equal(column, text).true_count
 
 
-def _to_column(
-    path: Path,
-    name: str,
-    texts: list[str | None],
-    rows: list[Row],
-    decimal: Decimal,
-    is_category: bool,
-) -> Column:
-    """Returns a column of numbers, or of texts if no value is a number.
+def _equal(column: Any, text: str) -> Any:
+    return pc.equal(pc.utf8_trim_whitespace(column), text)
 
-    Raises UserError for a mixture, which is usually a typing error or another missing value.
-    """
-    if not is_category:
-        if (numbers := to_numbers(texts, decimal)) is not None:
-            return Column(numbers)
-        kinds = Counter(texts)
-        others = [text for text in kinds if text and to_number(text, decimal) is None]
-        if len(others) < len(kinds.keys() - {None}):
-            line = rows[texts.index(others[0])][0]
-            raise UserError(
-                f"{path}, line {line}: column `{name}` has numbers, but here {others[0]!r}: "
-                "correct it, or add it to --data.missing-values, or the column to --data.categories"
-            )
-    return Column(np.array(texts, object))
+
+def _has_row(columns: list[Any], values: list[str]) -> bool:
+    """Returns whether a row begins with these values."""
+    found = True
+    for column, value in zip(columns, values, strict=False):
+        found = pc.and_(_equal(column, value), found)
+        if not found.true_count:  # type: ignore[attr-defined]
+            return False
+    return True

@@ -1,14 +1,11 @@
-"""Numbers as people and spreadsheets write them: `1234.5`, `1,234.5`, `1.234,5` or `1 234,5`.
+"""Numbers as people and spreadsheets write them: `1,234.5`, `1.234,5 €`, `9,5%` or `($5.00)`.
 
-In `1,234` alone, the comma may be a decimal or a thousands separator. Other numbers of the same
-file decide, or the user does.
+Most numbers show their decimal separator. In `1,234` and `1.234`, the mark may also separate
+thousands. Other numbers of the same file decide, or the user does.
 """
 
 import re
-from collections.abc import Iterable
 from typing import Literal, NamedTuple
-
-import numpy as np
 
 Decimal = Literal[".", ","]
 
@@ -22,79 +19,77 @@ class NumberFormat(NamedTuple):
     """Sign beside the numbers, such as `€` or `%`. It does not change their values."""
 
 
-_SPACES = " \u00a0\u202f'’"  # between groups of three digits, in many countries
-_SIGN, _EXPONENT = r"[+\-\u2212]?", r"(?:[eE][+\-]?\d+)?"
+class Number(NamedTuple):
+    """The meaning of a cell."""
+
+    value: float
+    shows: str = ""
+    """Decimal separator that the cell shows, if any."""
+    doubt: str = ""
+    """Mark that may also separate thousands, if any. `value` takes it for the decimal separator."""
+    unit: str = ""
+    is_bare: bool = True
+    """Whether the cell has no unit, no parentheses and no minus at its end."""
 
 
-def _pattern(decimal: str, groups: str) -> re.Pattern[str]:
-    """Returns the pattern of numbers with this decimal separator, and these between groups."""
-    mark, group = re.escape(decimal), f"[{re.escape(groups)}]"
-    whole = rf"(?:\d+|\d{{1,3}}(?:{group}\d{{3}})+)"
-    return re.compile(rf"{_SIGN}(?:{whole}(?:{mark}\d*)?|{mark}\d+){_EXPONENT}")
+SPACES = " \u00a0\u2009\u202f'’"
+"""Marks between groups of three digits, in many countries."""
+DOUBTFUL = r"[1-9]\d{0,2}[.,]\d{3}"
+"""Pattern of the numbers that have two meanings."""
+
+_MINUS = "-\u2212\u2013"
+_UNIT = (
+    "[A-Z]{0,2}\\$|[%‰£¥¢\u20a0-\u20c0]|EUR|USD|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|CZK"
+    "|kr\\.?|zł|Kč|Fr\\."
+)
+_CELL = re.compile(
+    rf"(?P<before>[(+{re.escape(_MINUS)}\s]*)(?P<prefix>{_UNIT})?"
+    rf"(?P<inner>[(+{re.escape(_MINUS)}\s]*)"
+    rf"(?P<digits>[.,]?\d(?:[\d.,]|[{SPACES}](?=\d))*)(?P<exponent>[eE][+\-]?\d+)?"
+    rf"(?P<close>[)\s]*)(?P<suffix>{_UNIT})?(?P<after>[)\-\s]*)"
+)
+_SIGNS = {"|": 1, "+|": 1, "(|)": -1, "|-": -1} | {f"{minus}|": -1 for minus in _MINUS}
+_MAX_LENGTH = 400
 
 
-UNITS = "$€£¥%"
-"""Signs that may stand beside all numbers of a column."""
+def _digits(decimal: str, group: str) -> re.Pattern[str]:
+    mark = re.escape(decimal)
+    grouped = rf"[1-9]\d{{0,2}}(?:[{group}{SPACES}]\d{{3}})+"
+    indian = r"|[1-9]\d?(?:,\d\d)+,\d{3}" if group == "," else ""
+    return re.compile(rf"(?:\d+|{grouped}{indian})(?:{mark}\d*)?|{mark}\d+")
 
-PATTERNS: dict[str, re.Pattern[str]] = {
-    ".": _pattern(".", "," + _SPACES),
-    ",": _pattern(",", "." + _SPACES),
+
+_WITH_POINT, _WITH_COMMA = _digits(".", ","), _digits(",", ".")
+_PLAIN = {
+    ".": str.maketrans("", "", "," + SPACES),
+    ",": str.maketrans(",", ".", "." + SPACES),
 }
 
 
-def to_numbers(texts: list[str | None], decimal: Decimal) -> np.ndarray | None:
-    """Returns the numbers in `texts`, float64 `[texts]` with NaN for None.
-
-    All may have the same unit, such as `$`. Returns None if one of them is no number.
-    """
-    units = {sign for text in set(texts) - {None} for sign in UNITS if sign in str(text)}
-    if len(units) == 1:
-        [unit] = units
-        texts = [None if text is None else text.replace(unit, "", 1).strip() for text in texts]
-    if decimal == ".":
-        try:  # the usual case, without a pattern for each value
-            return np.array([np.nan if text is None else float(text) for text in texts])
-        except ValueError:
-            pass
-    cache: dict[str | None, float] = {None: np.nan}
-    for text in set(texts) - {None}:
-        assert text is not None
-        if (number := to_number(text, decimal)) is None:
-            return None
-        cache[text] = number
-    return np.array([cache[text] for text in texts])
-
-
-def to_number(text: str, decimal: Decimal) -> float | None:
-    """Returns the number that `text` shows, or None."""
-    if PATTERNS[decimal].fullmatch(text) is None:
+def parse_number(text: str) -> Number | None:
+    """Returns the number in a cell without spaces around it, or None if it has none."""
+    if text.lower().lstrip("+-") in ("inf", "infinity", "nan", "∞"):
+        return Number(float("nan" if "nan" in text.lower() else "inf"))
+    cell = _CELL.fullmatch(text) if len(text) <= _MAX_LENGTH else None
+    if cell is None or (cell["prefix"] and cell["suffix"]):
         return None
-    groups = "," if decimal == "." else "."
-    digits = text.translate(str.maketrans("", "", groups + _SPACES))
-    return float(digits.replace(decimal, ".").replace("\u2212", "-"))
-
-
-def decisive_numbers(texts: Iterable[str]) -> dict[Decimal | None, str]:
-    """Returns an example for each decimal separator that the numbers among `texts` show.
-
-    `1,5` shows a comma, and `1,234.5` a point. The example under None, such as `1,234`, shows
-    neither. Without any comma, the result is empty.
-    """
-    examples: dict[Decimal | None, str] = {}
-    with_comma = [text for text in texts if "," in text]
-    for text in with_comma:
-        if (shown := _shown_by(text)) != "no number":
-            examples.setdefault(shown, text)  # type: ignore[arg-type]
-    if "," in examples:
-        for text in texts:
-            if "." in text and _shown_by(text) == ".":
-                return examples | {".": text}
-    return examples
-
-
-def _shown_by(text: str) -> str | None:
-    """Returns the decimal separator that a number shows, None if it may be both."""
-    fits = [mark for mark, pattern in PATTERNS.items() if pattern.fullmatch(text)]
-    if not fits:
-        return "no number"
-    return fits[0] if len(fits) == 1 else None
+    signs = "".join(f"{cell['before']}{cell['inner']}|{cell['close']}{cell['after']}".split())
+    digits = cell["digits"]
+    with_point, with_comma = _WITH_POINT.fullmatch(digits), _WITH_COMMA.fullmatch(digits)
+    if signs not in _SIGNS or not (with_point or with_comma):
+        return None
+    shows = doubt = ""
+    if not (with_point and with_comma):
+        shows = "." if with_point else ","
+    elif "." in digits or "," in digits:
+        mark = "." if "." in digits else ","
+        # Nobody writes `1.234e5`, `1 234.567` or `1.234 567` with this mark between thousands.
+        shows, doubt = ("", mark) if re.fullmatch(DOUBTFUL, digits) else (mark, "")
+        if cell["exponent"]:
+            shows, doubt = mark, ""
+    try:
+        value = float(digits.translate(_PLAIN[shows or doubt or "."]) + (cell["exponent"] or ""))
+    except ValueError:  # such as `1 234.567.890`
+        return None
+    unit = cell["prefix"] or cell["suffix"] or ""
+    return Number(_SIGNS[signs] * value, shows, doubt, unit, not unit and signs.endswith("|"))

@@ -1,51 +1,89 @@
-"""Reads Parquet files with pyarrow, an optional dependency."""
+"""Reads Parquet and Arrow files, and folders of them as Spark, pandas and DuckDB write them."""
 
+import contextlib
+import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet
 
-from research.data.tables.table import Choose, Column, Table
+from research.data.tables.frames import arrow_cells
+from research.data.tables.reading import BATCH_ROWS, Batch, Cells, Reading
 from research.errors import UserError
-from research.extras import install_command
 
 
-def read_parquet(path: Path, categories: tuple[str, ...], choose: Choose) -> Table:
-    """Returns the columns of a Parquet file that `choose` names.
+def parquet_batches(files: list[Path], folder: Path | None, reading: Reading) -> Iterator[Batch]:
+    """Yields the rows of all files. Folders such as `city=Bonn` below `folder` add a column."""
+    first: list[str] = []
+    rows = 0
+    for path in files:
+        with _opened(path) as (schema, read):
+            keys = _partition(path, folder, schema.names)
+            names = [*schema.names, *keys]
+            hidden = {} if reading.options.legacy else _pandas_index(schema)
+            if not first:
+                first = [name for name in names if name not in hidden]
+                chosen = reading.choose(names, hidden)
+            elif different := (set(names) - set(hidden) ^ set(first)) | set(chosen) - set(names):
+                raise UserError(
+                    f"only one of {files[0]} and {path} has the column `{min(different)}`: give a "
+                    "folder whose files all have the same columns"
+                )
+            for batch in read([name for name in chosen if name not in keys]):
+                columns = {
+                    name: Cells(pa.repeat(pa.scalar(keys[name], pa.string()), len(batch)))
+                    if name in keys
+                    else arrow_cells(name, batch[name], reading)
+                    for name in chosen
+                }
+                yield Batch(columns, rows + 1 + np.arange(len(batch)))
+                rows += len(batch)
 
-    The columns `categories` have texts, even if all are numbers. Raises UserError for another file,
-    and for columns that have neither numbers nor texts.
-    """
+
+@contextlib.contextmanager
+def _opened(path: Path) -> Iterator[tuple[Any, Any]]:
+    """Returns the schema of a file, and a function that yields batches of some columns."""
+    with path.open("rb") as file:
+        try:
+            if file.read(6) == b"ARROW1":
+                reader = pa.ipc.open_file(file)
+                numbers = range(reader.num_record_batches)
+                yield reader.schema, lambda names: map(reader.get_batch, numbers)
+            else:
+                parquet = pyarrow.parquet.ParquetFile(file, buffer_size=2**20, pre_buffer=False)
+                yield (
+                    parquet.schema_arrow,
+                    lambda names: parquet.iter_batches(BATCH_ROWS, None, names, use_threads=False),
+                )
+        except (pa.ArrowException, OSError, UnicodeError) as error:
+            reason = str(error).partition("\n")[0]
+            raise UserError(
+                f"{path} is no Parquet file, or is cut off or damaged ({reason}): write it again"
+            ) from error
+
+
+def _partition(path: Path, folder: Path | None, stored: list[str]) -> dict[str, str | None]:
+    parts = path.relative_to(folder).parts[:-1] if folder else ()
+    pairs = [map(unquote, part.split("=", 1)) for part in parts if "=" in part]
+    return {
+        name: None if value == "__HIVE_DEFAULT_PARTITION__" else value
+        for name, value in pairs
+        if name not in stored
+    }
+
+
+def _pandas_index(schema: Any) -> dict[str, str]:
+    """Returns the columns that pandas does not show as columns, with the reason."""
     try:
-        import pyarrow.parquet
-    except ImportError as error:
-        raise UserError(
-            f"--data parquet needs pyarrow: run `{install_command('parquet')}`, or "
-            "save the table as CSV"
-        ) from error
-    try:
-        file = pyarrow.parquet.ParquetFile(path)
-        table = file.read(columns=list(choose(file.schema_arrow.names)))
-    except pyarrow.ArrowException as error:
-        raise UserError(f"{path} is no Parquet file: {str(error).splitlines()[0]}") from error
-    columns = {name: _to_column(path, name, table[name]) for name in table.column_names}
-    for name in set(categories) & set(columns):
-        columns[name] = columns[name].as_text()
-    return Table(str(path), columns, np.arange(1, len(table) + 1))
-
-
-def _to_column(path: Path, name: str, values: Any) -> Column:
-    """Returns a column of numbers or texts. Dictionary-encoded texts are texts."""
-    from pyarrow import types
-
-    kind = values.type.value_type if types.is_dictionary(values.type) else values.type
-    if types.is_string(kind) or types.is_large_string(kind):
-        return Column(np.array(values.to_pylist(), object))
-    if types.is_boolean(kind) or types.is_integer(kind) or types.is_floating(kind):
-        return Column(values.cast("float64").to_numpy())
-    if types.is_decimal(kind) or types.is_null(kind):
-        return Column(values.cast("float64").to_numpy())
-    raise UserError(
-        f"{path}: column `{name}` has the type {kind}, which is neither a number nor a text: leave "
-        "it out with --data.ignore"
-    )
+        index = list(json.loads(schema.metadata[b"pandas"])["index_columns"])
+    except (TypeError, KeyError, ValueError, RecursionError):
+        index = []
+    return {
+        name: "it is the index that pandas stored"
+        for name in schema.names
+        if name in index or name.startswith(("__index_level_", "__null_dask_index__", "Unnamed: 0"))
+    }

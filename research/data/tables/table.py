@@ -36,7 +36,7 @@ class ReadOptions:
     numbers: Mapping[str, NumberFormat] = field(default_factory=dict)
     """Columns of numbers, and how these are written."""
     kind: str | None = None
-    """Format of a file whose first bytes and ending show none: `csv` or `parquet`."""
+    """`parquet` refuses files of other formats. Otherwise the file shows its format."""
     legacy: bool = False
     """Whether to read values as versions up to 0.3 did, for the runs that they stored."""
 

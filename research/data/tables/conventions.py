@@ -1,0 +1,148 @@
+"""Decides what the cells of a file mean together, and reports those that contradict the others."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from research.data.tables.columns import MAX_NUMBER, ColumnReader, Seen, describe
+from research.data.tables.reading import Reading
+from research.plain_text import quoted
+
+MANY_DOUBTS = 10
+"""Number of cells such as `1,234` whose meaning a single other cell may not decide."""
+
+Evidence = dict[str, list[tuple[ColumnReader, Seen]]]
+"""The cells with each mark."""
+
+
+def check_cells(column: ColumnReader, reading: Reading) -> None:
+    """Reports texts among numbers, numbers among texts, infinite numbers, and unequal units."""
+
+    def report(kind: str, seen: Seen, what: str, fix: str) -> None:
+        sentence = f"column `{column.name}` has {what} {quoted(seen.text)}: {fix}"
+        reading.problem((column.name, kind), seen.line, sentence, seen.count)
+
+    as_category = "add the column to --data.categories"
+    as_missing = "correct it, or add it to --data.missing-values"
+    if column.is_text:
+        if bare := column.seen.get(("bare", "")):
+            example = quoted(column.seen["text", ""].text)
+            what = f"texts such as {example}, but here the number"
+            fix = "add such texts to --data.missing-values, leave the column out with --data.ignore"
+            report("mixed", bare, what, f"{fix}, or {as_category}")
+        return
+    if text := column.seen.get(("text", "")):
+        fix = "correct it" if column.format else f"{as_missing}, or the column to --data.categories"
+        report("mixed", text, "numbers, but here", fix)
+    if huge := column.seen.get(("huge", "")):
+        report("huge", huge, f"a number beyond ±{MAX_NUMBER:.1e}, namely", as_missing)
+    units = column.marks("unit")
+    named = sorted(filter(None, units), key=lambda unit: -units[unit].count)
+    usual = named[0] if named else ""
+    if column.format is not None and (column.format.unit or usual in ("%", "‰")):
+        usual = column.format.unit
+    for unit in (unit for unit in named if unit != usual):
+        what = f"numbers in {usual}" if usual else "numbers without a unit"
+        report(f"unit {unit}", units[unit], f"{what}, but here", "convert it")
+    if named and "" in units:
+        rare = min(units[""], units[named[0]], key=lambda seen: seen.count)
+        if usual in ("%", "‰") and column.format is None:  # 0.5 may be 0.5 % or 50 %
+            what = f"numbers with and without {usual}, here"
+            report("unit", rare, what, "write all of them in the same way")
+        elif column.format is None:
+            reading.note(
+                f"column `{column.name}` has numbers with and without {usual}, which are read "
+                f"alike, such as {quoted(rare.text)} in {reading.place} {rare.line}"
+            )
+
+
+def decimal_separators(columns: Sequence[ColumnReader], reading: Reading) -> dict[str, Any]:
+    """Returns the decimal separator of each column of numbers, or None if nothing shows it."""
+    columns = [column for column in columns if not column.is_text]
+    if stated := reading.options.decimal:
+        for column in columns:
+            for seen in (seen for mark, seen in column.marks("shows").items() if mark != stated):
+                reading.problem(
+                    (column.name, "decimal"),
+                    seen.line,
+                    f"{describe(column, seen)} is no number with --data.decimal {stated}: correct "
+                    "it, or add the column to --data.categories",
+                )
+        return {column.name: stated for column in columns}
+    known = {c: c.format.decimal for c in columns if c.format is not None and c.format.decimal}
+    _check_known(known, reading)
+    others = [column for column in columns if column not in known]
+    decimal = _find(_evidence(columns, "shows"), _evidence(others, "doubt"), reading, not known)
+    return {column.name: known.get(column, decimal) for column in columns}
+
+
+def _evidence(columns: Sequence[ColumnReader], kind: str) -> Evidence:
+    found: Evidence = {}
+    for column in columns:
+        for mark, seen in column.marks(kind).items():
+            found.setdefault(mark, []).append((column, seen))
+    return found
+
+
+def _check_known(known: dict[ColumnReader, Any], reading: Reading) -> None:
+    """Reports cells such as `1.200` if the file does not keep to the known separators."""
+    contrary = [
+        describe(column, seen)
+        for column, decimal in known.items()
+        for mark, seen in column.marks("shows").items()
+        if mark != decimal
+    ]
+    for column, decimal in known.items():
+        for seen in column.marks("doubt").values() if contrary else ():
+            reading.problem(
+                "decimal",
+                seen.line,
+                f"{describe(column, seen)} has two meanings, because {contrary[0]} has another "
+                f"decimal separator than the training data: write all numbers with `{decimal}`",
+            )
+
+
+def _find(shows: Evidence, doubts: Evidence, reading: Reading, must_agree: bool) -> str | None:
+    """Returns the decimal separator that the cells show. Reports it if they show none, or both."""
+    doubtful = [cell for cells in doubts.values() for cell in cells]
+
+    def ask(cells: list[tuple[ColumnReader, Seen]], reason: str) -> None:
+        shown = " and ".join(
+            f"{describe(*cell)} ({reading.place} {cell[1].line})" for cell in cells
+        )
+        fix = "correct the file, or add --data.decimal with , or ."
+        reading.problem("decimal", None, f"{shown} {reason}: {fix}")
+
+    if len(shows) == 2:
+        if must_agree or doubtful:
+            ask([shows[","][0], shows["."][0]], "have different decimal separators")
+        return None
+    if not doubtful:
+        return next(iter(shows), None)
+    # A program that writes 950 without decimals would write 1.2, and not 1.200.
+    grouped = [c for c in doubtful if c[0].count("whole") and c[0].count("last zero")]
+    if shows:
+        [(decimal, deciding)] = shows.items()
+        if decimal == "." and "," not in doubts and not grouped:
+            return decimal
+        count = sum(seen.count for _, seen in doubtful)
+        if sum(seen.count for _, seen in deciding) == 1 and count >= MANY_DOUBTS:
+            ask(
+                deciding,
+                f"alone would decide what {count:,} numbers like {describe(*doubtful[0])} mean",
+            )
+        elif any(mark != decimal for mark in doubts) or grouped:
+            reading.note(
+                f"the decimal separator is `{decimal}`, as {describe(*deciding[0])} shows, also "
+                f"for {describe(*doubtful[0])}"
+            )
+        return decimal
+    has_euros = any("€" in column.marks("unit") for column, _ in doubtful)
+    if "," in doubts or grouped or has_euros or reading.separator == ";":
+        cell = (doubts.get(",") or grouped or doubtful)[0]
+        ask([cell], "may have a decimal or a thousands separator")
+    elif reading.separator != "," or any(column.count("whole") for column, _ in doubtful):
+        reading.note(
+            f"the point of {describe(*doubtful[0])} is read as a decimal separator: if it "
+            "separates thousands, add --data.decimal ,"
+        )
+    return "."
