@@ -1,60 +1,153 @@
 """Finds the splits, classes and files of a folder of images."""
 
-from functools import partial
+import re
+from collections import Counter
 from pathlib import Path
 
+from research.data.file_contents import is_hidden
+from research.data.similar_names import similar_names
 from research.data.splits import draw_splits
 from research.errors import UserError
+from research.plain_text import printable
 
-SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".ppm", ".pgm")
+_OLD_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".bmp", ".gif", ".tif", ".tiff", ".ppm", ".pgm")
+SUFFIXES = (*_OLD_SUFFIXES, ".jfif", ".jpe", ".jp2", ".avif", ".pbm")
 SPLIT_FOLDERS = {
     "train": ("train", "training"),
     "validation": ("validation", "valid", "val"),
     "test": ("test", "testing"),
 }
+_OTHER_NAMES = {"validation": ("dev", "eval", "evaluation", "validate"), "test": ("holdout",)}
+
 LabeledFiles = list[tuple[Path, int]]
 """Files of images, and the numbers of their classes."""
 
 
 def find_images(
-    folder: Path, known: tuple[str, ...], validation: float, test: float
+    folder: Path,
+    known: tuple[str, ...],
+    validation: float,
+    test: float,
+    legacy: bool = False,
+    notes: list[str] | None = None,
 ) -> tuple[list[str], list[LabeledFiles]]:
     """Returns the names of the classes, and the files of the training, validation and test images.
 
-    There may be no test images. `known` are the classes, if the user has named them. Raises
-    UserError if the folder of a class has no images.
+    There may be no test images. `known` are the classes, if the user has named them. `notes` gets
+    sentences about what is left out. With `legacy`, the files are those of versions up to 0.3.
+    Raises UserError if a class has no training images.
     """
-    named = split_folders(folder)
-    classes = list(known) or _class_folders(named["train"] or folder)
-    labeled_files = partial(_labeled_files, classes=classes, are_named=bool(known))
+    named = split_folders(folder, legacy)
+    train = named["train"] or folder
+    classes = list(known) or _class_folders(train, minimum=2)
+    found: list[str] = []
+    if not known and not legacy and named["train"] is None:
+        found += _check_classes(folder, classes)
+    if sentence := similar_names(classes):
+        found.append(f"the classes have {sentence}")
+    files = _labeled_files(train, classes, bool(known), legacy)
+    held_out = [path for path in (named["validation"], named["test"]) if path and train != folder]
+    others = [_labeled_files(path, classes, bool(known), legacy, False) for path in held_out]
+    for path, split in zip(held_out, others, strict=True):
+        if absent := set(classes) - {classes[label] for _, label in split}:
+            found.append(f"{path} has no images of {', '.join(sorted(absent))}")
     if named["train"] is None:
-        files = labeled_files(folder)
         drawn = draw_splits(len(files), None, validation, test)
-        return classes, [[files[i] for i in split] for split in drawn if len(split)]
-    files = labeled_files(named["train"])
-    others = [labeled_files(named[s]) for s in ("validation", "test") if named[s]]  # type: ignore[arg-type]
-    if named["validation"] is None:
-        train, held_out, _ = draw_splits(len(files), None, validation, 0.0)
-        return classes, [[files[i] for i in train], [files[i] for i in held_out], *others]
-    return classes, [files, *others]
+        splits = [[files[i] for i in split] for split in drawn if len(split)]
+    elif named["validation"] is None:
+        drawn = draw_splits(len(files), None, validation, 0.0)
+        splits = [*([files[i] for i in split] for split in drawn[:2]), *others]
+    else:
+        splits = [files, *others]
+    if notes is not None:
+        notes += map(printable, [*found, *_left_out(folder, splits)])
+    return classes, splits
 
 
-def split_folders(folder: Path) -> dict[str, Path | None]:
-    """Returns the folder of each split, or None if it has none."""
-    return {
-        split: next((folder / name for name in names if (folder / name).is_dir()), None)
+def split_folders(folder: Path, legacy: bool = False) -> dict[str, Path | None]:
+    """Returns the folder of each split, or None if it has none.
+
+    Such a folder has the folders of classes, and a name such as `train`, `Training` or `test_set`.
+    """
+    exact = {
+        split: next((folder / name for name in names if name in subfolders(folder)), None)
         for split, names in SPLIT_FOLDERS.items()
+    }
+    if legacy:
+        return exact
+    candidates = [folder / name for name in subfolders(folder) if subfolders(folder / name)]
+    found: dict[str, Path | None] = {}
+    for split in SPLIT_FOLDERS:
+        fitting = [path for path in candidates if _split_of(path.name) == split]
+        if exact[split] in fitting:
+            fitting = [path for path in fitting if path == exact[split]]
+        found[split] = fitting[0] if len(fitting) == 1 else None
+    is_alone = not (found["validation"] or found["test"])
+    has_classes_beside = any(not _split_of(name) for name in subfolders(folder))
+    if is_alone and has_classes_beside and found["train"] != exact["train"]:
+        return dict.fromkeys(found)  # the class `Train` among vehicles
+    return {  # an archive unpacks to `seg_train/seg_train`
+        split: path / path.name if path and subfolders(path) == [path.name] else path
+        for split, path in found.items()
     }
 
 
 def subfolders(folder: Path) -> list[str]:
-    """Returns the names of the folders in `folder`, without hidden ones."""
+    """Returns the names of the folders in `folder`, without those that begin with `.` or `_`."""
     return sorted(
-        child.name for child in folder.iterdir() if child.is_dir() and child.name[0] not in "._"
+        child.name
+        for child in folder.iterdir()
+        if child.name[0] != "_" and not is_hidden(child, folder) and child.is_dir()
     )
 
 
-def _class_folders(folder: Path, minimum: int = 2) -> list[str]:
+def image_files(folder: Path, legacy: bool = False) -> list[Path]:
+    """Returns the sorted images at any depth of `folder`, without hidden ones."""
+    return sorted(
+        file
+        for file in folder.rglob("*")
+        if file.suffix.lower() in (_OLD_SUFFIXES if legacy else SUFFIXES)
+        and not (file.name[0] == "." if legacy else is_hidden(file, folder))
+        and not file.is_dir()
+    )
+
+
+def _split_of(name: str) -> str | None:
+    """Returns the split that a word of `name` stands for, if there is exactly one."""
+    words = re.findall("[a-z]+", re.sub("(?<=[a-z])(?=[A-Z])", " ", name).lower())
+    stems = {re.sub("(data)?(set)?$|images$", "", word) for word in words}
+    splits = [
+        split
+        for split, names in SPLIT_FOLDERS.items()
+        if stems.intersection([*names, *_OTHER_NAMES.get(split, ())])
+    ]
+    return splits[0] if len(splits) == 1 else None
+
+
+def _check_classes(folder: Path, classes: list[str]) -> list[str]:
+    """Raises UserError if the folders are splits. Returns a note if they may be."""
+    inner = {name: set(subfolders(folder / name)) for name in classes}
+    splits = [name for name in classes if _split_of(name)]
+    misplaced = [
+        name
+        for name in splits
+        if any(inner[name] & {other, *inner[other]} for other in classes if other != name)
+    ]
+    if misplaced or ({"train", "test"} <= set(map(_split_of, classes)) and splits == classes):
+        raise UserError(
+            f"{folder / (misplaced or splits)[0]} looks like a split, but would be a class: "
+            "arrange the images as train/CLASS and test/CLASS, or add --data.classes"
+        )
+    if len(shared := set.intersection(*inner.values())) > 1:
+        return [
+            f"the classes are {', '.join(classes[:5])}, which all have the folders "
+            f"{', '.join(sorted(shared)[:5])}: if those are the classes, rename the outer folders "
+            "to train and test, or add --data.folders-are-clients True"
+        ]
+    return []
+
+
+def _class_folders(folder: Path, minimum: int) -> list[str]:
     names = subfolders(folder)
     if len(names) < minimum:
         raise UserError(
@@ -64,29 +157,48 @@ def _class_folders(folder: Path, minimum: int = 2) -> list[str]:
     return names
 
 
-def _labeled_files(folder: Path, classes: list[str], are_named: bool) -> LabeledFiles:
-    """Returns the images in `folder`. If the classes `are_named` by the user, it may lack some."""
-    files: LabeledFiles = []
-    present = _class_folders(folder, minimum=1 if are_named else 2)
+def _labeled_files(
+    folder: Path, classes: list[str], are_named: bool, legacy: bool, is_training: bool = True
+) -> LabeledFiles:
+    """Returns the images in `folder`. Only the training images must have every class."""
+    present = _class_folders(folder, minimum=1)
     if unknown := set(present) - set(classes):
+        if similar := similar_names([*classes, *unknown]):
+            raise UserError(f"{folder} and the classes have {similar}")
         if are_named:
             raise UserError(
                 f"{folder / min(unknown)} is none of the classes {', '.join(classes)}: rename or "
                 "remove this folder"
             )
-        raise UserError(f"{folder / min(unknown)} is a class without training images")
-    for label, name in enumerate(classes):
-        if are_named and name not in present:
-            continue
-        found = sorted(
-            file
-            for file in (folder / name).rglob("*")
-            if file.suffix.lower() in SUFFIXES and file.name[0] != "."
+        raise UserError(
+            f"{folder / min(unknown)} is a class without training images: add some, or remove it"
         )
-        if not found:
-            raise UserError(
-                f"{folder / name} has no images: add files ({', '.join(SUFFIXES)}), or delete the "
-                "folder"
-            )
-        files += [(file, label) for file in found]
-    return files
+    found = {name: image_files(folder / name, legacy) for name in present}
+    empty = [name for name in present if not found[name]]
+    if empty and (is_training or empty == present):
+        others = f", like {', '.join(empty[1:])}" if empty[1:] else ""
+        raise UserError(
+            f"{folder / empty[0]} has no images{others}: add files ({', '.join(SUFFIXES)}), or "
+            "delete the folder"
+        )
+    return [(file, label) for label, name in enumerate(classes) for file in found.get(name, ())]
+
+
+def _left_out(folder: Path, splits: list[LabeledFiles]) -> list[str]:
+    """Returns a sentence for each reason why files of the folder are not read."""
+    read = {file for split in splits for file, _ in split}
+    counts: Counter[str] = Counter()
+    examples: dict[str, Path] = {}
+    for file in sorted(set(folder.rglob("*")) - read):
+        is_image = file.suffix.lower() in SUFFIXES
+        if is_hidden(file, folder):
+            reason = "are hidden" if is_image and file.name[0] != "." else ""
+        else:
+            reason = "are in no folder of a class" if is_image else "have no ending of an image"
+        if reason and not file.is_dir():
+            counts[reason] += 1
+            examples.setdefault(reason, file.relative_to(folder))
+    return [
+        f"{count:,} files are left out, because they {reason}, such as {examples[reason]}"
+        for reason, count in counts.items()
+    ]

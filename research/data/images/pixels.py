@@ -1,10 +1,18 @@
-"""Decodes image files."""
+"""Decodes an image as a viewer shows it, and keeps all its levels.
 
+An image with 8 bits per channel gives uint8. Deeper ones give float32 on the same scale, without
+rounding: 65,535 of a 16-bit image and 1.0 of a float image become 255. No value depends on other
+images, or on the brightest pixel. The standardization of the data set restores the contrast of
+images that use a part of the scale, such as those with 12 bits.
+"""
+
+import contextlib
+import struct
+import sys
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -15,31 +23,111 @@ if TYPE_CHECKING:
 
 Color = Literal["color", "gray"]
 
+_LUMA = np.array([[0.299], [0.587], [0.114]], np.float32)  # ITU-R 601, as in Pillow
+_NEARLY_WHITE = 240
 
-def decode(files: Iterable[Path], size: int, color: Color, legacy: bool = False) -> np.ndarray:
-    """Returns the images in `files`, uint8 `[images, size, size, channels]`."""
+
+def decode(
+    files: Iterable["Path | Image"],
+    size: int,
+    color: Color,
+    legacy: bool = False,
+    interpolation: str = "bicubic",
+) -> np.ndarray:
+    """Returns the pixels of `read_pixels` for several images, `[images, size, size, channels]`."""
     with ThreadPoolExecutor() as threads:  # Pillow decodes without Python's global lock
-        return np.stack(
-            list(threads.map(partial(read_pixels, size=size, color=color, legacy=legacy), files))
-        )
+        images = threads.map(lambda f: read_pixels(f, size, color, legacy, interpolation), files)
+        return np.stack(list(images))
 
 
-def read_pixels(file: Path, size: int, color: Color, legacy: bool = False) -> np.ndarray:
-    """Returns the image in `file`, `[size, size, channels]`."""
+def read_pixels(
+    file: "Path | Image",
+    size: int,
+    color: Color,
+    legacy: bool = False,
+    interpolation: str = "bicubic",
+) -> np.ndarray:
+    """Returns the middle square of an image, uint8 or float32 `[size, size, channels]`.
+
+    With `legacy`, it has 8 bits and ignores transparency, as in versions up to 0.3. Raises
+    UserError for a file that is no image.
+    """
     from PIL import Image, ImageOps
 
+    def fit(image: "Image.Image") -> np.ndarray:
+        method = Image.Resampling[interpolation.upper()]
+        return np.atleast_3d(np.asarray(ImageOps.fit(image, (size, size), method)))
+
+    is_open = isinstance(file, Image.Image)
     try:
-        with Image.open(file) as image:
-            upright = ImageOps.exif_transpose(_to_8_bits(image))
-            fitted = ImageOps.fit(upright.convert("RGB" if color == "color" else "L"), (size, size))
-    except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
+        with contextlib.nullcontext(file) if is_open else Image.open(file) as opened:  # type: ignore[arg-type]
+            image: Any = opened
+            planes = None if legacy else _deep_planes(image, None if is_open else file)
+            if planes is None:
+                upright = ImageOps.exif_transpose(_high_bytes(image) if legacy else image)
+                opaque = upright if legacy else _opaque(upright)
+                return fit(opaque.convert("RGB" if color == "color" else "L"))
+    except (OSError, SyntaxError, ValueError, struct.error, Image.DecompressionBombError) as error:
         raise UserError(f"{file} is no image that Pillow can read ({error}): delete it") from error
-    pixels = np.asarray(fitted)
-    return pixels if color == "color" else pixels[..., None]
+    if not np.isfinite(planes).all():
+        raise UserError(f"{file} has pixels that are NaN or infinite: replace them by numbers")
+    if color == "gray" and planes.shape[-1] == 3:
+        planes = planes @ _LUMA
+    pixels = np.concatenate([fit(Image.fromarray(p)) for p in np.moveaxis(planes, -1, 0)], axis=-1)
+    return np.broadcast_to(pixels, (size, size, 3 if color == "color" else 1)).copy()
 
 
-def _to_8_bits(image: "Image") -> "Image":
-    """Returns an image with 16 bits per pixel in 8 bits. Pillow would cut all values above 255."""
+def _deep_planes(image: "Image", file: Any) -> np.ndarray | None:
+    """Returns float32 `[height, width, 1 or 3]` if the image has more than 8 bits per channel."""
+    from PIL import Image, ImageOps
+
+    def pixels(opened: "Image.Image") -> np.ndarray:
+        return np.atleast_3d(np.asarray(ImageOps.exif_transpose(opened), np.float32))
+
+    if image.mode == "F":
+        return pixels(image) * 255
+    if image.mode.startswith("I"):
+        return pixels(image) / 257
+    if file is None or not (tiles := _tiles_of_low_bytes(image)):
+        return None
+    with Image.open(file) as again:
+        again.tile = tiles
+        planes = (pixels(image) * 256 + pixels(again)) / 257
+    opacity = planes[..., 3:] / 255 if planes.shape[-1] == 4 else np.float32(1)
+    return planes[..., :3] * opacity + 255 * (1 - opacity)
+
+
+def _tiles_of_low_bytes(image: Any) -> list[Any]:
+    """Returns tiles with which Pillow decodes the low bytes of 16-bit colors, if there are any.
+
+    Pillow keeps only the high byte. With the other byte order, that is the low one.
+    """
+    other = {"B": "L", "L": "B", "N": "B" if sys.byteorder == "little" else "L"}
+    tiles = []
+    for tile in image.tile:
+        mode, *rest = tile.args if isinstance(tile.args, tuple) and tile.args else (tile.args,)
+        if not isinstance(mode, str) or mode[:-1] not in ("RGB;16", "RGBA;16"):
+            return []
+        swapped = mode[:-1] + other[mode[-1]]
+        tiles.append(tile._replace(args=(swapped, *rest) if rest else swapped))
+    return tiles
+
+
+def _opaque(image: "Image") -> "Image":
+    """Returns an image on white, or on black if it is white ink that would not show."""
+    from PIL import Image
+
+    if not image.has_transparency_data:
+        return image
+    colors = image.convert("RGBA")
+    on_white = Image.alpha_composite(Image.new("RGBA", image.size, "white"), colors)
+    is_blank = np.asarray(on_white).min() >= _NEARLY_WHITE
+    if not is_blank or not colors.getchannel("A").getbbox():
+        return on_white
+    return Image.alpha_composite(Image.new("RGBA", image.size, "black"), colors)
+
+
+def _high_bytes(image: "Image") -> "Image":
     from PIL import Image
 
     if not image.mode.startswith("I"):
