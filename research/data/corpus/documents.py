@@ -1,26 +1,44 @@
-"""Reads documents from text, JSON Lines, Parquet, and folders of Hugging Face's `datasets`.
+"""Reads documents from text, JSON, Parquet, and folders of Hugging Face's `datasets`.
 
 A large file is divided into parts, so that several processes can read it.
 """
 
 import contextlib
 import glob
-import gzip
+import io
+import itertools
 import json
-from collections.abc import Iterator
+import re
+import sys
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
+from research.data.file_contents import (
+    COMPRESSED,
+    compression_of,
+    ending,
+    is_hidden,
+    marked_encoding,
+    open_bytes,
+    parse_json,
+)
 from research.errors import UserError
-from research.extras import install_command
+from research.plain_text import printable
 
 PART_BYTES = 2**26
 """Largest part of a text or JSON Lines file. A longer line is not divided."""
+MAX_DOCUMENT_LINE = 2**28
+"""Maximum number of bytes in a line, or in a JSON file that is a single list."""
+PIECE = 2**20
+"""Number of characters of a long line that a tokenizer gets at once, to bound its memory."""
 
 TEXT = (".txt", ".md", ".py", ".rst", ".tex")
 LINES = (".jsonl", ".ndjson")
 KINDS = (*TEXT, *LINES, ".parquet", ".arrow")
+
+_HALF_CHARACTER = re.compile("[\ud800-\udfff]")
 
 
 @dataclass(frozen=True)
@@ -42,30 +60,42 @@ def find_parts(sources: list[str]) -> list[Part]:
     parts: list[Part] = []
     for source in sources:
         path = Path(source)
-        found = path.rglob("*") if path.is_dir() else map(Path, glob.glob(source, recursive=True))
-        files = [path] if path.is_file() else sorted(found)
-        files = [file for file in files if file.is_file() and _kind(file) in KINDS]
+        if path.is_dir():
+            found = [file for file in path.rglob("*") if not is_hidden(file, path)]
+        else:
+            found = [path] if path.is_file() else [*map(Path, glob.glob(source, recursive=True))]
+        found = sorted(file for file in found if file.is_file())
+        # Beside other documents, a plain .json file usually describes them.
+        files = [file for file in found if ending(file) in KINDS or _is_packed_json(file)]
+        files = files or [file for file in found if ending(file) == ".json"]
         if not files:
             raise UserError(
                 f"there are no documents at {source}: give a file, a folder, or a pattern with "
-                f"{', '.join(KINDS)} files; .txt, .jsonl and .md can also end in .gz"
+                f"{', '.join(KINDS)} or .json files; texts and JSON can also end in "
+                f"{', '.join(COMPRESSED)}"
             )
         parts += [part for file in files for part in _parts_of(file)]
     return parts
 
 
-def _kind(path: Path) -> str:
-    return Path(path.stem).suffix if path.suffix == ".gz" else path.suffix
+def _is_packed_json(path: Path) -> bool:
+    return ending(path) == ".json" and path.suffix.lower() in COMPRESSED
+
+
+def _is_divisible(path: Path) -> bool:
+    """Returns whether a process can begin to read a file at any line."""
+    with path.open("rb") as file:
+        start = file.read(10)
+    is_plain = compression_of(start) is None and marked_encoding(start) in (None, "utf-8-sig")
+    return is_plain and ending(path) not in (".arrow", ".json")
 
 
 def _parts_of(path: Path) -> list[Part]:
     size = path.stat().st_size
-    if path.suffix == ".parquet":
+    if ending(path) == ".parquet":
         size, step = _parquet(path).num_row_groups, 1
-    elif path.suffix in (".gz", ".arrow"):
-        step = max(size, 1)
     else:
-        step = PART_BYTES
+        step = PART_BYTES if _is_divisible(path) else max(size, 1)
     starts = range(0, max(size, 1), step)
     return [
         Part(str(path.absolute()), start, min(start + step, size), start + step >= size)
@@ -78,48 +108,91 @@ def read_documents(part: Part, column: str) -> Iterator[tuple[str, bool]]:
 
     JSON Lines and tables have one document per row, in `column`. A text file is one document.
     """
+    path, halves = Path(part.path), 0
+    for text, is_whole in _read(part, column):
+        if not text.isascii():  # JSON can have half of an emoji, which UTF-8 cannot
+            text, count = _HALF_CHARACTER.subn("\ufffd", text)
+            halves += count
+        *pieces, last = _pieces(text)
+        yield from ((piece, False) for piece in pieces)
+        yield last, is_whole
+    if halves:
+        message = f"warning: {path} has {halves:,} halves of characters, which are read as U+FFFD"
+        print(printable(message), file=sys.stderr)
+
+
+def _pieces(text: str) -> Iterator[str]:
+    """Yields a text with its very long lines divided, before a space if there is one."""
+    start = position = 0
+    while len(text) - position > PIECE:
+        end = position + PIECE
+        if (line_break := text.rfind("\n", position, end)) >= 0:
+            position = line_break + 1
+            continue
+        word = re.compile(r"(?<=\S) \S").search(text, end - PIECE // 16, end)
+        position = word.start() if word else end
+        yield text[start:position]
+        start = position
+    yield text[start:]
+
+
+def _read(part: Part, column: str) -> Iterator[tuple[str, bool]]:
     path = Path(part.path)
-    if path.suffix == ".parquet":
+    if ending(path) == ".parquet":
         file = _parquet(path)
         _check_column(path, column, file.schema_arrow.names)
         with _arrow_errors(path):
             table = (
                 file.read_row_group(part.start, [column]) if file.num_row_groups else {column: []}
             )
-        for text in table[column]:
-            yield _checked(text.as_py(), path, column), True
-    elif path.suffix == ".arrow":
+            for text in table[column]:
+                yield _checked(text.as_py(), path, column), True
+    elif ending(path) == ".arrow":
         yield from _read_arrow(path, column)
     else:
-        is_packed = path.suffix == ".gz"
-        with gzip.open(path) if is_packed else path.open("rb") as file:
-            lines = _lines(file, part.start, None if is_packed else part.end)  # type: ignore[arg-type]
-            if _kind(path) in LINES:
-                yield from _read_json(path, lines, column)
+        with open_bytes(path) as file:
+            lines = _lines(path, file, part.start, part.end if _is_divisible(path) else None)
+            if ending(path) in TEXT:
+                yield from _read_text(lines, part.is_last)
             else:
-                yield from _read_text(path, lines, part.is_last)
+                yield from _read_json(path, lines, column)
 
 
-def _lines(file: BinaryIO, start: int, end: int | None) -> Iterator[tuple[int, bytes]]:
+def _lines(
+    path: Path, file: io.BufferedReader, start: int, end: int | None
+) -> Iterator[tuple[int, str]]:
     """Yields the lines that begin in bytes `start` to `end`, with their positions."""
+    encoding = marked_encoding(file.peek(4))
+    is_wide = encoding in ("utf-16", "utf-32")
+    reader: Any = io.TextIOWrapper(file, encoding, newline="") if is_wide else file
+    position = 0
     if start:
         file.seek(start - 1)
-        file.readline()  # the rest of a line that belongs to the part before
-    position = file.tell()
-    while (end is None or position < end) and (line := file.readline()):
-        yield position, line
-        position += len(line)
+        file.readline(MAX_DOCUMENT_LINE + 1)  # the rest of a line that belongs to the part before
+        position = file.tell()
+    try:
+        while (end is None or position < end) and (line := reader.readline(MAX_DOCUMENT_LINE + 1)):
+            if len(line) > MAX_DOCUMENT_LINE:
+                raise UserError(
+                    f"the line at byte {position} of {path} is longer than {MAX_DOCUMENT_LINE:,} "
+                    "bytes: divide it"
+                )
+            text = line if is_wide else _decode(path, position, line)
+            yield position, text if position else text.removeprefix("\ufeff")
+            position += len(line)
+    except UnicodeError as error:
+        raise UserError(f"{path} is not {encoding} ({error}): save it as UTF-8") from error
+    finally:
+        reader.close()
 
 
-def _read_text(
-    path: Path, lines: Iterator[tuple[int, bytes]], is_last: bool
-) -> Iterator[tuple[str, bool]]:
+def _read_text(lines: Iterator[tuple[int, str]], is_last: bool) -> Iterator[tuple[str, bool]]:
     """Yields a text in pieces of a megabyte, so that little of it is in memory."""
     piece: list[str] = []
     size = 0
-    for position, line in lines:
-        piece.append(_decode(path, position, line))
-        size += len(line)
+    for _, line in lines:
+        piece.append(line)
+        size += len(line) if line.isascii() else len(line.encode())
         if size > 2**20:
             yield "".join(piece), False
             piece, size = [], 0
@@ -127,24 +200,47 @@ def _read_text(
 
 
 def _read_json(
-    path: Path, lines: Iterator[tuple[int, bytes]], column: str
+    path: Path, lines: Iterator[tuple[int, str]], column: str
 ) -> Iterator[tuple[str, bool]]:
-    for position, line in lines:
-        if not line.strip():
-            continue
-        try:
-            row = json.loads(_decode(path, position, line))
-        except json.JSONDecodeError as error:
-            raise UserError(
-                f"{path} is no JSON Lines file: the line at byte {position} has {error.msg}"
-            ) from error
+    for place, row in _json_rows(path, (line for line in lines if line[1].strip())):
         if not isinstance(row, dict) or column not in row:
             names = ", ".join(row) if isinstance(row, dict) else type(row).__name__
             raise UserError(
-                f"the line at byte {position} of {path} has no field `{column}`, but {names}: "
-                "choose another one with --column"
+                f"{place} of {path} has no field `{column}`, but {names}: choose another one with "
+                "--column"
             )
         yield _checked(row[column], path, column), True
+
+
+def _json_rows(path: Path, lines: Iterator[tuple[int, str]]) -> Iterator[tuple[str, Any]]:
+    """Yields the values of JSON Lines, or of a .json file that is one list, with their places."""
+    for number, (position, line) in enumerate(lines):
+        place = f"the line at byte {position}"
+        is_list = number == 0 and ending(path) == ".json" and line.lstrip().startswith("[")
+        if is_list:
+            place, line = "its list", "".join(_limited(path, itertools.chain([(0, line)], lines)))
+        try:
+            # A file that was appended to another one still has its byte-order mark.
+            value = parse_json(line.removeprefix("\ufeff"))
+        except ValueError as error:
+            cause = error.msg if isinstance(error, json.JSONDecodeError) else error
+            raise UserError(
+                f"{path} is no JSON Lines file: {place} has {cause}; correct or remove it"
+            ) from error
+        if is_list:
+            yield from ((f"entry {i}", row) for i, row in enumerate(value, 1))
+        else:
+            yield place, value
+
+
+def _limited(path: Path, lines: Iterable[tuple[int, str]]) -> Iterator[str]:
+    for position, line in lines:
+        if position > MAX_DOCUMENT_LINE:
+            raise UserError(
+                f"{path} is a list of more than {MAX_DOCUMENT_LINE:,} bytes: save it as .jsonl, "
+                "with one document in each line"
+            )
+        yield line
 
 
 def _read_arrow(path: Path, column: str) -> Iterator[tuple[str, bool]]:
@@ -159,12 +255,8 @@ def _read_arrow(path: Path, column: str) -> Iterator[tuple[str, bool]]:
 
 
 def _parquet(path: Path) -> Any:
-    try:
-        import pyarrow.parquet
-    except ImportError as error:
-        raise UserError(
-            f"{path} needs pyarrow: run `{install_command('parquet')}`, or save the texts as .jsonl"
-        ) from error
+    import pyarrow.parquet
+
     with _arrow_errors(path):
         return pyarrow.parquet.ParquetFile(path)
 
@@ -176,7 +268,7 @@ def _arrow_errors(path: Path) -> Iterator[None]:
 
     try:
         yield
-    except pyarrow.ArrowException as error:
+    except (pyarrow.ArrowException, OSError, UnicodeError) as error:
         reason = str(error).splitlines()[0]
         raise UserError(f"{path} cannot be read ({reason}): write it again") from error
 

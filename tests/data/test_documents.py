@@ -1,0 +1,65 @@
+"""Documents are the same however their file was saved, and a damaged file is named."""
+
+import bz2
+import gzip
+import json
+
+import pytest
+
+from research.data.corpus import documents
+from research.data.corpus.documents import find_parts, read_documents
+from research.errors import UserError
+
+TEXTS = ["Grüße 😀", "two\nlines " + "[" * 200]
+ROWS = [{"text": text} for text in TEXTS]
+LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
+
+
+def read(path):
+    return [piece for part in find_parts([str(path)]) for piece in read_documents(part, "text")]
+
+
+FILES = {
+    "a.json.gz": gzip.compress(LINES.encode()),
+    "A.JSONL.GZ": gzip.compress(LINES.encode("utf-8-sig")),
+    "a.jsonl.bz2": bz2.compress(LINES.encode()),
+    "marked.jsonl": LINES.encode("utf-8-sig"),
+    "wide.jsonl": LINES.encode("utf-16"),
+    "list.json": json.dumps(ROWS, indent=1).encode(),
+}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_formats(tmp_path, name):
+    (tmp_path / name).write_bytes(FILES[name])
+    (tmp_path / ".git").mkdir()
+    (tmp_path / ".git" / "hidden.txt").write_text("no document")
+    assert read(tmp_path / name) == read(tmp_path) == [(text, True) for text in TEXTS]
+
+
+def test_mistakes(tmp_path):
+    for name, content, words in [
+        ("cut.txt.gz", gzip.compress(LINES.encode())[:-12], "cut off"),
+        ("deep.jsonl", b"[" * 100_000, "more than 100 lists"),
+        ("long.jsonl", b'{"id": ' + b"1" * 5000 + b"}", "digits"),
+    ]:
+        (tmp_path / name).write_bytes(content)
+        with pytest.raises(UserError, match=f"{name}.*{words}"):
+            read(tmp_path / name)
+
+
+def test_half_an_emoji_is_replaced_and_counted(tmp_path, capsys):
+    (tmp_path / "a.jsonl").write_text('{"text": "a\\ud83d"}\n' * 2)
+    assert read(tmp_path) == [("a\ufffd", True)] * 2
+    assert "2 halves" in capsys.readouterr().err
+
+
+def test_long_lines_are_divided_between_words(tmp_path, monkeypatch):
+    text = "some words " * 300_000
+    (tmp_path / "a.jsonl").write_text(json.dumps({"text": text}))
+    pieces, ends = zip(*read(tmp_path), strict=True)
+    assert "".join(pieces) == text and ends == (False, False, False, True)
+    assert max(map(len, pieces)) <= 2**20 and all(piece[0] == " " for piece in pieces[1:])
+    monkeypatch.setattr(documents, "MAX_DOCUMENT_LINE", 1000)
+    with pytest.raises(UserError, match="longer than 1,000 bytes"):
+        read(tmp_path)
