@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from research.algorithms import Algorithm, Synchronous
-from research.configuration import check, check_texts, choices
+from research.configuration import check, check_texts, choices, option_name
 from research.data import (
     ArraysConfig,
     CSVConfig,
@@ -26,7 +26,7 @@ from research.data.chat import ChatConfig
 from research.data.corpus import TokensConfig
 from research.data.distillation import Distillation
 from research.errors import UserError
-from research.json_settings import Find, from_json, to_json
+from research.json_settings import Find, from_json, is_shipped, to_json
 from research.learner import ModelConfig
 from research.losses import (
     AbsoluteError,
@@ -46,7 +46,7 @@ from research.models import (
     TransformerConfig,
 )
 from research.models.huggingface import HuggingFace
-from research.models.lora import LoRA
+from research.models.lora import Head, LoRA
 from research.optimizers import (
     LAMB,
     SGD,
@@ -85,6 +85,7 @@ __all__ = [
     "Contrastive",
     "CrossEntropy",
     "Experiment",
+    "Head",
     "HuggingFace",
     "ImageFolderConfig",
     "ImagesConfig",
@@ -173,9 +174,9 @@ class Experiment:
     pipeline: PipelineConfig = PipelineConfig()
     """Schedule of pipeline parallelism."""
 
-    adapter: LoRA | None = None
-    """Small matrices that are trained instead of the published model's own weights (None: the
-    weights themselves)."""
+    adapter: LoRA | Head | None = None
+    """What is trained while the pretrained weights stay frozen: low-rank matrices, or the head
+    (None: all weights)."""
 
     distillation: Distillation | None = None
     """Teacher whose predictions replace the labels (None: the labels of the data)."""
@@ -204,10 +205,11 @@ class Experiment:
         check(self, "experiment")
         check_texts(self, "experiment")
         self.algorithm.check(self.mesh, self.optimizer, self.data.batch)
-        if self.adapter is not None and self.run.initialize_from is None:
+        is_random = self.run.initialize_from is None and is_shipped(type(self.model))
+        if self.adapter is not None and is_random:  # a user's `build` can load weights itself
             raise UserError(
-                "--adapter lora trains small additions to a published model, but this model begins "
-                "with random weights: use --model hf:NAME, or leave --adapter out"
+                f"--adapter {option_name(self.adapter)} freezes a pretrained model, but this model "
+                "begins with random weights: use --model hf:NAME, or leave --adapter out"
             )
         if self.distillation is not None:
             self.distillation.check()

@@ -84,9 +84,11 @@ def generate(
             arguments but these must be the same.
     """
     texts = [list(map(int, prompt)) for prompt in prompts]
+    # Every token reads the whole cache, so it is no longer than these texts can become.
+    capacity = min(context, _padded(max(map(len, texts)) + length))
     reader = _Reader(
-        *(model_of, state, len(texts), context, key, sampling, vocabulary, cached, jit),
-        {} if programs is None else programs,
+        *(model_of, state, len(texts), context, capacity, key, sampling, vocabulary, cached, jit),
+        {} if programs is None else programs.setdefault(f"cache of {capacity}", {}),
     )
     done = 0
     while done < length:
@@ -102,6 +104,11 @@ def generate(
             new = reader.more(min(length - done, free, CHUNK))
 
 
+def _padded(length: int) -> int:
+    """Returns the next power of 2, at least 16, so that few programs are compiled."""
+    return max(16, 1 << (length - 1).bit_length())
+
+
 class _Reader:
     """A model that has read some texts. `more` continues them."""
 
@@ -111,6 +118,7 @@ class _Reader:
         state: Any,
         batch: int,
         context: int,
+        capacity: int,
         key: jax.Array,
         sampling: Sampling,
         vocabulary: int | None,
@@ -133,7 +141,7 @@ class _Reader:
 
         def begin(state: Any, tokens: jax.Array, lengths: jax.Array, number: jax.Array) -> Any:
             reader, start = model(state), jnp.zeros_like(lengths)
-            memory = reader.empty(batch, context)
+            memory = reader.empty(batch, context if isinstance(reader, WholeText) else capacity)
             logits, memory = reader.read(memory, tokens, start, lengths - 1)
             token = sample(logits, number)
             return constrain(token, None), (memory, token, lengths, number + 1)
@@ -166,7 +174,7 @@ class _Reader:
         `number` is the number of tokens that were generated before.
         """
         longest = max(map(len, texts))
-        size = min(self._context, max(16, 1 << (longest - 1).bit_length()))  # for few programs
+        size = min(self._context, _padded(longest))
         tokens = np.zeros((len(texts), size), np.int32)
         for row, text in zip(tokens, texts, strict=True):
             row[: len(text)] = text

@@ -10,6 +10,7 @@ from research.parallel.saying import warn_once
 from research.paths import with_absolute_paths
 from research.privacy.keys import RunSecret
 from research.runs.distillation import label_data
+from research.runs.published_weights import with_known_base
 from research.runs.setup import RunSetup, tune_process
 
 
@@ -27,6 +28,7 @@ def prepare(
     """
     experiment.check()
     experiment = _without_separator(with_absolute_paths(experiment))
+    experiment = with_known_base(experiment)
     tune_process(experiment)
     mesh = experiment.mesh.build() if mesh is None else mesh
     secret = secret or RunSecret.random()

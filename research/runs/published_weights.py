@@ -1,49 +1,125 @@
-"""The weights of a published model, in the form of a training state."""
+"""The weights of a published model, in the form of a training state.
 
-from pathlib import Path
+Each process reads only the shards of its own devices from the files.
+"""
+
+from dataclasses import replace
 from typing import Any
 
 import jax
 import numpy as np
 
 from research.algorithms import Functions
-from research.data import Dataset, SubwordTokenizer
+from research.data import Dataset, SubwordTokenizer, cache_folder
 from research.errors import UserError
+from research.experiment import Experiment
 from research.models import huggingface
+from research.models.huggingface.digest import digest_of_files
+from research.models.huggingface.hub import with_revision
+from research.models.huggingface.transformer_weights import TransformerWeights
+from research.models.model import LAYERS
+from research.parallel.process_0 import on_process_0
 
 
 def check_tokenizer(place: str, data: Dataset) -> None:
     """Raises UserError if the weights at `place` belong to another tokenizer than `data` has."""
-    source, tokenizer = huggingface.find_model(place), data.tokenizer
-    if not SubwordTokenizer.of_folder(source).has_tokens_of(tokenizer):
+    source = huggingface.find_model(place)
+    if not SubwordTokenizer.of_folder(source).has_tokens_of(data.tokenizer):
         raise UserError(
             f"the weights of {place} belong to its own tokenizer, but the data have another one: "
             f"use --data.tokenizer {place}"
         )
 
 
+def with_known_base(experiment: Experiment) -> Experiment:
+    """Returns `experiment` with the digest and the type of the weights below its adapter, and with
+    their revision on the Hub. Without an adapter, the checkpoints hold all weights.
+
+    Raises UserError if the weights are not those that the experiment already names.
+    """
+    place, adapter = experiment.run.initialize_from, experiment.adapter
+    if place is None or adapter is None:
+        return experiment
+    files = TransformerWeights(huggingface.find_model(place)).files
+    digest = on_process_0(lambda: digest_of_files(files.paths, cache_folder() / "digests"))
+    if adapter.base_digest not in (None, digest):
+        raise UserError(
+            f"the weights of {place} are not those that this adapter belongs to (their digest was "
+            f"{adapter.base_digest!s:.12}, and is {digest[:12]}): restore them, or start a new run "
+            "with --adapter.base-digest None"
+        )
+    if adapter.base_dtype == "auto":
+        types = {stored.dtype for stored in files.tensors.values() if len(stored.shape) > 1}
+        adapter = replace(adapter, base_dtype="bfloat16" if types == {"BF16"} else "float32")
+    return replace(
+        experiment,
+        adapter=replace(adapter, base_digest=digest),
+        run=replace(experiment.run, initialize_from=with_revision(place)),
+    )
+
+
 def published_weights(place: str, functions: Functions, abstract: Any) -> Any:
     """Returns the weights of the published model at `place`, a folder or a name on the Hub.
 
-    They have the shapes and shardings of `abstract`. Raises UserError if they have another form.
+    They have the shapes, types and shardings of `abstract`. Raises UserError if they have another
+    form.
     """
-    source: Path = huggingface.find_model(place)
-    _, parameters = huggingface.load(source)
-    parameters = functions.to_pipeline_layout(parameters)
-    loaded = dict(jax.tree_util.tree_leaves_with_path(parameters))
-    expected = dict(jax.tree_util.tree_leaves_with_path(abstract))
-    for path in sorted(loaded.keys() | expected.keys(), key=str):
-        loaded_shape = loaded[path].shape if path in loaded else "missing"
-        expected_shape = expected[path].shape if path in expected else "missing"
-        if loaded_shape != expected_shape:
+    weights = TransformerWeights(huggingface.find_model(place))
+    _check_form(place, weights, getattr(functions, "single", functions), abstract)
+
+    def placed(path: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
+        name = tuple(key.key for key in path)
+        shards: dict[tuple[range, ...], np.ndarray] = {}  # several devices can hold the same one
+
+        def shard(index: Any) -> np.ndarray:
+            ranges = tuple(range(size)[part] for size, part in zip(like.shape, index, strict=True))
+            if ranges not in shards:
+                shards[ranges] = _read_shard(weights, name, like, ranges)
+            return shards[ranges]
+
+        return jax.make_array_from_callback(like.shape, like.sharding, shard).block_until_ready()
+
+    return jax.tree.map_with_path(placed, abstract)
+
+
+def _read_shard(
+    weights: TransformerWeights, name: tuple[str, ...], like: Any, ranges: tuple[range, ...]
+) -> np.ndarray:
+    """Returns a part of the parameter `like`, whose layers may be divided into pipeline rounds."""
+    shard = np.zeros([*map(len, ranges)], like.dtype)
+    if (shape := weights.shapes.get(name)) is None:
+        return shard
+    if name[0] != LAYERS:
+        weights.read_into(shard, name, ranges)
+        return shard
+    leading = like.ndim - len(shape) + 1  # [layers], or [rounds, layers per round]
+    layers = np.ravel_multi_index(np.ix_(*ranges[:leading]), like.shape[:leading]).ravel()
+    stacked = shard.reshape(len(layers), *shard.shape[leading:])
+    weights.read_into(stacked, name, (layers, *ranges[leading:]))
+    return shard
+
+
+def _check_form(place: str, weights: TransformerWeights, learner: Any, abstract: Any) -> None:
+    """Raises UserError if the parameters in the files differ from those of `abstract`."""
+    tree: dict[str, Any] = {}
+    for name, shape in weights.shapes.items():
+        node = tree
+        for key in name[:-1]:
+            node = node.setdefault(key, {})
+        node[name[-1]] = jax.ShapeDtypeStruct(shape, np.float32)
+    stored, expected = map(
+        _shapes, (jax.eval_shape(lambda x: learner.to_pipeline_layout(x), tree), abstract)
+    )
+    for name in sorted(stored.keys() | expected.keys()):
+        if stored.get(name) != expected.get(name) and (
+            name in stored or not weights.may_lack(name)
+        ):
             raise UserError(
-                f"{place} holds another model: {jax.tree_util.keystr(path)} is {loaded_shape} "
-                f"there and {expected_shape} in this config; use --model hf:{place}"
+                f"{place} holds another model: {'.'.join(name)} is {stored.get(name, 'missing')} "
+                f"there and {expected.get(name, 'missing')} in this config; use --model hf:{place}"
             )
 
-    def placed(leaf: Any, like: Any) -> jax.Array:
-        # `device_put` would gather the array from all hosts, to compare it.
-        array = np.asarray(leaf, like.dtype)
-        return jax.make_array_from_callback(like.shape, like.sharding, lambda index: array[index])
 
-    return jax.tree.map(placed, parameters, abstract)
+def _shapes(tree: Any) -> dict[tuple[str, ...], tuple[int, ...]]:
+    leaves = jax.tree.leaves_with_path(tree)
+    return {tuple(str(key.key) for key in path): leaf.shape for path, leaf in leaves}

@@ -11,6 +11,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.parallel.mesh import AXES, MeshConfig
 from research.parallel.saying import warn
+from research.runs.published_weights import with_known_base
 from research.runs.saved import saved_experiment
 from research.runs.setup import RunSetup, tune_process
 from research.training.checkpoints import Checkpoints
@@ -26,7 +27,7 @@ class LoadedRun:
 
     def __init__(self, folder: RunFolder, change: Callable[[Experiment], Experiment] = lambda e: e):
         saved = saved_experiment(folder)
-        experiment = change(saved)
+        experiment = with_known_base(change(saved))
         self.data = folder.read("data")
         try:
             self.mesh = experiment.mesh.build()

@@ -20,6 +20,7 @@ from research.algorithms import (
 from research.data import Quantity
 from research.errors import UserError
 from research.experiment import LoRA, MeshConfig
+from research.models.frozen import is_frozen
 from research.models.lora import AdaptedModel, merged
 from research.models.specification import Specification
 from tests.laws.algorithms import BUDGET
@@ -79,6 +80,34 @@ def test_an_algorithm_stores_and_trains_only_adapters(name: str) -> None:
     with jax.set_mesh(run.mesh):
         exported = run.functions.parameters(run.state)
     assert jax.tree.structure(exported) == jax.tree.structure(before)
+
+
+class Own(nnx.Module):
+    def __init__(self, rngs):
+        self.convolution = nnx.Conv(2, 4, (3, 3), strides=2, rngs=rngs)
+        self.layers = nnx.List([nnx.Linear(4, 4, rngs=rngs)])
+        self.head = nnx.Linear(4, 3, rngs=rngs)
+
+    def __call__(self, images):
+        return self.head(self.layers[0](self.convolution(images).mean((1, 2))))
+
+
+class OwnConfig:
+    def build(self, specification, rngs):
+        return Own(nnx.Rngs(0))
+
+
+def test_a_users_own_module_gets_adapters() -> None:
+    lora = LoRA(rank=2, matrices=("convolution", "layers"), trained=("head",))
+    module, plain = adapted(OwnConfig(), lora), Own(nnx.Rngs(0))
+    trained = nnx.to_flat_state(nnx.state(module, nnx.Not(is_frozen)))
+    assert {path[-1] for path, _ in trained if path[0] != "head"} == {"lora_down", "lora_up"}
+    assert sum(variable.size for _, variable in trained) == (18 + 4) * 2 + (4 + 4) * 2 + 15
+    images = np.random.default_rng(0).normal(size=(2, 5, 5, 2)).astype(np.float32)
+    before = plain(images)
+    nnx.update(plain, merged(module))
+    assert np.abs(plain(images) - before).max() > 0.01
+    np.testing.assert_allclose(module(images), plain(images), atol=1e-5)
 
 
 def test_a_layer_that_does_not_exist_is_refused() -> None:

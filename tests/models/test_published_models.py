@@ -126,6 +126,38 @@ def test_peft_reads_an_adapter(family: str, tmp_path: Path) -> None:
         export(tmp_path / "first", adapter, only_adapter=True)
 
 
+def test_an_adapter_refuses_other_base_weights(exported, tmp_path: Path) -> None:
+    from safetensors.numpy import load_file, save_file
+
+    base = shutil.copytree(exported[0], tmp_path / "base")
+    run = train(replace(further(base, tmp_path, steps=0), adapter=LoRA()))
+    tensors = load_file(base / "model.safetensors")
+    tensors["transformer.wte.weight"][0, 0] += 1
+    save_file(tensors, base / "model.safetensors")
+    for command in (evaluate, resume, sample, lambda run: export(run, tmp_path / "model")):
+        with pytest.raises(UserError, match="are not those that this adapter belongs to"):
+            command(run)
+
+
+def test_an_export_generates_with_the_settings_of_its_source(exported, tmp_path: Path) -> None:
+    from transformers import AutoConfig, AutoTokenizer, GenerationConfig
+
+    base = shutil.copytree(exported[0], tmp_path / "base")
+    generation = GenerationConfig(eos_token_id=[5, 7], do_sample=True, repetition_penalty=1.1)
+    generation.save_pretrained(base)
+    AutoConfig.from_pretrained(base, eos_token_id=[5, 7], pad_token_id=3).save_pretrained(base)
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    tokenizer.chat_template = {"default": "{{ messages }}", "tool_use": "{{ tools }}"}
+    tokenizer.save_pretrained(base)
+    assert SubwordTokenizer.of_folder(base).ends() == [5, 7]
+
+    result = export(train(further(base, tmp_path, steps=0)), tmp_path / "model")
+    assert GenerationConfig.from_pretrained(result) == generation
+    config = AutoConfig.from_pretrained(result)
+    assert (config.eos_token_id, config.pad_token_id) == ([5, 7], 3)
+    assert AutoTokenizer.from_pretrained(result).chat_template == tokenizer.chat_template
+
+
 def test_an_adapter_needs_a_published_model() -> None:
     with pytest.raises(UserError, match="--adapter lora .* use --model hf:NAME"):
         Experiment(adapter=LoRA()).check()

@@ -11,6 +11,7 @@ from flax import nnx
 
 from research.errors import UserError
 from research.models.huggingface.families import write_config
+from research.models.huggingface.hub import name_and_revision
 from research.models.huggingface.settings import Settings
 from research.models.huggingface.tensors import Tensor
 from research.models.lora import AdaptedLinear, AdaptedLinearGeneral, LoRA
@@ -55,11 +56,13 @@ def export_adapter(
         raise UserError(f"{folder} already contains an adapter: export to another folder")
     folder.mkdir(parents=True, exist_ok=True)
     save_file(contents, folder / "adapter_model.safetensors", metadata={"format": "pt"})
+    base, revision = name_and_revision(published)
     larger = {name: rank for name, rank in ranks.items() if rank != lora.rank}
     settings = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": published,
+        "base_model_name_or_path": base,
+        "revision": revision,
         "r": lora.rank,
         "lora_alpha": lora.alpha,
         "target_modules": sorted(ranks),

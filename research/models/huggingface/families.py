@@ -41,9 +41,10 @@ def read_config(description: dict[str, Any], path: Path) -> tuple[ModuleType, Tr
     settings.
     """
     name = description.get("model_type")
-    if name not in FAMILIES:
+    if not isinstance(name, str) or name not in FAMILIES:
         raise UserError(
-            f"{path} has model_type {name}, but only {', '.join(FAMILIES)} are supported"
+            f"{path} has model_type {name}, but only {', '.join(FAMILIES)} are supported: use a "
+            "model of one of these families"
         )
     return FAMILIES[name], FAMILIES[name].read(Settings(description, path))
 

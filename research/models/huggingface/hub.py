@@ -6,7 +6,8 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from research.errors import UserError
+from research.errors import RunError, UserError
+from research.models.huggingface.weight_files import INDEX, read_json
 from research.parallel.outages import despite_outages
 
 TEXT_FILES = ("*.json", "*.jinja", "merges.txt", "vocab.txt", "tokenizer.model")
@@ -19,38 +20,83 @@ WEIGHTS = ("model*.safetensors",)
 def find_model(place: str, weights: bool = True) -> Path:
     """Returns the folder of a model, as `transformers` writes it.
 
-    `place` is a folder, or a name on the Hub such as `openai-community/gpt2`. Its files are
-    downloaded once, and the `weights` only if they are asked for. Raises UserError if there is no
-    such model.
+    `place` is a folder, or a name on the Hub such as `openai-community/gpt2`, which can end with
+    `@REVISION`. Its files are downloaded once, and the `weights` only if they are asked for. Raises
+    UserError if there is no such model.
     """
     folder = Path(place)
     if folder.is_dir():
         return folder
-    if not re.fullmatch(r"[\w.-]+/[\w.-]+", place):
+    if not re.fullmatch(r"\w[\w.-]*/[\w.-]+(@[\w./-]+)?", place):
         raise UserError(
             f"there is no folder {place}: give the folder of a Hugging Face model, or a name on "
             "the Hub such as openai-community/gpt2"
         )
     from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import LocalEntryNotFoundError
     from huggingface_hub.utils import disable_progress_bars
 
-    needed = ["config.json", *(WEIGHTS if weights else ())]
+    name, revision = name_and_revision(place)
+    patterns = [*TEXT_FILES, *(WEIGHTS if weights else ())]
+    download = partial(snapshot_download, name, revision=revision, allow_patterns=patterns)
+    with contextlib.suppress(OSError, ValueError):  # the first time
+        folder = Path(snapshot_download(name, revision=revision, local_files_only=True))
+        if _is_complete(folder, weights):
+            return folder
+    if not (weights and sys.stderr.isatty()):
+        disable_progress_bars()
     try:
-        with contextlib.suppress(LocalEntryNotFoundError):  # the first time
-            folder = Path(snapshot_download(place, local_files_only=True))
-            if all(
-                any(folder.glob(pattern))
-                for pattern in ("config.json", *(WEIGHTS if weights else ()))
-            ):
-                return folder
-        if not (weights and sys.stderr.isatty()):
-            disable_progress_bars()
-        download = partial(snapshot_download, place, allow_patterns=[*TEXT_FILES, *needed])
         return Path(despite_outages(download, "the Hugging Face Hub"))
-    except (OSError, ValueError) as error:
-        reason = str(error).strip().splitlines()[0]
-        raise UserError(
-            f"there is no folder {place}, and the Hugging Face Hub does not give a model of this "
-            f"name ({reason})"
-        ) from error
+    except RunError:
+        raise
+    except Exception as error:  # the errors of the HTTP library have no common base
+        raise UserError(f"there is no folder {place}, and {_explained(error, name)}") from error
+
+
+def name_and_revision(place: str) -> tuple[str, str | None]:
+    """Returns the name or folder of a model, and the revision that `place` asks for."""
+    name, _, revision = (place, "", "") if Path(place).is_dir() else place.partition("@")
+    return name, revision or None
+
+
+def with_revision(place: str) -> str:
+    """Returns a name on the Hub with the commit that it means today. A folder stays unchanged."""
+    if Path(place).is_dir():
+        return place
+    return f"{name_and_revision(place)[0]}@{find_model(place).name}"
+
+
+def _is_complete(folder: Path, weights: bool) -> bool:
+    """Returns whether an earlier download has what is needed. It may have been interrupted."""
+    names = {"config.json"}
+    if weights and (folder / INDEX).exists():
+        names |= {*read_json(folder / INDEX).get("weight_map", {}).values()}
+    elif weights:
+        names.add("model.safetensors")
+    return all((folder / name).exists() for name in names)
+
+
+def _explained(error: BaseException, name: str) -> str:
+    """Returns why a download has failed, and what to do."""
+    causes: list[BaseException] = [error]
+    while (cause := causes[-1].__cause__) is not None and cause not in causes:
+        causes.append(cause)
+    kinds = {type(cause).__name__ for cause in causes}
+    statuses = {getattr(getattr(cause, "response", None), "status_code", None) for cause in causes}
+    if "GatedRepoError" in kinds:
+        return (
+            "this model on the Hugging Face Hub is gated: accept its terms at "
+            f"https://huggingface.co/{name}, and run `hf auth login`"
+        )
+    if "RevisionNotFoundError" in kinds:
+        return f"{name} on the Hugging Face Hub has no such revision: correct the part after @"
+    if statuses & {401, 403, 404} or "HFValidationError" in kinds:
+        return (
+            "the Hugging Face Hub does not give a model of this name: correct the name, or run "
+            "`hf auth login` if the model is private or gated"
+        )
+    if isinstance(error, OSError) and error.errno and error.filename:
+        return f"{error.filename} cannot be written ({error.strerror}): set HF_HOME to another folder"
+    return (
+        f"the Hugging Face Hub cannot be reached ({type(causes[-1]).__name__}): check the network "
+        "and HF_HUB_OFFLINE, or download the model elsewhere and give its folder"
+    )

@@ -4,7 +4,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from research.errors import UserError
-from research.models.huggingface.folder import load_config
+from research.models.huggingface.families import read_config
+from research.models.huggingface.weight_files import read_json
 from research.models.huggingface.hub import find_model
 from research.models.transformer_config import TransformerConfig
 
@@ -34,7 +35,8 @@ class HuggingFace:
 
     def config(self) -> TransformerConfig:
         """Returns the form of the model. Raises UserError if there is no such model."""
-        return load_config(find_model(self.place, weights=False))
+        path = find_model(self.place, weights=False) / "config.json"
+        return read_config(read_json(path), path)[1]
 
     def build(self, specification: "Specification", rngs: "nnx.Rngs") -> "nnx.Module":
         """Returns a model of this form with random parameters."""

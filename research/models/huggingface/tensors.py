@@ -10,7 +10,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import jax
 import numpy as np
+
+from research.models.lora import LowRankSum
+from research.parallel.process_0 import to_host
 
 Path = tuple[str, ...]
 
@@ -62,19 +66,26 @@ class Tensor:
             if leaf is None:
                 part = np.zeros(shape, np.float32)
             else:
-                part = np.asarray(leaf[self.index], np.float32) - np.float32(self.offset)
+                part = _on_host(leaf, self.index)
+                part = part - np.float32(self.offset) if self.offset else part
             parts.append(part.reshape(-1) if self.rows is None else part.reshape(self.rows, -1))
-        tensor = np.concatenate(parts, axis=-1)
+        tensor = np.concatenate(parts, axis=-1) if len(parts) > 1 else parts[0]
         return np.ascontiguousarray(tensor.T if self.transposed else tensor)
 
-    def copy_into(self, parameters: dict[str, Any], tensor: np.ndarray) -> None:
-        """Copies the `tensor` of the file into `parameters`, except into missing ones."""
-        matrix = tensor.T if self.transposed else tensor
-        sizes = [math.prod(shape) // (self.rows or 1) for shape in self.shapes]
-        parts = np.split(matrix, np.cumsum(sizes)[:-1], axis=-1)
-        for path, shape, part in zip(self.paths, self.shapes, parts, strict=True):
-            if (leaf := lookup(parameters, path)) is not None:
-                leaf[self.index] = part.reshape(shape) + np.float32(self.offset)
+
+def _on_host(leaf: Any, index: tuple[int, ...]) -> np.ndarray:
+    """Returns one layer of a parameter in float32. Its devices gather nothing else."""
+    if isinstance(leaf, LowRankSum):
+        kernel, down, up = (_on_host(each, index) for each in (leaf.kernel, leaf.down, leaf.up))
+        return kernel + np.float32(leaf.scale) * np.tensordot(down, up, 1)
+    if isinstance(leaf, jax.Array) and index:
+        leaf, index = _take(leaf, index), ()
+    return np.asarray(to_host(leaf)[index], np.float32)
+
+
+@jax.jit
+def _take(leaf: jax.Array, index: tuple[int, ...]) -> jax.Array:
+    return leaf[index]
 
 
 def lookup(parameters: dict[str, Any], path: Path) -> Any:
