@@ -33,7 +33,7 @@ def export_transformer(
                 f"{folder.path} trained a whole model, not an adapter: leave --only-adapter out"
             )
         if not isinstance(module, nnx.Module) or adapter.trained:
-            raise UserError(f"{folder.path} trained more than one adapter: leave --only-adapter out")
+            raise UserError(f"{folder.path} trained more than an adapter: leave --only-adapter out")
         nnx.update(module, to_host(nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen)))))
         arguments = model, loaded.specification, module, adapter, published, destination
         on_process_0(lambda: huggingface.export_adapter(*arguments))

@@ -95,7 +95,7 @@ def _explained(error: BaseException, name: str) -> str:
             "`hf auth login` if the model is private or gated"
         )
     if isinstance(error, OSError) and error.errno and error.filename:
-        return f"{error.filename} cannot be written ({error.strerror}): set HF_HOME to another folder"
+        return f"{error.filename} cannot be written ({error.strerror}): set another HF_HOME"
     return (
         f"the Hugging Face Hub cannot be reached ({type(causes[-1]).__name__}): check the network "
         "and HF_HUB_OFFLINE, or download the model elsewhere and give its folder"

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 from research.errors import UserError
 from research.models.huggingface.families import read_config
-from research.models.huggingface.weight_files import read_json
 from research.models.huggingface.hub import find_model
+from research.models.huggingface.weight_files import read_json
 from research.models.transformer_config import TransformerConfig
 
 if TYPE_CHECKING:
