@@ -101,6 +101,7 @@ RUN = Format("run folders", (_config_of_format_2,))
 """`format.json` has the number of all files without their own. Migrations get `config.json`."""
 DATA = Format("descriptions of data", (_classes_to_outputs,))
 TOKENIZER = Format("tokenizers", (_bpe_to_subword,))
+SCHEMA = Format("schemas")
 LEDGER = Format("privacy ledgers")
 CHECKPOINT = Format("checkpoints")
 SNAPSHOT = Format("snapshots")

@@ -11,7 +11,7 @@ import shlex
 from pathlib import Path
 from typing import Annotated
 
-from research.cli.options import Parser, change, number, override, path
+from research.cli.options import Parser, change, number, override, path, place
 from research.configuration import NonNegativeFloat, PositiveInt, PositiveShare, Range, Seed
 from research.errors import UserError
 from research.parallel.spinner import spinner
@@ -29,11 +29,13 @@ GROUPS = {
         "reproduce": ("NAME", "repeat a paper's experiment; without NAME, list them"),
     },
     "look": {
+        "data": ("CONFIG", "show how the data become arrays, and write their schema"),
         "check": ("CONFIG", "find mistakes that change results on several devices"),
         "doctor": ("[FOLDER]", "test hosts, devices, network and disk of a cluster"),
         "inspect": ("CONFIG", "show memory and communication of a step"),
         "plan": ("CONFIG", "find the fastest mesh for a number of GPUs"),
-        "evaluate": ("RUN", "compute metrics on the test split"),
+        "evaluate": ("RUN", "compute metrics on the test split, or on a new file"),
+        "predict": ("RUN", "predict classes or values for a new file or folder"),
         "sample": ("RUN", "generate text with a trained language model"),
     },
     "compare": {
@@ -43,7 +45,7 @@ GROUPS = {
         "board": ("[FOLDER]", "show the pages of runs in a browser"),
     },
     "share and clean up": {
-        "export": ("RUN", "write a trained transformer as a Hugging Face folder"),
+        "export": ("RUN", "write a trained model for programs without Reigen"),
         "clean": ("[--remove]", "list or remove what killed runs left in memory"),
     },
 }
@@ -61,6 +63,16 @@ DEVICES = number(
 
 def evaluate(command: str, parser: Parser, rest: list[str]) -> int:
     """Computes metrics on the test split, or on tasks of lm-evaluation-harness."""
+    from research.cli.predict import add_reading_options, reading_options
+
+    parser.add_argument(
+        "--file",
+        type=place,
+        help="instead, evaluate the labeled records of a new file or folder; also right after RUN",
+    )
+    add_reading_options(parser)
+    if len(rest) > 1 and not any(word.startswith("-") for word in rest[:2]):
+        rest = [rest[0], "--file", *rest[1:]]
     parser.add_argument(
         "--tasks",
         nargs="+",
@@ -75,6 +87,8 @@ def evaluate(command: str, parser: Parser, rest: list[str]) -> int:
     folder, tasks = options.task_folder, options.tasks
     if folder is not None and not tasks:
         raise UserError(f"--task-folder {folder} needs --tasks: add the names of its tasks")
+    if tasks and options.file is not None:
+        raise UserError(f"--tasks and the file {options.file} are two evaluations: choose one")
     with spinner("starting"):
         from research.runs.saved import trusting
     changed = change(fields, f"research evaluate {target}")
@@ -86,7 +100,7 @@ def evaluate(command: str, parser: Parser, rest: list[str]) -> int:
         else:
             from research.runs.evaluate import evaluate
 
-            evaluate(target, changed)
+            evaluate(target, changed, file=options.file, **reading_options(options))
     return 0
 
 
@@ -140,7 +154,7 @@ def sample(command: str, parser: Parser, rest: list[str]) -> int:
 
 
 def export(command: str, parser: Parser, rest: list[str]) -> int:
-    """Writes a trained transformer as a Hugging Face folder."""
+    """Writes a trained model and its schema."""
     parser.add_argument(
         "--to", type=path, required=True, metavar="FOLDER", help="folder for the exported model"
     )
@@ -149,6 +163,13 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
         action="store_true",
         help="write a LoRA adapter for peft, without the published model",
     )
+    parser.add_argument(
+        "--format",
+        choices=("auto", "huggingface", "jax"),
+        default="auto",
+        help="a folder for transformers, or safetensors and a function of jax.export (auto: the "
+        "first one for transformers)",
+    )
     target, options, fields = connected_target(command, parser, rest)
     from research.runs.export import export
     from research.runs.saved import trusting
@@ -156,7 +177,7 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
     if fields:
         raise UserError(f"unknown option {fields[0]} (see research export --help)")
     with trusting(options.trust):
-        export(target, options.to, options.only_adapter)
+        export(target, options.to, options.only_adapter, options.format)
     return 0
 
 

@@ -21,6 +21,7 @@ from research.cli.commands import (
     sample,
 )
 from research.cli.compare import compare
+from research.cli.data import data
 from research.cli.doctor import doctor
 from research.cli.failures import explain
 from research.cli.federate import federate
@@ -30,6 +31,7 @@ from research.cli.new import new
 from research.cli.options import Parser
 from research.cli.plan import plan
 from research.cli.plot import plot
+from research.cli.predict import predict
 from research.cli.runs import runs
 from research.cli.sweep import sweep
 from research.cli.tokenize import tokenize
@@ -122,6 +124,8 @@ def _run(arguments: list[str]) -> int:
     special = {
         "launch": launch,
         "evaluate": evaluate,
+        "predict": predict,
+        "data": data,
         "sample": sample,
         "export": export,
         "check": check,

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from research.configuration import PositiveInt
+from research.data.class_weights import ClassWeights, with_class_weights
 from research.data.dataset import Dataset
 from research.data.in_memory import InMemory
 from research.data.own_dataset import own_dataset
@@ -38,6 +39,9 @@ class ArraysConfig:
     batch: PositiveInt = 32
     """Number of examples per step, over all devices."""
 
+    class_weights: ClassWeights = "none"
+    """Weight of each class in the training loss. balanced: all classes count equally."""
+
     def __post_init__(self) -> None:
         """Wraps the arrays, so that configs can be compared and stored."""
         for name in ("train", "validation", "test", "clients"):
@@ -60,7 +64,7 @@ class ArraysConfig:
             value.value if isinstance(value, InMemory) else value
             for value in (self.train, self.validation, self.test, self.clients)
         )
-        return own_dataset(
+        data = own_dataset(
             train,
             validation,
             test,
@@ -68,3 +72,4 @@ class ArraysConfig:
             clients=clients,
             classes=self.classes,
         )
+        return with_class_weights(data, self.class_weights)

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import numpy as np
 
 from research.data.coupling import Coupling
+from research.data.schema.of_arrays import schema_of
+from research.data.schema.record import Schema
 from research.data.source import Example, Source, read_one, to_target_type
 from research.data.tokenizer import Tokenizer
 from research.errors import UserError
@@ -29,6 +31,9 @@ class LabeledArrays:
     They are standardized when they are read: `(inputs - mean) / standard_deviation` in float32. So
     images stay uint8 in memory, which takes a quarter of the space.
     """
+
+    class_weights: np.ndarray | None = None
+    """Weight of each class, float32 `[classes]`. If set, examples have `weights`."""
 
     def __init__(
         self,
@@ -62,6 +67,15 @@ class LabeledArrays:
         result.inputs, result.targets = inputs, labels
         return result
 
+    @property
+    def scale_of_last_axis(self) -> tuple[tuple[float, ...], tuple[float, ...]] | None:
+        """The mean and the deviation as plain numbers. None if they change nothing, or if they
+        differ along other axes than the last one."""
+        mean, deviation = np.broadcast_arrays(self.mean, self.standard_deviation)
+        if mean.size not in (1, *mean.shape[-1:]) or not (mean.any() or (deviation != 1).any()):
+            return None
+        return tuple(map(float, mean.flat)), tuple(map(float, deviation.flat))
+
     def __len__(self) -> int:
         return len(self.inputs)
 
@@ -72,7 +86,10 @@ class LabeledArrays:
         """Returns `inputs`, float32 `[rows, ...]`, and `targets`."""
         inputs = np.subtract(self.inputs[indexes], self._mean, dtype=np.float32)
         inputs *= self._scale
-        return {"inputs": inputs, "targets": self.targets[indexes]}
+        examples = {"inputs": inputs, "targets": self.targets[indexes]}
+        if self.class_weights is not None:
+            examples["weights"] = self.class_weights[examples["targets"]]
+        return examples
 
 
 @dataclass(frozen=True)
@@ -115,11 +132,19 @@ class Dataset:
     """The natural clients, if the data set has any."""
     couplings: tuple[Coupling, ...] = field(default=(), kw_only=True)
     """How one record changes other examples. Private runs then say that their ε does not hold."""
+    schema: Schema | None = field(default=None, kw_only=True)
+    """How raw records become these examples (None: what the shapes and the source show)."""
+    dropped: tuple[str, ...] = field(default=(), kw_only=True)
+    """A sentence for everything that was left out or cut, with its count and the reason."""
+    notes: tuple[str, ...] = field(default=(), kw_only=True)
+    """Sentences about what the loader assumed or replaced, and about what looks wrong."""
 
     def __post_init__(self) -> None:
-        """Adds the couplings that the source of the training examples states itself."""
+        """Adds the couplings that the source of the training examples states, and the schema."""
         couplings = (*getattr(self.train, "couplings", ()), *self.couplings)
         object.__setattr__(self, "couplings", tuple(dict.fromkeys(couplings)))
+        if self.schema is None:
+            object.__setattr__(self, "schema", schema_of(self))
 
     def privacy_violations(self, unit: str) -> tuple[str, ...]:
         """Returns the reasons why an ε per `unit`, example or client, does not hold."""
@@ -149,9 +174,11 @@ class Dataset:
         }
         if self.couplings:
             content["couplings"] = [coupling.reason for coupling in self.couplings]
+        assert self.schema is not None
+        files = {"schema": self.schema.to_json(), "data": content}
         if self.tokenizer is None:
-            return {"data": content}
-        return {"tokenizer": json.loads(self.tokenizer.to_json()), "data": content}
+            return files
+        return {"tokenizer": json.loads(self.tokenizer.to_json()), **files}
 
     def check_unchanged(self, read: Callable[[str], dict[str, Any]], folder: str) -> None:
         """Raises UserError if the run in `folder` was trained on different data.

@@ -25,6 +25,7 @@ import numpy as np
 from research.data.coupling import SCALING, SPLIT
 from research.data.dataset import Dataset, LabeledArrays, NaturalClients, split_by_permutation
 from research.data.download import PublishedFile, find
+from research.data.schema import Category, Classes, Number, Schema, TableInputs
 from research.errors import UserError
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ FILE_COLUMNS: dict[str, tuple[float, ...]] = {
     "vessels": NUMBER,  # 0 to 3, colored by fluoroscopy
     "thallium": (3.0, 6.0, 7.0),  # normal, fixed defect, reversible defect
 }
+DIAGNOSES = Classes("diagnosis", ("healthy", "ill"))
 NEVER_ZERO = ("blood_pressure", "cholesterol")
 HOSPITAL_COLUMNS = tuple(
     name if kinds in (NUMBER, YES_OR_NO) else f"{name}_{kind:.0f}"
@@ -107,6 +109,11 @@ def load_hospitals(specification: "Specification") -> Dataset:
         labels=("healthy", "ill"),
         clients=NaturalClients(tuple(HOSPITALS), *owners),
         couplings=(SCALING.within_clients(), SPLIT.within_clients()),
+        schema=Schema(
+            targets=DIAGNOSES,
+            client_column="hospital",
+            by_client=dict(zip(HOSPITALS, map(hospital_inputs, contents), strict=True)),
+        ),
     )
 
 
@@ -193,18 +200,32 @@ def hospital_features(patients: np.ndarray, train: np.ndarray) -> np.ndarray:
     `patients` is `[patients, 13]`, with NaN for missing values. `train` are the indexes of the
     training patients. The beginning of this file describes the features.
     """
-    features = []
-    for values, kinds in zip(patients.T, FILE_COLUMNS.values(), strict=True):
-        measured = values[train][~np.isnan(values[train])]
-        if kinds == NUMBER:
-            if len(measured) < MIN_MEASURED:
-                features.append(np.zeros(len(values)))
-                continue
-            standardized = (values - measured.mean()) / (measured.std() or 1.0)
-            features.append(np.where(np.isnan(values), 0.0, standardized))
-        elif kinds == YES_OR_NO:
-            share = measured.mean() if len(measured) else 0.5
-            features.append(np.where(np.isnan(values), share, values))
+    from research.data.schema.rows import encode_rows  # the package of tables imports this module
+    from research.data.tables.table import Column, Table
+
+    columns = {name: Column(values) for name, values in zip(FILE_COLUMNS, patients.T, strict=True)}
+    return encode_rows(Table("", columns, np.arange(len(patients))), _inputs_of(patients[train]))
+
+
+def hospital_inputs(content: bytes) -> TableInputs:
+    """Returns the encoding of the columns in one hospital's file."""
+    patients, labels = read_patients(content)
+    return _inputs_of(patients[split_by_label(labels)[0]])
+
+
+def _inputs_of(train: np.ndarray) -> TableInputs:
+    columns: list[Number | Category] = []
+    for values, (name, kinds) in zip(train.T, FILE_COLUMNS.items(), strict=True):
+        measured = values[~np.isnan(values)]
+        if kinds == YES_OR_NO:
+            share = float(measured.mean()) if len(measured) else 0.5
+            columns.append(Number(name, 0.0, 1.0, "inferred", fill=share))
+        elif kinds != NUMBER:
+            columns.append(Category(name, tuple(f"{kind:.0f}" for kind in kinds)))
+        elif len(measured) < MIN_MEASURED:
+            columns.append(Number(name, 0.0, 1.0, "inferred", low=0.0, high=0.0))
         else:
-            features += [(values == kind).astype(float) for kind in kinds]
-    return np.stack(features, axis=1).astype(np.float32)
+            scale = float(measured.mean()), float(measured.std()) or 1.0
+            zeros = (0.0,) if name in NEVER_ZERO else ()
+            columns.append(Number(name, *scale, "inferred", missing_numbers=zeros))
+    return TableInputs(tuple(columns), "fill")

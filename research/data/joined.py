@@ -45,8 +45,17 @@ def join_clients(name: str, clients: Mapping[str, Dataset]) -> Dataset:
         Joined([getattr(data, split) for data in clients.values()]) for split in SPLITS
     )
     digests = [(client, data.digest) for client, data in clients.items()]
+    first = next(iter(clients.values()))
+    schemas: dict[str, Any] = {client: data.schema for client, data in clients.items()}
+    schema: Any = first.schema
+    if any(own != schema for own in schemas.values()):
+        by_client = {client: own.inputs for client, own in schemas.items()}
+        schema = replace(schema, inputs=None, by_client=by_client)
     return replace(
-        next(iter(clients.values())),
+        first,
+        schema=schema,
+        dropped=tuple(f"{name}: {text}" for name, data in clients.items() for text in data.dropped),
+        notes=tuple(f"{name}: {text}" for name, data in clients.items() for text in data.notes),
         name=name,
         train=train,
         validation=validation,

@@ -15,8 +15,15 @@ import numpy as np
 from research.data.clients import Clients
 from research.data.dataset import OF_SITES, SPLITS, DataConfig, Dataset, LabeledArrays
 from research.data.federation import FederatedDataset
-from research.data.hospitals import HOSPITAL_COLUMNS, check_patients, hospital_splits
+from research.data.hospitals import (
+    DIAGNOSES,
+    HOSPITAL_COLUMNS,
+    check_patients,
+    hospital_inputs,
+    hospital_splits,
+)
 from research.data.partition import Natural
+from research.data.schema import Schema
 from research.data.shapes import Zeros
 from research.data.tables import TableConfig
 from research.errors import UserError
@@ -47,7 +54,7 @@ def site_specification(config: DataConfig) -> "Specification":
         return config.specification()
     raise UserError(
         f"--data {getattr(config, 'name', type(config).__name__)} is prepared in one place, and "
-        "every site has its own examples: use --data csv with --data.scaling client, --data "
+        "every site has its own examples: use --data csv, --data "
         "image-folder, or --data.name heart_disease"
     )
 
@@ -93,6 +100,7 @@ def _read_hospital(path: Path, specification: "Specification") -> Dataset:
         digest=hashlib.sha256(content).hexdigest(),
         columns=HOSPITAL_COLUMNS,
         labels=("healthy", "ill"),
+        schema=Schema(hospital_inputs(content), DIAGNOSES),
     )
 
 

@@ -1,25 +1,34 @@
-"""Evaluates a trained model on the test split."""
+"""Evaluates a trained model on the test split, or on the labeled records of a new file."""
 
+import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import jax
+import numpy as np
 
-from research.data import DataConfig
+from research.data import DataConfig, evaluated_examples
+from research.errors import UserError
 from research.evaluation.clients import is_by_client
+from research.evaluation.scores import describe_scores
 from research.evaluation.text import text_metrics
 from research.experiment import Experiment
 from research.parallel.processes import is_first
-from research.parallel.saying import errors_as_warnings, log
+from research.parallel.saying import errors_as_warnings, log, warn
 from research.parallel.spinner import spinner
+from research.plain_text import printable
 from research.plots.run_pictures import draw_evaluation
 from research.runs.guarantee import report_guarantee
+from research.runs.load import TrainedModel
 from research.runs.pages.run_page import write_run_page
 from research.runs.prepare import prepare
 from research.runs.releases import lost_releases
 from research.runs.restore import LoadedRun
 from research.runs.saved import with_data, with_own_source
+from research.runs.scoring import evaluate_records, scores_of_split
+from research.runs.stored_schema import SCHEMA, stored_schema
 from research.training.folder import RunFolder
 
 
@@ -28,26 +37,48 @@ def evaluate(
     path: Path | str,
     change: Callable[[Experiment], Experiment] = lambda e: e,
     data: DataConfig | None = None,
+    file: Any = None,
+    **reading: Any,
 ) -> dict[str, Any]:
     """Returns the metrics of a run's newest checkpoint on the test split, and prints them.
 
-    `data` is the data of the run, if its folder does not keep them.
+    `data` is the data of the run, if its folder does not keep them. `file` has other labeled
+    records to evaluate instead: a table, a data frame, a folder with one folder of images for each
+    class, or a pair of arrays. It needs no training data, and takes the options `reading` of
+    `Run.predict`.
     """
     folder = RunFolder.existing(path)
+    if reading and file is None:
+        raise UserError(
+            f"--{min(reading)} says how to read a new file: add the file, or leave it out"
+        )
     with spinner("restoring"):
         loaded = LoadedRun(folder, lambda experiment: with_data(change(experiment), data))
+    if file is not None:
+        return _evaluate_file(folder, loaded, file, reading)
     with spinner("reading data"):
         run = prepare(loaded.experiment, loaded.mesh)
-    run.data.check_unchanged(folder.read, str(folder.path))
+    try:
+        run.data.check_unchanged(folder.read, str(folder.path))
+    except UserError as error:
+        if run.data.tokenizer is not None:
+            raise
+        raise UserError(f"{error}; `research evaluate RUN FILE` evaluates other records") from None
     training, dataset, limit = run.training, run.data, run.experiment.run.evaluate_batches
     split = "validation" if dataset.test_is_validation else "test"
+    schema: Any = dataset.schema
     with jax.set_mesh(run.mesh):
         with spinner("evaluating"):
             metrics: dict[str, Any] = training.evaluate(loaded.state, "test", limit)
             if dataset.tokenizer is not None:
                 batch = run.experiment.data.batch
                 metrics |= text_metrics(metrics["loss"], dataset, batch, limit)
+            model = TrainedModel.of(loaded, lambda: schema)
+            chosen = evaluated_examples(len(dataset.test), training.evaluation_layout.count, limit)
+            scores = scores_of_split(model, dataset.test, np.asarray(chosen))
         log(f"step {loaded.step}, {split} split of {dataset.name}: {metrics_text(metrics)}")
+        for line in describe_scores(scores):
+            log(line)
         if training.account is not None:
             report_guarantee(training.account, folder)
             training.account.lost = lost_releases(folder)
@@ -62,12 +93,42 @@ def evaluate(
         "split": split,
         "examples": len(dataset.test),
         **metrics,
+        **{name: score for name, score in scores.items() if name not in metrics},
         **final_metrics,
     }
     if is_first():
         draw_evaluation(result, folder.path, log)
         folder.write("evaluation", result)
+        if not (folder.path / SCHEMA).exists():  # an earlier version began the run
+            folder.write("schema", schema.to_json())
         with errors_as_warnings("the page of this run was not written"):
+            write_run_page(folder)
+    return result
+
+
+def _evaluate_file(
+    folder: RunFolder, loaded: LoadedRun, file: Any, reading: dict[str, Any]
+) -> dict[str, Any]:
+    """Evaluates new records. The results of a file are stored beside those of the test split."""
+    model = TrainedModel.of(loaded, lambda: stored_schema(folder))
+    records = model.records(with_targets=True, **reading)
+    with spinner("evaluating"):
+        metrics = evaluate_records(model, records, file)
+    is_file = isinstance(file, str | os.PathLike)
+    name = Path(file).absolute().name if is_file else "new records"
+    for note in records.notes:
+        warn(printable(note))
+    shown = {key: metrics[key] for key in ("loss", "accuracy") if key in metrics}
+    examples = f"{metrics['examples']:,} examples of {printable(name)}"
+    for line in [
+        f"step {loaded.step}, {examples}: {metrics_text(shown)}",
+        *describe_scores(metrics),
+    ]:
+        log(line)
+    result = {"step": loaded.step, "split": name, **metrics}
+    if is_file and is_first():
+        with errors_as_warnings("the results were not stored in the run folder"):
+            folder.write("evaluation-" + re.sub(r"[^\w.-]", "_", name)[:50], result)
             write_run_page(folder)
     return result
 

@@ -1,10 +1,12 @@
-"""Exports a trained transformer, with its tokenizer, for `transformers` and other programs."""
+"""Exports a trained model with its schema, for `transformers` or for any program with JAX."""
 
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from flax import nnx
 
+from research.data.schema import TokenInputs
 from research.data.tokenizer_files import special_tokens, write_tokenizer
 from research.errors import UserError
 from research.models import TransformerConfig, huggingface
@@ -12,27 +14,56 @@ from research.models.frozen import is_frozen
 from research.parallel.process_0 import on_process_0, to_host
 from research.parallel.processes import is_first
 from research.parallel.saying import log
+from research.runs.export_function import export_function
+from research.runs.load import TrainedModel
 from research.runs.restore import LoadedRun
 from research.runs.sample import read_tokenizer
 from research.runs.saved import with_own_source
+from research.runs.stored_schema import SCHEMA, stored_schema
 from research.training.folder import RunFolder
+
+Format = Literal["auto", "huggingface", "jax"]
 
 
 @with_own_source
-def export(path: Path | str, destination: Path | str, only_adapter: bool = False) -> Path:
-    """Writes the transformer of a run and its tokenizer as a Hugging Face folder.
+def export(
+    path: Path | str, destination: Path | str, only_adapter: bool = False, format: Format = "auto"
+) -> Path:
+    """Writes the model of a run and its schema into the folder `destination`.
 
-    With `only_adapter`, it writes a LoRA adapter for `peft`, without the published model. Of an
-    ensemble, it writes member 0, or the last snapshot. With several processes, all must call this,
-    and process 0 writes.
+    The `format` huggingface is a folder for `transformers`, and jax has safetensors and a
+    serialized function. auto chooses the first one for transformers. With `only_adapter`, it writes
+    a LoRA adapter for `peft`, without the published model. With several processes, all must call
+    this, and process 0 writes.
     """
     destination = Path(destination)
     folder = RunFolder.existing(path)
+    if destination.exists() and not destination.is_dir():
+        raise UserError(f"--to {destination} is a file: give a folder")
     loaded = LoadedRun(folder)
+    is_transformer = isinstance(loaded.experiment.model, TransformerConfig)
+    if only_adapter or format == "huggingface" or (format == "auto" and is_transformer):
+        _export_transformer(loaded, folder, destination, only_adapter)
+        if (folder.path / SCHEMA).exists():
+            on_process_0(lambda: stored_schema(folder).write(destination / SCHEMA))
+    else:
+        model = TrainedModel.of(loaded, lambda: stored_schema(folder))
+        export_function(model, destination)
+        if isinstance(model.schema.inputs, TokenInputs):
+            on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))
+    log(f"exported step {loaded.step} of {folder.path} to {destination}")
+    return destination
+
+
+def _export_transformer(
+    loaded: LoadedRun, folder: RunFolder, destination: Path, only_adapter: bool
+) -> None:
+    """Writes a Hugging Face folder. Of an ensemble, it writes member 0, or the last snapshot."""
     model = loaded.experiment.model
     if not isinstance(model, TransformerConfig):
         raise UserError(
-            f"{folder.path} trained a {type(model).__name__}, but only transformers can be exported"
+            f"{folder.path} trained a {type(model).__name__}, but only transformers have a Hugging "
+            "Face folder or an adapter: use --format jax"
         )
     tokenizer = read_tokenizer(folder)
     if only_adapter:
@@ -66,5 +97,3 @@ def export(path: Path | str, destination: Path | str, only_adapter: bool = False
             weights.chmod((destination / "tokenizer.json").stat().st_mode)
 
     on_process_0(write)
-    log(f"exported step {loaded.step} of {folder.path} to {destination}")
-    return destination

@@ -3,13 +3,13 @@
 run = research.load("runs/digits-20270101-120000")
 run.metrics["validation_loss"]
 run.plot("accuracy")
-run.model(images)
+run.predict("new_images/")
 """
 
 import functools
 import html
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,12 +18,24 @@ import numpy as np
 from jax.sharding import Mesh
 
 from research.algorithms import Functions
+from research.algorithms.ensembles.ensemble_functions import EnsembleFunctions
+from research.data.schema import Schema
+from research.data.schema.new_records import NewRecords
+from research.data.schema.parts import Missing
+from research.data.shapes import Zeros
+from research.data.tables.table import ReadOptions
+from research.errors import UserError
 from research.experiment import Experiment
+from research.losses import BinaryCrossEntropy, Loss
 from research.parallel.layout import num_parts
 from research.parallel.process_0 import to_host
+from research.parallel.saying import warn
 from research.runs.plot_runs import plot_runs
+from research.runs.predict import Predictions, predict
 from research.runs.restore import LoadedRun
 from research.runs.saved import own_source, saved_experiment
+from research.runs.stored_schema import stored_schema
+from research.runs.trained_modules import trained_modules
 from research.training.folder import RunFolder
 from research.training.metrics import Record, read
 
@@ -58,7 +70,17 @@ class Run:
         """The model of the newest checkpoint."""
         with own_source(self._folder):
             loaded = LoadedRun(self._folder)
-        return TrainedModel(loaded.functions, loaded.mesh, loaded.state, loaded.step)
+        return TrainedModel.of(loaded, lambda: self.schema)
+
+    @functools.cached_property
+    def schema(self) -> Schema:
+        """How raw records become inputs, and what the outputs mean."""
+        return stored_schema(self._folder)
+
+    def predict(self, records: Any, **options: Any) -> Predictions:
+        """Returns the predictions of `model` for raw records. See `TrainedModel.predict`."""
+        with own_source(self._folder):
+            return self.model.predict(records, **options)
 
     def __repr__(self) -> str:
         return f"research.load({str(self.path)!r})"
@@ -105,30 +127,143 @@ def _text(value: Any) -> str:
 class TrainedModel:
     """A trained model that can be called on any number of examples."""
 
-    def __init__(self, functions: Functions, mesh: Mesh, state: Any, step: int):
+    def __init__(
+        self,
+        functions: Functions,
+        mesh: Mesh,
+        state: Any,
+        step: int,
+        schema: Callable[[], Schema] = Schema,
+    ):
+        """`schema()` is called when the schema is first needed."""
         self.step = step
         """Number of training steps."""
-        self._mesh, self._state = mesh, state
+        self._functions: Any = functions
+        self._mesh, self._state, self._schema = mesh, state, schema
         with jax.set_mesh(self._mesh):
             self._parts = num_parts("batch")
         self._call = functions.jit(lambda state, inputs: functions.model(state)(inputs))
 
+    @classmethod
+    def of(cls, loaded: LoadedRun, schema: Callable[[], Schema]) -> "TrainedModel":
+        """Returns the model of a loaded checkpoint."""
+        return cls(loaded.functions, loaded.mesh, loaded.state, loaded.step, schema)
+
     def __call__(self, inputs: Any) -> Any:
         """Returns the outputs for `inputs` [examples, ...], such as the logits of classes.
 
-        `inputs` are in the form of the training data. A batch, which is a dict with `inputs`, works
-        as well. With several processes, all must call with the same inputs.
+        `inputs` are encoded like the training data; `predict` takes raw records. A batch, which is
+        a dict with `inputs`, works as well. With several processes, all must call with the same
+        inputs.
         """
         if isinstance(inputs, Mapping) and "inputs" in inputs:
             inputs = inputs["inputs"]
+        return self._apply(self._call, inputs)
+
+    def _apply(self, function: Any, inputs: Any) -> Any:
         count = len(jax.tree.leaves(inputs)[0])
         missing = -count % self._parts  # the examples have to divide over the devices
         padded = jax.tree.map(
             lambda x: np.concatenate([x, np.repeat(np.asarray(x)[-1:], missing, axis=0)]), inputs
         )
         with jax.set_mesh(self._mesh):
-            outputs = self._call(self._state, padded)
+            outputs = function(self._state, padded)
         return jax.tree.map(lambda x: x[:count], to_host(outputs))
+
+    # Raw records ----------------------------------------------------------------------------------
+
+    @functools.cached_property
+    def schema(self) -> Schema:
+        """How raw records become inputs, and what the outputs mean."""
+        return self._schema()
+
+    def predict(self, records: Any, **options: Any) -> Predictions:
+        """Returns class names and probabilities, or values in their own units, for raw `records`.
+
+        These are a file, a folder of images, a data frame, a dict of columns, a list of rows as
+        dicts, images of Pillow, or arrays. `options` are those of the method `records`. Raises
+        UserError for records that do not fit the schema, and warns of values that it replaces.
+        """
+        predictions = predict(self, self.records(**options), records)
+        for note in predictions.notes:
+            warn(note)
+        return predictions
+
+    def records(
+        self,
+        client: str | None = None,
+        missing: Missing | None = None,
+        keep: Sequence[str] = (),
+        with_targets: bool = False,
+        **dialect: Any,
+    ) -> NewRecords:
+        """Returns the reader of raw records.
+
+        `client` chooses the scales, if each client has its own. `missing` is refuse, drop or fill
+        (None: as in training). `keep` are columns to copy, such as an ID. `dialect` has the
+        `separator`, `decimal`, `encoding` or `sheet` of a file that does not show them.
+        """
+        if self.schema.inputs is None and not self.schema.by_client:
+            raise UserError(
+                "the scales of these data are at the sites of the federation: predict with the "
+                "folder of a site"
+            )
+        if missing not in (None, "refuse", "drop", "fill"):
+            raise UserError(f"--missing is {missing!r}, but must be refuse, drop or fill")
+        columns = (keep,) if isinstance(keep, str) else tuple(keep)
+        specification, options = self._functions.specification, ReadOptions(**dialect)
+        return NewRecords(
+            self.schema, specification, client, missing, columns, options, with_targets
+        )
+
+    # What the outputs are -------------------------------------------------------------------------
+
+    @property
+    def input_types(self) -> Any:
+        """The `ArrayType` of the encoded inputs of one example, or a dict of them."""
+        return self._functions.specification.example_of("examples")["inputs"]
+
+    @property
+    def loss(self) -> Loss:
+        """The loss with which the model was trained."""
+        return self._functions.single.loss
+
+    @property
+    def has_logits(self) -> bool:
+        """Whether each output is the logit of its own probability."""
+        return isinstance(self.loss, BinaryCrossEntropy)
+
+    @property
+    def modules(self) -> list[Any]:
+        """The Flax module with its trained weights, or one for each member of an ensemble."""
+        return trained_modules(self._functions, self._state)
+
+    @property
+    def is_ensemble(self) -> bool:
+        """Whether the outputs combine those of several members."""
+        return isinstance(self._functions, EnsembleFunctions)
+
+    def members(self, inputs: Any) -> np.ndarray:
+        """Returns the outputs of an ensemble's members, `[examples, members, ...]`:
+        log-probabilities or numbers, and NaN for a member that is frozen."""
+        return self._apply(self._members, inputs)
+
+    @functools.cached_property
+    def _members(self) -> Any:
+        def members(state: Any, inputs: Any) -> jax.Array:
+            count = len(jax.tree.leaves(inputs)[0])
+            batch = Zeros(self._functions.specification, "examples", count).rows(np.arange(count))
+            predictions = self._functions.predict(state, batch | {"inputs": inputs})
+            return predictions.log_probabilities.swapaxes(0, 1)
+
+        return self._functions.jit(members)
+
+    def combine(self, outputs: jax.Array) -> jax.Array:
+        """Returns the outputs of an ensemble from those of its `modules`, `[members, ...]`."""
+        functions = self._functions
+        return functions._combination.combine(
+            jax.nn.log_softmax(outputs) if functions.classifies else outputs
+        )
 
 
 def load(path: Path | str) -> Run:

@@ -5,6 +5,7 @@ from dataclasses import replace
 import jax
 
 from research.data import load_data
+from research.data.schema.stated import without_schema_file
 from research.experiment import ChatConfig, Experiment, TransformerConfig
 from research.parallel.saying import warn_once
 from research.paths import with_absolute_paths
@@ -29,6 +30,7 @@ def prepare(
     experiment.check()
     experiment = _without_separator(with_absolute_paths(experiment))
     experiment = with_known_base(experiment)
+    experiment = replace(experiment, data=without_schema_file(experiment.data))
     tune_process(experiment)
     mesh = experiment.mesh.build() if mesh is None else mesh
     secret = secret or RunSecret.random()

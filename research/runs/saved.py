@@ -15,6 +15,8 @@ from typing import Any, ParamSpec, TypeVar
 
 from research.data import DataConfig
 from research.data.in_memory import arrays_in, save_arrays
+from research.data.schema import Schema
+from research.data.schema.stated import LEGACY, stated_schema, takes_schema, with_schema
 from research.errors import UserError
 from research.experiment import Experiment
 from research.json_settings import IMPORT, import_path, module_name
@@ -53,11 +55,14 @@ def saved_experiment(folder: RunFolder) -> Experiment:
     """Returns the experiment of a run. Raises UserError if it cannot be restored, or if it needs
     code that other users can change."""
     content = folder.read("config")
-    with arrays_in(folder.path):
-        if not _has_own_parts(content):
-            return Experiment.from_json(content)
-        with own_source(folder):
-            return Experiment.from_json(content, find)
+    with (
+        arrays_in(folder.path),
+        own_source(folder) if _has_own_parts(content) else contextlib.nullcontext(),
+    ):
+        experiment = Experiment.from_json(content, find if _has_own_parts(content) else None)
+    if takes_schema(experiment.data) and "schema_text" not in content.get("data", {}):
+        return replace(experiment, data=with_schema(experiment.data, LEGACY))
+    return experiment
 
 
 @contextlib.contextmanager
@@ -107,8 +112,13 @@ def restore_virtual_devices(path: Path) -> None:
 
 
 def with_data(experiment: Experiment, data: DataConfig | None) -> Experiment:
-    """Returns `experiment` with other `data` (None: its own)."""
-    return experiment if data is None else replace(experiment, data=data)
+    """Returns `experiment` with other `data` (None: its own). They keep the schema of the run,
+    unless they state one."""
+    if data is None:
+        return experiment
+    if takes_schema(data) and takes_schema(experiment.data) and stated_schema(data) == Schema():
+        data = with_schema(data, stated_schema(experiment.data))
+    return replace(experiment, data=data)
 
 
 def save_experiment(experiment: Experiment, folder: RunFolder) -> None:

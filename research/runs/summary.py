@@ -7,6 +7,7 @@ from typing import Any
 
 from research.configuration import option_name
 from research.data import Dataset
+from research.data.schema.report import short_form
 from research.experiment import Experiment
 from research.parallel.saying import log, warn
 from research.runs.pages.curves import Curves
@@ -35,6 +36,12 @@ def describe_model(experiment: Experiment, parameters: int, trained: int = 0) ->
 def describe_data(data: Dataset) -> str:
     """Returns the name of the data and the number of training examples."""
     return f"{data.name}, {len(data.train):,} training examples"
+
+
+def print_schema(data: Dataset) -> None:
+    """Prints the inputs, the classes, the clients, and everything that was dropped or cut."""
+    for name, text in short_form(data):
+        print_facts(**{name: text})
 
 
 def print_result(folder: RunFolder, unit: str) -> None:

@@ -4,6 +4,7 @@ config.json        the resolved experiment
 format.json        the number of the folder's format
 environment.json   versions, devices, git commit, command
 data.json          name and digest of the data
+schema.json        how raw records become inputs, and what the outputs mean
 tokenizer.json     the tokenizer, if the data are text
 source/            the user's own Python files, if the run needs any
 step.json          what a training step sends, and its number of tokens or examples

@@ -6,17 +6,26 @@ client splits and standardizes its images alone, as it would on its own machine.
 """
 
 import hashlib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from research.configuration import Decay, InnerShare, PositiveInt
-from research.data.coupling import CLASSES, SCALING, SPLIT
+from research.data.class_weights import ClassWeights, with_class_weights
+from research.data.coupling import SPLIT
 from research.data.dataset import Dataset
 from research.data.images.folders import LabeledFiles, find_images, split_folders, subfolders
 from research.data.images.pixels import Color
 from research.data.images.source import read_images
 from research.data.joined import join_clients
+from research.data.schema import Classes, ImageInputs, Schema
+from research.data.schema.stated import (
+    check_kind,
+    for_digest,
+    stated_schema,
+    with_stated_options,
+    without_schema_file,
+)
 from research.errors import UserError
 from research.paths import FilePath
 
@@ -54,6 +63,16 @@ class ImageFolderConfig:
     batch: PositiveInt = 64
     """Number of images per step, over all devices."""
 
+    schema: FilePath = ""
+    """File that states size, crop, scale and classes. `research data` writes one (empty: the scale
+    is inferred from the training images)."""
+
+    schema_text: str = field(default="", repr=False)
+    """Content of such a file. A run keeps its stated schema here."""
+
+    class_weights: ClassWeights = "none"
+    """Weight of each class in the training loss. balanced: all classes count equally."""
+
     def load(self) -> Dataset:
         """Returns the images, standardized with one mean and standard deviation per channel.
 
@@ -63,45 +82,71 @@ class ImageFolderConfig:
             raise UserError("--data.path is empty: add the path of a folder of images")
         if not Path(self.path).is_dir():
             raise UserError(f"--data.path {self.path} is no folder")
-        if self.folders_are_clients:
-            return self._load_by_client()
-        classes, splits = find_images(Path(self.path), self.classes, self.validation, self.test)
-        sources = read_images(splits, self.size, self.color)
-        has_test = len(splits) > 2
-        named = split_folders(Path(self.path))
+        config = self._completed()
+        data = config._load_by_client() if self.folders_are_clients else config._load_folder()
+        return with_class_weights(data, self.class_weights)
+
+    def _load_folder(self) -> Dataset:
+        stated, notes = stated_schema(self), list[str]()
+        names, splits = self._find(stated, notes)
+        inputs: Any = stated.inputs or ImageInputs(self.size, self.color)
+        sources, inputs = read_images(splits, inputs, stated.legacy)
+        classes = stated.targets
+        if classes is None or classes.is_open:
+            classes = Classes("", tuple(names), "stated" if self.classes else "inferred")
+        schema = replace(stated, inputs=inputs, targets=classes)
+        named = split_folders(Path(self.path), stated.legacy)
         is_drawn = not (named["train"] and named["validation"])
-        learned = {SCALING: True, CLASSES: not self.classes, SPLIT: is_drawn}
         return Dataset(
             name=Path(self.path).name,
             train=sources[0],
             validation=sources[1],
             test=sources[-1],
-            test_is_validation=not has_test,
-            specification=self._specification(len(classes)),
+            test_is_validation=len(splits) == 2,
+            specification=self._specification(len(names)),
             unit="examples",
             tokenizer=None,
             digest=self._digest(splits),
-            labels=tuple(classes),
-            couplings=tuple(coupling for coupling, is_learned in learned.items() if is_learned),
+            labels=tuple(names),
+            couplings=(*schema.couplings(), *([SPLIT] if is_drawn else [])),
+            schema=schema,
+            notes=tuple(notes),
         )
+
+    def _find(self, stated: Schema, notes: list[str]) -> tuple[list[str], list[LabeledFiles]]:
+        shares = self.validation, self.test
+        return find_images(Path(self.path), self.classes, *shares, stated.legacy, notes)
+
+    def _completed(self) -> "ImageFolderConfig":
+        """Returns the settings with the values that the stated schema has for them."""
+        stated = stated_schema(self)
+        check_kind(stated.inputs, ImageInputs)
+        check_kind(stated.targets, Classes)
+        options: dict[str, Any] = {}
+        if isinstance(stated.inputs, ImageInputs):
+            options |= {"size": stated.inputs.size, "color": stated.inputs.color}
+        if isinstance(stated.targets, Classes) and stated.targets.names:
+            options["classes"] = stated.targets.names
+        return with_stated_options(self, **options)
 
     def of_client(self, path: str) -> "ImageFolderConfig":
         """Returns the settings of a single client, whose images are in `path`."""
-        return replace(self, path=path, folders_are_clients=False)
+        return replace(without_schema_file(self), path=path, folders_are_clients=False)
 
     def specification_of_clients(self) -> "Specification":
         """Returns the shapes that all clients have. Raises UserError if they are not known."""
-        if len(self.classes) < 2:
+        config = self._completed()
+        if len(config.classes) < 2:
             raise UserError(
                 "clients need the names of all classes, because a client may have no images of "
                 "some: add --data.classes, such as --data.classes cat dog"
             )
-        return self._specification(len(self.classes))
+        return config._specification(len(config.classes))
 
     def _specification(self, num_classes: int) -> "Specification":
         from research.models.specification import Specification  # imports JAX
 
-        return Specification((self.size, self.size, 3 if self.color == "color" else 1), num_classes)
+        return Specification(ImageInputs(self.size, self.color).shape, num_classes)
 
     def _load_by_client(self) -> Dataset:
         self.specification_of_clients()
@@ -112,12 +157,15 @@ class ImageFolderConfig:
                 f"--data.folders-are-clients True needs a folder for each client in {folder}: put "
                 f"images into folders such as {folder / 'anna' / self.classes[0]}"
             )
-        clients = {name: self.of_client(str(folder / name)).load() for name in names}
+        clients = {name: self.of_client(str(folder / name))._load_folder() for name in names}
         return join_clients(folder.name, clients)
 
     def _digest(self, splits: list[LabeledFiles]) -> str:
         """Returns the SHA-256 of the names and sizes of all files, and of the settings."""
         digest = hashlib.sha256(f"{self.size} {self.color}\n".encode())
+        digest.update(for_digest(stated_schema(self)))
+        if self.class_weights != "none":
+            digest.update(repr(self.class_weights).encode())
         for split in splits:
             for file, label in split:
                 name = file.relative_to(self.path).as_posix()

@@ -9,13 +9,14 @@ import hashlib
 import io
 import tarfile
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from research.configuration import PositiveInt
 from research.data.dataset import Dataset, LabeledArrays, split_by_permutation
 from research.data.download import PublishedFile, find, packaged
+from research.data.schema import Classes, ImageInputs, Schema
 from research.errors import UserError
 
 if TYPE_CHECKING:
@@ -66,6 +67,10 @@ CIFAR10 = PublishedFile(
 CIFAR10_5K = PublishedFile(
     "cifar10_train5k_test1k.npz",
     "06a1d7319c3409f09cf76cbbda7c5bede82c079c63b2a6cd73e2398c1e9b4eb2",
+)
+CIFAR10_CLASSES = (
+    *("airplane", "automobile", "bird", "cat", "deer"),
+    *("dog", "frog", "horse", "ship", "truck"),
 )
 _DIGITS = ("sklearn", "datasets/data/digits.csv.gz")
 _DIGITS_SHA256 = "09f66e6debdee2cd2b5ae59e0d6abbb73fc2b0e0185d2e1957e9ebb51e23aa22"
@@ -122,6 +127,10 @@ class ImagesConfig:
         for images, labels in (train, validation, test):
             digest.update(np.ascontiguousarray(images).data)
             digest.update(np.ascontiguousarray(labels).data)
+        size, _, channels = self.specification().shape
+        color: Any = "gray" if channels == 1 else "color"
+        inputs = ImageInputs(size, color, *map(tuple, statistics), white=float(max_value))  # type: ignore[arg-type]
+        classes = CIFAR10_CLASSES if self.name.startswith("cifar10") else tuple("0123456789")
         return Dataset(
             name=self.name,
             train=LabeledArrays(*train, mean, standard_deviation),
@@ -132,6 +141,7 @@ class ImagesConfig:
             unit="examples",
             tokenizer=None,
             digest=digest.hexdigest(),
+            schema=Schema(inputs, Classes("", classes)),
         )
 
 

@@ -1,30 +1,30 @@
-"""Tables in a user's files: CSV and Parquet."""
+"""Tables in a user's files: CSV, workbooks and Parquet."""
 
 import hashlib
 import json
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from research.configuration import Decay, InnerShare, PositiveInt, nearest
 from research.data.array_examples import specification_of
-from research.data.coupling import SCALING, SPLIT
-from research.data.dataset import Dataset, LabeledArrays, NaturalClients
-from research.data.splits import draw_splits, number_clients
-from research.data.tables.by_client import check_own_preparation, encode_client
-from research.data.tables.encoding import (
-    Feature,
-    Problem,
-    check_texts,
-    couplings_of,
-    encode_table,
-    encode_targets,
+from research.data.class_weights import ClassWeights, with_class_weights
+from research.data.dataset import Dataset
+from research.data.schema import Category, Classes, Schema, TableInputs, Values
+from research.data.schema.rows import number_formats, target_columns
+from research.data.schema.stated import (
+    check_kind,
+    for_digest,
+    stated_schema,
+    with_schema,
+    with_stated_options,
 )
+from research.data.tables.examples import Rows, dataset_of, usable_rows
+from research.data.tables.inference import Problem
 from research.data.tables.numbers import Decimal
-from research.data.tables.read import read_table
+from research.data.tables.read import read_table, table_files
 from research.data.tables.table import MISSING_VALUES, ReadOptions, Table
 from research.errors import UserError
 from research.json_settings import to_json
@@ -32,6 +32,9 @@ from research.paths import FilePath
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
+
+LATER_OPTIONS = ("scaling", "classes", "class_weights", "header", "sheet")
+"""Options that earlier versions lacked. With their defaults, they are not part of the digest."""
 
 
 @dataclass(frozen=True)
@@ -82,122 +85,152 @@ class TableFile:
     batch: PositiveInt = 32
     """Number of rows per step, over all devices."""
 
+    schema: FilePath = field(default="", kw_only=True)
+    """File that states columns, scales, categories and classes. `research data` writes one (empty:
+    they are inferred from the training rows)."""
+
+    schema_text: str = field(default="", kw_only=True, repr=False)
+    """Content of such a file. A run keeps its stated schema here."""
+
+    class_weights: ClassWeights = field(default="none", kw_only=True)
+    """Weight of each class in the training loss. balanced: all classes count equally."""
+
+    @property
+    def targets(self) -> list[str]:
+        """Names of the columns to predict."""
+        return [self.target] if isinstance(self.target, str) else list(self.target)
+
     def read(self) -> Table:
         """Returns the table in the file."""
-        raise NotImplementedError
+        config, unread = self._completed(), []
+
+        def choose(names: list[str]) -> list[str]:
+            chosen = config._choose_columns(names)
+            unread[:] = [name for name in names if name not in chosen]
+            return chosen
+
+        table = read_table(Path(self.path), config.read_options(stated_schema(self)), choose)
+        if not unread:
+            return table
+        option = "schema" if config.inputs != self.inputs else "inputs" if self.inputs else "ignore"
+        note = f"--data.{option} leaves out the columns {', '.join(unread)}"
+        return replace(table, notes=(note, *table.notes))
+
+    def read_options(self, stated: Schema) -> ReadOptions:
+        """Returns what the settings and a `stated` schema tell the reader."""
+        inputs = stated.inputs.columns if isinstance(stated.inputs, TableInputs) else ()
+        values = stated.targets.columns if isinstance(stated.targets, Values) else ()
+        texts = [column.name for column in inputs if isinstance(column, Category)]
+        named = [name for name in self.categories if name not in self.targets or stated.legacy]
+        return ReadOptions(
+            missing_values=getattr(stated.inputs, "missing_values", None) or MISSING_VALUES,
+            texts=tuple(dict.fromkeys([*named, *texts])),
+            names=tuple({self.client, *self.categories} - {"", *named}),
+            labels=() if values else tuple(set(self.targets) - set(self.categories)),
+            numbers=number_formats([*inputs, *values]),
+            legacy=stated.legacy,
+        )
 
     def load(self) -> Dataset:
         """Returns the table as a data set. A fixed shuffle splits the rows.
 
         Raises UserError, with the column and line, for missing values and unknown columns.
         """
+        stated = stated_schema(self)
+        data = dataset_of(self.rows(), self._completed(), stated, self._digest(stated))
+        return with_class_weights(data, self.class_weights)
+
+    def rows(self) -> Rows:
+        """Returns the usable rows of the file, before anything is learned from them."""
         if not self.path:
             raise UserError("--data.path is empty: add the path of your table")
-        if Path(self.path).is_dir():
-            raise UserError(f"{self.path} is no file: give the table with your examples")
-        table = self.read()
-        targets = self._targets()
-        inputs = [name for name in table.columns if name not in (*targets, self.client)]
-        table = self._without_missing_values(table, targets, inputs)
-        check_texts(table, inputs, self.categories)
-        client_names: tuple[str, ...] = ()
-        owners = None
-        if self.client:
-            column = table.columns[self.client].as_text()
-            client_names, owners = number_clients(column.values, len(table))
-        if self.scaling == "client":
-            data = self._load_by_client(table, client_names, owners)
-            return replace(data, couplings=(SCALING.within_clients(), SPLIT.within_clients()))
-        splits = draw_splits(len(table), owners, self.validation, self.test)
+        return usable_rows(self.read(), self._completed(), stated_schema(self))
 
-        train = table.select(splits[0])
-        features = [Feature.of(name, train.columns[name]) for name in inputs]
-        input_rows = encode_table(table, features)
-        target_rows, classes = encode_targets(table, targets, self.problem, splits[0], self.classes)
-        parts = [LabeledArrays(input_rows[rows], target_rows[rows]) for rows in splits]
-        clients = None if owners is None else [owners[rows] for rows in splits]
-        columns = [name for feature in features for name in feature.names]
-        data = self._dataset(parts, classes, columns, client_names, clients)
-        return replace(data, couplings=(*couplings_of(features, classes, self.classes), SPLIT))
+    def _completed(self) -> "TableFile":
+        """Returns the settings with the values that the stated schema has for them."""
+        stated = stated_schema(self)
+        check_kind(stated.inputs, TableInputs)
+        check_kind(stated.targets, Classes, Values)
+        options: dict[str, Any] = {}
+        if isinstance(stated.inputs, TableInputs):
+            names = tuple(column.name for column in stated.inputs.columns)
+            options["inputs"] = self.inputs if set(self.inputs) == set(names) else names
+            if self.missing == "refuse":
+                options["missing"] = stated.inputs.missing
+        if isinstance(stated.targets, Classes | Values):
+            columns = target_columns(stated.targets)
+            if self.targets != columns:
+                options["target"] = columns[0] if len(columns) == 1 else tuple(columns)
+            if isinstance(stated.targets, Values):
+                options |= {"problem": "regression", "classes": ()}
+            elif stated.targets.names:
+                options["classes"] = stated.targets.names
+        return with_stated_options(self, **options)
+
+    # Sites of a federation ------------------------------------------------------------------------
 
     def of_client(self, path: str) -> "TableFile":
         """Returns the settings of a single client, whose table is in `path`."""
-        return replace(self, path=path, client="")
+        return replace(with_schema(self, self._shared_schema()), path=path, client="")
 
     def specification_of_clients(self) -> "Specification":
         """Returns the shapes that all clients have. Raises UserError if a client needs the rows of
         others to prepare its own."""
-        if self.scaling != "client":
-            raise UserError(
-                "--data.scaling all uses the mean of all rows, which no site may see: use "
-                "--data.scaling client, also in the simulation"
-            )
-        check_own_preparation(self)
+        shared = self._shared_schema()
+        config = with_schema(self, shared)._completed()
+        if self.scaling == "client":
+            config.check_own_scales()
+        features = config.inputs
+        if isinstance(shared.inputs, TableInputs):
+            features = shared.inputs.features
+            if any(isinstance(c, Category) and c.is_open for c in shared.inputs.columns):
+                raise UserError("sites need the same categories: state all in --data.schema")
+        shape = () if len(config.targets) == 1 else (len(config.targets),)
         example = {
-            "inputs": np.zeros(len(self.inputs), np.float32),
-            "targets": np.zeros((), np.int32 if self.classes else np.float32),
+            "inputs": np.zeros(len(features), np.float32),
+            "targets": np.zeros(shape, np.int32 if config.classes else np.float32),
         }
-        return specification_of(example, len(self.classes) or None)
+        return specification_of(example, len(config.classes) or None)
 
-    def _load_by_client(
-        self, table: Table, names: tuple[str, ...], owners: np.ndarray | None
-    ) -> Dataset:
-        """Returns the data set in which each client has prepared its rows alone."""
-        if owners is None:  # the file of a single client
-            parts = encode_client(table, self)
-            return self._dataset(parts, len(self.classes) or None, self.inputs, (), None)
-        by_client = [
-            encode_client(table.select(np.flatnonzero(owners == number)), self)
-            for number in range(len(names))
-        ]
-        parts, clients = [], []
-        for split in zip(*by_client, strict=True):
-            parts.append(
-                LabeledArrays(
-                    np.concatenate([part.inputs for part in split]),
-                    np.concatenate([part.targets for part in split]),
-                )
+    def _shared_schema(self) -> Schema:
+        """Returns the schema that all sites get: the stated one, completed from the table."""
+        stated = stated_schema(self)
+        if self.scaling == "client" or stated.is_complete:
+            return stated
+        if not self.path or not Path(self.path).exists():
+            raise UserError(
+                "--data.scaling all uses the mean of all rows, which no site may see: state the "
+                "scales with --data.schema, give a table of examples as --data.path, or use "
+                "--data.scaling client"
             )
-            clients.append(np.repeat(np.arange(len(names)), [len(part) for part in split]))
-        return self._dataset(parts, len(self.classes) or None, self.inputs, names, clients)
+        inferred = self.load().schema
+        assert inferred is not None
+        return replace(inferred, client_column="")
 
-    def _dataset(
-        self,
-        parts: Sequence[LabeledArrays],
-        classes: int | None,
-        columns: Sequence[str],
-        names: tuple[str, ...],
-        owners: list[np.ndarray] | None,
-    ) -> Dataset:
-        """Returns the data set with these training, validation and test rows, and their owners."""
-        has_test = len(parts[2]) > 0
-        clients = None
-        if owners is not None:
-            clients = NaturalClients(names, *(owners if has_test else (*owners[:2], owners[1])))
-        return Dataset(
-            name=Path(self.path).name,
-            train=parts[0],
-            validation=parts[1],
-            test=parts[2] if has_test else parts[1],
-            test_is_validation=not has_test,
-            specification=specification_of(parts[0][0], classes),
-            unit="examples",
-            tokenizer=None,
-            digest=self._digest(),
-            columns=tuple(columns),
-            labels=self.classes,
-            clients=clients,
-        )
-
-    def _targets(self) -> list[str]:
-        return [self.target] if isinstance(self.target, str) else list(self.target)
+    def check_own_scales(self) -> None:
+        """Raises UserError if a client needs more than its own rows and the settings."""
+        if not self.inputs:
+            raise UserError(
+                "--data.scaling client needs the names of the columns, so that all clients use the "
+                "same ones in the same order: add --data.inputs"
+            )
+        if len(self.targets) != 1:
+            raise UserError(
+                f"--data.target names {len(self.targets)} columns, and --data.scaling client works "
+                "with one: name one column"
+            )
+        if not self.classes and self.problem != "regression":
+            raise UserError(
+                "--data.scaling client needs the classes of the target, because a client may not "
+                "have all of them: add --data.classes, or --data.problem regression"
+            )
 
     def _choose_columns(self, names: list[str]) -> list[str]:
         """Returns the names of the columns to read, given those of all columns.
 
         Raises UserError if a setting names an unknown column, or if there is no target or input.
         """
-        targets = self._targets()
+        targets = self.targets
         if not targets:
             raise UserError(
                 f"--data.target is missing: choose a column of {self.path} to predict, among "
@@ -227,37 +260,20 @@ class TableFile:
             raise UserError(f"{self.path} has no column for the inputs beside {', '.join(names)}")
         return [name for name in names if name in {*inputs, *targets, *client}]
 
-    def _without_missing_values(self, table: Table, targets: list[str], inputs: list[str]) -> Table:
-        """Returns the table without the rows that `missing` says to leave out.
-
-        Raises UserError for the first missing value that it does not allow.
-        """
-        required = [*targets, *([self.client] if self.client else [])]
-        if self.missing != "fill":
-            required += inputs
-        missing = {name: table.columns[name].missing for name in required}
-        incomplete = np.any(list(missing.values()), axis=0)
-        if not incomplete.any():
-            return table
-        if self.missing == "drop":
-            return table.select(~incomplete)
-        name = next(name for name, rows in missing.items() if rows.any())
-        fixes = "drop" if name not in inputs else "drop or fill"
-        raise UserError(
-            f"{table.file}, line {table.lines[missing[name]][0]}: column `{name}` has no value "
-            f"({incomplete.sum()} of {len(table)} rows lack one): complete the table, or add "
-            f"--data.missing {fixes}"
-        )
-
-    def _digest(self) -> str:
+    def _digest(self, stated: Schema) -> str:
         """Returns the SHA-256 of the file and of the settings that change the examples."""
         settings = to_json(self)
-        del settings["path"], settings["batch"]
-        for name, default in (("scaling", "all"), ("classes", [])):
-            if settings[name] == default:  # runs of earlier versions did not have it
-                del settings[name]
-        content = Path(self.path).read_bytes() + json.dumps(settings, sort_keys=True).encode()
-        return hashlib.sha256(content).hexdigest()
+        for each in fields(self):
+            is_default = getattr(self, each.name) == each.default
+            is_place = each.name in ("path", "batch", "schema", "schema_text")
+            if is_place or (is_default and each.name in LATER_OPTIONS):
+                del settings[each.name]
+        digest = hashlib.sha256()
+        for path in table_files(Path(self.path)):
+            with path.open("rb") as file:
+                hashlib.file_digest(file, lambda: digest)
+        digest.update(json.dumps(settings, sort_keys=True).encode() + for_digest(stated))
+        return digest.hexdigest()
 
 
 @dataclass(frozen=True)
@@ -277,18 +293,24 @@ class CSVConfig(TableFile):
     missing_values: tuple[str, ...] = MISSING_VALUES
     """Texts that stand for a missing value."""
 
-    def read(self) -> Table:
-        """Returns the table in the file."""
-        dialect = self.separator, self.decimal, self.encoding
-        options = ReadOptions(*dialect, missing_values=self.missing_values, texts=self.categories)
-        return read_table(self.path, options, self._choose_columns)
+    header: bool | None = None
+    """Whether a line names the columns (None: what the first lines show). If not, they are
+    column_1, column_2 and so on."""
+
+    sheet: str | None = None
+    """Sheet of a workbook (None: the only one with a table)."""
+
+    def read_options(self, stated: Schema) -> ReadOptions:
+        options = super().read_options(stated)
+        if self.missing_values != MISSING_VALUES:
+            options = replace(options, missing_values=self.missing_values)
+        dialect = ("separator", "decimal", "encoding", "header", "sheet")
+        return replace(options, kind="csv", **{name: getattr(self, name) for name in dialect})
 
 
 @dataclass(frozen=True)
 class ParquetConfig(TableFile):
     """A Parquet file of your own."""
 
-    def read(self) -> Table:
-        """Returns the table in the file."""
-        options = ReadOptions(texts=self.categories, kind="parquet")
-        return read_table(self.path, options, self._choose_columns)
+    def read_options(self, stated: Schema) -> ReadOptions:
+        return replace(super().read_options(stated), kind="parquet")

@@ -12,6 +12,7 @@ from research.data.coupling import SCALING, SPLIT
 from research.data.dataset import Dataset, LabeledArrays, split_by_permutation
 from research.data.download import PublishedFile, find, packaged
 from research.data.hospitals import HOSPITAL_COLUMNS, load_hospitals
+from research.data.schema import Classes, Number, Schema, TableInputs
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
@@ -81,6 +82,10 @@ class TableConfig:
         labels = table[:, -1].astype(np.int32)
         parts = split_by_permutation(len(table), validation=0.15, test=0.15)
         mean, standard_deviation = features[parts[0]].mean(axis=0), features[parts[0]].std(axis=0)
+        numbers = tuple(
+            Number(columns[i] if columns else f"column_{i + 1}", float(m), float(d), "inferred")
+            for i, (m, d) in enumerate(zip(mean, standard_deviation, strict=True))
+        )
         # Computed in float64, because the mean of some columns is a thousand times their deviation.
         features = ((features - mean) / standard_deviation).astype(np.float32)
         train, validation, test = (LabeledArrays(features[part], labels[part]) for part in parts)
@@ -96,4 +101,5 @@ class TableConfig:
             columns=columns,
             labels=names,
             couplings=(SCALING, SPLIT),
+            schema=Schema(TableInputs(numbers), Classes("label", names)),
         )

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 from research.configuration import choices_of, common_settings, field_types, option_name, value_text
 from research.experiment import Experiment
 
-LEFT_OUT = ("--run.directory",)
-"""Options that say nothing about what a run computes."""
+LEFT_OUT = ("--run.directory", "--data.schema-text")
+"""Options that say nothing about what a run computes, or that a file of the run shows."""
 
 
 class ChangedOption(NamedTuple):

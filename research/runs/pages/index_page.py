@@ -1,5 +1,6 @@
 """The page of all runs: `index.html` in the folder above the run folders."""
 
+import hashlib
 import os
 import time
 from collections.abc import Iterator, Mapping
@@ -20,7 +21,7 @@ MAX_DEPTH = 3
 MAX_POINTS = 50
 """Maximum number of points in a curve of this page, so that it can have hundreds of runs."""
 
-FORMAT = 2
+FORMAT = 3
 """Version of the content. Change it if an older page cannot be used again."""
 
 METRICS = ("step", "seconds", "loss", "accuracy", "validation_loss", "validation_accuracy")
@@ -120,7 +121,21 @@ def _read_run(
         "columns": columns,
         "privacy_warning": privacy_warning(folder) if "epsilon" in metrics.last else "",
         "settings": settings_of(config),
+        "data": _data_of(folder, config),
     }
+
+
+def _data_of(folder: Path, config: dict[str, Any]) -> str:
+    """Returns a name that runs share if their losses can be compared: the data, and their
+    target."""
+    data, settings = read_json(folder / "data.json"), config.get("data", {})
+    name = str(settings.get("path") or data.get("name", ""))
+    if data.get("name") == "arrays":
+        name += f" {settings.get('train', {}).get('digest', '')[:6]}"
+    if data.get("unit") == "tokens":
+        return f"{name}, vocabulary of {data.get('outputs')}"
+    target = settings.get("target")
+    return f"{name}: {target if isinstance(target, str) else ', '.join(target)}" if target else name
 
 
 IRRELEVANT = (
@@ -151,6 +166,8 @@ def settings_of(config: dict[str, Any], prefix: str = "") -> dict[str, Any]:
             settings |= {prefix[:-1]: value.removesuffix("Config")} if prefix.count(".") else {}
         elif isinstance(value, dict):
             settings |= settings_of(value, f"{prefix}{name}.")
+        elif name == "schema_text":  # too long for a table
+            settings[prefix + "schema"] = value and hashlib.sha256(value.encode()).hexdigest()[:8]
         elif prefix + name not in IRRELEVANT:
             settings[prefix + name] = value
     return settings

@@ -14,6 +14,7 @@ MAX_TEXT = 20_000
 FILES = (
     "config.json",
     "environment.json",
+    "schema.json",
     "metrics.jsonl",
     "step.json",
     "evaluation.json",

@@ -83,6 +83,7 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> dict[str
         "clients": clients_content(read_json(path / "clients.json")),
         "sites": read_json(path / "sites.json"),
         "evaluation": read_json(path / "evaluation.json"),
+        "new_files": [read_json(file) for file in sorted(path.glob("evaluation-*.json"))],
         "generations": read_lines(path / "generations.jsonl"),
         "sample": read_text(path / "sample.txt"),
         "files": [name for name in FILES if (path / name).exists()],

@@ -33,6 +33,7 @@ function summary(members) {
     name: first.name,
     runs: members,
     settings: first.settings,
+    data: first.data,
     state: states.find((state) => members.some((run) => run.state === state)),
     started: first.started,
     progress: mean(members.map((run) => (run.steps ? run.step / run.steps : 0))),
@@ -164,33 +165,45 @@ function tick(group) {
     onchange: (event) => {
       if (event.target.checked) ticked.add(group.id);
       else ticked.delete(group.id);
+      if (event.target.checked) remember("data", group.data);
       remember("runs", JSON.stringify([...ticked]));
       drawChart();
     },
   });
 }
 
+/** Returns the name of a data set without its folders, unless another one has the same. */
+function shortName(name, names) {
+  const last = (text) => text.split("/").at(-1);
+  return names.filter((other) => last(other) === last(name)).length > 1 ? name : last(name);
+}
+
 function drawChart() {
-  const picked = groups.filter((group) => ticked.has(group.id));
+  // Losses on different data cannot be compared, so a chart has the runs of one data set.
+  const dataSets = [...new Set(groups.filter((group) => ticked.has(group.id)).map((group) => group.data))];
+  const data = dataSets.includes(choices.get("data")) ? choices.get("data") : dataSets[0];
+  const picked = groups.filter((group) => ticked.has(group.id) && group.data === data);
   const members = picked.flatMap((group) => group.runs);
   const has = (key) => members.some((run) => run.columns[key]?.some((value) => value != null));
   const metrics = Object.keys(METRICS).filter(has);
   const axes = Object.keys(AXES).filter(has);
-  if (!metrics.length || !axes.length) {
-    chart.replaceChildren(element("p", { class: "muted" }, "Tick runs with logged steps to see their curves."));
-    return;
-  }
-  const metric = metrics.includes(choices.get("y")) ? choices.get("y") : metrics[0];
-  const axis = axes.includes(choices.get("x")) ? choices.get("x") : axes[0];
   const choose = (name) => (value) => {
     remember(name, value);
     drawChart();
   };
+  const chooseData = dataSets.length > 1 ? buttons("data", dataSets.map((name) => [name, shortName(name, dataSets)]), data, choose("data")) : "";
+  if (!metrics.length || !axes.length) {
+    chart.replaceChildren(chooseData, element("p", { class: "muted" }, "Tick runs with logged steps to see their curves."));
+    return;
+  }
+  const metric = metrics.includes(choices.get("y")) ? choices.get("y") : metrics[0];
+  const axis = axes.includes(choices.get("x")) ? choices.get("x") : axes[0];
   const place = element("div");
   chart.replaceChildren(
     element(
       "div",
       { class: "controls" },
+      chooseData,
       buttons("metric", metrics.map((key) => [key, METRICS[key]]), metric, choose("y")),
       buttons("x axis", axes.map((key) => [key, `over ${AXES[key].name}`]), axis, choose("x")),
     ),

@@ -56,7 +56,7 @@ function privacy() {
 
 function numbers() {
   const sender = content.clients.count ? "by server and clients" : "per replica";
-  const cards = [
+  return cards([
     ["best validation loss", formatNumber(best.validation_loss), best.step && `at step ${best.step}`],
     [verdict || "privacy spent", has("epsilon") && `ε = ${formatNumber(latest("epsilon"))}`, last.delta && `at δ = ${last.delta}`],
     ["validation accuracy", has("validation_accuracy") && percent(latest("validation_accuracy")), "last"],
@@ -68,11 +68,14 @@ function numbers() {
       last.bytes_sent_total == null ? "per device" : sender,
     ],
     ["speed", formatNumber(last[`${unit}_per_second`]), `${unit} per second`],
-  ];
+  ]);
+}
+
+function cards(rows) {
   return element(
     "div",
     { class: "cards" },
-    cards
+    rows
       .filter(([, value]) => value && value !== "–")
       .slice(0, 6)
       .map(([label, value, note]) =>
@@ -269,10 +272,54 @@ function generations() {
   );
 }
 
-function evaluation() {
-  const rows = Object.entries(content.evaluation).filter(([, value]) => typeof value !== "object");
-  if (!rows.length) return "";
-  return section("Evaluation", table(["metric", "value"], rows.map(([key, value]) => [key.replaceAll("_", " "), formatNumber(value)]), [1]));
+// Results on held-out examples --------------------------------------------------------------------
+
+function results() {
+  const all = [content.evaluation, ...content.new_files].filter((result) => result.examples != null);
+  return all.map((result, i) => {
+    const isSplit = i === 0 && result === content.evaluation;
+    const title = !isSplit ? `Results on ${result.split}` : result.split === "test" ? "Test results" : "Validation results";
+    const rows = Object.entries(result).filter(([, value]) => typeof value === "number");
+    return section(
+      title,
+      element("p", { class: "muted" }, `${result.examples.toLocaleString("en")} examples, with the model of step ${result.step}.`),
+      resultCards(result),
+      classTable(result.classification),
+      element(
+        "details",
+        {},
+        element("summary", {}, "all metrics"),
+        table(["metric", "value"], rows.map(([key, value]) => [key.replaceAll("_", " "), formatNumber(value)]), [1]),
+      ),
+    );
+  });
+}
+
+function resultCards(result) {
+  const { positive, majority } = result.classification ?? {};
+  const of = positive == null ? "mean over classes" : `of class ${positive}`;
+  const share = (value) => value != null && percent(value);
+  const baseline = result.majority_accuracy != null && `always ${majority ?? "the majority"}: ${percent(result.majority_accuracy)}`;
+  return cards([
+    ["accuracy", share(result.accuracy), baseline],
+    ["AUROC", formatNumber(result.auroc), "guessing: 0.5"],
+    ["average precision", formatNumber(result.average_precision), of],
+    ["recall", share(result.recall), of],
+    ["RMSE", formatNumber(result.rmse), `always the mean: ${formatNumber(result.baseline_rmse)}`],
+    ["R²", formatNumber(result.r2), ""],
+    ["perplexity", formatNumber(result.perplexity), ""],
+    ["loss", formatNumber(result.loss), ""],
+  ]);
+}
+
+function classTable({ classes, confusion } = {}) {
+  if (!confusion || classes.length > 20) return "";
+  const rows = classes.map(({ name, recall }, i) => [
+    name,
+    ...confusion[i].map((count, j) => (i === j ? element("b", {}, String(count)) : String(count))),
+    recall == null ? "–" : percent(recall),
+  ]);
+  return table(["true ↓  predicted →", ...classes.map(({ name }) => name), "recall"], rows, [...rows[0].keys()].slice(1));
 }
 
 function files() {
@@ -285,8 +332,9 @@ document.body.append(
     "main",
     {},
     heading(),
-    numbers(),
     privacy(),
+    results(),
+    numbers(),
     sites(),
     curves(),
     options(),
@@ -294,7 +342,6 @@ document.body.append(
     communication(),
     clients(),
     generations(),
-    evaluation(),
     content.sample && section("Sample", element("pre", {}, content.sample.trim())),
     files(),
   ),

@@ -1,0 +1,186 @@
+"""The schema as one record, and its form in JSON, which users can edit."""
+
+import json
+import math
+import types
+import typing
+from collections.abc import Iterator
+from dataclasses import MISSING, dataclass, fields, is_dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from research import formats
+from research.configuration import nearest
+from research.data.coupling import CATEGORIES, CLASSES, SCALING, Coupling
+from research.data.schema.parts import (
+    Category,
+    Classes,
+    Inputs,
+    Labels,
+    TableInputs,
+    Targets,
+    TokenInputs,
+    Values,
+)
+from research.errors import UserError
+
+
+@dataclass(frozen=True)
+class Schema:
+    """How the raw records of a data set become inputs and targets."""
+
+    inputs: Inputs | None = None
+    """None: the training data decide, or each client has its own in `by_client`."""
+    targets: Targets | None = None
+    """None: the training data decide, or the outputs of the model have no names."""
+    client_column: str = ""
+    """Column that names the client of a row."""
+    by_client: dict[str, Inputs] | None = None
+    """The inputs of each client, if clients have their own scales."""
+    legacy: bool = False
+    """Whether files are read as versions up to 0.3 read them, for a run that one of them began."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether nothing is left for the training data to decide."""
+        return all(part is not None and not part.is_open for part in (self.inputs, self.targets))
+
+    def inputs_of(self, client: str | None = None) -> Inputs:
+        """Returns the inputs of a `client`. Raises UserError if it is needed and not known."""
+        if not self.by_client:
+            assert self.inputs is not None
+            return self.inputs
+        names = list(self.by_client)
+        if client is None:
+            raise UserError(
+                "each client of this run has its own scales: name the client of these records, "
+                f"such as --client {names[0]}"
+            )
+        if client not in names:
+            raise UserError(f"this run has no scales of {client!r}: {nearest(client, names)}")
+        return self.by_client[client]
+
+    @property
+    def any_inputs(self) -> Inputs:
+        """The inputs, or those of the first client. All have the same columns and shapes."""
+        return self.inputs_of(next(iter(self.by_client or ()), None))
+
+    def parts(self) -> Iterator[Any]:
+        """Yields all parts that have an origin."""
+        for part in (self.inputs, *(self.by_client or {}).values(), self.targets):
+            if isinstance(part, TableInputs | Values):
+                yield from part.columns
+            elif part is not None and not isinstance(part, Labels):
+                yield part
+
+    def couplings(self) -> tuple[Coupling, ...]:
+        """Returns what the schema has learned from records without differential privacy."""
+        learned = {
+            {Category: CATEGORIES, Classes: CLASSES}.get(type(part), SCALING)
+            for part in self.parts()
+            if part.origin in ("inferred", "agreed") and not isinstance(part, TokenInputs)
+        }
+        return tuple(each for each in (SCALING, CATEGORIES, CLASSES) if each in learned)
+
+    # JSON -----------------------------------------------------------------------------------------
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the schema in a form for the json module."""
+        return formats.SCHEMA.numbered(_to_json(self))
+
+    def to_text(self) -> str:
+        """Returns the schema as JSON in one line."""
+        return json.dumps(self.to_json())
+
+    def write(self, path: Path) -> None:
+        """Writes the schema as a file for --data.schema."""
+        text = json.dumps(self.to_json(), indent=2, ensure_ascii=False) + "\n"
+        path.write_text(text, encoding="utf-8", errors="backslashreplace")
+
+    @classmethod
+    def from_text(cls, text: str | bytes, where: str) -> "Schema":
+        """Returns the schema in JSON. Raises UserError, with the place of the mistake."""
+        try:
+            content = formats.SCHEMA.read(json.loads(text), where)
+        except (ValueError, RecursionError) as error:
+            raise UserError(f"{where} is no schema in JSON ({error}): correct it") from None
+        return _from_json(cls, content, f"{where}: schema")
+
+    @classmethod
+    def read(cls, path: Path | str) -> "Schema":
+        """Returns the schema in a file. Raises UserError if it is missing or wrong."""
+        try:
+            content = Path(path).read_bytes()
+        except OSError as error:
+            raise UserError(
+                f"the schema {path} cannot be read ({error.strerror}): `research data CONFIG --to "
+                "FILE` writes one"
+            ) from None
+        return cls.from_text(content, str(path))
+
+
+def _to_json(value: Any) -> Any:
+    """Leaves out values that are their empty default, so that the file stays short."""
+    if is_dataclass(value):
+        content = {"kind": value.kind} if hasattr(value, "kind") else {}
+        for field in fields(value):
+            item = getattr(value, field.name)
+            if item != field.default or item:
+                content[field.name] = _to_json(item)
+        return content
+    if isinstance(value, dict):
+        return {name: _to_json(item) for name, item in value.items()}
+    return [_to_json(item) for item in value] if isinstance(value, tuple) else value
+
+
+def _from_json(annotation: Any, value: Any, where: str) -> Any:
+    """Returns `value` as the type `annotation`. Raises UserError if it has another one."""
+    is_union = typing.get_origin(annotation) in (typing.Union, types.UnionType)
+    members = typing.get_args(annotation) if is_union else (annotation,)
+    if value is None and type(None) in members:
+        return None
+    member = members[0]
+    origin, arguments = typing.get_origin(member), typing.get_args(member)
+    if is_dataclass(member) and isinstance(value, dict):
+        return _record_from_json([each for each in members if is_dataclass(each)], value, where)
+    if origin is tuple and isinstance(value, list):
+        return tuple(_from_json(arguments[0], v, f"{where}[{i}]") for i, v in enumerate(value))
+    if origin is dict and isinstance(value, dict):
+        return {key: _from_json(arguments[1], v, f"{where}.{key}") for key, v in value.items()}
+    if member is float and type(value) in (int, float):
+        if abs(value) < 1e308 and not math.isnan(value):
+            return float(value)
+    elif (origin is Literal and value in arguments) or type(value) is member:
+        return value
+    allowed = {
+        float: "a number",
+        int: "a whole number",
+        str: "a text in quotes",
+        bool: "true or false",
+        tuple: "a list",
+        Literal: " or ".join(f'"{argument}"' for argument in arguments),
+    }.get(origin or member, "an object in braces")
+    raise UserError(f"{where} is {json.dumps(value):.40}, but must be {allowed}")
+
+
+def _record_from_json(records: list[Any], content: dict[str, Any], where: str) -> Any:
+    by_kind = {getattr(record, "kind", None): record for record in records}
+    content = dict(content)
+    kind = content.pop("kind", next(iter(by_kind)) if len(records) == 1 else None)
+    if not isinstance(kind, str | None) or kind not in by_kind:
+        raise UserError(f"{where} needs a `kind`, one of: {', '.join(map(str, by_kind))}")
+    record = by_kind[kind]
+    known = {field.name: field for field in fields(record)}
+    for name in content.keys() - known.keys():
+        raise UserError(f"{where} has no field `{name}`: {nearest(name, list(known))}")
+    for name in known.keys() - content.keys():
+        if known[name].default is MISSING:
+            raise UserError(f"{where} lacks `{name}`: add it")
+    values = {
+        name: _from_json(known[name].type, value, f"{where}.{name}")
+        for name, value in content.items()
+    }
+    try:
+        return record(**values)
+    except ValueError as error:
+        raise UserError(f"{where}: {error}") from None

@@ -1,0 +1,197 @@
+"""Turns a user's table into a data set: chooses and splits the rows, and applies the schema."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from research.data.array_examples import specification_of
+from research.data.coupling import SCALING, SPLIT, Coupling
+from research.data.dataset import Dataset, LabeledArrays, NaturalClients
+from research.data.schema import Classes, Schema, TableInputs, Values
+from research.data.schema.rows import (
+    Replaced,
+    counts_text,
+    encode_rows,
+    encode_targets,
+    is_missing,
+)
+from research.data.splits import draw_splits
+from research.data.tables.inference import (
+    check_size,
+    check_texts,
+    infer_inputs,
+    infer_targets,
+    open_column,
+    open_targets,
+)
+from research.data.tables.table import Table
+from research.errors import UserError
+
+if TYPE_CHECKING:
+    from research.data.tables.config import TableFile
+
+
+class Rows(NamedTuple):
+    """The usable rows of a table, and its schema, whose scales and categories may be open."""
+
+    table: Table
+    inputs: TableInputs
+    targets: Classes | Values
+    dropped: list[str]
+    """A sentence for everything that was left out."""
+
+
+def usable_rows(table: Table, config: "TableFile", stated: Schema) -> Rows:
+    """Returns the rows that `config` keeps. Raises UserError for values that it does not allow."""
+    others = (*config.targets, config.client)
+    names = [name for name in table.columns if name not in others]
+    if config.scaling == "client" and config.inputs:  # the same order in the files of all clients
+        names = list(config.inputs)
+    columns = tuple(open_column(name, table.columns[name]) for name in names)
+    if isinstance(stated.inputs, TableInputs):
+        columns = stated.inputs.columns
+    inputs = TableInputs(columns, config.missing, config.read_options(stated).missing_values)
+    table, dropped = _without_missing_values(table, config, inputs)
+    if stated.inputs is None:
+        check_texts(table, names, config.categories)
+    targets: Any = stated.targets or open_targets(
+        table, config.targets, config.problem, config.classes
+    )
+    if isinstance(targets, Classes) and targets.is_open and config.classes:
+        targets = replace(targets, names=config.classes, origin="stated")
+    return Rows(table, inputs, targets, dropped)
+
+
+def _without_missing_values(
+    table: Table, config: "TableFile", inputs: TableInputs
+) -> tuple[Table, list[str]]:
+    required = [*config.targets, *([config.client] if config.client else [])]
+    missing = {name: table.columns[name].missing for name in required}
+    if config.missing != "fill":
+        missing |= {c.name: is_missing(table.columns[c.name], c) for c in inputs.columns}
+    incomplete = np.any(list(missing.values()), axis=0)
+    if not incomplete.any():
+        return table, []
+    counts = {name: int(rows.sum()) for name, rows in missing.items() if rows.any()}
+    if config.missing == "drop":
+        reason = f"{incomplete.sum():,} of {len(table):,} rows lack a value: {counts_text(counts)}"
+        if incomplete.all():
+            raise UserError(f"{table.file}: {reason}: use --data.missing fill, or --data.ignore")
+        return table.select(~incomplete), [f"{reason} (--data.missing drop)"]
+    name = next(iter(counts))
+    raise UserError(
+        f"{table.file}, line {table.lines[missing[name]][0]}: column `{name}` has no value "
+        f"({incomplete.sum()} of {len(table)} rows lack one): complete the table, or add "
+        f"--data.missing {'drop' if name in required else 'drop or fill'}"
+    )
+
+
+def dataset_of(rows: Rows, config: "TableFile", stated: Schema, digest: str) -> Dataset:
+    """Returns the data set of a table, with its complete schema."""
+    table, replaced = rows.table, Replaced()
+    names, owners = _clients(table, config.client)
+    splits, couplings = split_rows(table, owners, config, stated)
+    schema = Schema(client_column=config.client, legacy=stated.legacy)
+    if config.scaling == "client":
+        rows = _for_own_scales(rows, config)
+    targets = infer_targets(table, rows.targets, splits[0])
+    if config.scaling == "client" and owners is not None:
+        by_client: dict[str, Any] = {}
+        features = np.empty((len(table), len(rows.inputs.features)), np.float32)
+        is_train = np.isin(np.arange(len(table)), splits[0])
+        for name, own in zip(names, _rows_by_client(owners), strict=True):
+            by_client[name] = inputs = infer_inputs(table, rows.inputs, own[is_train[own]])
+            features[own] = encode_rows(table, inputs, own)
+        encoded = [features[split] for split in splits]
+        schema = replace(schema, targets=targets, by_client=by_client)
+    else:
+        inputs = infer_inputs(table, rows.inputs, splits[0])
+        if not stated.legacy:
+            check_size(table, inputs)
+        encoded = [encode_rows(table, inputs, split) for split in splits]
+        schema = replace(schema, inputs=inputs, targets=targets)
+    replaced.add(table, inputs)
+    labels = encode_targets(table, targets)
+    parts = [LabeledArrays(x, labels[split]) for x, split in zip(encoded, splits, strict=True)]
+    has_test = len(parts[2]) > 0
+    classes = targets.names if isinstance(targets, Classes) else None
+    clients = None
+    if owners is not None:
+        test = splits[2 if has_test else 1]
+        clients = NaturalClients(names, owners[splits[0]], owners[splits[1]], owners[test])
+    learned = schema.couplings()
+    if config.scaling == "client":
+        learned = tuple(c.within_clients() if c == SCALING else c for c in learned)
+    return Dataset(
+        name=Path(config.path).name,
+        train=parts[0],
+        validation=parts[1],
+        test=parts[2] if has_test else parts[1],
+        test_is_validation=not has_test,
+        specification=specification_of(parts[0][0], len(classes) if classes else None),
+        unit="examples",
+        tokenizer=None,
+        digest=digest,
+        columns=inputs.features,
+        labels=classes or (),
+        clients=clients,
+        couplings=(*learned, *couplings),
+        schema=schema,
+        dropped=tuple(rows.dropped),
+        notes=(*table.notes, *replaced.sentences()),
+    )
+
+
+def _clients(table: Table, column: str) -> tuple[tuple[str, ...], np.ndarray | None]:
+    """Returns the names of the clients in alphabetical order, and the number of each row's."""
+    if not column:
+        return (), None
+    texts = table.columns[column].as_text().values
+    numbers = {name: number for number, name in enumerate(sorted(set(texts)))}
+    return tuple(numbers), np.fromiter(map(numbers.__getitem__, texts), np.int64, len(texts))
+
+
+def _rows_by_client(owners: np.ndarray) -> list[np.ndarray]:
+    return np.split(np.argsort(owners, kind="stable"), np.cumsum(np.bincount(owners))[:-1])
+
+
+def split_rows(
+    table: Table, owners: np.ndarray | None, config: "TableFile", stated: Schema
+) -> tuple[list[np.ndarray], tuple[Coupling, ...]]:
+    """Returns the training, validation and test rows, and how the split couples them.
+
+    Clients that could be sites of a federation split their own rows, as those sites would.
+    """
+    shares = config.validation, config.test
+    if config.scaling != "client" and not (stated.is_complete and owners is not None):
+        return draw_splits(len(table), owners, *shares), (SPLIT,)
+    groups = [np.arange(len(table))] if owners is None else _rows_by_client(owners)
+    by_client = [[own[split] for split in draw_splits(len(own), None, *shares)] for own in groups]
+    splits = [np.concatenate(split) for split in zip(*by_client, strict=True)]
+    return splits, (SPLIT.within_clients(),)
+
+
+def _for_own_scales(rows: Rows, config: "TableFile") -> Rows:
+    """Returns `rows` for clients with their own scales. Numbers to predict keep their unit.
+
+    Raises UserError for open categories, because other clients may have other texts.
+    """
+    config.check_own_scales()
+    for column in rows.inputs.columns:
+        if column.is_open and rows.table.columns[column.name].is_text:
+            raise UserError(
+                f"{rows.table.file}: column `{column.name}` has texts, and with --data.scaling "
+                "client nobody knows those of all clients: state them with --data.schema, or "
+                "leave it out of --data.inputs"
+            )
+    return rows._replace(targets=in_own_unit(rows.targets))
+
+
+def in_own_unit(targets: Classes | Values) -> Classes | Values:
+    """Returns `targets`, whose values are not scaled unless their scale is stated."""
+    if isinstance(targets, Classes):
+        return targets
+    columns = (replace(c, mean=0.0, deviation=1.0) if c.is_open else c for c in targets.columns)
+    return Values(tuple(columns))
