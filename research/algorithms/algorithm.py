@@ -21,6 +21,7 @@ import optax
 
 from research.algorithms.functions import Functions, State
 from research.data import Batches, Dataset, Source, evaluated_examples, evaluation_batches
+from research.data.labels import check_labels
 from research.data.source import read_rows
 from research.errors import UserError
 from research.evaluation.totals import Sums, evaluate, sums_of
@@ -163,7 +164,14 @@ class Training:
         for step, rows in enumerate(
             self.batches.iterate(start, self.batch_layout.local_rows), start
         ):
-            yield self.batch_layout.place(rows) | self.functions.extra_inputs(step)
+            yield self.batch_layout.place(self._checked(rows)) | self.functions.extra_inputs(step)
+
+    def _checked(self, rows: dict[str, Any]) -> dict[str, Any]:
+        """Returns `rows`. Raises UserError for a label that is no class."""
+        loss, specification = self.setup.loss, self.data.specification
+        if isinstance(loss, CrossEntropy) and specification.predicts_classes:
+            check_labels(rows["targets"], specification.classes, loss.ignore, "an example")
+        return rows
 
     def abstract_batch(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and shardings of a step's batch and extra inputs."""
@@ -255,7 +263,8 @@ class Training:
         limit *= self.evaluation_layout.count // layout.count
         chosen = evaluated_examples(len(source), layout.count, limit)
         whole, rest = divmod(len(chosen), layout.count)
-        batches = evaluation_batches(source, layout.count, layout.local_rows, limit)
+        parts = evaluation_batches(source, layout.count, layout.local_rows, limit)
+        batches = map(self._checked, parts)
         if not (rest and self.setup.loss.needs_whole_batch):
             yield from map(layout.place, batches)
             return

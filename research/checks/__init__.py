@@ -11,19 +11,26 @@ from research.checks.communication import step_sends_what_it_needs
 from research.checks.data import data_are_equal_at_each_start, data_are_sound
 from research.checks.loss import loss_is_a_sum
 from research.checks.meshes import losses_are_equal_on_all_meshes
-from research.checks.model import evaluation_is_fixed, examples_are_independent, seed_decides
+from research.checks.model import (
+    evaluation_is_fixed,
+    examples_are_independent,
+    flags_are_known,
+    seed_decides,
+)
 from research.checks.privacy import examples_have_bounded_influence
 from research.checks.resume import resuming_changes_nothing
 from research.checks.topology import check_topology
 from research.checks.trial import Trial
 from research.experiment import Experiment
 from research.parallel.saying import log
+from research.runs.inferred import print_inferred
 
 Check = Callable[[Trial], Iterator[str]]
 
 CHECKS: dict[str, Check] = {
     "data are equal at each start": data_are_equal_at_each_start,
     "data are sound": data_are_sound,
+    "the model knows when it trains": flags_are_known,
     "the loss is a sum": loss_is_a_sum,
     "the seed decides all random numbers": seed_decides,
     "evaluation has no random numbers": evaluation_is_fixed,
@@ -50,6 +57,7 @@ def check_experiment(experiment: Experiment) -> list[str]:
     cannot be trained.
     """
     trial = Trial(experiment)
+    print_inferred(trial.alone)
     problems: list[str] = []
     for name, check in CHECKS.items():
         log(f"{name} ...")

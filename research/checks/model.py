@@ -6,10 +6,20 @@ import jax
 import numpy as np
 
 from research.checks.trial import Trial, first_steps, same_bits
+from research.errors import UserError
 from research.experiment import MeshConfig
 from research.json_settings import is_shipped
+from research.learner.findings import check_flags
 
 TOLERANCE = 1e-3
+
+
+def flags_are_known(trial: Trial) -> Iterator[str]:
+    """Every flag that switches dropout or BatchNorm gets a value."""
+    try:
+        check_flags(trial.alone.training.functions.single)
+    except UserError as error:
+        yield str(error)
 
 
 def seed_decides(trial: Trial) -> Iterator[str]:

@@ -170,15 +170,10 @@ def num_classes(train: np.ndarray, *others: np.ndarray) -> int:
     """Returns the number of classes, which is the largest one plus 1.
 
     `train` and `others` have the targets of the splits, whole numbers `[examples, ...]`. Raises
-    UserError for classes below 0, and for more classes than training examples.
+    UserError for more classes than training examples. The loss decides what labels below 0 mean.
     """
     fix = "np.unique(targets, return_inverse=True)[1] numbers them"
-    if (lowest := min(targets.min() for targets in (train, *others))) < 0:
-        raise UserError(
-            f"the targets have the class {lowest}, but classes are numbered from 0: {fix}, and "
-            "floats are values to predict"
-        )
-    classes = int(max(targets.max() for targets in (train, *others))) + 1
+    classes = max(int(max(targets.max() for targets in (train, *others))), 0) + 1
     if train.ndim == 1 and classes > max(len(train), 2):
         raise UserError(
             f"the targets are whole numbers up to {classes - 1}, which would be {classes} classes "

@@ -46,16 +46,6 @@ def _check_examples(data: Dataset, examples: Example, where: str) -> None:
             f"{where} has {describe_arrays(example)}, but the specification of the data set has "
             f"{describe_arrays(expected)}: correct one of them"
         )
-    if data.specification.predicts_classes:
-        targets, classes = examples["targets"], data.specification.classes
-        is_wrong = (targets < 0) | (targets >= classes)
-        if data.specification.ignored is not None:
-            is_wrong &= targets != data.specification.ignored
-        if wrong := sorted(set(targets[is_wrong].flat)):
-            raise UserError(
-                f"{where} has the class {wrong[0]}, but there are {classes} classes, numbered from "
-                f"0: use 0 to {classes - 1}, or another number of classes"
-            )
 
 
 def _form(example: Any) -> dict[str, tuple[tuple[int, ...], bool]]:

@@ -1,6 +1,7 @@
 """A data set of a user's own examples, from arrays or from a sequence."""
 
 import hashlib
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from research.data.array_examples import (
 )
 from research.data.coupling import CLASSES, SCALING, SPLIT
 from research.data.dataset import SPLITS, Dataset, LabeledArrays
+from research.data.labels import USUALLY_IGNORED
 from research.data.sequence_examples import sample
 from research.data.source import Example
 from research.data.splits import split_examples
@@ -40,7 +42,8 @@ def own_dataset(
     of the training examples. `clients` has the client of each training example.
 
     Whole numbers in y are classes, floats are values to predict, and booleans are several labels.
-    `classes` is the number of classes (None: the largest one plus 1).
+    `classes` is the number of classes (None: the largest one plus 1). Targets with the label -100
+    do not count.
 
     If x is an array of bytes, such as the pixels of images, it is standardized: minus the mean, and
     divided by the standard deviation, of the training examples.
@@ -70,6 +73,9 @@ def own_dataset(
     elif classes is None:
         classes = num_classes(*(source.targets for source in sources))
         couplings.append(CLASSES)
+    specification = specification_of(example, classes)
+    if classes is not None and any((part["targets"] == USUALLY_IGNORED).any() for part in known):
+        specification = replace(specification, ignored=USUALLY_IGNORED)
     digest = hashlib.sha256(str([len(source) for source in sources]).encode())
     for part in known:
         digest.update(digest_of(part).encode())
@@ -78,7 +84,7 @@ def own_dataset(
         train=sources[0],
         validation=sources[1],
         test=sources[-1],
-        specification=specification_of(example, classes),
+        specification=specification,
         unit="tokens" if _is_text(example) else "examples",
         tokenizer=None,
         digest=digest.hexdigest(),

@@ -109,7 +109,9 @@ class FunctionLoss(Loss):
         return jax.vmap(of_one)(jnp.arange(len(jax.tree.leaves(batch)[0])), outputs, batch)
 
     def _call(self, outputs: Any, batch: Batch, row: Any = 0) -> Totals:
-        weights = batch.get("weights", jnp.ones(len(jax.tree.leaves(batch)[0]), jnp.float32))
+        weights = batch.get("weights")
+        if weights is None and self.takes_weights:
+            weights = jnp.ones(len(jax.tree.leaves(batch)[0]), jnp.float32)
         batch = {name: leaf for name, leaf in batch.items() if name != "weights"}
         arguments = self._arguments(row)
         if self._name_of_weights is None:

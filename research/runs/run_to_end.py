@@ -28,6 +28,7 @@ from research.parallel.supervision import (
 )
 from research.plots.run_pictures import draw_data
 from research.runs.guarantee import report_guarantee
+from research.runs.inferred import print_inferred
 from research.runs.initial_state import initial_state
 from research.runs.pages.run_page import RunPage
 from research.runs.pages.step_file import record_step
@@ -224,6 +225,7 @@ def _print_introduction(run_setup: RunSetup) -> None:
         data=describe_data(run_setup.data),
         devices=devices,
     )
+    print_inferred(run_setup)
     if details := run_setup.training.summary():
         log(details)
 

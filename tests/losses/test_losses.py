@@ -16,10 +16,9 @@ from research.losses import (
     FunctionLoss,
     Loss,
     SquaredError,
-    Totals,
+    examination,
 )
 from research.losses.fit import fitting_loss
-from research.losses.function import examined
 from research.models.specification import ArrayType, Specification
 from tests.own_models.prices import Layers
 
@@ -104,6 +103,11 @@ def centered(outputs: Any, batch: Any) -> Any:
     return ((outputs - outputs.mean(0)) ** 2).sum(), len(outputs), {}
 
 
+def examined(function, outputs, batch):
+    outputs, batch = jax.tree.map(lambda leaf: leaf[: examination.ROWS], (outputs, batch))
+    return examination.examined(FunctionLoss(function), outputs, batch, {}, is_stated=False)
+
+
 def test_padding_is_left_out_of_a_function_that_does_not_know_it() -> None:
     loss = examined(absolute, OUTPUTS, {"targets": NUMBERS})
     assert not loss.compares_examples and examined(centered, OUTPUTS, {}).compares_examples
@@ -113,10 +117,25 @@ def test_padding_is_left_out_of_a_function_that_does_not_know_it() -> None:
     assert totals.targets == 12 and totals.metrics["high"] == (OUTPUTS[:4] > 1).sum()
 
 
-def test_a_batch_with_padding_does_not_count_if_examples_are_compared() -> None:
+@pytest.mark.parametrize(
+    "term", [jnp.log, lambda p: jnp.log(p - p**2), lambda z: jnp.log(-z), jnp.arccosh], ids=range(4)
+)
+def test_a_narrow_domain_does_not_hide_whether_a_function_is_a_sum(term) -> None:
+    def single(outputs, batch):
+        return term(outputs).sum(), len(outputs), {}
+
+    def compared(outputs, batch):
+        return centered(term(outputs), batch)
+
+    assert not examined(single, OUTPUTS, {}).compares_examples
+    assert examined(compared, OUTPUTS, {}).compares_examples
+
+
+def test_own_examples_replace_padding_if_examples_are_compared() -> None:
     loss = examined(centered, OUTPUTS, {})
-    incomplete = loss.totals(OUTPUTS, {"weights": np.array([1, 1, 1, 1, 1, 0], np.float32)})
-    assert incomplete == Totals(0, {}, 0)
+    half = loss.totals(OUTPUTS, {"weights": np.array([0, 1, 0, 1, 1, 0], np.float32)})
+    expected = centered(OUTPUTS[[1, 3, 4]], {})
+    assert (half.loss, half.targets) == pytest.approx(expected[:2], rel=1e-5)
     with pytest.raises(UserError, match="centered compares the examples of a batch"):
         loss.totals_of_each(OUTPUTS, {})
 
@@ -125,7 +144,7 @@ def test_a_batch_with_padding_does_not_count_if_examples_are_compared() -> None:
     ("function", "sentence"),
     [
         (lambda outputs, batch: outputs.sum(), r"must return \(sum, count, metrics\)"),
-        (lambda outputs, batch: (outputs, 1, {}), r"returns an array \(6, 3\) as sum: add it up"),
+        (lambda outputs, batch: (outputs, 1, {}), r"returns an array \(5, 3\) as sum: add it up"),
         (lambda outputs, batch: (0, 1, {"loss": 0}), "has a metric `loss`: give it another name"),
         (lambda outputs, batch: batch["label"], "fails for outputs .* KeyError: 'label'"),
     ],

@@ -6,6 +6,7 @@ collects these sums.
 """
 
 from collections.abc import Callable
+from functools import reduce
 from typing import Any, NamedTuple
 
 import jax
@@ -64,7 +65,8 @@ class EnsembleFunctions(Functions):
                 "losses but no predictions: use --mesh.stage 1"
             )
         super().__init__(single)
-        if not self.classifies and len(outputs := jax.tree.leaves(single.outputs())) > 1:
+        # Embeddings of different members have nothing in common, and their mean has no meaning.
+        if single.loss.compares_examples and len(outputs := jax.tree.leaves(single.outputs())) > 1:
             raise UserError(
                 f"an ensemble combines the outputs of its members, but this model has "
                 f"{len(outputs)} outputs: return one array, or choose another --algorithm"
@@ -114,15 +116,18 @@ class EnsembleFunctions(Functions):
         outputs = self._combine(state, batch | {"keys": keys})
         return self.single.loss.of_model(module, keys).totals(outputs, arranged(module, batch))
 
-    def _combine(self, state: Any, batch: Batch) -> jax.Array:
+    def _combine(self, state: Any, batch: Batch) -> Tree:
         """Returns the combined predictions [batch, ...] of all active members."""
         combination, (shared, members) = self._combination, self._split(state)
 
-        def on_device(batch: Batch, shared: Tree, members: Member) -> jax.Array:
-            def add(total: jax.Array | None, member: Member) -> tuple[jax.Array, None]:
-                term = combination.term(self._predictions(batch, shared, member))
-                term = jnp.where(member.frozen_at == ACTIVE, term, combination.zero)
-                return term if total is None else combination.add(total, term), None
+        def on_device(batch: Batch, shared: Tree, members: Member) -> Tree:
+            def add(total: Tree, member: Member) -> tuple[Tree, None]:
+                def term(predictions: jax.Array) -> jax.Array:
+                    is_active = member.frozen_at == ACTIVE
+                    return jnp.where(is_active, combination.term(predictions), combination.zero)
+
+                terms = jax.tree.map(term, self._predictions(batch, shared, member))
+                return terms if total is None else jax.tree.map(combination.add, total, terms), None
 
             total, _ = add(None, replica_at(members, 0))
             if self._schedule == "unroll":
@@ -132,11 +137,11 @@ class EnsembleFunctions(Functions):
                 others = jax.tree.map(lambda leaf: leaf[1:], members)
                 with convolutions_as_products():
                     total, _ = jax.lax.scan(add, total, others)
+            return jax.tree.map(finish, total)
+
+        def finish(total: jax.Array) -> jax.Array:
             totals = Replicas(self.replicas.devices).gather(total, self._spec(total))
-            total = totals[0]
-            for other in totals[1:]:
-                total = combination.add(total, other)
-            return combination.finish(total)
+            return combination.finish(reduce(combination.add, totals))
 
         return self._on_devices(on_device, batch, shared, out_specs=P())(members)
 

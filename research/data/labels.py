@@ -1,0 +1,39 @@
+"""Checks class labels. One outside of the classes would train and score in silence."""
+
+from typing import Any
+
+import numpy as np
+
+from research.data.array_examples import ArrayExamples
+from research.data.dataset import SPLITS, Dataset, LabeledArrays
+from research.data.sequence_examples import sample
+from research.errors import UserError
+
+USUALLY_IGNORED = -100
+"""The label of targets that do not count in PyTorch and in Hugging Face's data sets."""
+
+
+def check_labels(labels: np.ndarray, classes: int, ignored: int | None, where: str) -> None:
+    """Raises UserError for a label that is neither one of the `classes` nor `ignored`."""
+    if not labels.size or (labels.min() >= 0 and labels.max() < classes):
+        return
+    wrong = labels[((labels < 0) | (labels >= classes)) & (labels != ignored)]
+    if wrong.size:
+        raise UserError(
+            f"{where} has the class {wrong[0]}, but there are {classes} classes, numbered from 0: "
+            f"use 0 to {classes - 1} or another number of classes, or leave these targets out with "
+            f"--loss cross-entropy --loss.ignore {wrong[0]}"
+        )
+
+
+def known_labels(source: Any) -> np.ndarray:
+    """Returns all labels of a source in memory, and those of a sample of any other source."""
+    is_in_memory = isinstance(source, LabeledArrays | ArrayExamples)
+    return np.asarray(source.targets if is_in_memory else sample(source)["targets"])
+
+
+def check_splits(data: Dataset, ignored: int | None) -> None:
+    """Checks the `known_labels` of all splits. Training checks the others when it reads them."""
+    for split in SPLITS:
+        labels = known_labels(getattr(data, split))
+        check_labels(labels, data.specification.classes, ignored, f"an example of {split}")

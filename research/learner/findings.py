@@ -1,0 +1,130 @@
+"""What a learner has inferred about a user's module and loss, in words."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+
+from research.errors import UserError
+from research.learner.learner import Learner
+from research.learner.state import Tree
+from research.learner.traits import Traits, traits_of
+from research.losses import CrossEntropy, FunctionLoss
+from research.models import modes
+from research.models.packing import inputs_of
+from research.optimizers.groups import name_of
+
+LISTED = 3
+"""Number of paths that a line names."""
+
+
+def findings(learner: Learner) -> dict[str, str]:
+    """Returns a line for each kind of inferred fact, by its name. Built-in models have few."""
+    lines = {
+        "call": "" if learner.structure.is_model else _call(learner),
+        "eval mode": _listed(modes.layers_that_never_train(learner._shapes), "layers"),
+        "frozen": _parameters(learner, learner.fixed),
+        "precision": _precision(learner),
+        "loss": _loss(learner),
+    }
+    if learner.structure.is_model:
+        del lines["eval mode"]  # it passes the mode to its layers
+    return {name: line for name, line in lines.items() if line}
+
+
+def check_flags(learner: Learner) -> None:
+    """Raises UserError for a flag of `__call__` that nothing sets, if it switches random numbers
+    or the update of statistics. Training or evaluation would otherwise have the wrong mode."""
+    if learner.structure.is_model:
+        return
+    for name, default in _unset(learner).items():
+        if not isinstance(default, bool):
+            continue
+        first, second = (_traits_with(learner, name, value) for value in (default, not default))
+        if first and second and (first.draws, first.changes) != (second.draws, second.changes):
+            raise UserError(
+                f"the flag `{name}` of {modes.name_of(learner._shapes)}.__call__ switches random "
+                f"numbers or statistics, and its meaning is not known: {modes.how_to_state(name)}"
+            )
+
+
+def _traits_with(learner: Learner, name: str, value: bool) -> Traits | None:
+    """Returns what the module does in training with this flag, or None if it fails with it."""
+
+    def module(parameters: Tree, buffers: Tree) -> Any:
+        module = learner.module(parameters, buffers)
+        return modes.with_modes(module, {**dict(modes.stated_modes(module).training), name: value})
+
+    batch = learner.specification.batch(2)
+    try:
+        return traits_of(module, learner.abstract_state, learner.frozen, batch, with_dropout=True)
+    except Exception:  # such as `decode=True` without a cache: no mode of training
+        return None
+
+
+def _inputs(learner: Learner) -> Any:
+    return inputs_of(learner._shapes, learner.specification.batch(2))
+
+
+def _unset(learner: Learner) -> dict[str, Any]:
+    """Returns the defaults of the parameters of `__call__` that get no argument."""
+    module, inputs = learner._shapes, _inputs(learner)
+    given = {"rngs", *modes.KEYS}
+    given.update(*(modes.mode_arguments(module, inputs, train) for train in (True, False)))
+    parameters = modes.further_parameters(module, inputs)
+    return {name: each.default for name, each in parameters.items() if name not in given}
+
+
+def _call(learner: Learner) -> str:
+    module, inputs = learner._shapes, _inputs(learner)
+
+    def written(arguments: dict[str, Any]) -> str:
+        return ", ".join(f"{name}={value!r}" for name, value in arguments.items())
+
+    parts = [
+        f"{written(arguments)} in {mode}"
+        for mode, train in (("training", True), ("evaluation", False))
+        if (arguments := modes.mode_arguments(module, inputs, train))
+    ] or ["train() and eval() switch its layers"]
+    names = modes.further_parameters(module, inputs)
+    if random := [name for name in names if name in ("rngs", *modes.KEYS)]:
+        parts.append(f"random numbers in {', '.join(random)}")
+    if unset := _unset(learner):
+        parts.append(f"always {written(unset)}")
+    return f"{modes.name_of(module)}: {'; '.join(parts)}"
+
+
+def _parameters(learner: Learner, chosen: Tree) -> str:
+    leaves = jax.tree_util.tree_leaves_with_path(learner.abstract_state.parameters)
+    leaves = [
+        leaf for leaf, is_chosen in zip(leaves, jax.tree.leaves(chosen), strict=True) if is_chosen
+    ]
+    size = sum(leaf.size for _, leaf in leaves)
+    paths = _listed([name_of(path) for path, _ in leaves], "arrays")
+    return paths and f"{size:,} parameters: {paths}"
+
+
+def _precision(learner: Learner) -> str:
+    types = sorted({dtype.name for dtype in learner.structure.rounded.values()})
+    if not types:
+        return ""
+    return f"parameters in {' and '.join(types)}, with float32 copies for the optimizer"
+
+
+def _loss(learner: Learner) -> str:
+    loss = learner.loss
+    if isinstance(loss, CrossEntropy) and loss.ignore is not None:
+        return f"targets with the label {loss.ignore} do not count"
+    if not isinstance(loss, FunctionLoss):
+        return ""
+    if not loss.needs_whole_batch:
+        return f"{loss.name} is a sum over single examples"
+    reason = "compares examples" if loss.compares_examples else "uses outputs of the whole batch"
+    if loss.takes_weights:
+        return f"{loss.name} {reason}, and gets their weights"
+    return f"{loss.name} {reason}: a short training batch repeats its examples, with less weight"
+
+
+def _listed(paths: Sequence[str], noun: str) -> str:
+    others = f" and {len(paths) - LISTED} more {noun}" if len(paths) > LISTED else ""
+    return ", ".join(paths[:LISTED]) + others

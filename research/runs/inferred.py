@@ -1,0 +1,10 @@
+"""Prints what a run has inferred about its model, its loss and its optimizer."""
+
+from research.learner.findings import findings
+from research.runs.setup import RunSetup
+from research.runs.summary import print_facts
+
+
+def print_inferred(run_setup: RunSetup) -> None:
+    """Prints a line for each fact that no setting states."""
+    print_facts(**findings(run_setup.training.functions.single))

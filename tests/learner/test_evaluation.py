@@ -1,0 +1,57 @@
+"""An evaluation gives the same sums in any number of parts, and fits where training fits."""
+
+from dataclasses import replace
+
+import jax
+import numpy as np
+import pytest
+
+from research import SGD, MeshConfig, TransformerConfig
+from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, FedAvg, Synchronous
+from research.data import IID
+
+TEXT = np.random.default_rng(0).integers(0, 2000, (40, 33))
+TOKENS = TEXT[:, :-1], TEXT[:, 1:]
+MODEL = TransformerConfig(layers=1, width=8, heads=2, max_logits=40_000)
+FAMILIES = {
+    "synchronous": Synchronous(),
+    "replicated": DiLoCo(replicas=4),
+    "asynchronous": AsyncSGD(),
+    "federated": FedAvg(IID(num_clients=2), clients_per_round=2),
+    "private": DPSGD(noise_multiplier=2.0, microbatch=2),
+    "ensemble": DeepEnsemble(members=2),
+}
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_an_evaluation_needs_no_more_memory_than_a_step(family, fit):
+    optimizer = SGD(microbatches=1 if family == "private" else 2)
+    run = fit(MODEL, TOKENS, batch=16, steps=0, algorithm=FAMILIES[family], optimizer=optimizer)
+    training, functions = run.training, run.training.functions
+
+    def memory(lowered):
+        return lowered.compile().memory_analysis().temp_size_in_bytes
+
+    with jax.set_mesh(run.setup.mesh):
+        batch = next(training.evaluation_batches(run.setup.data.validation))
+        evaluate = functions.evaluate_each or functions.evaluate
+        assert memory(evaluate.lower(functions.abstract_state, batch)) <= memory(training.lower())
+
+
+@pytest.mark.parametrize("mesh", [MeshConfig(), MeshConfig(data=2, context=2, tensor=2)], ids=str)
+def test_chunks_give_the_sums_of_each_example(mesh, fit):
+    def sums(model):
+        run = fit(model, TOKENS, steps=0, mesh=mesh)
+        with jax.set_mesh(run.setup.mesh):
+            state = run.training.functions.init()
+            return run.training.sums_of_examples(state, run.setup.data.validation)[0]
+
+    chunked, whole = sums(MODEL), sums(replace(MODEL, max_logits=10**9))
+    for name, expected in whole.items():
+        assert chunked[name] == pytest.approx(expected, rel=1e-5)
+
+
+def test_a_limit_counts_whole_batches(fit):
+    run = fit(MODEL, TOKENS, batch=8, steps=0, optimizer=SGD(microbatches=4))
+    batches = list(run.training.evaluation_batches(run.setup.data.validation, limit=2))
+    assert [len(batch["inputs"]) for batch in batches] == [2] * 8
