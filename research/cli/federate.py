@@ -1,8 +1,9 @@
 """`research federate`: trains across owners, each of whom keeps the data."""
 
+from research.cli import membership
 from research.cli.launch import SECONDS
-from research.cli.options import Parser, number, override, path
-from research.configuration import PositiveInt, nearest
+from research.cli.options import Parser, override, path
+from research.configuration import nearest
 from research.errors import UserError
 
 WORDS = {
@@ -11,6 +12,12 @@ WORDS = {
     "join": "FOLDER --data FILE",
     "status": "FOLDER",
     "verify": "FOLDER",
+    "show": "FOLDER",
+    "request": "NAME --to FOLDER",
+    "accept": "FOLDER RECEIVED",
+    "add": "FOLDER --site NAME",
+    "revoke": "FOLDER --site NAME",
+    "renew": "FOLDER",
 }
 """The commands after `research federate`, with their arguments."""
 
@@ -37,6 +44,12 @@ def federate(command: str, parser: Parser, rest: list[str]) -> int:
         "join": _join,
         "status": _status,
         "verify": _verify,
+        "show": membership.show,
+        "request": membership.request,
+        "accept": membership.accept,
+        "add": membership.add,
+        "revoke": membership.revoke,
+        "renew": membership.renew,
     }
     return commands[word](parser, others)
 
@@ -52,24 +65,35 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
         metavar="HOST:PORT",
         help=f"where the sites reach the server (localhost:{PORT})",
     )
+    membership.add_days(parser)
     parser.add_argument(
-        "--days",
-        type=number(PositiveInt),
-        default=365,
-        help="time for which the certificates are valid (days; 365)",
+        "--requests",
+        nargs="+",
+        type=path,
+        default=[],
+        metavar="FILE",
+        help="request.json of each site that has made its own keys",
     )
     options, fields = parser.parse_known_args(rest)
+    from research.deployment.federation.agreement import has_public_seed
     from research.deployment.federation.deployable import federated
     from research.deployment.federation.folders import prepare
+    from research.deployment.federation.keys import read_request
     from research.deployment.federation.secure_sums import secure_stage
     from research.experiment import Experiment
 
     experiment = override(Experiment.load(options.config), fields, parser.prog)
-    server, *sites = prepare(experiment, options.sites, options.to, options.address, options.days)
+    requests = [read_request(file) for file in options.requests]
+    server, *sites = prepare(
+        experiment, options.sites, options.to, options.address, options.days, requests
+    )
     print(f"server      research federate server {server}")
     for site in sites:
-        print(f"{site.name:<10}  research federate join {site} --data FILE")
+        membership.print_next_step(site, [each for each in requests if each.name == site.name])
     print("Send each folder only to its owner, in a way that nobody else can read: it has a key.")
+    print(f"Keep {options.to / 'authority'} away from the server: its key adds and revokes sites.")
+    if has_public_seed(experiment):
+        print("warning: every owner gets --algorithm.privacy.seed, so this run protects nobody.")
     if options.address.startswith("localhost:"):
         print(f"Only this machine reaches {options.address}: set --address if sites are elsewhere.")
     if secure_stage(federated(experiment)) is None:
@@ -133,6 +157,7 @@ def _join(parser: Parser, rest: list[str]) -> int:
         metavar="FILE.py:NAME",
         help="your own function for the local steps, for example with PyTorch",
     )
+    membership.add_policy(parser)
     parser.add_argument("--address", metavar="HOST:PORT", help="address of the server, if it moved")
     parser.add_argument(
         "--give-up-seconds",
@@ -148,7 +173,7 @@ def _join(parser: Parser, rest: list[str]) -> int:
     from research.deployment.federation.join import join
 
     folder = FederationFolder.read(options.folder, False).at(options.address)
-    join(folder, options.data, options.give_up_seconds, options.trainer)
+    join(folder, options.data, options.give_up_seconds, options.trainer, options.policy)
     return 0
 
 

@@ -1,15 +1,15 @@
 """Keys and certificates of a federation.
 
-`issue` makes an authority for one federation, which signs a certificate for the server and one for
-every site. Then it forgets the authority's key, so nobody can add a site later. The name in a
-certificate is the identity of its owner.
+Each federation has an `Authority`, which signs a certificate for the server and one for every site.
+The name in a certificate is the identity of its owner.
 """
 
 import datetime
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -18,6 +18,11 @@ from research.errors import UserError
 
 SERVER = "server"
 """Name of the server in its certificate. The address of the server is not in it, and may change."""
+MAX_DAYS = 36_500
+"""Time for which the certificate of an authority is valid."""
+WARNING_DAYS = 30
+"""Time before the end of a certificate from which `status` shows it."""
+PEM, ECDSA = serialization.Encoding.PEM, ec.ECDSA(hashes.SHA256())
 
 
 class Identity(NamedTuple):
@@ -43,62 +48,131 @@ class Identity(NamedTuple):
         if not start <= now <= end:
             raise UserError(
                 f"the certificate of {self.name} is valid from {start:%d %B %Y} to {end:%d %B %Y}, "
-                f"and this machine's clock says {now:%d %B %Y}: correct the clock, or make new "
-                "folders with `research federate prepare`"
+                f"and this machine's clock says {now:%d %B %Y}: correct the clock, or let the "
+                "coordinator run `research federate renew`, and `accept` the new members.json"
             )
+
+    def check_origin(self) -> None:
+        """Raises UserError if the certificate is of another authority, or for another key."""
+        certificate = x509.load_pem_x509_certificate(self.certificate)
+        try:
+            certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(self.authority))
+        except (InvalidSignature, ValueError, TypeError):
+            raise UserError(
+                f"the certificate of {self.name} is of another federation than authority.pem: use "
+                "the files that the coordinator of this federation has sent"
+            ) from None
+        if certificate.public_key() != load_key(self.key).public_key():
+            raise UserError(
+                f"the certificate of {self.name} is for another key than key.pem: use the folder "
+                "with the key for which the coordinator has signed it"
+            )
+
+
+class Authority(NamedTuple):
+    """Key and certificate of whoever decides who belongs to a federation, in PEM format."""
+
+    key: bytes
+    certificate: bytes
+
+    @classmethod
+    def create(cls, start: datetime.datetime | None = None) -> "Authority":
+        """Returns a new authority."""
+        key = new_key()
+        public, limit = load_key(key).public_key(), x509.BasicConstraints(True, 0)
+        return cls(key, _certificate("federation", public, key, MAX_DAYS, start, [limit]))
+
+    def certify(
+        self, name: str, public_key: Any, days: int, start: datetime.datetime | None = None
+    ) -> bytes:
+        """Returns the certificate of a site or of the server, valid for some `days`."""
+        if days > MAX_DAYS:
+            raise UserError(f"--days must be at most {MAX_DAYS}, but is {days}: use fewer")
+        usage, alias = ExtendedKeyUsageOID.SERVER_AUTH, x509.DNSName(SERVER)
+        uri = x509.UniformResourceIdentifier(f"site:{name}")
+        extensions = [
+            x509.BasicConstraints(False, None),
+            x509.ExtendedKeyUsage([usage if name == SERVER else ExtendedKeyUsageOID.CLIENT_AUTH]),
+            x509.SubjectAlternativeName([alias if name == SERVER else uri]),
+        ]
+        return _certificate(name, public_key, self.key, days, start, extensions)
+
+    def sign(self, text: bytes) -> bytes:
+        """Returns the signature of a text."""
+        return load_key(self.key).sign(text, ECDSA)
 
 
 def issue(
     names: Sequence[str], days: int, start: datetime.datetime | None = None
 ) -> tuple[Identity, dict[str, Identity]]:
-    """Returns the identities of the server and of the sites `names`, valid for some `days`."""
+    """Returns the identities of a server and of the sites `names`, with a new authority."""
+    authority = Authority.create(start)
+
+    def identity(name: str) -> Identity:
+        key = new_key()
+        certificate = authority.certify(name, load_key(key).public_key(), days, start)
+        return Identity(key, certificate, authority.certificate)
+
+    return identity(SERVER), {name: identity(name) for name in names}
+
+
+def new_key() -> bytes:
+    """Returns a new private key, in PEM format."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    return key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+
+def load_key(key: bytes) -> ec.EllipticCurvePrivateKey:
+    """Returns the private key in a text of `new_key`. Raises ValueError for any other text."""
+    loaded = serialization.load_pem_private_key(key, None)
+    if not isinstance(loaded, ec.EllipticCurvePrivateKey):
+        raise ValueError("it is another kind of key")
+    return loaded
+
+
+def public_key_in(certificate: bytes) -> Any:
+    """Returns the public key of the owner of a certificate."""
+    return x509.load_pem_x509_certificate(certificate).public_key()
+
+
+def is_signed_by(certificate: bytes, signature: bytes, text: bytes) -> bool:
+    """Returns whether the owner of a certificate has signed a text."""
+    try:
+        public_key_in(certificate).verify(signature, text, ECDSA)
+    except InvalidSignature:
+        return False
+    return True
+
+
+def days_left(certificate: bytes) -> float:
+    """Returns the time until a certificate expires (days), which is negative afterwards."""
+    end = x509.load_pem_x509_certificate(certificate).not_valid_after_utc
+    return (end.timestamp() - datetime.datetime.now(datetime.UTC).timestamp()) / 86_400
+
+
+def subject(name: str) -> x509.Name:
+    """Returns the name as certificates and requests have it."""
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+
+
+def _certificate(
+    name: str,
+    public_key: Any,
+    authority_key: bytes,
+    days: int,
+    start: datetime.datetime | None,
+    extensions: Sequence[x509.ExtensionType],
+) -> bytes:
     start = start or datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=1)
-    end = start + datetime.timedelta(days=days, hours=1)
-    authority_key = ec.generate_private_key(ec.SECP256R1())
-    authority_name = _name("federation")
-
-    def certificate(
-        subject: x509.Name, key: ec.EllipticCurvePrivateKey, *extensions: x509.ExtensionType
-    ) -> bytes:
-        builder = (
-            x509.CertificateBuilder()
-            .subject_name(subject)
-            .issuer_name(authority_name)
-            .public_key(key.public_key())
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(start)
-            .not_valid_after(end)
-        )
-        for extension in extensions:
-            builder = builder.add_extension(extension, critical=True)
-        signed = builder.sign(authority_key, hashes.SHA256())
-        return signed.public_bytes(serialization.Encoding.PEM)
-
-    authority = certificate(authority_name, authority_key, x509.BasicConstraints(True, 0))
-
-    def identity(name: str, usage: x509.ObjectIdentifier) -> Identity:
-        key = ec.generate_private_key(ec.SECP256R1())
-        signed = certificate(
-            _name(name),
-            key,
-            x509.BasicConstraints(False, None),
-            x509.ExtendedKeyUsage([usage]),
-            x509.SubjectAlternativeName([x509.DNSName(name)] if name == SERVER else [_uri(name)]),
-        )
-        private = key.private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
-        )
-        return Identity(private, signed, authority)
-
-    sites = {name: identity(name, ExtendedKeyUsageOID.CLIENT_AUTH) for name in names}
-    return identity(SERVER, ExtendedKeyUsageOID.SERVER_AUTH), sites
-
-
-def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
-
-
-def _uri(name: str) -> x509.UniformResourceIdentifier:
-    return x509.UniformResourceIdentifier(f"site:{name}")
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(subject(name))
+        .issuer_name(subject("federation"))
+        .public_key(public_key)
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(start)
+        .not_valid_after(start + datetime.timedelta(days=days, hours=1))
+    )
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=True)
+    return builder.sign(load_key(authority_key), hashes.SHA256()).public_bytes(PEM)

@@ -2,18 +2,25 @@
 
 A site opens one stream to the server, so it needs no port of its own, and works behind a firewall.
 The server knows a site by the name in its certificate. The stream carries questions to the site and
-answers back (see `Sites`). gRPC notices when a process, a machine or a network fails.
+answers back (see `Sites`), in chunks. gRPC notices when a process, a machine or a network fails.
 """
 
 import queue
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
+from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from research.deployment.federation.certificates import SERVER, Identity
-from research.deployment.federation.messages import MAX_FACTS, Message, decode, encode
-from research.deployment.federation.sites import NameInUse, RefusedSite, Sites
+from research.deployment.federation.chunks import receive, send
+from research.deployment.federation.gate import Gate
+from research.deployment.federation.messages import MAX_FACTS, Message, decode, in_chunks
+from research.deployment.federation.sites import NameInUse, NotNow, RefusedSite, Sites
+from research.deployment.federation.stored_arrays import CHUNK
 from research.errors import RunError, UserError
 from research.extras import install_command
 
@@ -32,6 +39,8 @@ SILENT_SECONDS = 30.0
 """Time after which the server has noticed that a machine or its network has failed."""
 PAUSES = (0.5, 1.0, 2.0, 5.0)
 """Times between attempts to reach the server (seconds). The last one is repeated."""
+MAX_QUESTION = 2**38
+"""Largest number of bytes of a question."""
 
 
 class Listener:
@@ -44,23 +53,24 @@ class Listener:
         identity: Identity,
         max_bytes: int,
         check: Callable[[dict[str, Any]], dict[str, int]],
+        gate: Gate | None = None,
     ):
         """Listens at `address`. An answer has at most `max_bytes`.
 
         `check` gets the facts with which a site introduces itself. It returns the numbers of
-        examples, or raises RefusedSite.
+        examples, or raises RefusedSite. The `gate` follows changes of the members.
 
         Raises UserError if the port is in use.
         """
-        self._sites, self._check = sites, check
+        self._sites, self._check, self._gate = sites, check, gate
+        self._identity, self._max_bytes = identity, max(max_bytes, MAX_FACTS)
         threads = 2 * len(sites.names) + 4  # some are left for those who are refused
         self._server = grpc.server(
             ThreadPoolExecutor(threads, "site"),
             options=[
                 *ALIVE,
                 ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
-                ("grpc.max_receive_message_length", max(max_bytes, MAX_FACTS)),
-                ("grpc.max_send_message_length", -1),
+                ("grpc.max_receive_message_length", CHUNK),
                 ("grpc.so_reuseport", 0),  # otherwise two servers could share a port
             ],
         )
@@ -69,8 +79,8 @@ class Listener:
         self._server.add_generic_rpc_handlers(
             [grpc.method_handlers_generic_handler(service, {method: handler})]
         )
-        credentials = grpc.ssl_server_credentials(
-            [(identity.key, identity.certificate)], identity.authority, require_client_auth=True
+        credentials = grpc.dynamic_ssl_server_credentials(
+            _configuration(identity), self._renewed, require_client_authentication=True
         )
         try:
             self.port = self._server.add_secure_port(address, credentials)
@@ -87,87 +97,135 @@ class Listener:
         """Ends all connections."""
         self._server.stop(grace=1.0).wait()
 
-    def _talk(self, answers: Iterator[bytes], context: Any) -> Iterator[bytes]:
+    def _renewed(self) -> Any:
+        """Returns the server's new certificate for a connection, or None if it is the same."""
+        if self._gate is None or self._gate.folder.identity == self._identity:
+            return None
+        self._identity = self._gate.folder.identity
+        return _configuration(self._identity)
+
+    def _talk(self, chunks: Iterator[bytes], context: Any) -> Iterator[bytes]:
         """Asks one site questions, until it or the run ends."""
-        name = context.auth_context()["x509_common_name"][0].decode()
+        peer = context.auth_context()
+        name, certificate = peer["x509_common_name"][0].decode(), peer["x509_pem_cert"][0]
         try:
-            facts = decode(next(answers)).facts
-            connection = self._sites.join(name, str(facts["process"]), self._check(facts))
+            yield from self._ask(name, certificate, chunks, context)
         except NameInUse as refusal:
             context.abort(grpc.StatusCode.ALREADY_EXISTS, str(refusal))
+        except NotNow as refusal:
+            context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(refusal))
         except RefusedSite as refusal:
             context.abort(grpc.StatusCode.PERMISSION_DENIED, str(refusal))
-        except (StopIteration, grpc.RpcError, ValueError, KeyError):
-            context.abort(grpc.StatusCode.INVALID_ARGUMENT, "this is no introduction of a site")
-        if not context.add_callback(lambda: self._sites.leave(connection)):
-            self._sites.leave(connection)  # it has left already
-        last = 0
-        while (question := self._sites.next_question(connection, last)) is not None:
-            last = question.number
-            yield encode(question.message)
-            try:
-                content = next(answers)
-            except (StopIteration, grpc.RpcError):  # the site has left
+        except (EOFError, grpc.RpcError):
+            context.abort(grpc.StatusCode.CANCELLED, "the site has left")
+        except ValueError as error:
+            self._sites.log(f"warning: the message of {name} is refused: {error}")
+            context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+        except OSError as error:
+            reason = f"the server cannot keep the answer of {name} ({error.strerror})"
+            self._sites.log(f"warning: {reason}")
+            context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+
+    def _ask(
+        self, name: str, certificate: bytes, chunks: Iterator[bytes], context: Any
+    ) -> Iterator[bytes]:
+        sites, gate = self._sites, self._gate
+        if gate is not None:
+            gate.admit(name, certificate)
+        facts = decode(receive(chunks, MAX_FACTS)).facts
+        process, fingerprint = str(facts.get("process"))[:64], str(facts.get("data", ""))[:64]
+        connection = sites.join(name, process, self._check(facts), fingerprint)
+        if not context.add_callback(lambda: sites.leave(connection)):
+            sites.leave(connection)  # it has left already
+        last, version = 0, facts.get("members")
+        while True:
+            question = sites.next_question(connection, last)
+            if gate is not None:
+                folder = gate.admit(name, certificate)
+                if folder.members and folder.version != version:
+                    version, news = folder.version, np.frombuffer(folder.members.encode(), "u1")
+                    yield from send(*in_chunks(Message("members", {}, {"text": news})))
+                    receive(chunks, MAX_FACTS)
+            if question is None:
                 return
-            self._sites.answer(connection.site, last, content)
+            last = question.number
+            for chunk in send(*in_chunks(question.message)):
+                sites.progress(connection.site)
+                yield chunk
+            del question  # its file can go
+            spool = None if gate is None else gate.folder.path
+            sites.answer(connection.site, last, receive(chunks, self._max_bytes, spool))
+
+
+def _configuration(identity: Identity) -> Any:
+    pair = identity.key, identity.certificate
+    return grpc.ssl_server_certificate_configuration([pair], identity.authority)
 
 
 def take_part(
     address: str,
-    identity: Identity,
+    identity: Identity | Callable[[], Identity],
     introduction: bytes,
     answer: Callable[[Message], bytes],
     give_up_seconds: float,
     log: Callable[[str], None],
+    spool: Path | None = None,
 ) -> None:
     """Answers the questions of the server at `address` until the run is over.
 
-    Every connection begins with the message `introduction`. If it breaks, it is made again. If the
-    machine of this site has failed, the server may believe for SILENT_SECONDS that the old process
-    still takes part.
+    Every connection begins with the message `introduction`. If it breaks, it is made again, with
+    the `identity` of that moment. If the machine of this site has failed, the server may believe
+    for SILENT_SECONDS that the old process still takes part. Large questions wait in the folder
+    `spool`.
 
     Raises UserError if the server refuses this site, and RunError if it cannot be reached for
     `give_up_seconds`.
     """
-    credentials = grpc.ssl_channel_credentials(
-        identity.authority, identity.key, identity.certificate
-    )
-    options = [
-        *ALIVE,
-        ("grpc.ssl_target_name_override", SERVER),
-        ("grpc.max_receive_message_length", -1),
-        ("grpc.max_send_message_length", -1),
-        ("grpc.enable_retries", 0),
-    ]
+    options = [*ALIVE, ("grpc.ssl_target_name_override", SERVER), ("grpc.enable_retries", 0)]
     last_contact, pauses = time.monotonic(), iter(PAUSES)
-    is_connected, is_lost = False, False
+    is_connected, last_reason = False, ""
     while True:
+        own = identity if isinstance(identity, Identity) else identity()
+        credentials = grpc.ssl_channel_credentials(own.authority, own.key, own.certificate)
         with grpc.secure_channel(address, credentials, options) as channel:
             outgoing: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
             outgoing.put(introduction)
-            stream = channel.stream_stream(METHOD)(iter(outgoing.get, None))
+            messages = (send(len(content), [content]) for content in iter(outgoing.get, None))
+            stream = channel.stream_stream(METHOD)(chain.from_iterable(messages))
             try:
-                for content in stream:
+                for first in stream:
                     if not is_connected:
                         log(f"connected to the server at {address}")
-                    is_connected, is_lost, pauses = True, False, iter(PAUSES)
-                    outgoing.put(answer(decode(content)))
-                    last_contact = time.monotonic()
+                    is_connected, last_reason, pauses = True, "", iter(PAUSES)
+                    question = _read_question(chain([first], stream), spool)
+                    outgoing.put(answer(question))
                 return
             except grpc.RpcError as error:
                 reason, is_in_use = _explain(error, address), _is_in_use(error)
             finally:
                 outgoing.put(None)
                 stream.cancel()
+        if is_connected:
+            last_contact = time.monotonic()
         silence = time.monotonic() - last_contact
         if is_in_use and silence > min(SILENT_SECONDS, give_up_seconds):
             raise UserError(f"the server refuses this site: {reason}")
         if silence > give_up_seconds:
             raise RunError(f"{reason}: check --address, the server and this site's folder")
-        if not is_lost:
+        if reason != last_reason:
             log(f"warning: {reason}: trying again")
-        is_connected, is_lost = False, True
+        is_connected, last_reason = False, reason
         time.sleep(next(pauses, PAUSES[-1]))
+
+
+def _read_question(chunks: Iterator[bytes], spool: Path | None) -> Message:
+    try:
+        return decode(receive(chunks, MAX_QUESTION, spool))
+    except (ValueError, EOFError) as error:
+        raise UserError(
+            f"the server sends what this site cannot read ({error}): use the server's version of "
+            "this package"
+        ) from None
 
 
 def _is_in_use(error: Any) -> bool:
@@ -178,7 +236,7 @@ def _is_in_use(error: Any) -> bool:
 def _explain(error: Any, address: str) -> str:
     """Returns why a connection has ended. Raises UserError if another attempt cannot help."""
     code, details = error.code(), error.details() or ""
-    if _is_in_use(error):
+    if _is_in_use(error) or code == grpc.StatusCode.FAILED_PRECONDITION:
         return details
     if code in (
         grpc.StatusCode.PERMISSION_DENIED,
@@ -186,7 +244,9 @@ def _explain(error: Any, address: str) -> str:
         grpc.StatusCode.RESOURCE_EXHAUSTED,  # a message is too large
     ):
         raise UserError(f"the server refuses this site: {details}")
-    if "handshake" in details:  # of TLS, on this side
+    if "certificate has expired" in details:
+        return "the certificate of the server has expired, until `research federate renew`"
+    if "CERTIFICATE_VERIFY_FAILED" in details or "SSL_ERROR_SSL" in details:  # on this side
         raise UserError(
             f"the server at {address} has no valid certificate of this federation: check --address,"
             " and that all folders come from the same `research federate prepare`"

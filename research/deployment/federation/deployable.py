@@ -50,7 +50,6 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
             "--algorithm.privacy.exact-noise True is only simulated so far: leave it out"
         )
     for option, value in {
-        "--run.initialize-from": experiment.run.initialize_from,
         "--adapter": experiment.adapter,
         "--distillation": experiment.distillation,
         "callbacks": experiment.callbacks,

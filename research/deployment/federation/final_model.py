@@ -12,21 +12,21 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from research.data.dataset import SPLITS
 from research.deployment.federation.folders import FederationFolder
-from research.deployment.federation.messages import Message, decode, encode, to_tree
-from research.deployment.federation.server import setup_of_server
+from research.deployment.federation.messages import Message, encode, read_file, to_tree
+from research.deployment.federation.server_setup import setup_of_server
+from research.deployment.federation.start import MODEL
 from research.errors import UserError
 from research.parallel.private_folders import write_private
 from research.runs.load import TrainedModel
 from research.runs.saved import own_source, saved_experiment
 
-MODEL, PERSONAL = "model.safetensors", "personal.safetensors"
+PERSONAL = "personal.safetensors"
 
 
 def write_model(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
     """Writes the parameters, the buffers and the step of a model."""
-    write_private(path, encode(Message("model", {}, dict(arrays))))
+    write_private(path, encode(Message("model", {}, arrays)))
 
 
 def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
@@ -41,15 +41,19 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
         raise UserError(f"there is no {file}: it is written at the end of the run{condition}")
     with own_source(folder.run):
         experiment = saved_experiment(folder.run)
-        examples = [dict.fromkeys(SPLITS, 1) for _ in folder.sites]
-        setup = setup_of_server(experiment, folder.sites, examples)
+        setup = setup_of_server(experiment, folder.sites)
     functions = setup.training.functions
     if personal:  # a single model, also if the server has several
         functions = functions.single
     with jax.set_mesh(setup.mesh):
         state = functions.init()
-        arrays = decode(file.read_bytes()).arrays
         like = state.parameters, state.buffers, state.step
-        parameters, buffers, step = to_tree(arrays, like)
+        try:
+            parameters, buffers, step = to_tree(read_file(file).arrays, like)
+        except ValueError as error:
+            raise UserError(
+                f"{file} is damaged ({error}): delete it, and run `research federate join` while "
+                "the server runs again"
+            ) from None
     state = state._replace(parameters=parameters, buffers=buffers)
     return TrainedModel(functions, setup.mesh, state, int(step))

@@ -1,35 +1,45 @@
 """The folders of a federation, which `research federate prepare` writes.
 
+authority/      stays with the coordinator, who adds and revokes sites with it
 server/         for the machine of the server
 sites/<name>/   one for each owner of data
 
-Each of them has the experiment (config.json, source/), the federation (federation.json), the
-identity of its owner (key.pem, certificate.pem, authority.pem), and a key for the signatures of
-secure sums (signing.key). Everybody has the public keys of all sites, so that the server cannot
-invent some.
+The server and each site have the experiment (config.json, source/, start.safetensors), the members
+(federation.json), the identity of the owner (key.pem, certificate.pem, authority.pem), and a key
+for the signatures of secure sums (signing.key). Everybody has the public keys of all sites, so that
+the server cannot invent some.
 """
 
 import hashlib
-import re
+import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any
 
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+import jax
 
-from research.deployment.federation.certificates import SERVER, Identity, issue
+from research.deployment.federation.authority import AUTHORITY, SITES, Coordinator
+from research.deployment.federation.certificates import SERVER, Identity
 from research.deployment.federation.deployable import deployable
+from research.deployment.federation.keys import (
+    KEY,
+    REQUEST,
+    SIGNING,
+    Request,
+    check_is_new,
+    read_signer,
+)
+from research.deployment.federation.members import check_names
+from research.deployment.federation.server_setup import rehearse, without_start
+from research.deployment.federation.start import START, write_start
 from research.errors import UserError
 from research.experiment import Experiment
-from research.parallel.private_folders import write_private
-from research.runs.saved import save_experiment
+from research.runs.saved import own_source, save_experiment, saved_experiment
 from research.secure_aggregation import Identity as Signer
 from research.training.folder import RunFolder
 
-SITES = "sites"
-FILES = {"key": "key.pem", "certificate": "certificate.pem", "authority": "authority.pem"}
-SIGNING = "signing.key"
+FILES = {"key": KEY, "certificate": "certificate.pem", "authority": "authority.pem"}
 MIN_SITES = 2
 
 
@@ -49,6 +59,17 @@ class FederationFolder:
     """Key with which the owner signs the messages of secure sums."""
     public_keys: dict[str, bytes]
     """Public keys of the signers, also that of the server, by name."""
+    revoked: tuple[str, ...] = ()
+    """Names of the sites that may not take part any more."""
+    version: int = 0
+    """Version of the list of members (0: the federation has no authority any more)."""
+    members: str = ""
+    """The list of members, as the authority has signed it."""
+
+    @property
+    def active(self) -> tuple[str, ...]:
+        """Names of the sites that may take part."""
+        return tuple(name for name in self.sites if name not in self.revoked)
 
     @property
     def run(self) -> RunFolder:
@@ -57,8 +78,15 @@ class FederationFolder:
 
     @property
     def experiment_digest(self) -> str:
-        """SHA-256 (hexadecimal) of the experiment. All sites must have the same."""
-        return hashlib.sha256((self.path / "config.json").read_bytes()).hexdigest()
+        """SHA-256 (hexadecimal) of the experiment with its initial weights, the same for all."""
+        return hashlib.sha256((self.path / "config.json").read_bytes() + self._start).hexdigest()
+
+    @cached_property
+    def _start(self) -> bytes:
+        if not (self.path / START).exists():
+            return b""
+        with (self.path / START).open("rb") as file:
+            return hashlib.file_digest(file, "sha256").digest()
 
     @classmethod
     def read(
@@ -73,6 +101,11 @@ class FederationFolder:
             path = path / SERVER
         if is_server is False and (path / SITES).is_dir():
             raise UserError(f"{path} has the folders of all sites: use {path / SITES}/NAME")
+        if (path / REQUEST).exists() and not (path / FILES["certificate"]).exists():
+            raise UserError(
+                f"{path} has keys, but no certificate: send {REQUEST} to the coordinator, and run "
+                f"`research federate accept {path} RECEIVED` with the folder that comes back"
+            )
         command = "prepare CONFIG --sites a b --to FOLDER"
         if not (path / "federation.json").is_file():
             raise UserError(
@@ -85,10 +118,23 @@ class FederationFolder:
             right = "sites/NAME, with `join`" if is_server else "the server, with `server`"
             raise UserError(f"{path} belongs to {owner}: use the folder of {right}")
         secrets = [path / FILES["key"], path / SIGNING]
+        if not any(file.exists() for file in secrets):
+            raise UserError(
+                f"{path} has no keys: if {owner} has made its own, run `research federate accept "
+                f"FOLDER_WITH_KEYS {path}`, and use that folder"
+            )
         try:
             open_to_others = [file for file in secrets if file.stat().st_mode & 0o077]
             parts = {name: (path / file).read_bytes() for name, file in FILES.items()}
-            signer = Signer(Ed25519PrivateKey.from_private_bytes((path / SIGNING).read_bytes()))
+            signer, identity = read_signer(path), Identity(**parts)
+            name = identity.name
+            if connects and name == owner:
+                identity.check_dates()
+                identity.check_origin()
+        except (ValueError, TypeError):
+            raise UserError(
+                f"a key or a certificate in {path} is damaged: copy the whole folder again"
+            ) from None
         except OSError as error:
             raise UserError(
                 f"{error.filename} cannot be read ({error.strerror}): copy the whole folder again"
@@ -98,16 +144,19 @@ class FederationFolder:
                 f"other users can read {open_to_others[0]}, and take part as {owner}: run "
                 f"`chmod 600 {' '.join(map(str, secrets))}`"
             )
-        identity = Identity(**parts)
-        if identity.name != owner:
+        if name != owner:
             raise UserError(
-                f"{path} has the certificate of {identity.name}, and belongs to {owner}: copy the "
+                f"{path} has the certificate of {name}, and belongs to {owner}: copy the "
                 "original folder again"
             )
-        if connects:
-            identity.check_dates()
         public_keys = {name: bytes.fromhex(key) for name, key in content["public_keys"].items()}
-        return cls(path, owner, sites, content["address"], identity, signer, public_keys)
+        listed = tuple(content.get("revoked", ())), content.get("version", 0)
+        fields = path, owner, sites, content["address"], identity, signer, public_keys
+        return cls(*fields, *listed, content.get("members", ""))
+
+    def reread(self) -> "FederationFolder":
+        """Returns the folder with the members and the certificate that it has now."""
+        return replace(self.read(self.path, connects=False), address=self.address)
 
     def at(self, address: str | None) -> "FederationFolder":
         """Returns the folder with another `address` of the server (None: the same)."""
@@ -115,36 +164,49 @@ class FederationFolder:
 
 
 def prepare(
-    experiment: Experiment, sites: Sequence[str], to: Path, address: str, days: int
+    experiment: Experiment,
+    sites: Sequence[str],
+    to: Path,
+    address: str,
+    days: int,
+    requests: Sequence[Request] = (),
 ) -> list[Path]:
-    """Writes the folders of a new federation into `to`, and returns them.
+    """Writes the folders of a new federation into `to`, and returns those of the server and the
+    sites. A site with one of the `requests` has its own keys, and the others get new ones.
 
-    Raises UserError if the experiment cannot be deployed, or if a name or the folder does not fit.
+    Raises UserError, and leaves nothing behind, if the server or a site would refuse the
+    experiment, or if a name or the folder does not fit.
     """
-    _check_names(sites)
+    if len(sites) < MIN_SITES:
+        raise UserError(f"--sites needs at least {MIN_SITES} names, but has {len(sites)}: add some")
+    check_names(sites)
+    check_names([request.name for request in requests], "--requests")
+    if unknown := {request.name for request in requests} - set(sites):
+        raise UserError(f"--requests has one of {min(unknown)}: add this name to --sites")
     check_address(address)
-    experiment = deployable(experiment, len(sites))
-    if to.exists() and (not to.is_dir() or any(to.iterdir())):
-        raise UserError(f"--to {to} is not empty: choose a new folder")
-    server, owners = issue(sites, days)
-    signers = {name: Ed25519PrivateKey.generate() for name in (SERVER, *sites)}
-    public_keys = {name: Signer(key).public.hex() for name, key in signers.items()}
-    folders = {SERVER: to / SERVER} | {name: to / SITES / name for name in sites}
-    for name, path in folders.items():
-        path.mkdir(parents=True, mode=0o700)
-        save_experiment(experiment, RunFolder(path))
-        identity = server if name == SERVER else owners[name]
-        for part, file in FILES.items():
-            write_private(path / file, getattr(identity, part))
-        write_private(path / SIGNING, signers[name].private_bytes_raw())
-        content: dict[str, Any] = {
-            "owner": name,
-            "sites": list(sites),
-            "address": address,
-            "public_keys": public_keys,
-        }
-        RunFolder(path).write("federation", content)
-    return list(folders.values())
+    place = experiment.run.initialize_from
+    experiment = deployable(without_start(experiment), len(sites))
+    check_is_new(to)
+    existed, folder = to.exists(), RunFolder(to / AUTHORITY)
+    try:
+        folder.path.mkdir(parents=True, mode=0o700)
+    except OSError as error:
+        raise UserError(f"--to {to} cannot be created ({error.strerror}): use another") from None
+    try:
+        save_experiment(experiment, folder)
+        with own_source(folder):  # the owners get only what the folder has
+            training = rehearse(saved_experiment(folder), tuple(sites))
+            if training.account is not None:  # with the noise, so that all agree to one number
+                save_experiment(replace(experiment, algorithm=training.algorithm), folder)
+            if place is not None:
+                with jax.set_mesh(training.setup.mesh):
+                    write_start(folder.path, place, training.functions)
+        owners = dict.fromkeys((SERVER, *sites)) | {request.name: request for request in requests}
+        return Coordinator.create(folder.path, address).admit(owners, days)
+    except BaseException:
+        for path in list(to.iterdir()) if existed else [to]:
+            shutil.rmtree(path)
+        raise
 
 
 def check_address(address: str, option: str = "--address") -> str:
@@ -163,16 +225,3 @@ def listening_address(address: str) -> str:
     address is for this machine only."""
     host, _, port = address.rpartition(":")
     return address if host in ("localhost", "127.0.0.1", "[::1]") else f"[::]:{port}"
-
-
-def _check_names(sites: Sequence[str]) -> None:
-    if len(sites) < MIN_SITES:
-        raise UserError(f"--sites needs at least {MIN_SITES} names, but has {len(sites)}: add some")
-    for name in sites:
-        if not re.fullmatch(r"\w[\w.-]{0,62}", name, re.ASCII) or name == SERVER:
-            raise UserError(
-                f"--sites {name} is no name for a site: use letters, digits, '.', '-' and '_', and "
-                f"not `{SERVER}`"
-            )
-        if sites.count(name) > 1:
-            raise UserError(f"--sites names {name} twice: every site needs a name of its own")

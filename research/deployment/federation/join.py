@@ -6,43 +6,63 @@ is sent.
 
 import hashlib
 import json
+import os
 import secrets
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
+from research.data import Dataset, read_rows
 from research.data.dataset import SPLITS
 from research.data.one_site import read_site
+from research.deployment.federation.agreement import Agreement, broken, has_public_seed
+from research.deployment.federation.answers import ANSWERED
+from research.deployment.federation.certificates import Identity
 from research.deployment.federation.connection import take_part
 from research.deployment.federation.deployable import federated
-from research.deployment.federation.final_model import MODEL, PERSONAL, write_model
+from research.deployment.federation.final_model import PERSONAL, write_model
 from research.deployment.federation.folders import FederationFolder
-from research.deployment.federation.messages import Message, encode
-from research.deployment.federation.receipt import RECEIPT, SENT, write_receipt
-from research.deployment.federation.secure_sums import SecureSite
-from research.deployment.federation.server import introduction
+from research.deployment.federation.gate import introduction
+from research.deployment.federation.keys import SIGNING
+from research.deployment.federation.members import install
+from research.deployment.federation.messages import Message, digest_of_arrays, encode, to_arrays
+from research.deployment.federation.policy import Policy, describe_code
+from research.deployment.federation.receipt import RECEIPT, read_receipt, write_receipt
+from research.deployment.federation.secure_sums import Declined, SecureSite
 from research.deployment.federation.site_model import SiteModel
+from research.deployment.federation.start import MODEL
 from research.deployment.federation.trainer import Trainer, TrainerModel, check_trainer
-from research.errors import UserError
+from research.deployment.federation.verification import SENT, check_model
+from research.errors import RunError, UserError
 from research.parallel.saying import log
+from research.privacy.keys import derive
 from research.runs.saved import own_source, saved_experiment
 from research.runs.setup import tune_process
 from research.user_code.modules import find
 
 UPDATES = ("sums/updates/", "separate/updates/")
 """Beginnings of the names of arrays that have a site's update."""
+ROWS = 256
+"""Number of examples that a fingerprint reads at once."""
 
 
 def join(
-    folder: FederationFolder, data: Path, give_up_seconds: float, trainer: str | None = None
+    folder: FederationFolder,
+    data: Path,
+    give_up_seconds: float,
+    trainer: str | None = None,
+    policy: Path | None = None,
 ) -> None:
     """Takes part in a federation with the examples in the file `data`, until the run is over.
 
-    `trainer` is the place of the owner's own function for the local steps, `FILE.py:NAME`. Raises
-    UserError if the examples or the trainer do not fit the experiment.
+    `trainer` is the place of the owner's own function for the local steps, `FILE.py:NAME`.
+    `policy` is the file with the owner's demands (None: `policy.toml` in the folder, if it exists).
+    Raises UserError if the examples, the trainer or the demands do not fit the experiment.
     """
-    if (folder.path / RECEIPT).exists():
+    if _has_model(folder):
         log(
             f"this run is over, and {folder.path / MODEL} is its model: `research federate verify "
             f"{folder.path}` checks the receipt"
@@ -50,19 +70,33 @@ def join(
         return
     if folder.run.is_in_use(wait=True):
         raise UserError(f"another process takes part with {folder.path}: stop it before")
+    demands = Policy.read(folder.path, policy)
+    log("\n".join(describe_code(folder)))
+    demands.check_code(folder)
     with folder.run.locked(), own_source(folder.run):
         own_steps = None if trainer is None else find(trainer)
         if trainer is not None and not callable(own_steps):
             raise UserError(f"--trainer {trainer} is no function: write FILE.py:FUNCTION")
-        Site(folder, data, own_steps).take_part(give_up_seconds)
+        Site(folder, data, own_steps, demands).take_part(give_up_seconds)
 
 
 class Site:
     """The process of one owner."""
 
-    def __init__(self, folder: FederationFolder, data: Path, trainer: Trainer | None = None):
+    def __init__(
+        self,
+        folder: FederationFolder,
+        data: Path,
+        trainer: Trainer | None = None,
+        policy: Policy | None = None,
+    ):
         self._folder, self._trainer = folder, trainer
+        self._policy = policy or Policy.read(folder.path)
+        self._policy.check_code(folder)
+        self._policy.check_members(folder)
         self._experiment = saved_experiment(folder.run)
+        self._policy.check_experiment(self._experiment)
+        self._agreement = Agreement(self._experiment, len(folder.sites))
         if trainer is not None:
             check_trainer(self._experiment)
         partition: Any = federated(self._experiment).partition
@@ -73,7 +107,7 @@ class Site:
                 f"{error} (change your data: only whoever ran `prepare` can change settings)"
             ) from None
         self._model: SiteModel | None = None
-        self._secure = SecureSite(folder)
+        self._secure = SecureSite(folder, self._policy.min_sites)
         tune_process(self._experiment)
 
     @property
@@ -85,43 +119,96 @@ class Site:
         """Answers the server until the run is over."""
         folder = self._folder
         facts = introduction(folder, self.examples) | {"process": secrets.token_hex(16)}
+        facts["data"] = fingerprint_of(self._data, (folder.path / SIGNING).read_bytes())
         log(f"{folder.owner} has {self.examples['train']} training examples, and they stay here")
-        if getattr(self._experiment.algorithm, "privacy", None) is not None:
+        if has_public_seed(self._experiment):
+            log("warning: the seed of the noise is in config.json, so this run protects nobody")
+        elif getattr(self._experiment.algorithm, "privacy", None) is not None:
             log("ε covers the models; the updates and metrics that the server gets are not private")
-        first = self._record(Message("join", facts, {}), what="numbers of examples, and versions")
-        take_part(folder.address, folder.identity, first, self.answer, give_up_seconds, log)
+        what = "numbers of examples, a keyed digest of them, and versions"
+        first = self._record(Message("join", facts, {}), what)
+        take_part(
+            folder.address, self._identity, first, self.answer, give_up_seconds, log, folder.path
+        )
+        if not _has_model(folder):
+            raise RunError(
+                "the server has ended before the model arrived: run this command again while the "
+                "server runs again"
+            )
         log(
             f"the run is over: {folder.path / MODEL} is the model, and {folder.path / SENT} lists "
             "everything that left this machine"
         )
 
+    def _identity(self) -> Identity:
+        """Returns the certificate for a new connection. Raises UserError if it has expired."""
+        identity = self._folder.reread().identity
+        identity.check_dates()
+        return identity
+
     def answer(self, question: Message) -> bytes:
         """Returns the answer to a question of the server."""
+        if "refused" in question.facts:
+            log(f"warning: the server refused the last answer: {question.facts['refused']!r:.300}")
         if question.kind == "train":
-            arrays = self._model_for(question).train(question)
-            facts = {"round": question.facts["round"]}
-            number, every = int(question.facts["round"]) + 1, self._experiment.run.log_every
-            if number in (1, self._experiment.run.steps) or number % every == 0:
-                log(f"round {number} of {self._experiment.run.steps}")
-            has_update = any(name.startswith(UPDATES) for name in arrays)
-            what = "the change of the model" if has_update else "the loss, without the update"
-            epsilon = question.facts.get("epsilon")  # of the run after this round, by the server
-            spent = {"epsilon": epsilon} if isinstance(epsilon, float) else {}
-            return self._record(Message("update", facts, arrays), what, **spent)
+            return self._train(question)
         if question.kind == "sum":
-            arrays = self._secure.answer(question)
             facts = {"round": question.facts["round"]}
+            try:
+                arrays = self._secure.answer(question)
+            except Declined as refusal:
+                log(f"warning: this site declines a secure sum: {refusal}")
+                return self._record(Message("sum", facts | refusal.facts, {}), "nothing: declined")
             return self._record(Message("sum", facts, arrays), "a part of a secure sum")
         if question.kind == "evaluate":
             arrays = self._model_for(question).evaluate(question)
             if question.facts["split"] == "test":  # after the last round
                 self._keep_personal_model(question)
             return self._record(Message("sums", {}, arrays), "sums of losses and metrics")
+        if question.kind == "members":
+            self._take_members(question.arrays["text"].tobytes().decode(errors="replace"))
+            return self._record(Message("thanks", {}, {}), "nothing: the members have arrived")
         if question.kind == "receipt":
+            text = str(question.facts["receipt"])
+            try:
+                check_model(question.arrays, read_receipt(self._folder, text))
+            except (ValueError, KeyError, TypeError) as error:
+                raise broken(f"its model is not that of its receipt ({error})") from None
             write_model(self._folder.path / MODEL, question.arrays)
-            write_receipt(self._folder.path, str(question.facts["receipt"]))
+            write_receipt(self._folder.path, text)
             return self._record(Message("thanks", {}, {}), "nothing: the receipt has arrived")
-        raise ValueError(f"the server asks for {question.kind!r:.50}, which no site does")
+        raise broken(f"it asks for {question.kind!r:.50}, which no site does")
+
+    def _train(self, question: Message) -> bytes:
+        self._agreement.check(question)
+        arrays = self._model_for(question).train(question)
+        number, every = int(question.facts["round"]) + 1, self._experiment.run.log_every
+        if number in (1, self._experiment.run.steps) or number % every == 0:
+            log(f"round {number} of {self._experiment.run.steps}")
+        has_update = any(name.startswith(UPDATES) for name in arrays)
+        what = "the change of the model" if has_update else "the loss, without the update"
+        if not arrays[ANSWERED]:
+            what = "zeros, because the update is not finite"
+            log(
+                f"warning: the update of round {number} is not finite, and does not count: look "
+                "for extreme values in --data, or for a fault in --trainer"
+            )
+        epsilon = question.facts.get("epsilon")  # of the run after this round, by the server
+        spent = {"epsilon": epsilon} if isinstance(epsilon, float) else {}
+        return self._record(Message("update", {"round": number - 1}, arrays), what, **spent)
+
+    def _take_members(self, text: str) -> None:
+        """Follows a list of members that the authority has signed, if the policy allows it."""
+        install(self._folder.path, text)
+        before, folder = self._folder, self._folder.reread()
+        for name in folder.sites[len(before.sites) :]:
+            log(f"{name} is a new site of this federation")
+        for name in sorted(set(folder.revoked) - set(before.revoked)):
+            log(f"{name} is no site of this federation any more")
+        if folder.identity != before.identity:
+            log("the certificate of this site is renewed")
+        self._policy.check_members(folder)
+        self._folder = self._secure.folder = folder
 
     def _keep_personal_model(self, question: Message) -> None:
         if (arrays := self._model_for(question).personal_model(question)) is not None:
@@ -156,6 +243,26 @@ class Site:
             "sha256": hashlib.sha256(content).hexdigest(),
             **spent,
         }
-        with (self._folder.path / SENT).open("a") as file:
-            file.write(json.dumps(line) + "\n")
+        with (self._folder.path / SENT).open("a+b") as file:
+            end = file.seek(0, os.SEEK_END)
+            is_cut = end > 0 and os.pread(file.fileno(), 1, end - 1) != b"\n"  # by a crash
+            file.write(is_cut * b"\n" + json.dumps(line).encode() + b"\n")
+            file.flush()
+            if message.kind == "update":  # the receipt may have it
+                os.fsync(file.fileno())
         return content
+
+
+def fingerprint_of(data: Dataset, secret: bytes) -> str:
+    """Returns a digest that changes with any example. Without the site's `secret`, nobody can test
+    a guess of the examples against it."""
+    digest = hashlib.sha256()
+    for source in (getattr(data, split) for split in SPLITS):
+        for start in range(0, len(source), ROWS):
+            rows = read_rows(source, np.arange(start, min(start + ROWS, len(source))))
+            digest.update(digest_of_arrays(to_arrays(rows)).encode())
+    return derive(secret, b"fingerprint of data", digest.digest()).hex()
+
+
+def _has_model(folder: FederationFolder) -> bool:
+    return (folder.path / RECEIPT).exists() and (folder.path / MODEL).exists()

@@ -5,10 +5,11 @@ the local steps of a round, each site keeps its update, and answers five questio
 
 Whether updates are summed securely is in the experiment of each site, so the server cannot ask for
 a plain update. A site takes part only in sums of at least 3 sites whose keys are in its folder.
+It declines to help with a second sum of a round, unless that has the same sites as the first.
 """
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,25 +23,29 @@ from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.messages import Message
 from research.deployment.federation.sites import Sites
 from research.errors import UserError
+from research.parallel.private_folders import write_private
 from research.secure_aggregation import (
     MIN_CLIENTS,
+    AnsweredRound,
     Client,
     FileRecord,
     FixedPoint,
     Refused,
     RoundContext,
     Server,
+    WrongStage,
     decode,
     encode,
 )
 from research.secure_aggregation.messages import Confirmations, Survivors
-from research.training.folder import write_atomically
 
 Tree = Any
 
 STAGES = 5
 ATTEMPTS = 3
 """Number of times that a sum is begun, if sites drop out of it."""
+SUMS = "sums.json"
+"""File in the folder of a site, with the members of each round's sum that it has completed."""
 
 
 class SecureStage(NamedTuple):
@@ -67,18 +72,27 @@ def to_integers(codec: FixedPoint, update: Tree) -> np.ndarray:
     return codec.encode(np.clip(np.concatenate(leaves), -codec.bound, codec.bound))
 
 
-def from_integers(integers: np.ndarray, like: Tree) -> Tree:
-    """Returns integers [size] in arrays with the shapes of an update, uint32."""
+def from_integers(rows: np.ndarray, like: Tree) -> Tree:
+    """Returns integers [rows, size] in arrays with the shapes of updates, uint32 [rows, ...].
+
+    `like` has the shapes of one update, [1, ...].
+    """
     leaves, structure = jax.tree.flatten(like)
-    ends = np.cumsum([leaf.size for leaf in leaves])[:-1]
-    parts = [
-        part.reshape(leaf.shape)
-        for part, leaf in zip(np.split(integers, ends), leaves, strict=True)
+    parts = np.split(rows, np.cumsum([leaf.size for leaf in leaves])[:-1], axis=1)
+    shaped = [
+        part.reshape(len(rows), *leaf.shape[1:]) for part, leaf in zip(parts, leaves, strict=True)
     ]
-    return jax.tree.unflatten(structure, parts)
+    return jax.tree.unflatten(structure, shaped)
 
 
 # The server ---------------------------------------------------------------------------------------
+
+
+class SummedBefore(Exception):
+    """A site has helped with a sum of this round before the server failed, over other sites."""
+
+    def __init__(self, names: Sequence[str]):
+        self.names = set(names)
 
 
 class SecureServer:
@@ -93,15 +107,20 @@ class SecureServer:
     def add_up(self, step: int, members: Sequence[int], size: int) -> tuple[np.ndarray, list[int]]:
         """Returns the sum of the updates of `members` in a round, uint32 [size], and the sites that
         are in it. If too many sites drop out, there are none."""
+        names = self._sites.names
         for _ in range(ATTEMPTS):
             if len(members) < MIN_CLIENTS:
                 break
             try:
                 return self._run(step, list(members), size)
+            except SummedBefore as error:
+                if not error.names <= {names[site] for site in members}:
+                    self._log(f"warning: round {step + 1}: the sites of its first sum are not back")
+                    break
+                members = [site for site in members if names[site] in error.names]
             except Refused as error:
                 self._log(f"warning: round {step + 1}: the secure sum has failed: {error}")
-                connected = self._sites.connected
-                members = [site for site in members if self._sites.names[site] in connected]
+                members = [site for site in members if names[site] in self._sites.connected]
         return np.zeros(size, np.uint32), []
 
     def _run(self, step: int, members: list[int], size: int) -> tuple[np.ndarray, list[int]]:
@@ -130,11 +149,12 @@ class SecureServer:
                 members[number]: Message("sum", facts | {"stage": stage}, _to_array(text))
                 for number, text in texts.items()
             }
-            needed = round.min_clients
-            answers = self._sites.ask(questions, _read_text, needed, self._seconds)
-            for site, text in answers.items():
+            answers = self._sites.ask(questions, _read_answer, 0, self._seconds)
+            for site, answer in answers.items():
+                if "summed" in answer.facts:
+                    raise SummedBefore(list(map(str, answer.facts["summed"])))
                 try:
-                    server.receive(decode(text))
+                    server.receive(decode(_text_of(answer)))
                 except Refused as error:
                     self._log(f"warning: {self._sites.names[site]} is refused: {error}")
             if stage < STAGES - 1:
@@ -147,10 +167,20 @@ def _to_array(text: bytes) -> dict[str, np.ndarray]:
     return {"text": np.frombuffer(text, np.uint8)}
 
 
-def _read_text(site: int, answer: Message) -> bytes:
-    text = answer.arrays.get("text")
-    if text is None and not answer.arrays:
+def _read_answer(site: int, answer: Message) -> Message:
+    """Returns the answer, whose arrays stay in their file. Raises ValueError if it has no part."""
+    if isinstance(answer.facts.get("summed"), list):
+        return answer
+    if "declined" in answer.facts:
+        raise ValueError(f"it declines this sum: {answer.facts['declined']!r:.200}")
+    if not answer.arrays:
         raise ValueError("it has started again, and takes part in the next round")
+    _text_of(answer)
+    return Message(answer.kind, {}, answer.arrays)
+
+
+def _text_of(message: Message) -> bytes:
+    text = message.arrays.get("text")
     if text is None or text.dtype != np.uint8 or text.ndim != 1:
         raise ValueError("it is no message of a secure sum")
     return text.tobytes()
@@ -159,49 +189,74 @@ def _read_text(site: int, answer: Message) -> bytes:
 # A site -------------------------------------------------------------------------------------------
 
 
+class Declined(Exception):
+    """A sum in which this site takes no part. `facts` tell the server why."""
+
+    def __init__(self, reason: str, **facts: Any):
+        super().__init__(reason)
+        self.facts = {"declined": reason, **facts}
+
+
 class SecureSite:
     """The site's part in secure sums."""
 
-    def __init__(self, folder: FederationFolder):
-        self._folder = folder
+    def __init__(self, folder: FederationFolder, min_sites: int = MIN_CLIENTS):
+        """It declines sums of fewer than `min_sites`."""
+        self.folder, self._min_sites = folder, min_sites
         self._kept: tuple[int, np.ndarray] | None = None  # a round, and the site's update
         self._client: Client | None = None
-        self._survivors: list[str] = []
+        self._round = 0  # of the client, whatever the server says in later stages
+        self._members: list[str] = []
 
     def keep(self, step: int, integers: np.ndarray) -> None:
         """Keeps the update of a round for its secure sum."""
         self._kept = step, integers
 
-    def answer(self, question: Message) -> dict[str, np.ndarray]:
+    def answer(self, question: Message) -> Mapping[str, np.ndarray]:
         """Returns the answer to a question of a secure sum. It is empty if this process has started
         again since the round began.
 
-        Raises UserError, and sends nothing, if the server violates the protocol.
+        Raises Declined for a sum that could reveal too much, and UserError if the server violates
+        the protocol.
         """
         try:
             if question.facts["stage"] == 0:
                 self._client = None
                 if self._kept is None or self._kept[0] != question.facts["round"]:
                     return {}
-                self._client = self._begin(question.facts, self._kept[1])
+                client = self._begin(question.facts, self._kept[1])
+                self._check_members(self._kept[0], question.facts["members"])
+                self._client, self._round, self._members = (
+                    client,
+                    self._kept[0],
+                    question.facts["members"],
+                )
                 return _to_array(encode(self._client.begin()))
             if self._client is None:
                 return {}  # this process has started again
-            signed = decode(_read_text(0, question))
-            members = question.facts["members"]
+            signed = decode(_text_of(question))
+            try:
+                reply = self._client.receive(signed)
+            except WrongStage:  # after a new connection, the open question comes again
+                self._client = None
+                return {}
             if isinstance(signed.message, Survivors):
-                self._survivors = [members[number] for number in signed.message.survivors]
-            reply = self._client.receive(signed)
+                self._members = [self._members[number] for number in signed.message.survivors]
+                self._check_members(self._round, self._members)
             if isinstance(signed.message, Confirmations):
-                self._release(int(question.facts["round"]))
+                sums = read_sums(self.folder.path) | {str(self._round): self._members}
+                write_private(self.folder.path / SUMS, json.dumps(sums).encode())
             return _to_array(encode(reply))
+        except AnsweredRound:
+            self._client = None
+            return {}
         except (Refused, ValueError, KeyError, TypeError) as error:
             raise UserError(f"the server violates the protocol of secure sums: {error}") from error
 
     def _begin(self, facts: dict[str, Any], integers: np.ndarray) -> Client:
         """Returns the client of a new sum, after a check of its members."""
-        names, keys = list(facts["members"]), self._folder.public_keys
-        if not set(names) <= set(self._folder.sites) or self._folder.owner not in names:
+        names, keys = list(facts["members"]), self.folder.public_keys
+        if not set(names) <= set(self.folder.sites) or self.folder.owner not in names:
             raise UserError(f"the server asks for a sum of {', '.join(names)}, who are no sites")
         round = RoundContext(
             tuple(keys[name] for name in names),
@@ -212,22 +267,29 @@ class SecureSite:
             nonce=bytes.fromhex(facts["nonce"]),
             created=int(facts["created"]),
         )
-        record = FileRecord(self._folder.path / "answered_sums")
-        number = names.index(self._folder.owner)
-        return Client(round, number, self._folder.signer, integers, record)
+        record = FileRecord(self.folder.path / "answered_sums")
+        number = names.index(self.folder.owner)
+        return Client(round, number, self.folder.signer, integers, record)
 
-    def _release(self, step: int) -> None:
-        """Records who is in the sum of a round, before this site sends what completes it.
+    def _check_members(self, step: int, members: list[str]) -> None:
+        """Leaves the sum of a round, and raises Declined, if it may not have these `members`.
 
-        Raises UserError if it was summed with others before: the difference of both sums could
-        reveal an update. The same sites may repeat a round, after the server has failed.
+        The difference of two sums with other members could reveal an update. The same sites may
+        repeat a round, after the server has failed.
         """
-        path: Path = self._folder.path / "sums.json"
-        sums = json.loads(path.read_text()) if path.exists() else {}
-        if sums.setdefault(str(step), self._survivors) != self._survivors:
-            raise UserError(
-                f"round {step + 1} was summed over {', '.join(sums[str(step)])}, and now the "
-                f"server asks for {', '.join(self._survivors)}: the difference of both sums would "
-                "reveal updates; start a new federation, or bring back the missing sites"
+        before = read_sums(self.folder.path).get(str(step), members)
+        if set(before) != set(members):
+            self._client = None
+            raise Declined(
+                f"round {step + 1} was summed over {', '.join(before)}, and the server asks for "
+                f"{', '.join(members)}: the difference of both sums would reveal updates",
+                summed=before,
             )
-        write_atomically(path, json.dumps(sums))
+        if len(members) < self._min_sites:
+            self._client = None
+            raise Declined(f"the policy needs {self._min_sites} sites, and it has {len(members)}")
+
+
+def read_sums(path: Path) -> dict[str, list[str]]:
+    """Returns the members of each sum that the site in a folder has completed, by round."""
+    return json.loads((path / SUMS).read_text()) if (path / SUMS).exists() else {}

@@ -23,6 +23,7 @@ from research.deployment.federation.deployable import federated
 from research.deployment.federation.messages import Message, decode, encode, to_arrays, to_tree
 from research.deployment.federation.rounds import NEVER
 from research.deployment.federation.secure_sums import secure_stage, to_integers
+from research.deployment.federation.start import started
 from research.deployment.federation.training import sent_results, sent_to_sites
 from research.experiment import Experiment
 from research.learner import Batch, Tree
@@ -98,7 +99,7 @@ class SiteModel:
         options = compiler_options(experiment.run.deterministic)
         self._run = functions.jit(functions.run_clients, compiler_options=options)
         with jax.set_mesh(self.mesh):
-            self._initial: FederatedState = functions.init()
+            self._initial: FederatedState = started(functions, states.parent)
 
     def train(self, question: Message) -> dict[str, np.ndarray]:
         """Trains for one round, and returns the arrays that the server needs."""
@@ -155,6 +156,7 @@ class SiteModel:
             step=sent.step,
             parameters=sent.parameters,
             buffers=sent.buffers,
+            optimizer=(),
             server=sent.server,
             stages={**self._initial.stages, **sent.stages},
             clients=self._client_state(int(question.facts["state"])),

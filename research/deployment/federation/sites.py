@@ -14,13 +14,17 @@ after the server went on, has no effect. A site that returns gets the question t
 
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from research.data.dataset import SPLITS
 from research.deployment.federation.messages import Message, decode
+from research.deployment.federation.stored_arrays import Content
 
 TICK_SECONDS = 0.5
 """Longest time for which a thread waits without looking at the clock."""
+RETURN_SECONDS = 10.0
+"""Time in which a site whose process runs has connected again."""
 
 
 class RefusedSite(Exception):
@@ -29,6 +33,10 @@ class RefusedSite(Exception):
 
 class NameInUse(RefusedSite):
     """Another process takes part under this name, or its machine has failed a moment ago."""
+
+
+class NotNow(RefusedSite):
+    """A site that may take part after something has changed, and should try again."""
 
 
 class Question(NamedTuple):
@@ -57,18 +65,21 @@ class Sites:
         examples: Mapping[int, dict[str, int]] | None = None,
         on_change: Callable[[list[str]], None] = lambda connected: None,
         absent_seconds: float = float("inf"),
+        fingerprints: Mapping[int, str] | None = None,
     ):
         """`log` gets a line whenever a site comes or goes, is late, or sends something wrong.
         `on_change` gets the names of the connected sites whenever they change.
 
-        `examples` are the sites' numbers of examples by split, if the run began earlier. A site
-        that is not connected for `absent_seconds` is not awaited any more, until it returns.
+        `examples` are the sites' numbers of examples by split, and `fingerprints` those of their
+        data, if the run began earlier. A site that is not connected for `absent_seconds` is not
+        awaited any more, until it returns.
         """
-        self.names, self._log, self._on_change = tuple(names), log, on_change
+        self.names, self.log, self._on_change = tuple(names), log, on_change
         self._changed = threading.Condition()
         self._connections: dict[int, Connection] = {}  # the newest one of each connected site
         self._count = 0  # number of connections so far
         self._examples = dict(examples or {})
+        self._reading = threading.Lock()  # one answer at a time is in memory
         self._number = 0  # of the last question
         self._open: dict[int, Question] = {}  # questions without an answer, by site
         self._answers: dict[int, Any] = {}
@@ -76,6 +87,12 @@ class Sites:
         self._is_closed = False
         self._absent_seconds = absent_seconds
         self._left = dict.fromkeys(range(len(names)), time.monotonic())  # when each site left
+        self._progress = dict(self._left)  # when bytes last went to each site
+        self._refusals: dict[int, str] = {}  # of answers, until their sites are told
+        self.fingerprints = dict(fingerprints or {})
+        self.revoked: frozenset[int] = frozenset()
+        self.on_fingerprint: Callable[[dict[int, str]], None] = lambda fingerprints: None
+        """Gets all fingerprints whenever there is a new one."""
 
     @property
     def connected(self) -> list[str]:
@@ -85,15 +102,28 @@ class Sites:
 
     # The server's side ----------------------------------------------------------------------------
 
-    def examples(self, stop: Callable[[], bool] = lambda: False) -> list[dict[str, int]]:
+    def examples(self) -> list[dict[str, int]]:
         """Waits until every site has joined once, and returns their numbers of examples by split.
 
-        Returns fewer if `stop()` becomes true.
+        A site that was revoked before has one example in each split, which is never used.
         """
         with self._changed:
-            while len(self._examples) < len(self.names) and not stop():
+            while len(self._examples.keys() | self.revoked) < len(self.names):
                 self._changed.wait(TICK_SECONDS)
-            return [self._examples[site] for site in sorted(self._examples)]
+            unknown = dict.fromkeys(SPLITS, 1)
+            return [self._examples.get(site, unknown) for site in range(len(self.names))]
+
+    def revoke(self, names: Collection[str]) -> None:
+        """Ends the connections of these sites, which get no question and give no answer again."""
+        with self._changed:
+            sites = {site for site, name in enumerate(self.names) if name in names}
+            for site in sorted(sites - self.revoked):
+                self.log(f"{self.names[site]} is revoked")
+                for table in (self._connections, self._open, self._answers):
+                    table.pop(site, None)
+                self._on_change(self.connected)
+            self.revoked |= sites
+            self._changed.notify_all()
 
     def ask(
         self,
@@ -110,10 +140,7 @@ class Sites:
         """
         deadline = time.monotonic() + seconds
         with self._changed:
-            self._number += 1
-            self._open = {s: Question(self._number, message) for s, message in questions.items()}
-            self._answers, self._read = {}, read
-            self._changed.notify_all()
+            self._begin(questions, read)
             while self._open and len(self._open) + len(self._answers) >= needed:
                 is_late = time.monotonic() >= deadline or all(map(self._is_absent, self._open))
                 if is_late and len(self._answers) >= needed:
@@ -122,8 +149,44 @@ class Sites:
             late = [self.names[site] for site in sorted(self._open)]
             answers, self._open, self._answers = self._answers, {}, {}
         if late:
-            self._log(f"warning: no answer from {', '.join(late)}: this round goes on without")
+            self.log(f"warning: no answer from {', '.join(late)}: this round goes on without")
         return {site: answers[site] for site in sorted(answers)}
+
+    def hand_out(
+        self,
+        message: Message,
+        read: Callable[[int, Message], Any],
+        patience: Mapping[int, float],
+        stalled_seconds: float,
+    ) -> None:
+        """Sends a `message` to every site that connects, and calls `read(site, answer)`.
+
+        Waits for each site for its `patience` (seconds), and then for as long as its transfer goes
+        on. A transfer has ended if no bytes were sent for `stalled_seconds`.
+        """
+        began = time.monotonic()
+
+        def is_awaited(site: int) -> bool:
+            now = time.monotonic()
+            if site in self._connections:
+                return now < max(began, self._progress[site]) + stalled_seconds
+            return now < max(began + patience[site], self._left[site] + RETURN_SECONDS)
+
+        with self._changed:
+            self._begin(dict.fromkeys(patience, message), read)
+            while any(map(is_awaited, self._open)):
+                self._changed.wait(TICK_SECONDS)
+            self._open, self._answers = {}, {}
+
+    def _begin(self, questions: Mapping[int, Message], read: Callable[[int, Message], Any]) -> None:
+        self._number += 1
+        self._open, self._answers, self._read = {}, {}, read
+        for site in questions.keys() - self.revoked:
+            message = questions[site]
+            if reason := self._refusals.pop(site, ""):
+                message = message._replace(facts=message.facts | {"refused": reason})
+            self._open[site] = Question(self._number, message)
+        self._changed.notify_all()
 
     def _is_absent(self, site: int) -> bool:
         since = time.monotonic() - self._left[site]
@@ -142,9 +205,12 @@ class Sites:
 
     # The sites' side ------------------------------------------------------------------------------
 
-    def join(self, name: str, process: str, examples: dict[str, int]) -> Connection:
+    def join(
+        self, name: str, process: str, examples: dict[str, int], fingerprint: str = ""
+    ) -> Connection:
         """Returns a new connection, which replaces the old one of this process. `process` is a
-        random text that names it, and `examples` are the site's numbers of examples by split.
+        random text that names it, and `examples` are the site's numbers of examples by split. The
+        `fingerprint` changes with any example.
 
         Raises NameInUse if another process takes part under this name, and RefusedSite for an
         unknown name, and if the site has other examples than before.
@@ -153,16 +219,28 @@ class Sites:
             raise RefusedSite(f"{name} is no site of this federation: use the folder of another")
         site = self.names.index(name)
         with self._changed:
+            if site in self.revoked:
+                raise RefusedSite(revoked(name))
             if site in self._connections and self._connections[site].process != process:
-                self._log(f"warning: a second process wanted to take part as {name}: refused")
+                self.log(f"warning: a second process wanted to take part as {name}: refused")
                 raise NameInUse(f"another process takes part as {name}: stop it")
-            if self._examples.get(site, examples) != examples:
+            has_other_sizes = self._examples.get(site, examples) != examples
+            if has_other_sizes or self.fingerprints.get(site, fingerprint) != fingerprint:
+                self.log(f"warning: {name} has returned with other data: refused")
+                if not has_other_sizes:
+                    raise RefusedSite(
+                        f"{name} has other records than when it first joined: use the same --data "
+                        "as before"
+                    )
                 raise RefusedSite(
                     f"{name} has {examples} examples, and the run began with "
                     f"{self._examples[site]}: use the same --data as before"
                 )
             if site not in self._connections:
-                self._log(f"{name} is connected, with {examples['train']} training examples")
+                self.log(f"{name} is connected, with {examples['train']} training examples")
+            if site not in self.fingerprints:
+                self.fingerprints[site] = fingerprint
+                self.on_fingerprint(self.fingerprints)
             self._count += 1
             connection = Connection(site, process, self._count)
             self._connections[site], self._examples[site] = connection, examples
@@ -178,7 +256,7 @@ class Sites:
                 del self._connections[site]
                 self._left[site] = time.monotonic()
                 if not self._is_closed:
-                    self._log(f"warning: {self.names[site]} is not connected any more")
+                    self.log(f"warning: {self.names[site]} is not connected any more")
                 self._on_change(self.connected)
                 self._changed.notify_all()
 
@@ -197,7 +275,11 @@ class Sites:
                 self._changed.wait(TICK_SECONDS)
         return None
 
-    def answer(self, site: int, number: int, content: bytes) -> bool:
+    def progress(self, site: int) -> None:
+        """Notes that bytes have gone to a site."""
+        self._progress[site] = time.monotonic()
+
+    def answer(self, site: int, number: int, content: bytes | Content) -> bool:
         """Returns whether the answer to a question counts."""
         with self._changed:
             if not self._is_open(site, number):
@@ -205,7 +287,8 @@ class Sites:
             read = self._read
         result, problem = None, ""
         try:  # without the lock, because it may take a while
-            result = read(site, decode(content))
+            with self._reading:
+                result = read(site, decode(content))
         except ValueError as error:
             problem = str(error)
         with self._changed:
@@ -213,8 +296,14 @@ class Sites:
                 return False
             del self._open[site]
             if problem:
-                self._log(f"warning: the answer of {self.names[site]} is refused: {problem}")
+                self.log(f"warning: the answer of {self.names[site]} is refused: {problem}")
+                self._refusals[site] = problem
             else:
                 self._answers[site] = result
             self._changed.notify_all()
             return not problem
+
+
+def revoked(name: str) -> str:
+    """Returns what a site is told after its revocation."""
+    return f"the certificate of {name} is revoked: ask the coordinator of the federation why"

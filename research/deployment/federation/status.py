@@ -2,7 +2,10 @@
 
 from collections.abc import Sequence
 
+from research.deployment.federation.certificates import WARNING_DAYS, days_left
+from research.deployment.federation.delivery import read_delivered
 from research.deployment.federation.folders import FederationFolder
+from research.deployment.federation.members import Members
 from research.deployment.federation.receipt import RECEIPT
 from research.deployment.federation.rounds import read_rounds
 from research.parallel.saying import errors_as_warnings
@@ -21,6 +24,13 @@ def record_connected(run: RunFolder, sites: Sequence[str], connected: Sequence[s
             write_run_page(run)
 
 
+def certificates_of(folder: FederationFolder) -> dict[str, str]:
+    """Returns the certificates of all members by name, if the folder has a signed list."""
+    if not folder.members:
+        return {}
+    return Members.read(folder.members, folder.identity.authority).certificates
+
+
 def print_status(folder: FederationFolder) -> None:
     """Prints which sites are connected, and whose updates counted in the last rounds."""
     run, is_running = folder.path / "run", folder.run.is_in_use()
@@ -28,8 +38,17 @@ def print_status(folder: FederationFolder) -> None:
     rounds = read_rounds(run)
     state = "has finished" if (folder.path / RECEIPT).exists() else "does not run"
     print_facts(server=f"{'runs' if is_running else state}; {len(rounds)} rounds are done")
+    certificates, delivered = certificates_of(folder), read_delivered(folder)
     for number, name in enumerate(folder.sites):
         text = "connected" if connected.get(name) else "not connected"
+        if name in folder.revoked:
+            text = "revoked"
+        elif name in certificates:
+            days = days_left(certificates[name].encode())
+            expiry = f"expires in {days:.0f} days" if days > 0 else "has expired"
+            text += f"; its certificate {expiry}" if days < WARNING_DAYS else ""
+        if name in delivered:
+            text += "; has the model"
         if counted := [step for step, sites in enumerate(rounds, 1) if number in sites]:
             text += f"; took part in {len(counted)} rounds, the last was {counted[-1]}"
         print_facts(**{name: text})

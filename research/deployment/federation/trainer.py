@@ -27,8 +27,8 @@ from research.algorithms.federated.state import FederatedState
 from research.configuration import option_name
 from research.deployment.federation.deployable import federated
 from research.deployment.federation.messages import to_arrays, to_tree
+from research.deployment.federation.server_setup import results_of_site
 from research.deployment.federation.site_model import SiteModel
-from research.deployment.federation.training import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment
 from research.learner import Batch, Tree

@@ -6,7 +6,8 @@ all sites to evaluate. The server adds up the answers in the order of the client
 simulation, so that the result has the same bits.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,25 +17,32 @@ import numpy as np
 
 from research.aggregation.groups import assign_groups
 from research.aggregation.stages import AggregationContext
-from research.algorithms.federated.aggregation import SeparateUpdates, num_client_stages
-from research.algorithms.federated.client_loop import UpdateSums
+from research.algorithms.federated.aggregation import num_client_stages
 from research.algorithms.federated.federated import FederatedAlgorithm
-from research.algorithms.federated.federated_functions import FederatedFunctions, split_client_info
+from research.algorithms.federated.federated_functions import FederatedFunctions
 from research.algorithms.federated.federated_training import ClientSums, FederatedTraining
 from research.algorithms.federated.round import ClientResults
 from research.algorithms.federated.state import FederatedState
 from research.algorithms.functions import State
 from research.data import Source
 from research.data.device_examples import EMPTY
+from research.deployment.federation.answers import combine, read_sums, read_update
+from research.deployment.federation.journal import Journal
 from research.deployment.federation.messages import Message, to_arrays, to_tree
 from research.deployment.federation.rounds import Rounds
 from research.deployment.federation.secure_sums import SecureServer, from_integers, secure_stage
+from research.deployment.federation.server_setup import results_of_site
 from research.deployment.federation.sites import Sites
+from research.deployment.federation.start import START, started
+from research.deployment.federation.stored_arrays import store
 from research.errors import RunError
 from research.parallel.compilation import compiler_options
+from research.parallel.saying import log
 from research.privacy.noise import KEY
+from research.secure_aggregation import MIN_CLIENTS
 
-Tree = Any
+MAX_FAILED = 10
+"""Number of rounds in a row whose secure sums may fail, before the server gives up."""
 
 
 def sent_to_sites(functions: FederatedFunctions, state: FederatedState) -> FederatedState:
@@ -47,17 +55,6 @@ def sent_to_sites(functions: FederatedFunctions, state: FederatedState) -> Feder
         dropped=(),  # type: ignore[arg-type]
         stages={name: part for name, part in state.stages.items() if name in names},
     )
-
-
-def results_of_site(training: FederatedTraining, site: int = 0) -> ClientResults:
-    """Returns the shapes of what a single site sends after its local steps."""
-    functions = training.functions
-    info, data = split_client_info(training.batches.of_clients(0, np.array([site])))
-    state = functions.abstract_state
-    client_states = jax.tree.map(
-        lambda table: jax.ShapeDtypeStruct((1, *table.shape[1:]), table.dtype), state.clients
-    )
-    return jax.eval_shape(functions.run_clients, state, info, client_states, data)[0]
 
 
 def sent_results(algorithm: FederatedAlgorithm, results: ClientResults) -> ClientResults:
@@ -87,7 +84,10 @@ class DeployedTraining(FederatedTraining):
         self._sites, self._folder, self._round_seconds = sites, folder, round_seconds
         self._secure, self._secure_stage = secure, secure_stage(simulated.algorithm)
         self._rounds: Rounds | None = None
-        self._digests: dict[int, str] = {}  # of the sites' last updates
+        self._journal, self._failed = Journal(folder), 0
+        self._no_effect = self.functions.stop_reason
+        if self._secure_stage is not None:  # a sum that fails is one round less, and not the end
+            self.functions.stop_reason = lambda metrics: None  # type: ignore[method-assign]
 
     def feed(self, start: int) -> Iterator[dict[str, Any]]:
         """Yields the clients of every round from `start` on."""
@@ -95,13 +95,28 @@ class DeployedTraining(FederatedTraining):
         for step in range(start, self.setup.steps):
             clients = self.batches.sampled_clients(step).astype(np.int32)
             inputs = self.functions.extra_inputs(step)  # the key of the noise, if there is any
-            yield {"step": np.int32(step), "client": clients} | inputs
+            yield {"step": np.int32(step), "client": self._without_revoked(clients, step)} | inputs
+
+    def _without_revoked(self, clients: np.ndarray, step: int) -> np.ndarray:
+        """Returns the clients of a round, with others in the place of revoked ones if there are
+        any. With Poisson sampling, the chance of a site must not depend on others."""
+        revoked = self._sites.revoked
+        others = sorted(set(range(len(self._sites.names))) - revoked - set(clients.tolist()))
+        spare = iter(np.random.default_rng([self.setup.seed, step]).permutation(others))
+        if str(self.algorithm.sampling) == "poisson":
+            spare = iter(())
+        return np.array([next(spare, EMPTY) if c in revoked else c for c in clients], np.int32)
 
     def compile(self) -> Callable[[State, Any], tuple[State, Any]]:
-        self._update = results_of_site(self).separate.updates
-        self._results = sent_results(self.algorithm, results_of_site(self))
+        results = results_of_site(self)
+        self._update, self._results = (
+            results.separate.updates,
+            sent_results(self.algorithm, results),
+        )
         options = compiler_options(self.deterministic)
-        self._run_server = self.functions.jit(self.functions.run_server, compiler_options=options)
+        self._run_server = self.functions.jit(
+            self.functions.run_server, donate_argnums=0, compiler_options=options
+        )
         return self._step
 
     def program_text(self) -> str:
@@ -109,93 +124,130 @@ class DeployedTraining(FederatedTraining):
 
     def _step(self, state: State, batch: Any) -> tuple[State, Any]:
         """Runs a round."""
-        clients, rounds = batch["client"], self._rounds
-        is_used = clients != EMPTY  # with Poisson sampling, a round has room for more clients
+        step, clients, rounds = int(batch["step"]), batch["client"], self._rounds
         assert rounds is not None, "feed comes first"
-        arrays = to_arrays(sent_to_sites(self.functions, state))
-        questions = {}
-        spent = {} if self.account is None else {"epsilon": self.account.epsilon_after(state, 1)}
-        for site in map(int, clients[is_used]):
-            facts = self._facts(site, rounds) | {"round": int(batch["step"])}
-            questions[site] = Message("train", facts | spent, arrays)
-        answers = self._sites.ask(
-            questions, self._read_update, self.functions.population.min_clients, self._round_seconds
-        )
+        if step == 0 and (self._folder.parent / START).exists():
+            first = started(self.functions, self._folder.parent)
+            state = first._replace(stages=state.stages)  # the ledger has begun
+        if self._secure_stage is not None:
+            return self._secure_step(state, step, clients, rounds)
+        answers = self._ask_for_updates(state, step, clients, self.functions.population.min_clients)
+        results = self._combine(clients, answers)
+        rounds.add({site: answer.digest for site, answer in answers.items()})
+        return jax.block_until_ready(self._apply(state, clients, results, batch.get(KEY)))
+
+    def _ask_for_updates(
+        self, state: State, step: int, clients: np.ndarray, needed: int
+    ) -> dict[int, Message]:
+        facts: dict[str, Any] = {"round": step}
+        if self.account is not None:
+            facts["epsilon"] = self.account.epsilon_after(state, 1)
+            facts["release"] = list(self.account.event)
+        # With Poisson sampling, a round has room for more clients.
+        questions = self._questions("train", facts, state, clients[clients != EMPTY])
+        read = partial(read_update, self._results)
+        return self._sites.ask(questions, read, needed, self._round_seconds)
+
+    def _questions(
+        self, kind: str, facts: dict[str, Any], state: State, sites: np.ndarray
+    ) -> dict[int, Message]:
+        """Returns a question to each site. The model is in a file, where slow sites can keep it."""
+        rounds = self._rounds or Rounds(self._folder, self.setup.steps)
+        arrays = store(to_arrays(sent_to_sites(self.functions, state)), self._folder)
+        facts = facts | {"largest": int(self.batches.clients.sizes.max())}
+        return {
+            site: Message(
+                kind,
+                facts | {"state": rounds.last(site), "oldest": rounds.oldest_needed(site)},
+                arrays,
+            )
+            for site in map(int, sites)
+        }
+
+    def _combine(self, clients: np.ndarray, answers: Mapping[int, Message]) -> ClientResults:
         weights = self.batches.clients.sizes[clients].astype(np.float32)
         if self.algorithm.weighting == "uniform":
             weights = np.ones_like(weights)
-        if self._secure_stage is None:
-            results = combine(clients, weights, answers, self._results)
-        else:
-            answers, updates = self._add_up_securely(int(batch["step"]), clients, answers)
-            if not answers and not self.functions.aggregation.is_private:
-                raise RunError(
-                    f"no secure sum of round {batch['step'] + 1} was complete, because sites were "
-                    "late or have left: start the server again, with a larger --round-seconds"
-                )
-            results = combine(clients, weights, answers, self._results)
-            results = results._replace(separate=results.separate._replace(updates=updates))
-        rounds.add({site: self._digests[site] for site in answers})
-        info = {"client": clients, "drawn": is_used}
-        return self._run_server(state, info, results, batch.get(KEY))
+        return combine(clients, weights, answers, self._results)
 
-    def _add_up_securely(
-        self, step: int, clients: np.ndarray, answers: dict[int, ClientResults]
-    ) -> tuple[dict[int, ClientResults], Tree]:
-        """Returns the answers of the sites whose updates are in a secure sum, and rows [clients,
-        ...] of integers with the sum of each group in one of its rows."""
+    def _apply(
+        self, state: State, clients: np.ndarray, results: ClientResults, key: Any = None
+    ) -> tuple[State, Any]:
+        return self._run_server(state, {"client": clients, "drawn": clients != EMPTY}, results, key)
+
+    # Secure sums ----------------------------------------------------------------------------------
+
+    def _secure_step(
+        self, state: State, step: int, clients: np.ndarray, rounds: Rounds
+    ) -> tuple[State, Any]:
+        """Runs a round with secure sums, or repeats it from the journal."""
+        entry = self._journal.read(step)
+        if is_new := entry is None:
+            entry = self._add_up_securely(state, step, clients)
+        assert entry is not None
+        clients, arrays = np.array(entry.facts["clients"], np.int32), dict(entry.arrays)
+        rows = np.zeros((len(clients), self._size), np.uint32)
+        for row in entry.facts["rows"]:  # the sum of each group is in one of its rows
+            rows[row] = arrays.pop(f"sum/{row}")
+        results = to_tree(arrays, self._combine(clients, {}))
+        separate = results.separate._replace(updates=from_integers(rows, self._update))
+        state, metrics = self._apply(state, clients, results._replace(separate=separate))
+        reason = self._no_effect({name: float(value) for name, value in metrics.items()})
+        digests = {int(site): digest for site, digest in entry.facts["digests"].items()}
+        rounds.add({} if reason else digests)
+        self._failed = self._failed + is_new if reason else 0
+        if reason:
+            log(f"warning: round {step + 1} has no effect: too few sites are in its secure sums")
+        if self._failed == MAX_FAILED:
+            raise RunError(
+                f"the secure sums of {MAX_FAILED} rounds in a row had too few sites, which were "
+                "late, have left or declined: start the server again, with a larger --round-seconds"
+            )
+        return state, metrics
+
+    @property
+    def _size(self) -> int:
+        return sum(leaf.size for leaf in jax.tree.leaves(self._update))
+
+    def _add_up_securely(self, state: State, step: int, clients: np.ndarray) -> Message:
+        """Asks the sites for a round, and returns its entry after the journal has it."""
         stage, secure = self._secure_stage, self._secure
         assert stage is not None and secure is not None
+        needed = max(self.functions.population.min_clients, MIN_CLIENTS)
+        if (count := len(self._sites.names) - len(self._sites.revoked)) < needed:
+            raise RunError(
+                f"a secure sum needs {needed} sites, and only {count} are not revoked: use "
+                "`research federate add`, and start the server again"
+            )
+        answers = self._ask_for_updates(state, step, clients, needed)
         key = self.functions.aggregation.key(step, stage.number)
         context = AggregationContext(jnp.int32(step), key, clients=jnp.asarray(clients))
         groups = np.asarray(assign_groups(context, stage.groups))
-        rows = np.zeros((len(clients), sum(leaf.size for leaf in jax.tree.leaves(self._update))))
-        rows, summed = rows.astype(np.uint32), set()
+        totals, summed = {}, {}
         for group in range(stage.groups):
-            members = [
-                site
-                for site in map(int, clients[groups == group])
-                if site in answers and answers[site].sums.answered
-            ]
-            total, survivors = secure.add_up(step, members, rows.shape[1])
+            members = [site for site in map(int, clients[groups == group]) if site in answers]
+            total, survivors = secure.add_up(step, members, self._size)
             if survivors:
-                rows[clients.tolist().index(survivors[0])] = total
-            summed |= set(survivors)
-        updates = [from_integers(row, self._update) for row in rows]
-        return (
-            {site: answer for site, answer in answers.items() if site in summed},
-            jax.tree.map(lambda *leaves: np.concatenate(leaves), *updates),
-        )
-
-    def _facts(self, site: int, rounds: Rounds) -> dict[str, int]:
-        return {
-            "largest": int(self.batches.clients.sizes.max()),
-            "state": rounds.last(site),
-            "oldest": rounds.oldest_needed(site),
-        }
-
-    def _read_update(self, site: int, answer: Message) -> ClientResults:
-        """Returns the update of a site, or raises ValueError if it is not what the algorithm
-        expects."""
-        self._digests[site] = answer.digest
-        results: ClientResults = to_tree(answer.arrays, self._results)
-        numbers = [results.sums.answered, results.sums.weight, results.separate.weight]
-        if not any(all((number == value).all() for number in numbers) for value in (0, 1)):
-            raise ValueError("it must count as one client, or as none")
-        return results
+                totals[clients.tolist().index(survivors[0])] = total
+            summed |= {site: answers[site] for site in survivors}
+        results = self._combine(clients, summed)
+        if not summed:  # the round has no effect, but its loss is known
+            metrics = self._combine(clients, answers).sums.metrics
+            results = results._replace(sums=results.sums._replace(metrics=metrics))
+        digests = {site: summed[site].digest for site in sorted(summed)}
+        facts = {"clients": clients.tolist(), "rows": list(totals), "digests": digests}
+        arrays = to_arrays(results) | {f"sum/{row}": total for row, total in totals.items()}
+        entry = Message("round", facts, arrays)
+        if answers:
+            self._journal.write(step, entry)
+        return entry
 
     # Evaluation -----------------------------------------------------------------------------------
 
     def client_sums(self, state: State, source: Source, split: str, limit: int) -> ClientSums:
-        rounds = self._rounds or Rounds(self._folder, self.setup.steps)
-        arrays = to_arrays(sent_to_sites(self.functions, state))
-        questions = {
-            site: Message(
-                "evaluate", self._facts(site, rounds) | {"split": split, "limit": limit}, arrays
-            )
-            for site in range(len(self._sites.names))
-        }
-        answers = self._sites.ask(questions, _read_sums, 1, self._round_seconds)
+        everybody = np.arange(len(self._sites.names))
+        questions = self._questions("evaluate", {"split": split, "limit": limit}, state, everybody)
+        answers = self._sites.ask(questions, read_sums, 1, self._round_seconds)
 
         def by_client(prefix: str) -> dict[str, np.ndarray]:
             names = {name for sums in answers.values() for name in sums if name.startswith(prefix)}
@@ -207,62 +259,3 @@ class DeployedTraining(FederatedTraining):
 
         sums, personal = by_client("server/"), by_client("personal/")
         return ClientSums(sums, sums, personal or None)
-
-
-def combine(
-    clients: np.ndarray,
-    weights: np.ndarray,
-    answers: dict[int, ClientResults],
-    like: ClientResults,
-) -> ClientResults:
-    """Returns the results of a whole round, with zeros for `clients` without an answer.
-
-    `weights` are those of the clients, float32 [clients], and `like` has the shapes of one client's
-    results.
-    """
-
-    def zeros(tree: Tree) -> Tree:
-        return jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), tree)
-
-    total, rows = zeros(like.sums), []
-    for client, weight in zip(map(int, clients), weights, strict=True):
-        separate: SeparateUpdates = zeros(like.separate)
-        if client in answers:  # one after another, like the loop over simulated clients
-            sums, separate = answers[client]
-            total = _add(total, sums, weight)
-            separate = separate._replace(weight=separate.weight * weight)
-        rows.append(separate)
-    return ClientResults(total, jax.tree.map(lambda *leaves: np.concatenate(leaves), *rows))
-
-
-@jax.jit
-def _add(total: UpdateSums, client: UpdateSums, weight: jax.Array) -> UpdateSums:
-    """Returns the sums with one more client, whose sums have the weight 1.
-
-    A simulation computes Σ_k p_k·x_k in one program, which rounds p_k·x_k and the addition only
-    once. So both must be in one program here, too.
-    """
-    answered = client.answered > 0
-    weight = jnp.where(answered, weight, 0.0)
-
-    def add(total: jax.Array, x: jax.Array) -> jax.Array:
-        return total + jnp.where(answered, weight * x, 0)
-
-    return UpdateSums(
-        total.weight + weight,
-        jax.tree.map(add, total.updates, client.updates),
-        jax.tree.map(add, total.buffers, client.buffers),
-        jax.tree.map(jnp.add, total.metrics, client.metrics),
-        total.answered + client.answered,
-    )
-
-
-def _read_sums(site: int, answer: Message) -> dict[str, float]:
-    """Returns the sums of an evaluation, or raises ValueError if they are not sums."""
-    for name, value in answer.arrays.items():
-        if value.shape != () or not np.isfinite(value):
-            raise ValueError(f"{name!r:.200} must be a finite number")
-    names = set(answer.arrays)
-    if not {"server/targets", "server/loss"} <= names:
-        raise ValueError("it has no loss")
-    return {name: float(value) for name, value in answer.arrays.items()}

@@ -30,7 +30,7 @@ from research.deployment.federation.folders import prepare as prepare_folders
 from research.deployment.federation.join import UPDATES, Site
 from research.deployment.federation.messages import Message, decode, encode
 from research.deployment.federation.secure_sums import SecureServer
-from research.deployment.federation.server import setup_of_server
+from research.deployment.federation.server_setup import setup_of_server
 from research.deployment.federation.training import DeployedTraining
 
 ROUNDS = 3
@@ -68,6 +68,7 @@ class SitesInThisProcess:
     def __init__(self, names: tuple[str, ...], sites: list[Site], absent: dict[int, int]):
         """`absent` has the number of the question from which on a site does not answer."""
         self.names = self.connected = names
+        self.revoked: frozenset[int] = frozenset()
         self._sites, self._absent, self._questions = sites, absent, 0
         self.received: list[Message] = []
         self.takes_part: Callable[[int, int], bool] = lambda site, step: True

@@ -6,8 +6,11 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from safetensors.numpy import load, save
 
-from research.deployment.federation.messages import Message, decode, encode, to_tree
+from research.deployment.federation.chunks import receive, send
+from research.deployment.federation.messages import Message, decode, encode, in_chunks, to_tree
+from research.deployment.federation.stored_arrays import CHUNK, store
 
 GOOD = encode(Message("update", {"round": 3}, {"w": np.arange(3.0), "b": np.ones(2, np.int32)}))
 LIKE = {"b": np.zeros(2, np.int32), "w": np.zeros(3)}
@@ -69,3 +72,31 @@ def test_errors_name_the_array() -> None:
     ):
         with pytest.raises(ValueError, match=problem):
             to_tree(arrays, LIKE)
+
+
+def test_messages_are_those_of_the_safetensors_library(tmp_path):
+    arrays = {
+        "large": np.arange(CHUNK, dtype=np.float32).reshape(2, -1).T,
+        "odd": np.arange(3, dtype=np.uint8),
+        "scalar": np.array(7, np.int64),
+        "empty": np.zeros((0, 3), np.float16),
+        "mask": np.array([True, False]),
+    }
+    chunks = list(send(*in_chunks(Message("update", {}, store(arrays, tmp_path)))))
+    assert len(chunks) == 5 and max(map(len, chunks)) == CHUNK
+    content = b"".join(chunks)[8:]
+    contiguous = {name: array.copy() for name, array in arrays.items()}
+    theirs = save(contiguous, {"message": '{"kind": "update", "facts": {}}'})
+    streamed = decode(receive(iter(chunks), len(content), tmp_path))
+    assert streamed.digest == decode(content).digest
+    for found in (load(content), decode(theirs).arrays, streamed.arrays):
+        assert found.keys() == arrays.keys()
+        for name, array in arrays.items():
+            np.testing.assert_array_equal(found[name], array, strict=True)
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(ValueError, match="at most"):
+        receive(iter(chunks), len(content) - 1)
+    with pytest.raises(EOFError):
+        receive(iter(chunks[:-1]), len(content))
+    with pytest.raises(ValueError, match="do not fit"):
+        receive(iter([*chunks[:-1], chunks[1]]), len(content))

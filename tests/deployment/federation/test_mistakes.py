@@ -9,6 +9,7 @@ import pytest
 pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
 
 NAMES = ("east", "north", "south", "west")
+PRIVATE = "--algorithm.privacy client --algorithm.sampling poisson --algorithm.weighting uniform"
 
 
 @pytest.fixture(scope="module")
@@ -34,6 +35,12 @@ def federation(tables: Any, tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("--sites a b c --algorithm.partition iid", "use --algorithm.partition natural"),
         ("--sites a b c --algorithm.failure-rate 0.1", "real sites have their own"),
         ("--sites a b c --algorithm.weighting uniform --algorithm.aggregate secure-sum", "clip"),
+        ("--sites a b A", "--sites names a twice"),
+        ("--sites a b c --days 999999999", "--days must be at most"),
+        ("--sites a b c --run.steps 0", "--run.steps must be at least 1"),
+        (f"--sites a b c {PRIVATE} --algorithm.privacy.delta 0.5", "must be below 1 / 3"),
+        (f"--sites a b c {PRIVATE} --algorithm.privacy.noise-multiplier 0.3", "exceed the budget"),
+        ("--sites a b c --run.initialize-from none.safetensors", "has no weights of this model"),
     ],
     ids=lambda part: part[:40] if part.startswith("--sites") else "",
 )

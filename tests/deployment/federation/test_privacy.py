@@ -23,6 +23,7 @@ from research.deployment.federation.receipt import verify
 from research.deployment.federation.rounds import read_rounds
 from research.errors import UserError
 from research.runs.pages.run_files import read_lines
+from research.runs.saved import saved_experiment
 from tests.deployment.federation.test_equality import SitesInThisProcess
 
 NAMES = ("east", "north", "south", "west")
@@ -53,6 +54,12 @@ class CrashingSites(SitesInThisProcess):
             raise Crash
         return super().ask(questions, read, needed, seconds)
 
+    def revoke(self, names: Any) -> None:
+        pass
+
+    def hand_out(self, message: Message, read: Any, *limits: Any) -> None:
+        super().ask(dict.fromkeys(range(len(NAMES)), message), read, 0, 0.0)
+
     def close(self) -> None:
         pass
 
@@ -74,6 +81,7 @@ def test_the_ledger_counts_rounds_that_a_crash_repeats(
     experiment = replace(experiment, algorithm=algorithm, model=LinearConfig(), run=settings)
     prepare(experiment, NAMES, tmp_path / "new", "localhost:7443", 1)
     folder = FederationFolder.read(tmp_path / "new")
+    experiment = saved_experiment(folder.run)
     folders = [FederationFolder.read(tmp_path / "new" / "sites" / name) for name in NAMES]
     owners = [Site(*pair) for pair in zip(folders, tables.files, strict=True)]
     sites = CrashingSites(NAMES, owners, {})

@@ -9,7 +9,7 @@ import pytest
 
 from research.deployment.federation.folders import FederationFolder, prepare
 from research.deployment.federation.messages import Message, decode, encode
-from research.deployment.federation.secure_sums import SecureServer, SecureSite
+from research.deployment.federation.secure_sums import Declined, SecureServer, SecureSite
 from research.errors import UserError
 from research.experiment import Experiment
 
@@ -37,7 +37,10 @@ class SecureSites:
         answers = {}
         for site, question in questions.items():
             if question.facts["stage"] < self.absent.get(site, 5):
-                content = encode(Message("sum", {}, self.sites[site].answer(question)))
+                try:
+                    content = encode(Message("sum", {}, self.sites[site].answer(question)))
+                except Declined as refusal:
+                    content = encode(Message("sum", refusal.facts, {}))
                 self.seen += content
                 answers[site] = read(site, decode(content))
         return answers
@@ -87,5 +90,30 @@ def test_a_round_is_not_summed_with_others_again(folder: Path) -> None:
     first = SecureSites(folder).server.add_up(0, [0, 1, 2, 3], 3)
     again = SecureSites(folder).server.add_up(0, [0, 1, 2, 3], 3)
     np.testing.assert_array_equal(first[0], again[0])
-    with pytest.raises(UserError, match="the difference of both sums would reveal updates"):
-        SecureSites(folder).server.add_up(0, [0, 1, 2], 3)
+    assert SecureSites(folder).server.add_up(0, [0, 1, 2], 3)[1] == []
+    # Also if the site leaves within the second sum, and if the server goes on all the same.
+    sites = SecureSites(folder, {3: 2})
+    assert sites.server.add_up(0, [0, 1, 2, 3], 3)[1] == []
+    for site in sites.sites[:3]:
+        assert site.answer(Message("sum", {"round": 0, "stage": 4}, {})) == {}
+
+
+def test_a_site_that_is_back_stays_out_of_a_round_that_was_summed(folder: Path) -> None:
+    first = SecureSites(folder).server.add_up(0, [0, 1, 2], 3)
+    again = SecureSites(folder).server.add_up(0, [0, 1, 2, 3], 3)
+    assert again[1] == [0, 1, 2]
+    np.testing.assert_array_equal(first[0], again[0])
+
+
+def test_another_number_of_the_round_does_not_get_past_the_record(folder: Path) -> None:
+    sites = SecureSites(folder)
+    ask = sites.ask
+
+    def renumber(questions: Mapping[int, Message], *others: Any) -> dict[int, Any]:
+        for question in questions.values():
+            question.facts["round"] = 7 if question.facts["stage"] else 0
+        return ask(questions, *others)
+
+    sites.ask = renumber  # type: ignore[method-assign]
+    assert sites.server.add_up(0, [0, 1, 2, 3], 3)[1] == [0, 1, 2, 3]
+    assert SecureSites(folder).server.add_up(0, [0, 1, 2], 3)[1] == []

@@ -1,0 +1,80 @@
+"""The server's side of an experiment, which knows only the numbers of the sites' examples."""
+
+from dataclasses import replace
+
+import jax
+import numpy as np
+
+from research.algorithms.federated.federated_functions import split_client_info
+from research.algorithms.federated.federated_training import FederatedTraining
+from research.algorithms.federated.round import ClientResults
+from research.configuration import option_name
+from research.data.dataset import SPLITS
+from research.data.one_site import data_of_server, site_specification
+from research.deployment.federation.deployable import federated
+from research.errors import UserError
+from research.experiment import Experiment
+from research.runs.setup import RunSetup, tune_process
+
+
+def setup_of_server(
+    experiment: Experiment, names: tuple[str, ...], examples: list[dict[str, int]] | None = None
+) -> RunSetup:
+    """Returns the setup of a simulation with the sites' numbers of `examples` (None: one each)."""
+    experiment.check()
+    tune_process(experiment)
+    examples = examples or [dict.fromkeys(SPLITS, 1)] * len(names)
+    sizes = {split: [of_site[split] for of_site in examples] for split in SPLITS}
+    data = data_of_server(site_specification(experiment.data), names, sizes)
+    return RunSetup(experiment, experiment.mesh.build(jax.devices()[:1]), data)
+
+
+def results_of_site(training: FederatedTraining, site: int = 0) -> ClientResults:
+    """Returns the shapes of what a single site sends after its local steps."""
+    functions = training.functions
+    info, data = split_client_info(training.batches.of_clients(0, np.array([site])))
+    state = functions.abstract_state
+    client_states = jax.tree.map(
+        lambda table: jax.ShapeDtypeStruct((1, *table.shape[1:]), table.dtype), state.clients
+    )
+    return jax.eval_shape(functions.run_clients, state, info, client_states, data)[0]
+
+
+def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTraining:
+    """Traces a site's round without data, and returns the server's training.
+
+    Raises the UserError with which the server or a site would refuse the experiment.
+    """
+    if experiment.run.steps < 1:
+        raise UserError("--run.steps must be at least 1 across owners, but is 0: use more rounds")
+    setup = setup_of_server(experiment, names)
+    training = setup.training
+    assert isinstance(training, FederatedTraining)
+    with jax.set_mesh(setup.mesh):
+        results_of_site(training)
+        if training.account is not None:
+            training.account.last_step(training.functions.init(), 0, 1)
+    return training
+
+
+def check_can_grow(experiment: Experiment, names: tuple[str, ...], new: str) -> None:
+    """Raises UserError if a run with the sites `names` cannot continue with a `new` one."""
+    algorithm = federated(experiment)
+    fix = "prepare a new federation, with --run.initialize-from the server's folder"
+    if getattr(algorithm, "privacy", None) is not None:
+        raise UserError(f"the agreed noise is for {len(names)} sites, so none can be added: {fix}")
+    before, after = (
+        jax.tree.map(np.shape, rehearse(experiment, sites).functions.abstract_state.server)
+        for sites in (names, (*names, new))
+    )
+    if algorithm.weighs_participation or before != after:
+        raise UserError(
+            f"the server of --algorithm {option_name(algorithm)} keeps a state about exactly these "
+            f"sites, so none can be added: {fix}"
+        )
+
+
+def without_start(experiment: Experiment) -> Experiment:
+    """Returns the experiment without the place of its initial weights, which only the coordinator
+    can read."""
+    return replace(experiment, run=replace(experiment.run, initialize_from=None))

@@ -1,0 +1,181 @@
+"""Compares each statement of a receipt with what an owner knows.
+
+A site knows the experiment, the code, its model, the members of its secure sums, and what it has
+sent. It cannot know what the server has done with the updates. A receipt says this, too.
+"""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from research.deployment.federation.agreement import TOLERANCE, agreed_release, has_public_seed
+from research.deployment.federation.certificates import SERVER
+from research.deployment.federation.deployable import federated
+from research.deployment.federation.folders import FederationFolder
+from research.deployment.federation.messages import digest_of_arrays, read_file
+from research.deployment.federation.released_code import release_with
+from research.deployment.federation.secure_sums import read_sums, secure_stage
+from research.deployment.federation.start import BUFFERS, MODEL, PARAMETERS, STEP
+from research.errors import UserError
+from research.experiment import Experiment
+from research.privacy import Event
+from research.privacy.accounting import epsilon_of
+from research.runs.setup import digest_of_code
+from research.secure_aggregation import MIN_CLIENTS
+
+SENT = "sent.jsonl"
+Json = dict[str, Any]
+
+
+def check_statements(
+    folder: FederationFolder, experiment: Experiment, receipt: Json, path: Path
+) -> list[str]:
+    """Returns what the `receipt` at `path` proves, or raises UserError for a false statement."""
+    if receipt["experiment"] != folder.experiment_digest:
+        raise UserError(f"{path} is about another experiment than config.json in this folder")
+    code = _check_code(receipt["code"], experiment, path)
+    sites, rounds, privacy = receipt["sites"], receipt["rounds"], receipt["privacy"]
+    if tuple(sites) != folder.sites[: len(sites)] or folder.owner not in (SERVER, *sites):
+        raise _false(f"has the sites {', '.join(sites)}, instead of {', '.join(folder.sites)}")
+    if unknown := {name for updates in rounds for name in updates} - set(sites):
+        raise _false(f"has an update of {min(unknown)}, which is no site")
+    if len(rounds) > experiment.run.steps:
+        raise _false(f"has {len(rounds)} rounds, and the sites agreed to {experiment.run.steps}")
+    if receipt["secure_sums"] != (secure_stage(federated(experiment)) is not None):
+        raise _false("differs from the experiment in whether there are secure sums")
+    sent = [] if folder.owner == SERVER else read_sent(folder.path)
+    counts = ", ".join(f"{name} took part in {sum(name in r for r in rounds)}" for name in sites)
+    lines = [
+        f"The server has signed this receipt, for this experiment and {code}.",
+        f"{len(rounds)} rounds: {counts if privacy is None else 'who took part is secret'}",
+        "The server saw " + ("only sums." if receipt["secure_sums"] else "each site's updates."),
+        _check_privacy(experiment, receipt, sent),
+        f"SHA-256 of the parameters: {receipt['parameters']}",
+    ]
+    if privacy is None and len(rounds) < experiment.run.steps:
+        lines.append(f"The server has ended the run before its {experiment.run.steps} rounds.")
+    if (folder.path / MODEL).exists():
+        _check_file_of_model(folder.path / MODEL, receipt)
+    if "buffers" in receipt:  # scripts compare the lines of earlier receipts
+        lines.append(on_the_servers_word(folder, receipt))
+    if folder.owner != SERVER and privacy is None:
+        lines.append(_compare_with_sent(folder, receipt, sent))
+    return lines
+
+
+def on_the_servers_word(folder: FederationFolder, receipt: Json) -> str:
+    """Returns a sentence with the statements that no owner can check."""
+    claims = ["that the model follows from the updates", "which code the server ran"]
+    if receipt["privacy"] is None:
+        claims.append("what other sites have sent")
+    else:
+        claims.append(
+            "ε, because only the server knows whether it added the noise, chose sites at random, "
+            "kept both secret, and listed all releases"
+        )
+    return f"These rest on the server's word: {'; '.join(claims)}."
+
+
+def check_model(arrays: Mapping[str, np.ndarray], receipt: Json) -> None:
+    """Raises ValueError unless these are the arrays of the model in a receipt."""
+    if digest_of_arrays(arrays, PARAMETERS) != receipt["parameters"]:
+        raise ValueError("it has other parameters")
+    if "buffers" in receipt and digest_of_arrays(arrays, BUFFERS) != receipt["buffers"]:
+        raise ValueError("it has other statistics of batches")
+    if STEP not in arrays or arrays[STEP].tolist() != len(receipt["rounds"]):
+        raise ValueError("it is of another round")
+
+
+def read_sent(path: Path) -> list[Json]:
+    """Returns the lines of the record in a site's folder. A line that a crash has cut is left out:
+    its message was never sent."""
+    lines = (path / SENT).read_text().splitlines() if (path / SENT).exists() else []
+    return [json.loads(line) for line in lines if line.endswith("}")]
+
+
+def _check_file_of_model(path: Path, receipt: Json) -> None:
+    try:
+        check_model(read_file(path).arrays, receipt)
+    except ValueError as error:
+        raise UserError(
+            f"{path} is not the model of the receipt ({error}): delete it, and run `research "
+            "federate join` while the server runs again"
+        ) from None
+
+
+def _check_code(digest: str, experiment: Experiment, path: Path) -> str:
+    """Returns the name of the code with this `digest`. Raises UserError if it is unknown."""
+    if digest == digest_of_code(experiment):
+        return "this code"
+    if (release := release_with(digest, experiment)) is not None:
+        return f"the code of release {release}"
+    raise UserError(
+        f"{path} is about other code than this installation or an earlier release: verify it with "
+        "the version of the package that took part"
+    )
+
+
+def _check_privacy(experiment: Experiment, receipt: Json, sent: list[Json]) -> str:
+    """Computes the privacy of a run again from its releases, and compares it with the agreed."""
+    privacy, agreed = receipt["privacy"], agreed_release(experiment, len(receipt["sites"]))
+    if (privacy is None) != (agreed is None):
+        raise _false("differs from the experiment in whether there is differential privacy")
+    if agreed is None:
+        return "There is no differential privacy."
+    budget, release = agreed
+    events = [(Event(z, q, int(groups)), int(count)) for z, q, groups, count in privacy["events"]]
+    if privacy["delta"] != budget.delta or any(count < 1 for _, count in events):
+        raise _false(
+            f"has δ = {privacy['delta']:g} or empty releases, and not δ = {budget.delta:g}"
+        )
+    epsilon, count = epsilon_of(events, budget.delta), sum(count for _, count in events)
+    if not epsilon <= TOLERANCE * budget.epsilon:
+        raise _false(f"has spent ε = {epsilon:.3f}, and the sites agreed to {budget.epsilon:g}")
+    if other := {event for event, _ in events} - {release}:
+        noise, probability, _ = other.pop()
+        raise _false(
+            f"has releases with noise {noise:.4g} and q = {probability:.4g}, and the sites agreed "
+            f"to {release.noise_multiplier:.4g} and {release.sampling_probability:.4g}"
+        )
+    seen = max((line["round"] - 1 for line in sent if line["kind"] == "update"), default=0)
+    if not epsilon <= TOLERANCE * privacy["epsilon"] or count < max(len(receipt["rounds"]), seen):
+        raise _false(
+            f"says ε = {privacy['epsilon']:.3f}, but its {count} releases have spent ε = "
+            f"{epsilon:.3f} in {max(len(receipt['rounds']), seen)} rounds"
+        )
+    if has_public_seed(experiment):
+        return (
+            "This run protects nobody, and has no ε: the seed of its noise is in config.json, so "
+            "every owner can subtract the noise."
+        )
+    return (
+        f"{count} releases have spent ε = {epsilon:.3f} at δ = {privacy['delta']:g} for each site "
+        "(add or remove one, Poisson sampling, PLD accountant)."
+    )
+
+
+def _compare_with_sent(folder: FederationFolder, receipt: Json, sent: list[Json]) -> str:
+    """Checks that all updates of this site in the receipt are those that it has sent, and that the
+    sites of its secure sums are those of the receipt."""
+    known = {(line["round"], line["sha256"]) for line in sent if line["kind"] == "update"}
+    sums = read_sums(folder.path)
+    for step, updates in enumerate(receipt["rounds"]):
+        if receipt["secure_sums"] and 0 < len(updates) < MIN_CLIENTS:
+            raise _false(f"has a secure sum of {len(updates)} sites in round {step + 1}")
+        if folder.owner not in updates:
+            continue
+        if (step + 1, updates[folder.owner]) not in known:
+            raise _false(
+                f"has an update of {folder.owner} in round {step + 1} that is not in "
+                f"{folder.path / SENT}"
+            )
+        if missing := set(sums.get(str(step), ())) - set(updates):
+            raise _false(f"lacks {min(missing)}, which was in the secure sum of round {step + 1}")
+    return f"All updates of {folder.owner} in it are those in {SENT}."
+
+
+def _false(statement: str) -> UserError:
+    return UserError(f"the receipt {statement}: ask the owner of the server for the reason")
