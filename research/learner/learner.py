@@ -21,7 +21,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from research.errors import UserError
 from research.learner.evaluate import totals_of
 from research.learner.gradients import accumulated_gradient, batch_gradient
-from research.learner.pipelined import Pipelined, into_rounds, out_of_rounds
+from research.learner.pipelined import Pipelined
 from research.learner.placement import place
 from research.learner.program import Compiler
 from research.learner.state import (
@@ -50,6 +50,7 @@ from research.models.any_module import (
 from research.models.lora import merged
 from research.models.model import Model
 from research.models.specification import Specification
+from research.models.staging import check_stages, into_rounds, out_of_rounds, staged_path
 from research.optimizers import trained_parameters, with_parameter_layout
 from research.optimizers.groups import name_of
 from research.parallel.layout import abstract, constrain
@@ -93,6 +94,8 @@ class Learner:
         self._rounds = pipeline.rounds_of(mesh.shape["stage"])
 
         self._shapes = module = abstract_module(model, specification)
+        check_stages(module, mesh.shape["stage"], self._rounds)
+        self._blocks = staged_path(module) or ()
         self.structure = structure = Structure(module)
         self.frozen, self.compiler = structure.weights, Compiler(structure.weights)
         self.jit = self.compiler.jit
@@ -108,8 +111,10 @@ class Learner:
         """Whether each parameter stays as it starts, like the parameters."""
         self._pipeline = None
         if mesh.shape["stage"] > 1:
-            sequence = specification.shape[0]
-            self._pipeline = Pipelined(structure, self.loss, pipeline, mesh, microbatches, sequence)
+            sequence = specification.shape[0] if specification.shape else 0
+            self._pipeline = Pipelined(
+                structure, self.loss, pipeline, mesh, microbatches, sequence, lambda: self.traits
+            )
 
         self.optimizer = with_parameter_layout(optimizer, parameters)
         self._start_optimizer = optimizer.init
@@ -173,6 +178,9 @@ class Learner:
         arguments = (self.objective, parameters, buffers, batch)
         if self._pipeline is not None:
             total, sums = self._pipeline.gradients(parameters, buffers, batch)
+            total = jax.tree.map(
+                lambda g, stop: jnp.zeros_like(g) if stop else g, total, self.fixed
+            )
         elif self.microbatches == 1:
             total, (sums, buffers) = batch_gradient(*arguments)
         else:
@@ -263,7 +271,7 @@ class Learner:
     def module(self, parameters: Tree, buffers: Tree) -> Any:
         """Returns the Flax module with `parameters` in the layout of the state."""
         parts = parameters, self.frozen.values
-        parameters, frozen = (out_of_rounds(part, self._rounds) for part in parts)
+        parameters, frozen = (out_of_rounds(part, self._rounds, self._blocks) for part in parts)
         return self.structure.merge(parameters, buffers, frozen)
 
     def model(self, state: TrainState) -> Any:
@@ -277,7 +285,8 @@ class Learner:
         weights."""
         if jax.tree.leaves(self.frozen.abstract):
             return merged(self.module(self.trained(state), state.buffers))
-        return self.structure.in_own_types(out_of_rounds(self.trained(state), self._rounds))
+        in_order = out_of_rounds(self.trained(state), self._rounds, self._blocks)
+        return self.structure.in_own_types(in_order)
 
     def trained(self, state: TrainState) -> Tree:
         """Returns the parameters to evaluate. They differ from those in `state` for schedule-free
@@ -286,7 +295,7 @@ class Learner:
 
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Returns the model's `parameters` in the layout of the state. Inverts `parameters`."""
-        return into_rounds(parameters, self._rounds, self.mesh.shape["stage"])
+        return into_rounds(parameters, self._rounds, self.mesh.shape["stage"], self._blocks)
 
     @property
     def size(self) -> int:

@@ -1,25 +1,32 @@
-"""Gradients with pipeline parallelism, where each stage has a group of layers.
+"""Gradients with pipeline parallelism, where each stage has some of a model's blocks.
 
-`research.parallel.pipeline` schedules the microbatches on the stages. This file defines what a
-stage computes: the embedding, some layers, or the head with the loss.
+`research.parallel.pipeline` schedules the microbatches on the stages. `stage_parts.py` defines what
+a stage computes: the input of the blocks, some blocks, or the rest of the model with the loss.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
+from flax import nnx
 from jax.sharding import Mesh
 
 from research.configuration import multiples_near
 from research.errors import UserError
+from research.learner.evaluate import evaluation_keys
+from research.learner.stage_parts import OwnParts, StageParts, staged_blocks
 from research.learner.state import Batch, Sums, Tree
+from research.learner.traits import Traits
 from research.losses import Loss, TargetLoss, Totals
-from research.losses.chunks import totals_of_head
 from research.models.any_module import Structure
-from research.models.model import LAYERS
-from research.models.packing import inputs_of
+from research.models.blocks import settings_of
+from research.models.extras import add_extras
+from research.models.layers import with_mean_statistics
+from research.models.mixture import Mixture
+from research.models.staging import has_own_parts, join_at, split_at, staged_path
 from research.parallel import one_forward_one_backward
-from research.parallel.pipeline import Gradients, Own, StageContext, StagedModel, forward, on_stages
+from research.parallel.layout import path_text
+from research.parallel.pipeline import Gradients, StageContext, StagedModel, forward, on_stages
 from research.parallel.pipeline import Sums as Part
 from research.parallel.schedules import PipelineConfig
 
@@ -35,25 +42,40 @@ class Pipelined:
         mesh: Mesh,
         microbatches: int,
         sequence: int,
+        traits: Callable[[], Traits] = lambda: Traits({}, 0, 1),
     ):
         """`structure` is that of the model, and `sequence` the number of tokens in an example.
+        `traits()` says what the model does in training.
 
         Raises UserError if the number of stages does not fit `microbatches` or `sequence`, or if
-        the loss needs all outputs of an example at once.
+        the stages cannot compute the loss.
         """
         stages = mesh.shape["stage"]
-        _check_sequence(sequence, mesh)
-        if not isinstance(loss, TargetLoss):
+        states = structure.parameters, structure.buffers, structure.frozen
+        self._module = module = structure.merge(*map(nnx.to_pure_dict, states))
+        path = staged_path(module)
+        assert path is not None, "only blocks can use the axis `stage`"
+        self._splits_tokens = (
+            has_own_parts(module) or settings_of(staged_blocks(module)).split_loss == "tokens"
+        )
+        if self._splits_tokens:
+            _check_sequence(sequence, mesh)
+        if loss.needs_whole_batch or (has_own_parts(module) and not isinstance(loss, TargetLoss)):
             raise UserError(
-                f"each pipeline stage computes the loss of some tokens, which {loss.name} cannot "
-                "do: use --mesh.stage 1, or --loss cross-entropy"
+                f"each pipeline stage computes the loss of some tokens or examples, which "
+                f"{loss.name} cannot do: use --mesh.stage 1, or a loss of single examples such as "
+                "--loss cross-entropy"
             )
-        self._structure, self._loss = structure, loss
+        self._structure, self._loss, self._path, self._traits = structure, loss, path, traits
         self._schedule = config.build(stages, microbatches)
         self._forward_schedule = config.forward(stages, microbatches)
 
     def gradients(self, parameters: Tree, buffers: Tree, batch: Batch) -> tuple[Tree, Sums]:
-        """Returns the gradient of the losses and penalties summed over `batch`, and the sums."""
+        """Returns the gradient of the losses and penalties summed over `batch`, and the sums.
+
+        Raises UserError if the model updates statistics.
+        """
+        self._check_buffers()
         staged = self._staged(parameters, buffers, train=True)
 
         def gradients_after_forward(place: StageContext) -> tuple[Gradients, Any]:
@@ -70,16 +92,20 @@ class Pipelined:
         run = gradients_1f1b if self._schedule.name == "1f1b" else gradients_after_forward
         layers, shared = self._split(parameters)
         frozen, _ = self._split(self._structure.weights.values)
-        gradients, (extras, totals) = on_stages(run, self._schedule, layers, frozen, shared, batch)
+        gradients, report = on_stages(run, self._schedule, layers, frozen, shared, batch)
+        of_blocks, (totals, of_rest) = report
+        extras = add_extras(with_mean_statistics(self._module, of_blocks), of_rest)
         return self._join(gradients), Sums(totals, extras)
 
     def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         """Returns the totals of an evaluation over `batch`, without dropout."""
         staged = self._staged(parameters, buffers, train=False)
+        if self._loss.uses_key or not self._structure.is_model:
+            batch = {"keys": evaluation_keys(batch)} | batch
         layers, shared = self._split(parameters)
         frozen, _ = self._split(self._structure.weights.values)
         no_gradients = Gradients((), ())
-        _, (_, totals) = on_stages(
+        _, (_, (totals, _)) = on_stages(
             lambda place: (no_gradients, forward(staged, place).report),
             self._forward_schedule,
             layers,
@@ -90,50 +116,44 @@ class Pipelined:
         return totals
 
     def _staged(self, parameters: Tree, buffers: Tree, train: bool) -> StagedModel:
-        # A stage has only some of the layers, and uses the shapes of the others.
-        all_frozen = self._structure.weights.values
-        shapes, frozen_shapes = jax.tree.map(
-            lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), (parameters, all_frozen)
+        kind = OwnParts if has_own_parts(self._module) else StageParts
+        parts = kind(
+            self._structure,
+            self._path,
+            self._loss,
+            parameters,
+            buffers,
+            train,
+            self._schedule.stages,
+            self._loss_axis(),
         )
-        frozen_shared = {name: leaf for name, leaf in all_frozen.items() if name != LAYERS}
+        return StagedModel(parts.enter, parts.run, parts.leave, parts.loss_axis)
 
-        def model(available: Tree, frozen: Tree = frozen_shared) -> Any:
-            return self._structure.merge(shapes | available, buffers, frozen_shapes | frozen)
+    def _loss_axis(self) -> int | None:
+        """Returns the dimension along which the stages can share the loss, if there is one."""
+        if self._splits_tokens and isinstance(self._loss, TargetLoss):
+            return 1
+        # Random numbers other than dropout's belong to a whole microbatch. So do the losses of a
+        # router, which would count the padding of a part.
+        if self._loss.uses_key or (not self._structure.is_model and self._traits().draws):
+            return None
+        routers = (path for path, node in nnx.iter_graph(self._module) if isinstance(node, Mixture))
+        return 0 if all(path[: len(self._path)] == self._path for path in routers) else None
 
-        def keys(batch: Batch) -> jax.Array | None:
-            return batch["keys"] if train else None
-
-        def enter(shared: Tree, batch: Batch) -> jax.Array:
-            module = model(shared)
-            return module.embed(inputs_of(module, batch), keys(batch))
-
-        def run(
-            layers: tuple[Tree, Tree], x: jax.Array, batch: Batch, first: jax.Array
-        ) -> tuple[jax.Array, Part]:
-            parts = ({LAYERS: part} if part else {} for part in layers)
-            module = model(*parts)
-            x, extras = module.run(x, keys(batch), first, inputs_of(module, batch))
-            return x, Part(sum(extras.penalties.values(), jnp.zeros(())), extras)
-
-        def leave(shared: Tree, x: jax.Array, batch: Batch, own: Own) -> Part:
-            head = model(shared)
-            targets = batch["targets"]
-            rows = {"targets": own(head.arrange(targets))}
-            if "weights" in batch:
-                rows["weights"] = batch["weights"]
-            if targets.shape[1] % self._schedule.stages:  # so there is padding
-                is_token = own(jnp.ones(targets.shape[:2], jnp.float32))
-                rows["weights"] = is_token * rows.get("weights", jnp.ones(len(targets)))[:, None]
-            totals = totals_of_head(self._loss, head, x, rows)
-            return Part(totals.loss, totals)
-
-        return StagedModel(enter, run, leave)
+    def _check_buffers(self) -> None:
+        if not jax.tree.leaves(self._structure.buffers):
+            return
+        for path, changes in jax.tree.leaves_with_path(self._traits().changes):
+            if changes:
+                raise UserError(
+                    f"training updates {path_text(path)} from whole batches, which pipeline stages "
+                    "do not see: use LayerNorm or GroupNorm instead of BatchNorm, or --mesh.stage 1"
+                )
 
     def _split(self, parameters: Tree) -> tuple[Tree, Tree]:
         """Returns the layers, [rounds, layers per round, ...], and the parameters that all stages
         share."""
-        shared = dict(parameters)
-        layers = shared.pop(LAYERS, {})
+        layers, shared = split_at(parameters, self._path)
         if self._schedule.rounds == 1:
             layers = jax.tree.map(lambda leaf: leaf[None], layers)
         return layers, shared
@@ -142,7 +162,7 @@ class Pipelined:
         layers, shared = gradients
         if self._schedule.rounds == 1:
             layers = jax.tree.map(lambda leaf: leaf[0], layers)
-        return shared | {LAYERS: layers}
+        return join_at(layers, shared, self._path)
 
 
 def _check_sequence(sequence: int, mesh: Mesh) -> None:
@@ -153,33 +173,3 @@ def _check_sequence(sequence: int, mesh: Mesh) -> None:
             f"not divide over stage {stages} × context {context} = {stages * context}: use "
             f"--data.context {multiples_near(sequence, stages * context)}, or --mesh.context 1"
         )
-
-
-def into_rounds(parameters: Tree, rounds: int, stages: int) -> Tree:
-    """Reshapes [layers, ...] to [rounds, layers per round, ...], so that every stage has a part of
-    each round. Raises UserError if the number of layers is not divisible."""
-    if rounds == 1:
-        return parameters
-    parts = stages * rounds
-
-    def reshape(path: tuple[Any, ...], leaf: jax.Array) -> jax.Array:
-        if path[0].key != LAYERS:
-            return leaf
-        layers = leaf.shape[0]
-        if layers % parts:
-            raise UserError(
-                f"--model.layers {layers} is not divisible by stage {stages} × {rounds} rounds = "
-                f"{parts}: use --model.layers {multiples_near(layers, parts)}, or another "
-                "--pipeline.rounds"
-            )
-        return leaf.reshape(rounds, leaf.shape[0] // rounds, *leaf.shape[1:])
-
-    return jax.tree_util.tree_map_with_path(reshape, parameters)
-
-
-def out_of_rounds(parameters: Tree, rounds: int) -> Tree:
-    """Inverts `into_rounds` for a nested dict."""
-    if rounds == 1:
-        return parameters
-    layers = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), parameters[LAYERS])
-    return parameters | {LAYERS: layers}

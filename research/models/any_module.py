@@ -16,15 +16,23 @@ import jax.numpy as jnp
 from flax import linen, nnx
 
 from research.errors import UserError
+from research.models.annotations import build_annotated
 from research.models.batch_layers import Rows, aware_of_rows, drops_by_example
+from research.models.extras import add_extras, collect_extras
 from research.models.frozen import FrozenWeights, is_frozen
+from research.models.layers import with_mean_statistics
 from research.models.model import Extras, Model
 from research.models.modes import LinenWithModes, call_arguments, in_mode, wrapped_linen
 from research.models.specification import Specification
 
 
 def build_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
-    """Returns the module of a model's `config`. A Linen module is initialized and wrapped.
+    """Returns the module of a model's `config`, with its sharding annotations in our terms."""
+    return build_annotated(lambda: plain_module(config, specification, rngs))
+
+
+def plain_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
+    """Returns the module as its `config` builds it. A Linen module is initialized and wrapped.
 
     Raises UserError if `build` returns no module.
     """
@@ -75,8 +83,9 @@ def forward(
     `present` [batch] is false for padding, which BatchNorm leaves out.
     """
     if isinstance(module, Model):
-        with aware_of_rows(module, Rows(None, present)):
-            return module.forward(inputs, train=train, keys=keys if train else None)
+        with aware_of_rows(module, Rows(None, present)), collect_extras() as collector:
+            outputs, extras = module.forward(inputs, train=train, keys=keys if train else None)
+        return outputs, add_extras(extras, with_mean_statistics(module, collector.extras))
     if keys is None:
         keys = jax.random.split(jax.random.key(0), len(jax.tree.leaves(inputs)[0]))
     keys = keys.reshape(-1)
@@ -84,8 +93,10 @@ def forward(
     arguments = call_arguments(module, inputs, train, jax.random.fold_in(keys[0], 2**31 - 1))
     if train and wrapped_linen(module) is not None:
         arguments["mutable"] = _linen_collections(module) or False
-    with in_mode(module, train), aware_of_rows(module, Rows(keys, present, arguments.get("rngs"))):
-        return _call(module, inputs, arguments), Extras({}, {})
+    rows = Rows(keys, present, arguments.get("rngs"))
+    with in_mode(module, train), aware_of_rows(module, rows), collect_extras() as collector:
+        outputs = _call(module, inputs, arguments)
+    return outputs, with_mean_statistics(module, collector.extras)
 
 
 def _call(function: Callable[..., Any] | Any, inputs: Any, arguments: dict[str, Any]) -> Any:

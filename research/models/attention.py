@@ -81,6 +81,8 @@ def check_context(config: TransformerConfig, length: int) -> None:
 class Attention(nnx.Module):
     """Causal self-attention with grouped queries."""
 
+    is_causal = True
+
     def __init__(self, config: TransformerConfig, rngs: nnx.Rngs):
         heads, head_dim = config.heads, config.size_of_head
         key_value_heads = config.key_value_heads or heads
@@ -132,11 +134,13 @@ class Attention(nnx.Module):
         layer: int | jax.Array = 0,
         recent: "RecentTokens | None" = None,
         documents: jax.Array | None = None,
+        mask: jax.Array | None = None,
     ) -> jax.Array:
         """Returns the output of attention for `x` [batch, sequence, width] in layer `layer`.
 
         `recent` are earlier tokens of the same texts, to which it attends, too. With `documents`
-        [batch, sequence], a token attends only to tokens of the same document.
+        [batch, sequence], a token attends only to tokens of the same document. `mask` [batch or 1,
+        1, queries, keys] is false for further keys that a query must not see.
         """
         # [batch, sequence, width] -> [batch, sequence, heads, head_dim]
         query, key, value = for_three_products(x)
@@ -152,7 +156,7 @@ class Attention(nnx.Module):
             query = rotate(query, positions, frequencies)
             key = rotate(key, positions, frequencies)
         if recent is None:
-            attended = self._attend(query, key, value, layer, documents)
+            attended = self._attend(query, key, value, layer, documents, mask)
         else:
             attended = recent.attend(query, key, value)
         return self.output(constrain(attended, "batch", "sequence", "heads", None))
@@ -164,6 +168,7 @@ class Attention(nnx.Module):
         value: jax.Array,
         layer: int | jax.Array,
         documents: jax.Array | None,
+        mask: jax.Array | None,
     ) -> jax.Array:
         parts = num_parts("sequence")
         if uses_ring(self.config, query.shape[1]):
@@ -172,10 +177,14 @@ class Attention(nnx.Module):
         if parts > 1:  # queries stay split over the sequence
             key, value = gather_sequence(key), gather_sequence(value)
         hidden = self._hidden(query.shape[1], layer, documents)
-        mask = hidden.pop("mask", None)
+        if (near := hidden.pop("mask", None)) is not None:
+            mask = near if mask is None else mask & near
         implementation = self._implementation(query, mask is not None)
         attend: Callable[..., jax.Array] = partial(
-            jax.nn.dot_product_attention, is_causal=True, implementation=implementation, **hidden
+            jax.nn.dot_product_attention,
+            is_causal=self.is_causal,
+            implementation=implementation,
+            **hidden,
         )
         if implementation == "cudnn":
             attend = partial(attend_locally, attend)

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from research.models.attention import RecentTokens
+from research.models.blocks import stacked_block
 from research.models.transformer import Transformer
 from research.parallel.layout import constrain
 
@@ -25,7 +26,7 @@ class CachedTransformer:
 
     def __init__(self, model: Transformer):
         self.model, self.config = model, model.config
-        graph, stacked = nnx.split(model.blocks)
+        graph, stacked = nnx.split(stacked_block(model.blocks))
         stacked = jax.tree_util.tree_map_with_path(self._convert, stacked)
         leaves, structure = jax.tree.flatten(stacked)
         self.blocks = [

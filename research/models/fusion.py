@@ -5,6 +5,7 @@ they are written as below. On other devices, the functions here change nothing.
 `research inspect --topology h200:1` lists the kernels that remain.
 """
 
+import operator
 from collections.abc import Callable
 
 import jax
@@ -26,6 +27,11 @@ def on_rows(function: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array
         return function(*arrays)
     shape = arrays[0].shape
     return function(*(array.reshape(-1, shape[-1]) for array in arrays)).reshape(shape)
+
+
+def add_residual(x: jax.Array, update: jax.Array) -> jax.Array:
+    """Returns `x` + `update`, both [batch, sequence, width]."""
+    return on_rows(operator.add, x, update)
 
 
 def for_three_products(x: jax.Array) -> Three:

@@ -25,6 +25,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from research.errors import UserError
 from research.models import dropless, routing
 from research.models.activation import activate
 from research.models.dispatch import assign_slots, capacity_of, gather_rows
@@ -32,7 +33,7 @@ from research.models.expert_products import batched
 from research.models.model import Extras
 from research.models.routing import Routing
 from research.models.transformer_config import TransformerConfig
-from research.parallel.layout import constrain
+from research.parallel.layout import constrain, is_split, num_parts
 
 
 class Mixture(nnx.Module):
@@ -92,6 +93,16 @@ class Mixture(nnx.Module):
                 name: jax.lax.stop_gradient(tokens * jnp.sum(statistic) / config.layers)
                 for name, statistic in statistics.items()
             },
+        )
+
+
+def check_capacity(config: TransformerConfig) -> None:
+    """Raises UserError if experts have a capacity, and the current mesh splits sequences."""
+    if config.experts and config.capacity_factor is not None and is_split("sequence"):
+        raise UserError(
+            f"--model.capacity-factor {config.capacity_factor} needs whole sequences, but "
+            f"--mesh.context {num_parts('sequence')} splits them: use --model.capacity-factor "
+            "None, which drops no token, or --mesh.context 1"
         )
 
 

@@ -6,7 +6,6 @@ LayerNorm: Ba et al. 2016, arXiv:1607.06450. RMSNorm: Zhang and Sennrich 2019, a
 """
 
 import copy
-from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -46,20 +45,24 @@ def normalize(norm: Norm, x: jax.Array) -> jax.Array:
     return on_rows(lambda x: compute_again_in_backward(type(norm).__call__)(norm, x), x)
 
 
-def folds_scales() -> bool:
-    """Returns whether `fold_scale` pays: on GPUs that have whole matrices."""
-    return platform() == "gpu" and not is_split("embed") and not is_split("heads")
-
-
-def fold_scale(norm: Norm, layers: Sequence[Any]) -> None:
-    """Moves γ from `norm` into the matrices of all `layers` that read its result.
+def fold_scale(norm: Norm, module: Any, *names: str) -> tuple[Norm, Any]:
+    """Returns `norm` without γ, and `module` with γ in its layers `names`, which read the norm.
 
     (γ · x)·W equals x·(γ · W). The gradient of γ then follows from that of the matrices, without a
-    pass over all tokens. A norm with β and layers with adapters stay as they are.
+    pass over all tokens. This pays only on GPUs that have whole matrices. A norm with β, experts
+    and layers with adapters stay as they are.
     """
-    are_plain = all(type(layer) in (nnx.Linear, nnx.LinearGeneral) for layer in layers)
-    if norm.scale is None or getattr(norm, "bias", None) is not None or not are_plain:
-        return
-    for layer in layers:
-        layer.kernel[...] *= jnp.expand_dims(norm.scale[...], range(1, layer.kernel.ndim))
+    names = tuple(name for name in names if hasattr(module, name))
+    are_plain = all(
+        type(getattr(module, name)) in (nnx.Linear, nnx.LinearGeneral) for name in names
+    )
+    pays = platform() == "gpu" and not is_split("embed") and not is_split("heads")
+    if not (pays and are_plain) or norm.scale is None or getattr(norm, "bias", None) is not None:
+        return norm, module
+    scale = norm.scale[...]
+    norm, module = nnx.clone((norm, module))
+    for name in names:
+        kernel = getattr(module, name).kernel
+        kernel[...] *= jnp.expand_dims(scale, range(1, kernel.ndim))
     norm.scale = None
+    return norm, module

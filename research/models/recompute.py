@@ -1,4 +1,4 @@
-"""Elementwise functions whose results are not saved for the backward pass.
+"""Results that are not saved for the backward pass: those of layers, and of elementwise functions.
 
 An accelerator computes an activation function or a normalization faster than it reads a saved
 result from memory. A CPU does not: there, the step of a small transformer would take 4 % longer.
@@ -12,6 +12,25 @@ import jax
 from research.parallel.mesh import platform
 
 Function = Callable[..., jax.Array]
+Policy = Callable[..., bool]
+
+
+def _and_attention(policy: Policy) -> Policy:
+    """Returns a policy that also saves the result of cuDNN's attention, which is small."""
+
+    def is_saved(primitive: Any, *arguments: Any, **parameters: Any) -> bool:
+        is_attention = primitive.name.startswith("dot_product_attention_fwd")
+        return is_attention or bool(policy(primitive, *arguments, **parameters))
+
+    return is_saved
+
+
+# A policy selects the results that the forward pass saves. The backward pass recomputes the others.
+REMAT_POLICIES: dict[str, Policy] = {
+    "full": jax.checkpoint_policies.nothing_saveable,
+    "dots": _and_attention(jax.checkpoint_policies.dots_saveable),
+    "dots_without_batch": _and_attention(jax.checkpoint_policies.dots_with_no_batch_dims_saveable),
+}
 
 
 def compute_again_in_backward(function: Function) -> Function:

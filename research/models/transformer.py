@@ -10,21 +10,16 @@ Llama (Touvron et al. 2023, arXiv:2302.13971).
     x = x + attention(norm(x));  x = x + mlp(norm(x))          for every layer
     logits = head(norm(x))
 
-Layers are stacked: every parameter of a block has a leading `layers` dimension, and one `lax.scan`
-runs all blocks. So the time to compile does not grow with depth.
+`Blocks` stacks the layers: every parameter of a block has a leading `layers` dimension.
 """
 
 import math
-import operator
-from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
 
 from research.errors import UserError
-from research.models.activation import activate
 from research.models.attention import (
     Attention,
     RecentTokens,
@@ -34,79 +29,21 @@ from research.models.attention import (
     token_order,
     uses_ring,
 )
-from research.models.fusion import on_rows
-from research.models.mixture import Mixture
+from research.models.block_arguments import LayerNumber
+from research.models.blocks import Blocks
+from research.models.extras import collect_extras
+from research.models.feed_forward import MLP
+from research.models.fusion import add_residual
+from research.models.mixture import Mixture, check_capacity
 from research.models.model import Extras, Model, dropout, uses_dropout
-from research.models.normalization import build_norm, fold_scale, folds_scales, normalize
+from research.models.normalization import build_norm, fold_scale, normalize
 from research.models.packing import PackedTokens, positions_in, unpack
-from research.models.products import dot_general_of
 from research.models.specification import Specification
 from research.models.transformer_config import TransformerConfig
-from research.parallel.gather import gather_again_in_backward, gather_module, gather_parameter
-from research.parallel.layout import constrain, is_split, num_parts
+from research.parallel.gather import whole
+from research.parallel.layout import constrain
 from research.parallel.lookup import take_rows
-from research.parallel.mesh import platform
 from research.parallel.saying import warn_once
-
-Policy = Callable[..., bool]
-
-
-def _and_attention(policy: Policy) -> Policy:
-    """Returns a policy that also saves the result of cuDNN's attention, which is small."""
-
-    def is_saved(primitive: Any, *arguments: Any, **parameters: Any) -> bool:
-        is_attention = primitive.name.startswith("dot_product_attention_fwd")
-        return is_attention or bool(policy(primitive, *arguments, **parameters))
-
-    return is_saved
-
-
-# A policy selects the results that the forward pass saves. The backward pass recomputes the others.
-REMAT_POLICIES: dict[str, Policy] = {
-    "full": jax.checkpoint_policies.nothing_saveable,
-    "dots": _and_attention(jax.checkpoint_policies.dots_saveable),
-    "dots_without_batch": _and_attention(jax.checkpoint_policies.dots_with_no_batch_dims_saveable),
-}
-
-
-class MLP(nnx.Module):
-    """The MLP of a block: up-projection, activation (times a gate for swiglu), down-projection."""
-
-    def __init__(self, config: TransformerConfig, rngs: nnx.Rngs):
-        def up() -> nnx.Linear:
-            return nnx.Linear(
-                config.width,
-                config.hidden_units,
-                use_bias=config.bias,
-                dtype=jnp.dtype(config.dtype),
-                dot_general=dot_general_of(config),
-                kernel_init=nnx.initializers.normal(config.initial_deviation),
-                kernel_metadata={"axes": ("embed", "mlp")},
-                bias_metadata={"axes": ("mlp",)},
-                rngs=rngs,
-            )
-
-        self.up = up()
-        self.gated = config.gated
-        if self.gated:
-            self.gate = up()
-        self.down = nnx.Linear(
-            config.hidden_units,
-            config.width,
-            use_bias=config.bias,
-            dtype=jnp.dtype(config.dtype),
-            dot_general=dot_general_of(config),
-            kernel_init=nnx.initializers.normal(config.residual_deviation),
-            kernel_metadata={"axes": ("mlp", "embed")},
-            bias_metadata={"axes": (None,)},
-            rngs=rngs,
-        )
-        self.activation, self.is_recomputed = config.activation, config.remat in REMAT_POLICIES
-
-    def __call__(self, x: jax.Array) -> jax.Array:
-        hidden = constrain(self.up(x), "batch", "sequence", "mlp")
-        gate = constrain(self.gate(x), "batch", "sequence", "mlp") if self.gated else None
-        return self.down(activate(self.activation, hidden, gate, self.is_recomputed))
 
 
 class Block(nnx.Module):
@@ -137,35 +74,32 @@ class Block(nnx.Module):
         `recent` are earlier tokens of the same texts, for generation. `documents` [batch, sequence]
         are the numbers of the tokens' documents.
         """
-        attended = self.attention(normalize(self.attention_norm, x), index, recent, documents)
+        attention, attention_norm = self.attention, self.attention_norm
+        mlp, mlp_norm = self.mlp, self.mlp_norm
+        if recent is None:  # for a single new token, folding would cost more than it saves
+            attention_norm, attention = fold_scale(
+                attention_norm, attention, "query", "key", "value"
+            )
+            mlp_norm, mlp = fold_scale(mlp_norm, mlp, "up", "gate")
+
+        output = attention(normalize(attention_norm, x), index, recent, documents)
         if self.output_norms:
-            attended = normalize(self.attention_output_norm, attended)
-        x = on_rows(operator.add, x, dropout(attended, self.dropout, keys, 2 * index + 1))
-        normed, extras = normalize(self.mlp_norm, x), Extras({}, {})
-        if isinstance(self.mlp, Mixture):
-            output, extras = self.mlp(normed, training=training)
+            output = normalize(self.attention_output_norm, output)
+        x = add_residual(x, dropout(output, self.dropout, keys, 2 * index + 1))
+
+        if isinstance(mlp, Mixture):
+            output, extras = mlp(normalize(mlp_norm, x), training=training)
         else:
-            output = self.mlp(normed)
+            output, extras = mlp(normalize(mlp_norm, x)), Extras({}, {})
         if self.output_norms:
             output = normalize(self.mlp_output_norm, output)
-        x = on_rows(operator.add, x, dropout(output, self.dropout, keys, 2 * index + 2))
-        return constrain(x, "batch", "sequence", None), extras
-
-    def with_folded_scales(self) -> "Block":
-        """Returns a block with the same function, and the scales of its norms in its matrices."""
-        block = nnx.clone(self)
-        attention, mlp = block.attention, block.mlp
-        fold_scale(block.attention_norm, (attention.query, attention.key, attention.value))
-        if isinstance(mlp, MLP):
-            fold_scale(block.mlp_norm, (mlp.up, mlp.gate) if mlp.gated else (mlp.up,))
-        return block
+        return add_residual(x, dropout(output, self.dropout, keys, 2 * index + 2)), extras
 
 
 class Transformer(Model):
     """A decoder-only transformer, in three parts: `embed`, `run` and `read`.
 
-    A pipeline splits `run` into stages; the other two parts are small. If the mesh splits the
-    sequence, all three parts use the token order of `arrange`.
+    If the mesh splits the sequence, all three parts use the token order of `arrange`.
     """
 
     splits = ("batch", "sequence")
@@ -186,7 +120,13 @@ class Transformer(Model):
             context = config.max_context or specification.shape[0]
             self.position = table(context, config.width, (None, "embed"))
         keys = jax.random.split(rngs.params(), config.layers)
-        self.blocks = jax.vmap(lambda key: Block(config, nnx.Rngs(key)))(keys)  # [layers, ...] each
+        self.blocks = Blocks(
+            jax.vmap(lambda key: Block(config, nnx.Rngs(key)))(keys),
+            remat=config.remat,
+            unroll=config.unroll,
+            dtype=config.dtype,
+            split_loss="tokens",
+        )
         self.final_norm = build_norm(config, rngs)
         if not config.tied_head:
             self.head = table(config.width, vocabulary, ("embed", "vocab"))
@@ -225,12 +165,7 @@ class Transformer(Model):
                 "ring attention lets packed conversations attend to each other: use "
                 "--model.context-parallelism gather, or --data.pack False"
             )
-        if self.config.experts and self.config.capacity_factor is not None and is_split("sequence"):
-            raise UserError(
-                f"--model.capacity-factor {self.config.capacity_factor} needs whole sequences, but "
-                f"--mesh.context {num_parts('sequence')} splits them: use --model.capacity-factor "
-                "None, which drops no token, or --mesh.context 1"
-            )
+        check_capacity(self.config)
 
     def embed(
         self,
@@ -243,7 +178,7 @@ class Transformer(Model):
         `positions` [batch, sequence] are those of the tokens (None: from 0 on).
         """
         tokens, documents = unpack(tokens, self.config.separator)
-        x = take_rows(self._table(), self.arrange(tokens))
+        x = take_rows(whole(self.embedding, self.config.dtype), self.arrange(tokens))
         if self.config.scale_embedding:
             x = x * jnp.asarray(math.sqrt(self.config.width), x.dtype)
         if positions is None and documents is not None:
@@ -257,9 +192,7 @@ class Transformer(Model):
                     f"the sequence has {tokens.shape[1]} tokens, but the model has only {longest} "
                     f"learned positions: use at most {longest} tokens, or --model.positions rotary"
                 )
-            table = gather_parameter(
-                self.position[: tokens.shape[1]].astype(x.dtype), (None, "embed")
-            )
+            table = whole(self.position, x.dtype, rows=tokens.shape[1])
             x = x + self.arrange(table[None])
         x = constrain(x, "batch", "sequence", None)
         return dropout(x, self.config.dropout, self._token_keys(keys, x), 0)
@@ -278,25 +211,9 @@ class Transformer(Model):
         """
         documents = None if tokens is None else unpack(tokens, self.config.separator)[1]
         training, keys = keys is not None, self._token_keys(keys, x)
-        config = self.config
-
-        def layer(x: jax.Array, block_and_index: tuple[Block, jax.Array]) -> tuple[jax.Array, Any]:
-            block, index = block_and_index
-            block, x = gather_module(block, x, config.dtype)
-            block = block.with_folded_scales() if folds_scales() else block
-            return block(x, keys, index, training, documents=documents)
-
-        num_layers = jax.tree.leaves(self.blocks)[0].shape[0]
-        unroll = min(config.unroll_on(platform()), num_layers)
-        if config.remat in REMAT_POLICIES:
-            # Without a loop between the two passes, XLA would reuse what should be recomputed.
-            policy, has_no_loop = REMAT_POLICIES[config.remat], 2 * unroll > num_layers > 1
-            layer = jax.checkpoint(layer, policy=policy, prevent_cse=has_no_loop)
-        else:
-            layer = gather_again_in_backward(layer)
-        indexes = first + jnp.arange(num_layers)
-        x, extras = jax.lax.scan(layer, x, (self.blocks, indexes), unroll=unroll)
-        return x, jax.tree.map(lambda leaf: jnp.sum(leaf, axis=0), extras)
+        with collect_extras() as collector:
+            x = self.blocks(x, keys, LayerNumber(first), training, documents=documents)
+        return x, collector.extras
 
     def read(self, x: jax.Array) -> jax.Array:
         """Returns logits [batch, sequence, vocabulary] of the last layer's output.
@@ -311,8 +228,8 @@ class Transformer(Model):
         """Returns the two factors of the logits: the normalized `x`, and [width, vocabulary]."""
         x = normalize(self.final_norm, x)
         if self.config.tied_head:
-            return x, self._table().T
-        return x, gather_parameter(self.head[...].astype(x.dtype), ("embed", "vocab"))
+            return x, whole(self.embedding, self.config.dtype).T
+        return x, whole(self.head, x.dtype)
 
     def _token_keys(self, keys: jax.Array | None, x: jax.Array) -> jax.Array | None:
         """Returns a key for each token of `x`, [batch, sequence], from `keys` [batch].
@@ -324,9 +241,3 @@ class Transformer(Model):
         order = token_order(self.config, x.shape[1])
         fold = jax.vmap(jax.vmap(jax.random.fold_in, (None, 0)), (0, None))
         return constrain(fold(keys, order), "batch", "sequence")
-
-    def _table(self) -> jax.Array:
-        # Gather whole rows: if `fsdp` split both their features and the batch, XLA would replicate
-        # the activations.
-        table = self.embedding[...].astype(jnp.dtype(self.config.dtype))
-        return gather_parameter(table, ("vocab", "embed"))

@@ -58,10 +58,11 @@ def gather_parameter(parameter: jax.Array, axes: Axes) -> jax.Array:
     return _gather(parameter, axes)
 
 
-def gather_module(module: Any, x: jax.Array, dtype: Any) -> tuple[Any, jax.Array]:
+def gather_module(module: Any, x: jax.Array, dtype: Any = None) -> tuple[Any, jax.Array]:
     """Returns `module` with its matrices gathered, and its input `x`.
 
-    The matrices are converted to `dtype` before they are sent: bfloat16 halves the bytes.
+    The matrices are converted to `dtype` before they are sent (None: their own type). bfloat16
+    halves the bytes.
     """
     if not is_split("embed"):
         return module, x
@@ -69,16 +70,28 @@ def gather_module(module: Any, x: jax.Array, dtype: Any) -> tuple[Any, jax.Array
     # The barrier waits for `x`: otherwise a loop over microbatches gathers once for all of them.
     state, x = jax.lax.optimization_barrier((state, x))
 
+    def is_variable(leaf: Any) -> bool:
+        return isinstance(leaf, nnx.Variable)
+
     def gather(variable: Any) -> Any:
-        axes = variable.get_metadata().get("axes") or ()
-        if "embed" not in axes:
+        axes = variable.get_metadata("axes", ()) if is_variable(variable) else ()
+        if "embed" not in axes or len(axes) != variable.ndim:
             return variable
         # Without a barrier, XLA for GPUs sends float32, and converts afterwards.
-        parameter = jax.lax.optimization_barrier(variable.get_value().astype(dtype))
+        parameter = variable.get_value()
+        parameter = jax.lax.optimization_barrier(parameter.astype(dtype or parameter.dtype))
         return variable.replace(gather_parameter(parameter, axes))
 
-    is_variable = lambda leaf: isinstance(leaf, nnx.Variable)  # noqa: E731
     return nnx.merge(graph, jax.tree.map(gather, state, is_leaf=is_variable)), x
+
+
+def whole(parameter: nnx.Variable, dtype: Any, rows: int | None = None) -> jax.Array:
+    """Returns the first `rows` of a parameter (None: all) as an array of `dtype`, with whole rows.
+
+    If `fsdp` split both the features of a table and the batch, XLA would replicate the activations.
+    """
+    array = parameter[...] if rows is None else parameter[:rows]
+    return gather_parameter(array.astype(dtype), parameter.get_metadata("axes"))
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(1,))

@@ -4,6 +4,8 @@ Models give a logical name to each dimension (`embed`, `heads`, `vocab`, `batch`
 says over which mesh axes it is split. No other code knows both. Flax parameters have the names in
 their metadata `axes`. For activations, the model passes the names to `constrain`. XLA's partitioner
 inserts the communication.
+
+A dimension may also name a mesh axis itself, or a tuple of names.
 """
 
 import math
@@ -17,6 +19,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from research.configuration import multiples_near
 from research.errors import UserError
+from research.parallel.mesh import AXES
 
 
 class Rule(NamedTuple):
@@ -45,7 +48,23 @@ LAYOUT: dict[str, Rule] = {
     "expert": Rule(("expert",), must_divide=True, shown_name="experts"),
 }
 
-Axes = tuple[str | None, ...]
+Name = str | tuple[str, ...] | None
+Axes = tuple[Name, ...]
+
+
+def rule_of(name: Name) -> Rule:
+    """Returns the rule of a logical axis, of a mesh axis, or of several of them.
+
+    Raises UserError for any other name.
+    """
+    if not isinstance(name, str):
+        mesh_axes = (axis for part in name or () for axis in rule_of(part).mesh_axes)
+        return Rule(tuple(dict.fromkeys(mesh_axes)), must_divide=True, shown_name="size")
+    if name in LAYOUT:
+        return LAYOUT[name]
+    if name in AXES:
+        return Rule((name,), must_divide=True, shown_name="size")
+    raise UserError(f"`{name}` is no axis: use one of {', '.join(dict.fromkeys([*LAYOUT, *AXES]))}")
 
 
 def partition_spec(
@@ -62,7 +81,7 @@ def partition_spec(
     used: set[str] = set()
     entries: list[str | tuple[str, ...] | None] = []
     for name, size in zip(axes, shape, strict=True):
-        rule = LAYOUT[name] if name is not None else Rule(())
+        rule = rule_of(name)
         split = tuple(a for a in _split_over(rule, mesh) if a not in used)
         parts = math.prod(mesh.shape[a] for a in split)
         if size % parts:
@@ -94,7 +113,7 @@ def _does_not_divide(
     )
 
 
-def constrain(array: jax.Array, *axes: str | None) -> jax.Array:
+def constrain(array: jax.Array, *axes: Name) -> jax.Array:
     """Returns `array` with the sharding of its logical `axes` on the current mesh.
 
     Without a mesh the array is unchanged, so models also run in a notebook. A dimension that does
@@ -124,24 +143,67 @@ def parameter_shardings(
 ) -> dict[str, Any]:
     """Returns the sharding of every variable of an (abstract) module's `state`, as a nested dict.
 
-    A variable with more dimensions than names is stacked over layers. A variable without names is
-    replicated, or with `split_unnamed` split over `fsdp` along its largest dimension that divides.
+    A variable with more dimensions than names is stacked over layers. With `split_unnamed`, `fsdp`
+    splits the largest free dimension that divides, in variables whose names leave this open.
+
+    Raises UserError if a dimension does not divide as the user has asked.
     """
+    variables = dict(nnx.to_flat_state(state))
+    is_stated = [v for v in variables.values() if v.get_metadata("stated", False)]
+    states_fsdp = any("fsdp" in _mesh_axes(v.get_metadata("axes")) for v in is_stated)
 
-    def axes_without_names(shape: Sequence[int]) -> Axes:
-        sizes = [size if size % mesh.shape["fsdp"] == 0 else 0 for size in shape]
-        largest = sizes.index(max(sizes)) if split_unnamed and any(sizes) else None
-        return tuple("embed" if number == largest else None for number in range(len(shape)))
-
-    def sharding(variable: Any) -> NamedSharding:
-        shape = variable.get_value().shape
-        names: Axes = variable.get_metadata().get("axes") or axes_without_names(shape)
+    def sharding(path: tuple[Any, ...], variable: Any) -> NamedSharding:
+        shape, metadata = variable.get_value().shape, variable.get_metadata()
+        names: Axes | None = metadata.get("axes")
+        is_open = names is None or (metadata.get("stated", False) and not states_fsdp)
+        if names is None:
+            names = (None,) * (len(shape) - metadata.get("stacked", 0))
         stacked = len(shape) - len(names)  # [layers, ...], or [rounds, layers per round, ...]
-        axes = (None,) * (stacked - 1) + ("layers",) * min(stacked, 1) + names
-        return NamedSharding(mesh, partition_spec(axes, shape, mesh))
+        if metadata.get("stated") or metadata.get("must_divide"):
+            _check_division(path, names, shape[stacked:], mesh)
+        if split_unnamed and is_open:
+            names = _with_fsdp(names, shape[stacked:], mesh)
+        leading: list[Name] = [None] * stacked
+        if stacked and metadata.get("staged", True):
+            leading[max(stacked - metadata.get("stacked", 1), 0)] = "layers"
+        return NamedSharding(mesh, partition_spec((*leading, *names), shape, mesh))
 
-    flat = {path: sharding(variable) for path, variable in nnx.to_flat_state(state)}
+    flat = {path: sharding(path, variable) for path, variable in variables.items()}
     return nnx.traversals.unflatten_mapping(flat)
+
+
+def path_text(path: Sequence[Any]) -> str:
+    """Returns the path of a parameter as users write it, such as `blocks.mlp.up.kernel`."""
+    return ".".join(str(getattr(part, "key", part)) for part in path)
+
+
+def _mesh_axes(names: Axes) -> set[str]:
+    return {axis for name in names for axis in rule_of(name).mesh_axes}
+
+
+def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh) -> Axes:
+    """Returns `names` with `embed` for the largest dimension that has no name and divides."""
+    sizes = [
+        size if name is None and size % mesh.shape["fsdp"] == 0 else 0
+        for name, size in zip(names, shape, strict=True)
+    ]
+    largest = sizes.index(max(sizes)) if any(sizes) else None
+    return tuple("embed" if number == largest else name for number, name in enumerate(names))
+
+
+def _check_division(path: Sequence[Any], names: Axes, shape: Sequence[int], mesh: Mesh) -> None:
+    """Raises UserError if a dimension of a parameter does not divide over its mesh axes."""
+    used: set[str] = set()
+    for number, (name, size) in enumerate(zip(names, shape, strict=True)):
+        split = tuple(a for a in _split_over(rule_of(name), mesh) if a not in used)
+        used.update(split)
+        parts, product = math.prod(mesh.shape[a] for a in split), " × ".join(split)
+        if size % parts and name != "key_value_heads":
+            raise UserError(
+                f"dimension {number} of the parameter {path_text(path)} {list(shape)} does not "
+                f"divide over {product} = {parts}: make it {multiples_near(size, parts)}, give it "
+                f"the axis None, or use a mesh with {product} = {math.gcd(size, parts)}"
+            )
 
 
 def abstract(shapes: Any, shardings: Any) -> Any:

@@ -9,7 +9,7 @@ is written out here. A tick of `Schedule.forward` and `Schedule.backward` has up
     forward    x = received activations, saved in a ring buffer of 2·S - 1 microbatches; y =
                layers(x) is sent to the next stage
     loss       of the microbatch that has just left the last stage; each stage computes the loss of
-               its part of the tokens
+               its part of the examples or tokens
     backward   dy = received gradient, or on the last stage the gradient of the loss; the layers run
                again on the saved x, and dx is sent to the previous stage
 
@@ -30,7 +30,8 @@ from research.parallel.pipeline import (
     StagedModel,
     activation_shape,
     add,
-    distribute_tokens,
+    distribute,
+    own_loss,
     run_unit,
     send_backward,
     send_forward,
@@ -58,10 +59,11 @@ def gradients(model: StagedModel, context: StageContext) -> tuple[Gradients, Tre
     schedule = context.schedule
     x = zeros(activation_shape(model, context))
     saved = jnp.zeros((schedule.max_saved, *x.shape), x.dtype)
+    axes = ("batch", "sequence", None) if x.ndim == 3 else ("batch", *[None] * (x.ndim - 1))
     carry = Carry(
         received=x,
         received_gradient=x,
-        saved=constrain(saved, None, "batch", "sequence", None),
+        saved=constrain(saved, None, *axes),
         gradients=Gradients(zeros(context.layers), zeros(context.shared)),
         layers_report=zeros(
             jax.eval_shape(lambda: run_unit(model, context, jnp.int32(0), x)[1].report)
@@ -127,10 +129,10 @@ def _loss_gradients(
     model: StagedModel, context: StageContext, y: jax.Array, microbatch: jax.Array
 ) -> tuple[Tree, Tree, jax.Array]:
     """Returns the report of the loss, and its gradients for the shared parameters and `y`."""
-    batch = context.microbatch(microbatch)
 
     def objective(shared: Tree, y: jax.Array) -> tuple[jax.Array, Tree]:
-        return model.loss(shared, distribute_tokens(y, context), batch, context.own_tokens)
+        part = distribute(y, context, model.loss_axis)
+        return own_loss(model, context._replace(shared=shared), part, microbatch)
 
     (shared, gradient), report = jax.grad(objective, argnums=(0, 1), has_aux=True)(
         context.shared, y

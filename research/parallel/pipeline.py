@@ -11,13 +11,13 @@ Communication over `stage`, with activations of A bytes per microbatch:
     A             per tick, from each stage to the next (collective-permute); as much backward, for
                   the gradients of the activations
     A·(S-1)/S     per microbatch, from the last stage to the others, and as much backward. Each
-                  stage computes logits and loss for its part of the tokens, so that all stages
-                  share the work of the head.
+                  stage computes logits and loss for its part of the examples or tokens, so that
+                  all stages share the work of the head.
     gradients     of the parameters that all stages have (embedding, last norm, head): one
                   all-reduce per step
 
 Weights are never sent, and gradients are reduced only after the last tick. An idle stage runs its
-layers on zeros or old activations, which costs no time: it would have to wait for the other stages.
+layers on an embedded microbatch, which costs no time: it would have to wait for the other stages.
 The loss ignores these results.
 """
 
@@ -30,11 +30,12 @@ from jax.sharding import PartitionSpec as P
 
 from research.parallel.layout import into_microbatches
 from research.parallel.schedules import IDLE, Schedule
+from research.parallel.sums import summable
 
 Tree = Any
 Batch = dict[str, jax.Array]
 Own = Callable[[jax.Array], jax.Array]
-"""Selects the tokens of this stage in an array [rows, sequence, ...]."""
+"""Selects this stage's part of an array [rows, ...], with padding if the parts are unequal."""
 
 MANUAL = frozenset({"stage", "data"})
 """Manual mesh axes: the code here defines what each device does and sends along them."""
@@ -48,16 +49,19 @@ class Sums(NamedTuple):
 
 
 class StagedModel(NamedTuple):
-    """A model in the three parts of a pipeline. Activations are [rows, sequence, width]."""
+    """A model in the three parts of a pipeline. Activations are [rows, ...]."""
 
     embed: Callable[[Tree, Batch], jax.Array]
     """`embed(shared, microbatch)` returns the input of the first layer."""
-    run: Callable[[tuple[Tree, Tree], jax.Array, Batch, jax.Array], tuple[jax.Array, Sums]]
-    """`run(layers, activations, microbatch, first)` applies some layers, which begin with number
-    `first`. `layers` are their parameters and their frozen weights."""
+    run: Callable[[Tree, tuple[Tree, Tree], jax.Array, Batch, jax.Array], tuple[jax.Array, Sums]]
+    """`run(shared, layers, activations, microbatch, first)` applies some layers, which begin with
+    number `first`. `layers` are their parameters and their frozen weights."""
     loss: Callable[[Tree, jax.Array, Batch, Own], Sums]
-    """`loss(shared, activations, microbatch, own_tokens)` returns the loss of this stage's tokens.
-    `own_tokens` selects them in other arrays, such as the targets."""
+    """`loss(shared, activations, microbatch, own)` returns the loss of this stage's part of a
+    microbatch. `own` selects this part in other arrays, such as the targets."""
+    loss_axis: int | None = 1
+    """Dimension along which the stages share the loss: 0 for examples, 1 for tokens (None: the last
+    stage computes all of it)."""
 
 
 class StageContext(NamedTuple):
@@ -87,12 +91,17 @@ class StageContext(NamedTuple):
     def is_first(self) -> jax.Array:
         return self.stage == 0
 
-    def own_tokens(self, array: jax.Array) -> jax.Array:
-        """Returns this stage's tokens of an `array` [rows, sequence, ...] that all stages have.
+    def own(self, axis: int | None) -> Own:
+        """Returns the function that selects this stage's part along `axis`, in arrays that all
+        stages have."""
 
-        If the tokens do not divide over the stages, some stages get a token of zeros at the end.
-        """
-        return _split_tokens(array, self.schedule.stages, axis=1)[:, :, self.stage]
+        def select(array: jax.Array) -> jax.Array:
+            if axis is None:
+                return array
+            parts = _split_parts(array, self.schedule.stages, axis)
+            return jax.lax.dynamic_index_in_dim(parts, self.stage, axis + 1, keepdims=False)
+
+        return select
 
 
 def forward(model: StagedModel, context: StageContext) -> Sums:
@@ -112,16 +121,16 @@ def forward(model: StagedModel, context: StageContext) -> Sums:
     sums = zeros(jax.eval_shape(lambda x: run_unit(model, context, jnp.int32(0), x)[1], template))
     units = jnp.asarray(schedule.forward[: schedule.exits.max() + 1])
     (_, sums), outputs = jax.lax.scan(tick, (zeros(template), sums), units)
-    # [microbatches, rows, sequence / stages, width]
-    parts = distribute_tokens(outputs[schedule.exits], context)
+    # [microbatches, ...], with this stage's part of each
+    axis = None if model.loss_axis is None else 1 + model.loss_axis
+    parts = distribute(outputs[schedule.exits], context, axis)
 
     # Logits are the largest arrays of all. So only those of one microbatch exist at a time, and the
     # backward pass computes them again.
     @jax.checkpoint
     def loss(sums: Sums, part_and_number: tuple[jax.Array, jax.Array]) -> tuple[Sums, None]:
         part, number = part_and_number
-        batch = context.microbatch(number)
-        return add(sums, model.loss(context.shared, part, batch, context.own_tokens)), None
+        return add(sums, own_loss(model, context, part, number)), None
 
     losses = zeros(jax.eval_shape(loss, None, (parts[0], jnp.int32(0)))[0])
     losses, _ = jax.lax.scan(loss, losses, (parts, jnp.arange(schedule.microbatches)))
@@ -136,9 +145,20 @@ def run_unit(
     unit = jnp.maximum(unit, 0)
     batch, number = context.microbatch(schedule.microbatch(unit)), schedule.round(unit)
     is_new = context.is_first & (number == 0)
-    x = jnp.where(is_new, model.embed(context.shared, batch), received)
-    y, sums = model.run(context.round_layers(number), x, batch, context.first_layer(number))
+    # An idle stage has received zeros, at which a layer's gradient may be infinite.
+    x = jnp.where(is_new | ~is_busy, model.embed(context.shared, batch), received)
+    layers = context.round_layers(number)
+    y, sums = model.run(context.shared, layers, x, batch, context.first_layer(number))
     return y, zero_unless(is_busy, sums)
+
+
+def own_loss(model: StagedModel, context: StageContext, part: jax.Array, number: jax.Array) -> Sums:
+    """Returns this stage's share of the loss of microbatch `number`, given its `part` of the last
+    activations."""
+    own = context.own(model.loss_axis)
+    sums = model.loss(context.shared, part, context.microbatch(number), own)
+    is_last = context.stage == context.schedule.stages - 1
+    return zero_unless(is_last, sums) if model.loss_axis is None else sums
 
 
 def activation_shape(model: StagedModel, context: StageContext) -> Any:
@@ -163,26 +183,30 @@ def send_backward(gradient: jax.Array, schedule: Schedule) -> jax.Array:
     return jax.lax.ppermute(gradient, "stage", [(s, s - 1) for s in range(1, schedule.stages)])
 
 
-def distribute_tokens(x: jax.Array, context: StageContext) -> jax.Array:
-    """Distributes the last stage's activations: each stage gets its part of the tokens.
+def distribute(x: jax.Array, context: StageContext, axis: int | None) -> jax.Array:
+    """Distributes the last stage's activations: each stage gets its part along `axis`.
 
-    Stage i gets the tokens whose number is i modulo the number of stages: [..., sequence, width]
-    becomes [..., sequence / stages, width]. So no token is sent over `context`, if this axis splits
-    the sequence.
+    Stage i gets the entries whose number is i modulo the number of stages. So nothing is sent over
+    another mesh axis that splits this dimension.
     """
+    if axis is None:
+        return x
     stages = context.schedule.stages
-    parts = _split_tokens(x, stages, axis=x.ndim - 2)  # [..., sequence / stages, stages, width]
-    part = jnp.where(context.stage == stages - 1, parts[..., stages - 1, :], 0)
+    parts = jnp.unstack(_split_parts(x, stages, axis), axis=axis + 1)
+    part = jnp.where(context.stage == stages - 1, parts[-1], 0)
     for receiver in range(stages - 1):
-        part = part + jax.lax.ppermute(parts[..., receiver, :], "stage", [(stages - 1, receiver)])
+        part = part + jax.lax.ppermute(parts[receiver], "stage", [(stages - 1, receiver)])
     return part
 
 
-def _split_tokens(array: jax.Array, stages: int, axis: int) -> jax.Array:
-    """Splits the axis into [tokens of a stage, stages], with zeros at the end if it does not
-    divide."""
+def _split_parts(array: jax.Array, stages: int, axis: int) -> jax.Array:
+    """Splits the axis into [entries of a stage, stages].
+
+    If it does not divide, the last entry is repeated: at zeros, a loss might not be finite.
+    """
     if rest := -array.shape[axis] % stages:
-        array = jnp.pad(array, [(0, rest if i == axis else 0) for i in range(array.ndim)])
+        last = jax.lax.slice_in_dim(array, array.shape[axis] - 1, None, axis=axis)
+        array = jnp.concatenate([array, *[last] * rest], axis)
     shape = array.shape
     return array.reshape(*shape[:axis], shape[axis] // stages, stages, *shape[axis + 1 :])
 
@@ -235,6 +259,10 @@ def on_stages(
     mesh = jax.sharding.get_abstract_mesh()
     data_axes = tuple(axis for axis in ("data",) if mesh.shape[axis] > 1)
 
+    def total(tree: Tree, axes: tuple[str, ...]) -> Tree:
+        sums = jax.lax.psum(jax.tree.map(summable, tree), axes)
+        return jax.tree.map(lambda result, leaf: result.astype(leaf.dtype), sums, tree)
+
     def local(
         stage: jax.Array, layers: Tree, frozen: Tree, shared: Tree, batch: Batch
     ) -> tuple[Gradients, Tree]:
@@ -242,8 +270,8 @@ def on_stages(
         context = StageContext(schedule, stage[0], layers, frozen, shared, microbatches)
         gradients, sums = function(context)
         gradients = Gradients(
-            jax.lax.psum(gradients.layers, data_axes),
-            jax.lax.psum(gradients.shared, ("stage", *data_axes)),
+            total(gradients.layers, data_axes),
+            total(gradients.shared, ("stage", *data_axes)),
         )
         return gradients, jax.lax.psum(sums, ("stage", *data_axes))
 

@@ -178,6 +178,10 @@ class PipelineConfig:
     rounds: PositiveInt = 2
     """Number of times that a microbatch passes through all stages (interleaved only)."""
 
+    blocks: str | None = None
+    """Path of the repeated blocks in a model of your own, such as `encoder.layers`: a list, an
+    `nnx.Sequential` or a `Blocks` (None: the model's only `Blocks`)."""
+
     def rounds_of(self, stages: int) -> int:
         """Returns the number of rounds on this number of `stages`: 1 unless interleaved."""
         return self.rounds if self.schedule == "interleaved" and stages > 1 else 1

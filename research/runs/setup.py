@@ -16,8 +16,10 @@ from research.experiment import Experiment
 from research.losses import CrossEntropy, fitting_loss
 from research.models.lora import AdaptedModel
 from research.models.products import with_chosen_products
+from research.models.sharded_model import with_sharding
 from research.parallel.compilation import allows_determinism, enable_compilation_cache
 from research.parallel.host_memory import keep_freed_memory
+from research.parallel.sharding import ShardingConfig
 from research.paths import source_files
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.published_weights import published_weights
@@ -59,6 +61,7 @@ class RunSetup:
             )
         model = with_chosen_products(experiment.model, mesh)
         experiment = replace(experiment, model=model)
+        model = with_sharding(model, ShardingConfig(), experiment.pipeline.blocks)
         if experiment.adapter is not None:
             model = AdaptedModel(model, experiment.adapter)
         setup = Setup(

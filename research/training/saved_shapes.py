@@ -18,7 +18,7 @@ def have_same_layers(name: str, expected: Shape, saved: Shape) -> bool:
     The shapes are [layers, ...] or [rounds, layers per round, ...], with or without a leading
     [replicas].
     """
-    if LAYERS not in name.split("."):
+    if LAYERS not in name.split(".") and abs(len(expected) - len(saved)) != 1:
         return False
     a, b = list(expected), list(saved)
     while a and b and a[-1] == b[-1]:  # removes the dimensions of a layer

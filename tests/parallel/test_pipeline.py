@@ -30,7 +30,7 @@ SCHEDULES = [PipelineConfig("gpipe"), PipelineConfig("interleaved", 2), Pipeline
 def scaling() -> StagedModel:
     """Returns a model whose layers multiply by their weight, with a weighted sum as loss."""
 
-    def run(layers: Any, x: jax.Array, batch: Any, first: jax.Array) -> tuple[jax.Array, Sums]:
+    def run(shared: Any, layers: Any, x: jax.Array, batch: Any, first: jax.Array) -> Any:
         return x * jnp.prod(layers[0]), Sums(jnp.zeros(()), jnp.float32(1))
 
     def loss(shared: Any, x: jax.Array, batch: Any, own_tokens: Any) -> Sums:

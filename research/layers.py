@@ -1,0 +1,24 @@
+"""Pieces for a Flax model of your own that let it use every axis of the mesh.
+
+`Blocks`             the repeated blocks: `--mesh.stage`
+`SelfAttention`      `--mesh.tensor` and `--mesh.context`
+`MixtureOfExperts`   `--mesh.expert` and `--mesh.tensor`
+`constrain`          names the dimensions of an activation
+
+They also work in plain Flax, without a mesh.
+"""
+
+from research.models.block_arguments import LayerNumber
+from research.models.blocks import Blocks
+from research.models.extras import collect_extras
+from research.models.layers import MixtureOfExperts, SelfAttention
+from research.parallel.layout import constrain
+
+__all__ = [
+    "Blocks",
+    "LayerNumber",
+    "MixtureOfExperts",
+    "SelfAttention",
+    "collect_extras",
+    "constrain",
+]
