@@ -53,6 +53,7 @@ if TYPE_CHECKING:
         TransformerConfig,
         Yogi,
     )
+    from research.models.modes import with_modes
     from research.parallel.virtual_devices import create_virtual_devices
     from research.runs.evaluate import evaluate
     from research.runs.load import load
@@ -101,6 +102,7 @@ __all__ = [
     "load",
     "resume",
     "train",
+    "with_modes",
 ]
 
 _MODULES = {
@@ -109,6 +111,7 @@ _MODULES = {
     "load": "research.runs.load",
     "resume": "research.runs.train",
     "train": "research.runs.train",
+    "with_modes": "research.models.modes",
 }
 """Modules of the functions. All other names are in `research.experiment`."""
 

@@ -22,7 +22,7 @@ def findings(learner: Learner) -> dict[str, str]:
     """Returns a line for each kind of inferred fact, by its name. Built-in models have few."""
     lines = {
         "call": "" if learner.structure.is_model else _call(learner),
-        "eval mode": _listed(modes.layers_that_never_train(learner._shapes), "layers"),
+        "eval mode": _listed(modes.layers_that_never_train(learner.shapes), "layers"),
         "frozen": _parameters(learner, learner.fixed),
         "precision": _precision(learner),
         "loss": _loss(learner),
@@ -43,7 +43,7 @@ def check_flags(learner: Learner) -> None:
         first, second = (_traits_with(learner, name, value) for value in (default, not default))
         if first and second and (first.draws, first.changes) != (second.draws, second.changes):
             raise UserError(
-                f"the flag `{name}` of {modes.name_of(learner._shapes)}.__call__ switches random "
+                f"the flag `{name}` of {modes.name_of(learner.shapes)}.__call__ switches random "
                 f"numbers or statistics, and its meaning is not known: {modes.how_to_state(name)}"
             )
 
@@ -63,12 +63,12 @@ def _traits_with(learner: Learner, name: str, value: bool) -> Traits | None:
 
 
 def _inputs(learner: Learner) -> Any:
-    return inputs_of(learner._shapes, learner.specification.batch(2))
+    return inputs_of(learner.shapes, learner.specification.batch(2))
 
 
 def _unset(learner: Learner) -> dict[str, Any]:
     """Returns the defaults of the parameters of `__call__` that get no argument."""
-    module, inputs = learner._shapes, _inputs(learner)
+    module, inputs = learner.shapes, _inputs(learner)
     given = {"rngs", *modes.KEYS}
     given.update(*(modes.mode_arguments(module, inputs, train) for train in (True, False)))
     parameters = modes.further_parameters(module, inputs)
@@ -76,7 +76,7 @@ def _unset(learner: Learner) -> dict[str, Any]:
 
 
 def _call(learner: Learner) -> str:
-    module, inputs = learner._shapes, _inputs(learner)
+    module, inputs = learner.shapes, _inputs(learner)
 
     def written(arguments: dict[str, Any]) -> str:
         return ", ".join(f"{name}={value!r}" for name, value in arguments.items())

@@ -93,7 +93,7 @@ class Learner:
         pipeline = pipeline or PipelineConfig()
         self._rounds = pipeline.rounds_of(mesh.shape["stage"])
 
-        self._shapes = module = abstract_module(model, specification)
+        self.shapes = module = abstract_module(model, specification)
         check_stages(module, mesh.shape["stage"], self._rounds)
         self._blocks = staged_path(module) or ()
         self.structure = structure = Structure(module)
@@ -264,7 +264,7 @@ class Learner:
     def loss_chunks(self, rows: int) -> int:
         """Returns the number of chunks in which a step computes the logits of `rows` examples."""
         with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):
-            return num_chunks(self.loss, self._shapes, self.specification.batch(rows))
+            return num_chunks(self.loss, self.shapes, self.specification.batch(rows))
 
     # The model ------------------------------------------------------------------------------------
 

@@ -1,10 +1,15 @@
 """Prints what a run has inferred about its model, its loss and its optimizer."""
 
 from research.learner.findings import findings
+from research.parallel.sharding_summary import describe_sharding
 from research.runs.setup import RunSetup
 from research.runs.summary import print_facts
 
 
 def print_inferred(run_setup: RunSetup) -> None:
     """Prints a line for each fact that no setting states."""
-    print_facts(**findings(run_setup.training.functions.single))
+    learner = run_setup.training.functions.single
+    facts = findings(learner)
+    if sharding := describe_sharding(learner.abstract_state.parameters):
+        facts["sharding"] = sharding
+    print_facts(**facts)

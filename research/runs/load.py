@@ -168,7 +168,7 @@ class TrainedModel:
         )
         with jax.set_mesh(self._mesh):
             outputs = function(self._state, padded)
-        return jax.tree.map(lambda x: x[:count], to_host(outputs))
+        return jax.tree.map(lambda x: x[:count] if x.ndim else x, to_host(outputs))
 
     # Raw records ----------------------------------------------------------------------------------
 

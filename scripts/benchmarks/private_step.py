@@ -117,7 +117,8 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
     import numpy as np
 
     from research.algorithms.private.private_functions import Mechanism, PrivateFunctions
-    from research.algorithms.synchronous.model_functions import ModelFunctions
+    from research.algorithms.synchronous.synchronous import SynchronousFunctions
+    from research.learner import Learner
     from research.models import CNNConfig, Specification
     from research.optimizers import SGD
     from research.parallel.host_memory import keep_freed_memory
@@ -129,7 +130,7 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
     mesh = MeshConfig(data=1).build(jax.devices()[:1])
     optimizer = SGD(learning_rate=RATE, schedule="constant", clip=None)
     schedule = optimizer.learning_rate_schedule(1)
-    single = ModelFunctions(
+    single = Learner(
         CNNConfig("mcmahan"), Specification((28, 28, 1), 10), optimizer.build(1), schedule, mesh
     )
 
@@ -154,7 +155,7 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
     )
     with jax.set_mesh(mesh):
         start = dotted(jax.device_get(single.init().parameters))
-    plain = after_a_step(single, rows)
+    plain = after_a_step(SynchronousFunctions(single), rows)
     np.savez(
         problem,
         **rows,
@@ -188,7 +189,7 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
         return run
 
     blocks = {
-        PLAIN: block(single, rows),
+        PLAIN: block(SynchronousFunctions(single), rows),
         GHOST: block(private("ghost", 1.0), weighted),
         PER_EXAMPLE: block(private("per_example", 1.0), weighted),
     }
