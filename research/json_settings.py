@@ -22,6 +22,9 @@ Find = Callable[[str], Any]
 IMPORT = "import"
 """Key in JSON for the import path of a function."""
 
+IF_ABSENT = "if_absent"
+"""Key in the metadata of a field, for its value in runs that were stored before it existed."""
+
 
 def to_json(config: Any) -> Any:
     """Returns `config`, a dataclass or the value of a field, in a form for the json module."""
@@ -106,6 +109,8 @@ def _record_from_json(annotation: Any, value: Json, where: str, find: Find | Non
     hints = field_types(kind)
     given = {key: item for key, item in value.items() if key != "type"}
     check_names(given, [field.name for field in dataclasses.fields(kind)], where)
+    earlier = [field for field in dataclasses.fields(kind) if IF_ABSENT in field.metadata]
+    given = {field.name: field.metadata[IF_ABSENT] for field in earlier} | given
     create: Any = kind
     return create(
         **{key: from_json(hints[key], item, f"{where}.{key}", find) for key, item in given.items()}

@@ -62,7 +62,7 @@ def traits_of(
 
     rows = len(jax.tree.leaves(batch)[0])
     shapes = without_shardings((frozen.abstract, state.parameters, state.buffers, batch))
-    with _on_one_device(state.step.sharding.mesh):  # type: ignore[attr-defined]
+    with on_one_device(state.step.sharding.mesh):  # type: ignore[attr-defined]
         traced = jax.make_jaxpr(call)(*shapes)
     equations = list(_equations(traced.jaxpr))
     results = [variable.aval for equation in equations for variable in equation.outvars]
@@ -91,7 +91,7 @@ def never_updated(optimizer: optax.GradientTransformation, state: TrainState) ->
 
 
 @contextmanager
-def _on_one_device(mesh: Mesh) -> Iterator[None]:
+def on_one_device(mesh: Mesh) -> Iterator[None]:
     """Traces for the first device of `mesh`, so that any number of examples fits."""
     first = mesh.devices.reshape(-1)[:1].reshape([1] * mesh.devices.ndim)
     alone = Mesh(first, mesh.axis_names, mesh.axis_types).abstract_mesh

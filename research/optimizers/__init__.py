@@ -7,7 +7,9 @@ an experiment can also be a function that returns any optimizer of optax.
 
 from research.configuration import choices
 from research.optimizers.any_optax import Optax
+from research.optimizers.average import trained_parameters
 from research.optimizers.groups import groups_by_name
+from research.optimizers.matrix_choice import describe_groups
 from research.optimizers.matrix_form import matrix_dimensions, with_parameter_layout
 from research.optimizers.muon import Muon
 from research.optimizers.optimizer import (
@@ -20,8 +22,9 @@ from research.optimizers.own_function import (
     as_optimizer,
     logged_learning_rate,
 )
-from research.optimizers.schedule_free import is_schedule_free, trained_parameters
+from research.optimizers.schedule_free import is_schedule_free
 from research.optimizers.shampoo import Shampoo
+from research.optimizers.skipping import unless_skipped
 from research.optimizers.soap import SOAP
 from research.optimizers.standard import (
     LAMB,
@@ -51,12 +54,14 @@ __all__ = [
     "Shampoo",
     "Yogi",
     "as_optimizer",
+    "describe_groups",
     "groups_by_name",
     "is_schedule_free",
     "logged_learning_rate",
     "matrices",
     "matrix_dimensions",
     "trained_parameters",
+    "unless_skipped",
     "with_learning_rate",
     "with_parameter_layout",
 ]

@@ -11,7 +11,7 @@ import optax.contrib
 from research.configuration import nearest
 from research.errors import UserError
 from research.optimizers.matrix_form import matrix_dimensions
-from research.optimizers.optimizer import ScheduledOptimizer
+from research.optimizers.optimizer import MatrixOptimizer
 from research.optimizers.own_function import with_clear_errors
 from research.optimizers.standard import matrices
 
@@ -28,7 +28,7 @@ DEFAULTS: dict[str, Any] = {
 
 
 @dataclass(frozen=True)
-class Optax(ScheduledOptimizer):
+class Optax(MatrixOptimizer):
     """Any optimizer of optax that has a learning rate."""
 
     name: str = "adafactor"

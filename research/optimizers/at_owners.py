@@ -60,6 +60,8 @@ def at_owners(
 
 def _by_field(states: list[Any], structure: Any) -> Any:
     """Returns one named tuple of trees, from a named tuple for each parameter."""
+    if not states:  # a model without hidden layers
+        return ()
     return type(states[0])(
         *(jax.tree.unflatten(structure, field) for field in zip(*states, strict=True))
     )

@@ -37,9 +37,7 @@ def groups_by_name(groups: Mapping[str, str]) -> Callable[[Tree], Tree]:
 
     def labels(parameters: Tree) -> Tree:
         names = [name_of(path) for path, _ in jax.tree_util.tree_leaves_with_path(parameters)]
-        for pattern in groups:
-            if pattern != ALL_OTHERS and not any(_matches(pattern, name) for name in names):
-                raise UserError(f"no parameter has the name `{pattern}`: {nearest(pattern, names)}")
+        check_patterns(groups, names)
 
         def label(path: tuple[Any, ...], _: Any) -> str:
             pattern = first_match(groups, name_of(path))
@@ -53,6 +51,13 @@ def groups_by_name(groups: Mapping[str, str]) -> Callable[[Tree], Tree]:
         return jax.tree_util.tree_map_with_path(label, parameters)
 
     return labels
+
+
+def check_patterns(patterns: Iterable[str], names: list[str]) -> None:
+    """Raises UserError for a pattern that matches none of the `names` of parameters."""
+    for pattern in patterns:
+        if pattern != ALL_OTHERS and not any(_matches(pattern, name) for name in names):
+            raise UserError(f"no parameter has the name `{pattern}`: {nearest(pattern, names)}")
 
 
 def first_match(patterns: Iterable[str], name: str) -> str | None:

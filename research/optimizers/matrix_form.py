@@ -13,6 +13,7 @@ import optax
 from optax.contrib import MuonDimensionNumbers
 
 from research.optimizers.groups import name_of
+from research.optimizers.matrix_choice import ADAM, form_of
 from research.parallel.whole_matrices import gather_matrices, parameter_layout, scatter_matrices
 
 Tree = Any
@@ -24,30 +25,22 @@ def matrix_dimensions(parameters: Tree) -> Tree:
 
     Without it, optax takes arrays [m, n] for matrices. Here, layers are stacked as [layers, m, n],
     and attention has several heads. The result is None for parameters that Muon should not train:
-    vectors, embeddings, and the output layer.
+    vectors, embeddings, and the output layer. In a run, it follows `--optimizer.matrices`.
     """
     return jax.tree_util.tree_map_with_path(dimensions_of, parameters)
 
 
 def dimensions_of(path: tuple[Any, ...], leaf: Any) -> MuonDimensionNumbers | None:
     """Returns the input and output dimensions of the parameter at `path`, or None."""
-    names = name_of(path).split("/")
-    if leaf.ndim < 2 or names[-1] in ("bias", "scale", "embedding", "position"):
+    form = form_of(name_of(path), leaf.ndim)
+    if form == ADAM:
         return None
-    if "blocks" in names:
-        if leaf.ndim < 3:
-            return None  # stacked vectors
-        if "attention" in names:
-            if "output" in names:  # [..., heads, head_dim, embed]
-                return MuonDimensionNumbers((-3, -2), -1)
-            return MuonDimensionNumbers(-3, (-2, -1))  # [..., embed, heads, head_dim]
-    elif "output" in names or "head" in names:
-        return None
-    elif names[-1] == "kernel" and leaf.ndim == 4:  # a convolution: [height, width, in, out]
-        return MuonDimensionNumbers((-4, -3, -2), -1)
-    elif names[-1] in ("inputs", "recurrent"):  # an LSTM: [in, gates, out]
-        return MuonDimensionNumbers(-3, -1)
-    return MuonDimensionNumbers(-2, -1)  # [..., in, out]
+
+    def axes(letter: str) -> Any:
+        found = tuple(axis - len(form) for axis, each in enumerate(form) if each == letter)
+        return found if len(found) > 1 else found[0]
+
+    return MuonDimensionNumbers(axes("i"), axes("o"))
 
 
 class MatrixForm:

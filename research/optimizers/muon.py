@@ -27,7 +27,7 @@ import optax
 
 from research.configuration import Decay, NonNegativeFloat
 from research.optimizers.matrix_form import on_matrices, with_adam_for_others
-from research.optimizers.optimizer import ScheduledOptimizer
+from research.optimizers.optimizer import MatrixOptimizer
 
 Tree = Any
 
@@ -36,7 +36,7 @@ STEPS = 5
 
 
 @dataclass(frozen=True)
-class Muon(ScheduledOptimizer):
+class Muon(MatrixOptimizer):
     """Muon (Jordan et al. 2024) for matrices of hidden layers, and Adam for other parameters."""
 
     momentum: Decay = 0.95

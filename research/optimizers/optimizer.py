@@ -14,7 +14,10 @@ from research.configuration import (
     option_name,
 )
 from research.errors import UserError
+from research.optimizers.average import with_average
 from research.optimizers.groups import with_rate_factors
+from research.optimizers.matrix_choice import MatrixChoice, with_forms
+from research.optimizers.skipping import with_skipping
 
 
 @dataclass(frozen=True)
@@ -25,10 +28,29 @@ class Optimizer:
     """Number of parts of a batch whose gradients are added up, one part after another, before an
     update (gradient accumulation)."""
 
+    average_decay: InnerShare | None = field(default=None, kw_only=True)
+    """Decay of a moving average of the weights, such as 0.999. The average is evaluated, sampled
+    and exported (None: the last weights)."""
+
+    skip_non_finite: bool = field(default=False, kw_only=True)
+    """Whether a batch whose loss or gradient is not finite is skipped and counted, instead of
+    ending the run."""
+
     def build(self, steps: int, rate: optax.Schedule | None = None) -> optax.GradientTransformation:
         """Returns the optimizer of a run of `steps` steps. `rate` replaces its learning-rate
         schedule."""
         raise NotImplementedError
+
+    def with_settings(
+        self, optimizer: optax.GradientTransformation
+    ) -> optax.GradientTransformation:
+        """Returns `optimizer` with the average and the skipping of this record. `build` ends with
+        it."""
+        if isinstance(self, MatrixChoice):
+            optimizer = with_forms(optimizer, self.matrices)
+        if self.average_decay is not None:
+            optimizer = with_average(optimizer, self.average_decay)
+        return with_skipping(optimizer) if self.skip_non_finite else optimizer
 
     def constant(self) -> Self:
         """Returns the same optimizer with its peak learning rate in every step."""
@@ -112,7 +134,14 @@ class ScheduledOptimizer(Optimizer):
         optimizer = self.transformation(rate or self.learning_rate_schedule(steps))
         if self.clip is not None:
             optimizer = optax.chain(optax.clip_by_global_norm(self.clip), optimizer)
-        return with_rate_factors(optimizer, self.rate_factors) if self.rate_factors else optimizer
+        if self.rate_factors:
+            optimizer = with_rate_factors(optimizer, self.rate_factors)
+        return self.with_settings(optimizer)
+
+
+@dataclass(frozen=True)
+class MatrixOptimizer(MatrixChoice, ScheduledOptimizer):
+    """Base of the optimizers that can treat the matrices of hidden layers in their own way."""
 
 
 def with_learning_rate(optimizer: Any) -> ScheduledOptimizer:

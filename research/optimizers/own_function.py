@@ -16,13 +16,14 @@ import numpy as np
 import optax
 
 from research.errors import UserError
+from research.optimizers.matrix_choice import MatrixChoice
 from research.optimizers.optimizer import Optimizer
 
 Tree = Any
 
 
 @dataclass(frozen=True, kw_only=True)
-class OwnOptimizer(Optimizer):
+class OwnOptimizer(MatrixChoice, Optimizer):
     """The optimizer that a function of the user returns."""
 
     function: Any
@@ -43,7 +44,7 @@ class OwnOptimizer(Optimizer):
                 f"the optimizer function `{name}` returns a {type(optimizer).__name__}: return an "
                 "optimizer of optax, such as optax.adamw(0.001)"
             )
-        return with_clear_errors(optimizer, f"`{name}`")
+        return self.with_settings(with_clear_errors(optimizer, f"`{name}`"))
 
 
 def as_optimizer(value: Any) -> Any:

@@ -17,7 +17,7 @@ def is_schedule_free(state: Tree) -> bool:
     return bool(_schedule_free_states(state))
 
 
-def trained_parameters(parameters: Tree, state: Tree) -> Tree:
+def schedule_free_parameters(parameters: Tree, state: Tree) -> Tree:
     """Returns the parameters x to evaluate, from the `parameters` y and the optimizer's `state`.
     For other optimizers, these are the `parameters` themselves."""
     for found in _schedule_free_states(state):

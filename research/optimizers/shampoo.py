@@ -31,11 +31,11 @@ import optax
 from research.configuration import Decay, NonNegativeFloat, PositiveFloat, PositiveInt
 from research.optimizers.at_owners import at_owners, outer_products
 from research.optimizers.matrix_form import with_adam_for_others
-from research.optimizers.optimizer import ScheduledOptimizer
+from research.optimizers.optimizer import MatrixOptimizer
 
 
 @dataclass(frozen=True)
-class Shampoo(ScheduledOptimizer):
+class Shampoo(MatrixOptimizer):
     """Shampoo (Gupta et al. 2018) for matrices of hidden layers, and Adam for other parameters."""
 
     beta1: Decay = 0.9

@@ -34,14 +34,14 @@ import optax
 from research.configuration import Decay, NonNegativeFloat, PositiveFloat, PositiveInt
 from research.optimizers.at_owners import at_owners, outer_products
 from research.optimizers.matrix_form import with_adam_for_others
-from research.optimizers.optimizer import ScheduledOptimizer
+from research.optimizers.optimizer import MatrixOptimizer
 
 NEGLIGIBLE = 1e-5
 """Share of the largest eigenvalue below which float32 does not determine an eigenvector."""
 
 
 @dataclass(frozen=True)
-class SOAP(ScheduledOptimizer):
+class SOAP(MatrixOptimizer):
     """SOAP (Vyas et al. 2024) for matrices of hidden layers, and Adam for other parameters."""
 
     beta1: Decay = 0.95

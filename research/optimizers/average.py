@@ -1,0 +1,73 @@
+"""An exponential moving average of the weights, which is evaluated instead of the last weights.
+
+    a_t = Σ_i d^(t-i)·w_i / Σ_i d^(t-i)             over the weights w_1 … w_t after each step
+
+This is `optax.ema` with its correction of the bias, so the initial weights do not count. The
+average is a part of the optimizer's state, and is sharded and saved like it.
+"""
+
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from research.errors import UserError
+from research.optimizers.schedule_free import is_schedule_free, schedule_free_parameters
+
+Tree = Any
+
+
+class AverageState(NamedTuple):
+    """The state of an optimizer, with the average of the weights."""
+
+    steps: jax.Array  # [] int32: number of previous updates
+    average: Tree  # at least float32: in bfloat16, a small share of a step would round to 0
+    inner: Tree
+
+
+def with_average(
+    optimizer: optax.GradientTransformation, decay: float
+) -> optax.GradientTransformationExtraArgs:
+    """Returns `optimizer`, which also averages the weights. `decay` is d."""
+    accepting = optax.with_extra_args_support(optimizer)
+
+    def init(parameters: Tree) -> AverageState:
+        inner = accepting.init(parameters)
+        if is_schedule_free(inner):
+            raise UserError(
+                "a schedule-free optimizer evaluates its own average of the weights: leave out "
+                "--optimizer.average-decay"
+            )
+        average = jax.tree.map(
+            lambda w: jnp.array(w, jnp.promote_types(w.dtype, jnp.float32)), parameters
+        )
+        return AverageState(jnp.zeros((), jnp.int32), average, inner)
+
+    def update(gradients: Tree, state: AverageState, params: Tree = None, **extra: Any) -> Any:
+        updates, inner = accepting.update(gradients, state.inner, params, **extra)
+        steps = state.steps + 1
+        rate = jnp.log1p(decay - 1)  # 1 - d^t by expm1 keeps its digits if d is nearly 1
+        share = jnp.expm1(rate) / jnp.expm1(steps * rate)
+        average = jax.tree.map(
+            lambda a, w: a + share * (w - a), state.average, optax.apply_updates(params, updates)
+        )
+        return updates, AverageState(steps, average, inner)
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def trained_parameters(parameters: Tree, state: Tree) -> Tree:
+    """Returns the parameters to evaluate, from those that are trained and the optimizer's `state`.
+
+    They differ with a moving average, and for schedule-free optimizers.
+    """
+    for found in averages_in(state):
+        return jax.tree.map(lambda a, w: a.astype(w.dtype), found.average, parameters)
+    return schedule_free_parameters(parameters, state)
+
+
+def averages_in(state: Tree) -> list[AverageState]:
+    """Returns the moving averages in the state of an optimizer or of an algorithm."""
+    nodes = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, AverageState))
+    return [node for node in nodes if isinstance(node, AverageState)]
