@@ -27,6 +27,7 @@ from research.runs.pages.run_files import read_json
 from research.training.folder import RunFolder
 from research.training.remote_runs import is_fetched, working_folder
 from research.user_code.modules import find
+from research.user_code.notebooks import check_digests, write_digests
 from research.user_code.source import (
     importable,
     own_parts,
@@ -34,6 +35,9 @@ from research.user_code.source import (
     source_of,
     write_source,
 )
+
+CONFIG_FILE = "config_file.json"
+"""File in `source/` with the path of the config, if the data come from there again."""
 
 _trusted: ContextVar[bool] = ContextVar("trusted", default=False)
 
@@ -60,6 +64,7 @@ def saved_experiment(folder: RunFolder) -> Experiment:
         own_source(folder) if _has_own_parts(content) else contextlib.nullcontext(),
     ):
         experiment = Experiment.from_json(content, find if _has_own_parts(content) else None)
+    check_digests(own_parts(replace(experiment, callbacks=())), folder.source)
     if takes_schema(experiment.data) and "schema_text" not in content.get("data", {}):
         return replace(experiment, data=with_schema(experiment.data, LEGACY))
     return experiment
@@ -72,7 +77,7 @@ def own_source(folder: RunFolder) -> Iterator[None]:
     Raises UserError if other users can change the folder.
     """
     if _has_own_parts(folder.read("config")):
-        _check_trust(folder)
+        check_trust(folder)
         files = read_source(folder.source)
     else:
         files = ()
@@ -127,7 +132,9 @@ def save_experiment(experiment: Experiment, folder: RunFolder) -> None:
 
     If there are any such files, other users lose the right to change them.
     """
-    if missing := save_arrays(experiment.data, folder.path):
+    missing = save_arrays(experiment.data, folder.path)
+    has_config = (folder.source / CONFIG_FILE).exists()
+    if missing and not has_config:
         log(
             f"the run folder does not keep the data in `{'`, `'.join(missing)}`: to resume this "
             "run, give them again, with research.resume(folder, data=...)"
@@ -135,8 +142,9 @@ def save_experiment(experiment: Experiment, folder: RunFolder) -> None:
     files = source_of(experiment)
     _report_lost_parts(experiment, {file.module for file in files})
     write_source(files, folder.source)
+    write_digests(own_parts(replace(experiment, callbacks=())), folder.source)
     folder.write("config", experiment.to_json())
-    if files:
+    if files or has_config:
         for path in _files_to_trust(folder):
             with contextlib.suppress(OSError):  # it belongs to another user
                 path.chmod(path.stat().st_mode & ~0o022)
@@ -195,7 +203,8 @@ def _has_own_parts(content: Any) -> bool:
     return isinstance(content, list) and any(_has_own_parts(value) for value in content)
 
 
-def _check_trust(folder: RunFolder) -> None:
+def check_trust(folder: RunFolder) -> None:
+    """Raises UserError if other users can change the code that a run folder names."""
     if _trusted.get():
         return
     if is_fetched(folder.path):

@@ -4,6 +4,8 @@ An import path is `module:name`, such as `my_models:TwoTower` or `my_package.mod
 the command line, a file can take the place of the module: `my_models.py:TwoTower`.
 """
 
+import ast
+import contextlib
 import importlib
 import importlib.abc
 import importlib.util
@@ -11,6 +13,7 @@ import os
 import re
 import sys
 import traceback
+from contextvars import ContextVar
 from dataclasses import fields, is_dataclass
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -21,9 +24,12 @@ from research.configuration import nearest, record_named
 from research.errors import UserError
 from research.json_settings import module_name
 from research.paths import expand_home
+from research.user_code.scripts import Script, definitions, is_guarded
 
 _folders: list[str] = []
 """Folders of users' files, which this process has added to the module search path."""
+
+_is_loading: ContextVar[bool] = ContextVar("is_loading", default=False)
 
 
 class FileLoader(importlib.abc.InspectLoader):
@@ -55,13 +61,50 @@ class SavedLoader(FileLoader):
     Its `__file__` is still the `original`, so that it finds the data beside that file.
     """
 
-    def __init__(self, content: bytes, file: str, is_package: bool, original: str):
+    def __init__(
+        self,
+        content: bytes,
+        file: str,
+        is_package: bool,
+        original: str,
+        script: Script | None = None,
+    ):
+        """`script` says where the file was when it began the run, if it did."""
         super().__init__(content, file, is_package)
-        self.original = original
+        self.original, self.script = original, script
 
     def exec_module(self, module: ModuleType) -> None:
         module.__file__ = self.original
-        importlib.abc.InspectLoader.exec_module(self, module)
+        tree, script = ast.parse(self.content, self.file), self.script
+        if script is None or is_guarded(tree, script):
+            with contextlib.suppress(_TrainsAgain):  # a script in a run that has no record of it
+                return self._execute(tree, module)
+        try:
+            self._execute(definitions(tree, script or Script(), self.original), module)
+        except _TrainsAgain:
+            raise UserError(
+                f"the classes of this run need a result of train() or resume() in {self.original}, "
+                f"which would train again: put the folder of that run in its place in {self.file}"
+            ) from None
+
+    def _execute(self, tree: ast.Module, module: ModuleType) -> None:
+        script, token = self.script or Script(), _is_loading.set(True)
+        try:
+            vars(module).update(script.variables())
+            exec(compile(tree, self.file, "exec", dont_inherit=True), vars(module))
+            vars(module).update(script.variables())  # statements may have set earlier values
+        finally:
+            _is_loading.reset(token)
+
+
+class _TrainsAgain(BaseException):
+    """The copy of a script has tried to train. Its own `except Exception` must not catch this."""
+
+
+def stop_saved_script() -> None:
+    """Ends the copy of a user's file, if it is calling this while a run is loaded."""
+    if _is_loading.get():
+        raise _TrainsAgain
 
 
 # Files --------------------------------------------------------------------------------------------
@@ -202,6 +245,8 @@ def _load_owner(owner: str, place: str) -> ModuleType:
             f"there is no module {owner} for `{place}`: write the path of a file, as in "
             "my_models.py:TwoTower, or install the package"
         ) from None
+    except UserError:
+        raise
     except Exception as error:
         reason = f"{type(error).__name__}: {error}"
         raise UserError(f"{owner} cannot be imported for `{place}`: {reason}") from error

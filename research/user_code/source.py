@@ -13,7 +13,7 @@ import json
 import sys
 import sysconfig
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import asdict, dataclass, fields, is_dataclass
 from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
@@ -22,8 +22,10 @@ from typing import Any
 from research.errors import UserError
 from research.json_settings import is_shipped, module_name
 from research.user_code.modules import FileLoader, SavedLoader
+from research.user_code.scripts import Script, running_script
 
 ORIGINALS = "originals.json"
+SCRIPTS = "scripts.json"
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,9 @@ class SourceFile:
 
     original: str
     """Absolute path of the file that was copied."""
+
+    script: Script | None = None
+    """Where the file was when it began the run, if it did."""
 
     @property
     def module(self) -> str:
@@ -58,8 +63,10 @@ class SourceFile:
 def source_of(config: Any) -> tuple[SourceFile, ...]:
     """Returns the files that define the user's own classes and functions in `config`, a record."""
     files: dict[str, SourceFile] = {}
-    for part in own_parts(config):
-        _collect(_namespace(part), files)
+    parts = list(own_parts(config))
+    # A running script comes before its copy, which lacks what it has defined since.
+    for part in sorted(parts, key=lambda part: part.__module__ != "__main__"):
+        _collect(_namespace(part), files, parts)
     return tuple(files[name] for name in sorted(files))
 
 
@@ -91,7 +98,7 @@ def _namespace(part: Any) -> dict[str, Any]:
     return vars(sys.modules.get(part.__module__, ModuleType(part.__module__)))
 
 
-def _collect(namespace: dict[str, Any], files: dict[str, SourceFile]) -> None:
+def _collect(namespace: dict[str, Any], files: dict[str, SourceFile], parts: list[Any]) -> None:
     """Adds the file of a module, and those that it imports, to `files`, unless it is installed."""
     name = module_name(namespace["__name__"])
     original = namespace.get("__file__")
@@ -107,11 +114,17 @@ def _collect(namespace: dict[str, Any], files: dict[str, SourceFile]) -> None:
     text = importlib.util.decode_source(content)
     is_package = Path(original).name == "__init__.py"
     path = name.replace(".", "/") + ("/__init__.py" if is_package else ".py")
-    files[name] = SourceFile(path, content, str(Path(original).absolute()))
+    names = {
+        getattr(part, "__qualname__", type(part).__qualname__).partition(".")[0]
+        for part in parts
+        if module_name(part.__module__) == name
+    }
+    script = getattr(loader, "script", None) or running_script(namespace, text, names)
+    files[name] = SourceFile(path, content, str(Path(original).absolute()), script)
     package = name if is_package else name.rpartition(".")[0]
     for imported in _imported_names(text, package):
         if (module := _module(imported)) is not None:
-            _collect(vars(module), files)
+            _collect(vars(module), files, parts)
 
 
 def _imported_names(text: str, package: str) -> Iterator[str]:
@@ -165,6 +178,8 @@ def write_source(files: Sequence[SourceFile], folder: Path) -> None:
     if files:
         originals = {file.path: file.original for file in files}
         (folder / ORIGINALS).write_text(json.dumps(originals, indent=2) + "\n", encoding="utf-8")
+    if scripts := {file.path: asdict(file.script) for file in files if file.script}:
+        (folder / SCRIPTS).write_text(json.dumps(scripts, indent=2) + "\n", encoding="utf-8")
 
 
 def read_source(folder: Path) -> tuple[SourceFile, ...]:
@@ -176,11 +191,16 @@ def read_source(folder: Path) -> tuple[SourceFile, ...]:
         return ()
     try:
         originals = json.loads((folder / ORIGINALS).read_text(encoding="utf-8"))
+        stored = json.loads((folder / SCRIPTS).read_bytes()) if (folder / SCRIPTS).exists() else {}
+        scripts = {
+            path: Script(each["line"], tuple(each["names"]), each["values"])
+            for path, each in stored.items()
+        }
         return tuple(
-            SourceFile(path, (folder / path).read_bytes(), original)
+            SourceFile(path, (folder / path).read_bytes(), original, scripts.get(path))
             for path, original in originals.items()
         )
-    except (OSError, ValueError, AttributeError) as error:
+    except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
         raise UserError(
             f"{folder} is damaged ({error}): bring its files back from a copy of the run"
         ) from None
@@ -200,7 +220,7 @@ class _Finder(importlib.abc.MetaPathFinder):
         if (file := self.files.get(fullname)) is not None:
             is_package = Path(file.path).name == "__init__.py"
             loader = SavedLoader(
-                file.content, str(self.folder / file.path), is_package, file.original
+                file.content, str(self.folder / file.path), is_package, file.original, file.script
             )
             return importlib.util.spec_from_loader(fullname, loader)
         if any(name.startswith(f"{fullname}.") for name in self.files):  # a folder with modules
