@@ -17,6 +17,7 @@ RUN pip install --constraint requirements/core.txt "jax[$EXTRA]"
 COPY pyproject.toml README.md LICENSE ./
 COPY configs configs
 COPY experiments experiments
+COPY scripts/launch scripts/launch
 COPY research research
 RUN pip install --no-deps --no-build-isolation .
 

@@ -26,7 +26,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the files of the wheel. It is built from a copy, because setuptools leaves
     files behind."""
     source, installed = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("installed")
-    for name in ("research", "configs", "experiments"):
+    for name in ("research", "configs", "experiments", "scripts/launch"):
         shutil.copytree(
             ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__")
         )
@@ -62,6 +62,12 @@ def python(installed, folder, *words):
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
+
+
+def test_the_installed_command_writes_the_templates_for_clusters(installed, tmp_path):
+    for name in ("slurm.sh", "tpu.yaml"):
+        python(installed, tmp_path, "-m", "research", "new", name, "--template", name)
+        assert (tmp_path / name).read_text() == (ROOT / "scripts" / "launch" / name).read_text()
 
 
 def test_the_installed_command_finds_configs_by_name(installed: Path, tmp_path: Path) -> None:

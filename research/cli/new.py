@@ -6,6 +6,8 @@ from research.cli.options import Parser, path
 from research.errors import UserError
 from research.paths import find_config
 
+TEMPLATES = Path(__file__).parents[1] / "templates"
+
 
 def new(command: str, parser: Parser, rest: list[str]) -> int:
     """Copies a config, and prints how to train it."""
@@ -18,7 +20,18 @@ def new(command: str, parser: Parser, rest: list[str]) -> int:
         metavar="CONFIG",
         help="config to copy: a file, or a name that `research train --help` lists (digits)",
     )
+    parser.add_argument(
+        "--template",
+        choices=sorted(file.name for file in TEMPLATES.glob("*") if file.suffix != ".md"),
+        help="instead, copy this template of a job for a cluster",
+    )
     options = parser.parse_args(rest)
+    if options.template is not None:
+        _write_new(options.file, (TEMPLATES / options.template).read_text(encoding="utf-8"))
+        if options.template.endswith(".sh"):
+            options.file.chmod(options.file.stat().st_mode | 0o100)
+        print(f"edit the settings in {options.file}, then start it as its first lines say")
+        return 0
     write_config(options.file, options.like)
     print(f"edit {options.file}, then train it: research train {options.file}")
     return 0
@@ -33,6 +46,10 @@ def write_config(file: Path, like: Path) -> None:
         raise UserError(f"{file} must be a Python file: call it {file.with_suffix('.py')}")
     source = find_config(like)
     text = source.read_text(encoding="utf-8").replace(f"configs/{source.name}", str(file))
+    _write_new(file, text)
+
+
+def _write_new(file: Path, text: str) -> None:
     try:
         with open(file, "x", encoding="utf-8") as copy:
             copy.write(text)

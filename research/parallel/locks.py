@@ -10,6 +10,8 @@ import errno
 import fcntl
 import os
 import shutil
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Literal, Self
@@ -66,6 +68,15 @@ def try_lock(path: Path, mode: int = 0o666) -> Lock | None:
                 return None
         stack.pop_all()
         return lock
+
+
+def wait_for_lock(path: Path, keeps_waiting: Callable[[float], bool]) -> Lock | None:
+    """Locks `path` as soon as it is free. After each failed try, `keeps_waiting` gets the seconds
+    so far. Returns None when it says no."""
+    began = time.monotonic()
+    while (lock := try_lock(path)) is None and keeps_waiting(time.monotonic() - began):
+        time.sleep(0.1)
+    return lock
 
 
 def is_locked(path: Path, wait: bool = False) -> bool:

@@ -10,8 +10,9 @@ The first of these that is set is used. Without any, the run has a single proces
 comes before SLURM, because `mpirun` in a job starts its daemons with `srun`. RESEARCH_COORDINATOR
 alone, or JAX's JAX_COORDINATOR_ADDRESS and JAX_COORDINATOR_PORT, replace only the address.
 
-JAX's own detection is not called: launchers do not import JAX, it does not know Open MPI 5, and it
-gives a process one GPU, however many its task has.
+JAX's own detection is called only on Cloud TPU VMs without these variables (`tpu_hosts.py`).
+Elsewhere it does not serve: launchers do not import JAX, it does not know Open MPI 5, and it gives
+a process one GPU, however many its task has.
 """
 
 import os
@@ -22,6 +23,7 @@ from dataclasses import dataclass, replace
 
 from research.errors import UserError
 from research.parallel.network import host_name
+from research.parallel.tpu_hosts import tpu_slice
 
 PORTS = (61440, 4096)
 """Port range of the coordinator: first port and number of ports. The job's number selects one."""
@@ -46,7 +48,9 @@ class Placement:
     """Name of this host, if it is known."""
 
 
-def detect_placement(environment: Mapping[str, str] = os.environ) -> Placement | None:
+def detect_placement(
+    environment: Mapping[str, str] = os.environ, may_use_tpus: bool = True
+) -> Placement | None:
     """Returns the placement of this process, or None if the run has a single process.
 
     Raises UserError for invalid variables.
@@ -54,6 +58,8 @@ def detect_placement(environment: Mapping[str, str] = os.environ) -> Placement |
     if environment.get("RESEARCH_COORDINATOR") and "RESEARCH_PROCESSES" in environment:
         return _research(environment)
     placement = _open_mpi(environment) or _slurm(environment) or _tpu(environment)
+    if not placement and may_use_tpus and environment is os.environ and (found := tpu_slice()):
+        placement = Placement(*found)
     if placement is None:
         return _research(environment)
     if placement.processes == 1:

@@ -83,7 +83,7 @@ def initialize(cpu_devices: int | None = None) -> None:
     """
     if cpu_devices is not None and cpu_devices < 1:
         raise UserError(f"--cpu-devices must be 1 or more, but is {cpu_devices}")
-    detected = placement.detect_placement()
+    detected = placement.detect_placement(may_use_tpus=cpu_devices is None)
     end_with_launcher()
     follow_launcher()
 

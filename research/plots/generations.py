@@ -61,7 +61,8 @@ def draw_generations(axes: "Axes", records: Sequence[dict[str, Any]]) -> None:
         color = SERIES[0] if is_complete else SERIES[1]
         axes.plot([start, end], [first_step, last_step], color=color, linewidth=2)
         axes.annotate(
-            f"{generation['processes']} processes, {generation['mesh']}",
+            f"{generation['processes']} process{'es' if generation['processes'] > 1 else ''}, "
+            f"{generation['mesh']}",
             ((start + end) / 2, (first_step + last_step) / 2),
             (6, -9),
             textcoords="offset points",

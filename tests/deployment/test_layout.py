@@ -60,6 +60,6 @@ def test_the_error_without_a_layout_has_the_numbers() -> None:
     with pytest.raises(UserError) as error:
         largest_layout(MeshRequirements(mesh(tensor=4, data=2), None, 2, batch=8), 1, 1, 4)
     assert str(error.value) == (
-        "no layout of 1 to 1 processes with 2 devices each fits: tensor 4 = 4 is fixed and only "
+        "no layout of 1 process with 2 devices fits: tensor 4 = 4 is fixed and only "
         "data can change, batch 8; choose other --mesh sizes, or another --elastic"
     )

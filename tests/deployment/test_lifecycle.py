@@ -13,6 +13,8 @@ from research.deployment.elastic.lifecycle import SAVE_SECONDS, Lifecycle
 from research.deployment.elastic.messages import (
     Hello,
     Kill,
+    Log,
+    Requirements,
     SnapshotPart,
     Stop,
     WorkerEnded,
@@ -20,6 +22,7 @@ from research.deployment.elastic.messages import (
 )
 from research.deployment.elastic.options import Options
 from research.deployment.elastic.run import Run
+from research.parallel.mesh import AXES
 
 
 class Service:
@@ -106,3 +109,18 @@ def test_a_generation_continues_from_a_step_that_process_0_has_logged():
     assert hosts.request_newest_snapshot(2) == 4
     host.snapshots.pop()  # no copy of process 0 has arrived
     assert hosts.request_newest_snapshot(2) == 6
+
+
+def test_a_launch_that_cannot_shrink_says_why(ending):
+    lifecycle, connection, now = ending
+    mesh = dict.fromkeys(AXES, 1) | {"data": -1, "fsdp": 2}
+    run = lifecycle._run
+    run.set_requirements(Requirements(mesh, None, None, 1, 1, 10, 100, "digest"))
+    assert "fsdp 2 = 2 is fixed" in run.why_it_cannot_shrink(run.fit(2))
+    [host] = lifecycle._hosts
+    host.free = host.ready = 1
+    host.ranks, lifecycle.state = [], "gathering"
+    lifecycle.tick(now + 1)
+    lifecycle.tick(now + 2)
+    [line] = [message.text for message in connection.sent if isinstance(message, Log)]
+    assert "waiting for more processes, because no layout of 1 process" in line

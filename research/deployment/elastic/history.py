@@ -6,8 +6,12 @@ import json
 import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
 from research.training.folder import write_atomically
+from research.training.metrics import read
+
+TIMES = ("started", "first_step", "ended")
 
 
 @dataclass
@@ -38,6 +42,8 @@ class GenerationRecord:
     """Seconds from the end of the previous generation to its first step."""
     pids: dict[str, int] = field(default_factory=dict)
     """Process IDs of its workers, by rank."""
+    launch: int = 1
+    """Number of its launch. In the file, the times of a launch follow those of the one before."""
 
 
 class History:
@@ -46,6 +52,7 @@ class History:
     def __init__(self) -> None:
         self._launch_time = time.monotonic()
         self.generations: list[GenerationRecord] = []
+        self._earlier: list[dict[str, Any]] | None = None  # generations of earlier launches
 
     def seconds(self) -> float:
         """Returns the seconds since the launch."""
@@ -86,13 +93,23 @@ class History:
             last.ended, last.cause = self.seconds(), cause
 
     def write(self, folder: str | None) -> None:
-        """Writes all generations to the run folder, if the folder is known and writable."""
+        """Writes all generations to the run folder, after those of earlier launches, if the folder
+        is known and writable."""
         if folder is None:
             return
         path = Path(folder) / "generations.jsonl"
-        lines = "".join(json.dumps(asdict(g)) + "\n" for g in self.generations)
-        with contextlib.suppress(OSError):
-            write_atomically(path, lines)
+        with contextlib.suppress(OSError, UnicodeError):
+            if self._earlier is None:
+                self._earlier = [line for line in read(path) if isinstance(line, dict)]
+            launch = 1 + max((line.get("launch", 1) for line in self._earlier), default=0)
+            before = max(
+                (line.get(name) or 0 for line in self._earlier for name in TIMES), default=0
+            )
+            lines = [asdict(generation) | {"launch": launch} for generation in self.generations]
+            for line in lines:
+                line |= {n: round(line[n] + before, 3) for n in TIMES if line[n] is not None}
+            text = "".join(json.dumps(line) + "\n" for line in self._earlier + lines)
+            write_atomically(path, text)
 
     def summary(self, snapshot_every: int) -> str:
         """Returns one line: number of generations, repeated steps, and the longest recovery."""

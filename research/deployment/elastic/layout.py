@@ -54,6 +54,11 @@ class Layout:
         return " × ".join(sizes) or "1 device"
 
 
+def count_processes(number: int) -> str:
+    """Returns a text such as `1 process` or `4 processes`."""
+    return f"{number} process{'' if number == 1 else 'es'}"
+
+
 def elastic_axis(mesh: Mapping[str, int]) -> str:
     """Returns the axis that changes with the number of processes."""
     unspecified = [axis for axis, size in mesh.items() if size == -1]
@@ -91,9 +96,11 @@ def largest_layout(
     limits += (
         f" / {requirements.microbatches} microbatches" if requirements.microbatches > 1 else ""
     )
+    least = f"{min_processes} to " if min_processes < max_processes else ""
     raise UserError(
-        f"no layout of {min_processes} to {max_processes} processes with {requirements.devices} "
-        f"device{'s' if requirements.devices > 1 else ''} each fits: "
+        f"no layout of {least}{count_processes(max_processes)} with {requirements.devices} "
+        f"device{'s' if requirements.devices > 1 else ''}{' each' if max_processes > 1 else ''} "
+        "fits: "
         f"{fixed_axes or 'the other axes'} = {fixed} is fixed and only {axis} can change{limits}; "
         "choose other --mesh sizes, or another --elastic"
     )

@@ -18,7 +18,7 @@ from research.deployment.elastic.finish import mark_finished
 from research.deployment.elastic.generation import EndReason, Generation
 from research.deployment.elastic.history import History
 from research.deployment.elastic.hosts import Host, Hosts
-from research.deployment.elastic.layout import Layout
+from research.deployment.elastic.layout import Layout, count_processes
 from research.deployment.elastic.messages import (
     Exit,
     Facts,
@@ -110,7 +110,8 @@ class Lifecycle:
         seconds, free = now - self._state_since, self._hosts.free()
         min_processes = self._options.min_processes
         problem = (
-            f"{free} of at least {min_processes} processes are available after {seconds:.0f} s "
+            f"{free} of at least {count_processes(min_processes)} "
+            f"{'are' if min_processes > 1 else 'is'} available after {seconds:.0f} s "
             f"(hosts: {self._hosts.summary()})"
         )
         unknown = [host.name for host in self._hosts if host.free and not host.is_known]
@@ -130,6 +131,8 @@ class Lifecycle:
                     return
             except UserError as error:
                 problem = str(error)
+                if self.generation is not None or seconds > 10:  # at first, more are on their way
+                    self._hosts.log(f"waiting for more processes, because {problem}", once=True)
         if seconds > self._options.give_up_seconds:
             hint = (
                 f"; saved steps are safe: {self._run.resume_hint()}" if self._run.location else ""
@@ -137,8 +140,8 @@ class Lifecycle:
             self.end_run(Preempted.STATUS, f"error: {problem}{hint}")
         elif seconds > 10 and free < min_processes:
             self._hosts.log(
-                f"waiting for {min_processes - free} more of at least {min_processes} processes "
-                f"(hosts: {self._hosts.summary()})",
+                f"waiting for {min_processes - free} more of at least "
+                f"{count_processes(min_processes)} (hosts: {self._hosts.summary()})",
                 once=True,
             )
 
@@ -183,8 +186,11 @@ class Lifecycle:
         on_hosts = f" on {', '.join(names)}" if self._multi_host else ""
         self.history.start(self.number, layout.processes, str(layout), names)
         self._hosts.log(
-            f"generation {self.number}: {layout.processes} processes{on_hosts}, mesh {layout}"
+            f"generation {self.number}: {count_processes(layout.processes)}{on_hosts}, "
+            f"mesh {layout}"
         )
+        if warning := self._run.why_it_cannot_shrink(layout):
+            self._hosts.log(f"warning: {warning}", once=True)
         for host in participants:
             host.connection.send(
                 Start(

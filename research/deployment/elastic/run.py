@@ -13,6 +13,7 @@ from research.deployment.elastic.layout import (
 )
 from research.deployment.elastic.messages import Facts, Requirements, RunLocation, Start
 from research.deployment.elastic.options import Options
+from research.errors import UserError
 
 
 class Run:
@@ -74,6 +75,16 @@ class Run:
         )
         options = self._options
         return largest_layout(requirements, available, options.min_processes, options.max_processes)
+
+    def why_it_cannot_shrink(self, layout: Layout) -> str | None:
+        """Returns a sentence if `--elastic` allows fewer processes than `layout`, but the run does
+        not."""
+        try:
+            if layout.processes > self._options.min_processes:
+                self.fit(layout.processes - 1)
+        except UserError as error:
+            return f"this launch has to wait if it loses a process, because {error}"
+        return None
 
     def mesh(self, layout: Layout) -> dict[str, int] | None:
         """Returns the mesh of a generation. Its elastic axis has the size -1, because the run

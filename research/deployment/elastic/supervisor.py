@@ -4,7 +4,6 @@ host."""
 import os
 import signal
 import threading
-import time
 
 from research.deployment.elastic.agent import Agent
 from research.deployment.elastic.channel import Credentials
@@ -15,7 +14,7 @@ from research.deployment.elastic.signals import SIGNALS
 from research.errors import UserError
 from research.parallel.accelerators import process_environments
 from research.parallel.command import check_command, resumed_folder
-from research.parallel.locks import Lock, try_lock
+from research.parallel.locks import Lock, try_lock, wait_for_lock
 from research.parallel.program import module_command
 from research.parallel.saying import errors_as_warnings, warn
 
@@ -102,9 +101,7 @@ def _lock_run(options: Options) -> Lock | None:
     # A new pod has the name of the old one, which may still save, or hold a lock on a network disk.
     if lock is None and options.rendezvous is not None:
         warn(f"{problem}: waiting up to {options.give_up_seconds:g} s for its end")
-        deadline = time.monotonic() + options.give_up_seconds
-        while (lock := try_lock(path)) is None and time.monotonic() < deadline:
-            time.sleep(0.5)
+        lock = wait_for_lock(path, lambda seconds: seconds < options.give_up_seconds)
     if lock is None:
         raise UserError(f"{problem}: wait for it, or stop it")
     return lock
