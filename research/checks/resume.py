@@ -12,7 +12,7 @@ from typing import Any
 import jax
 
 from research.checks.trial import Trial, same_bits
-from research.errors import UserError
+from research.errors import Preempted, UserError
 from research.experiment import Experiment, MeshConfig
 from research.runs.restore import LoadedRun
 from research.runs.saved import own_source
@@ -41,7 +41,8 @@ def resuming_changes_nothing(trial: Trial) -> Iterator[str]:
         )
         experiment = replace(trial.experiment, run=settings, mesh=MeshConfig())
         with contextlib.redirect_stdout(io.StringIO()):
-            _train(experiment)
+            with contextlib.suppress(Preempted):
+                _train(experiment)
             if max(complete_steps(path / "checkpoints"), default=0) < last:
                 raise KeyboardInterrupt  # a signal has stopped the training
             expected = _state(path)

@@ -83,6 +83,7 @@ def evaluate(command: str, parser: Parser, rest: list[str]) -> int:
     parser.add_argument(
         "--task-folder", type=path, metavar="FOLDER", help="folder with your own tasks for lm_eval"
     )
+    add_step(parser)
     target, options, fields = connected_target(command, parser, rest)
     folder, tasks = options.task_folder, options.tasks
     if folder is not None and not tasks:
@@ -96,11 +97,13 @@ def evaluate(command: str, parser: Parser, rest: list[str]) -> int:
         if tasks:
             from research.runs.harness import evaluate_tasks
 
-            evaluate_tasks(target, tasks, folder, changed)
+            evaluate_tasks(target, tasks, folder, changed, options.step)
         else:
             from research.runs.evaluate import evaluate
 
-            evaluate(target, changed, file=options.file, **reading_options(options))
+            evaluate(
+                target, changed, file=options.file, step=options.step, **reading_options(options)
+            )
     return 0
 
 
@@ -134,6 +137,7 @@ def sample(command: str, parser: Parser, rest: list[str]) -> int:
         help="sample only from the most likely tokens that together have this probability",
     )
     parser.add_argument("--seed", type=number(Seed), default=0, help="seed of the sampling (0)")
+    add_step(parser)
     target, options, fields = connected_target(command, parser, rest)
     from research.models.generation import Sampling
     from research.runs.sample import sample
@@ -149,6 +153,7 @@ def sample(command: str, parser: Parser, rest: list[str]) -> int:
             options.stop,
             options.seed,
             change(fields, f"research sample {target}"),
+            options.step,
         )
     return 0
 
@@ -267,6 +272,19 @@ def reproduce(command: str, parser: Parser, rest: list[str]) -> int:
         shlex.join(["research", command, *rest]),
     )
     return 0
+
+
+def add_step(parser: Parser) -> None:
+    """Adds the option that chooses a checkpoint."""
+
+    def step(text: str) -> int | str:
+        if text != "best" and not text.isdecimal():
+            raise argparse.ArgumentTypeError(f"must be a step or `best`, but is {text[:40]!r}")
+        return text if text == "best" else int(text)
+
+    parser.add_argument(
+        "--step", type=step, help="step of the checkpoint, or `best` (the newest one)"
+    )
 
 
 def add_cpu_devices(parser: Parser) -> None:

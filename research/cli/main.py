@@ -60,7 +60,8 @@ def main(arguments: list[str] | None = None) -> int:
     except RunError as error:
         status = _failed(str(error), 1)
     except Preempted:
-        return Preempted.STATUS  # a normal exit, because all processes stop together
+        # A normal exit, because all processes stop together.
+        return Preempted.STATUS if Preempted.is_enabled() else 0
     except KeyboardInterrupt:
         _failed(
             "interrupted: continue from the last checkpoint with `research resume RUN`", INTERRUPTED

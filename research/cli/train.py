@@ -5,11 +5,10 @@ this command on any host at any time.
 """
 
 import contextlib
-import dataclasses
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from research.cli.choices import split_options
 from research.cli.commands import DEVICES, add_cpu_devices, read_target
@@ -51,7 +50,7 @@ def train(command: str, parser: Parser, rest: list[str]) -> int:
             print_next(runs.resume(folder, changes(command, target, fields)))
         else:
             experiment = override(Experiment.load(target), fields, f"research train {target}")
-            print_next(runs.train(experiment, name=target.stem))
+            print_next(runs.train(experiment, name=target.stem, config=target))
     return 0
 
 
@@ -106,13 +105,15 @@ def changes(command: str, target: Path, fields: list[str]) -> "Callable[[Experim
     applied, others = _divide(fields)
 
     def continued(saved: "Experiment") -> "Experiment":
+        from research.runs.lost_data import with_data_of
+
         log(f"this run has begun: it continues with its own settings, not with those in {target}")
         if ignored := _contradictions(saved, others, prog):
             warn(
                 f"{' '.join(ignored)} is ignored, because the run has stored other settings: "
                 "choose another --run.directory for a new run"
             )
-        return override(_with_lost_data(saved, target), applied, prog)
+        return override(with_data_of(saved, target), applied, prog)
 
     return continued
 
@@ -168,17 +169,3 @@ def _contradictions(saved: "Experiment", options: list[list[str]], prog: str) ->
     if not differs([word for option in definite for word in option]):
         return []
     return [word for option in definite if differs(option) for word in option]
-
-
-def _with_lost_data(saved: "Experiment", config: Path) -> "Experiment":
-    """Takes the data that a run folder cannot keep, such as a data source, from the config."""
-    from research.data.in_memory import InMemory
-
-    data: Any = saved.data  # a dataclass, which its protocol cannot say
-    values = {each.name: getattr(data, each.name) for each in dataclasses.fields(data)}
-    lost = [name for name, v in values.items() if isinstance(v, InMemory) and not v.is_kept]
-    if not lost:
-        return saved
-    given = saved.load(config).data
-    found = {name: getattr(given, name, values[name]) for name in lost}
-    return dataclasses.replace(saved, data=dataclasses.replace(data, **found))

@@ -48,11 +48,16 @@ class Batches:
         self.source = source
         self.batch = batch
         self.seed = seed
+        self._offset = 0
 
     @property
     def examples(self) -> int:
         """Number of examples per step."""
         return self.batch
+
+    def shift(self, offset: int) -> None:
+        """Adds `offset` to all positions, for a run whose earlier steps had another batch size."""
+        self._offset = offset
 
     def indexes(self, step: int) -> np.ndarray:
         """Returns the indexes of the examples in the batch of `step` (from 0), int64 `[batch]`."""
@@ -76,7 +81,7 @@ class Batches:
         if step < 0:
             raise ValueError(f"step {step} is negative")
         examples = len(self.source)  # per epoch
-        epochs, positions = np.divmod(step * self.batch + rows, examples)
+        epochs, positions = np.divmod(self._offset + step * self.batch + rows, examples)
         indexes = np.empty_like(positions)
         for epoch in np.unique(epochs):
             in_epoch = epochs == epoch

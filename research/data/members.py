@@ -65,6 +65,11 @@ class MemberBatches:
             self._parts[member] = self._part(member)
         return self._parts[member]
 
+    def shift(self, offset: int) -> None:
+        """Adds `offset` to the positions of every member, as `Batches.shift` does."""
+        for batches in self._batches:
+            batches.shift(offset)
+
     def indexes(self, step: int) -> np.ndarray:
         """Returns the indexes of the examples in a step, ordered by member: int64 [members ·
         batch]."""

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import jax
 
 from research.data import shapes_of_run
-from research.errors import Diverged, RunError, UserError
+from research.errors import Diverged, Preempted, RunError, UserError
 from research.experiment import Experiment
 from research.parallel.processes import count
 from research.parallel.virtual_devices import create_virtual_devices
@@ -214,6 +214,9 @@ def finish(experiment: Experiment, path: Path, may_diverge: bool) -> bool:
                 if may_diverge and (path / "not_finite.json").exists():
                     return True
                 resume(path)
+    except Preempted:
+        if Preempted.is_enabled():
+            raise
     except Diverged as error:
         if not may_diverge:
             raise

@@ -20,8 +20,10 @@ from research.parallel.saying import errors_as_warnings, log, warn
 from research.parallel.spinner import spinner
 from research.plain_text import printable
 from research.plots.run_pictures import draw_evaluation
+from research.runs.chosen_step import Step
 from research.runs.guarantee import report_guarantee
 from research.runs.load import TrainedModel
+from research.runs.lost_data import with_lost_data
 from research.runs.pages.run_page import write_run_page
 from research.runs.prepare import prepare
 from research.runs.releases import lost_releases
@@ -38,6 +40,7 @@ def evaluate(
     change: Callable[[Experiment], Experiment] = lambda e: e,
     data: DataConfig | None = None,
     file: Any = None,
+    step: Step = None,
     **reading: Any,
 ) -> dict[str, Any]:
     """Returns the metrics of a run's newest checkpoint on the test split, and prints them.
@@ -45,7 +48,7 @@ def evaluate(
     `data` is the data of the run, if its folder does not keep them. `file` has other labeled
     records to evaluate instead: a table, a data frame, a folder with one folder of images for each
     class, or a pair of arrays. It needs no training data, and takes the options `reading` of
-    `Run.predict`.
+    `Run.predict`. `step` chooses another checkpoint: its step, or "best".
     """
     folder = RunFolder.existing(path)
     if reading and file is None:
@@ -53,11 +56,11 @@ def evaluate(
             f"--{min(reading)} says how to read a new file: add the file, or leave it out"
         )
     with spinner("restoring"):
-        loaded = LoadedRun(folder, lambda experiment: with_data(change(experiment), data))
+        loaded = LoadedRun(folder, lambda experiment: with_data(change(experiment), data), step)
     if file is not None:
         return _evaluate_file(folder, loaded, file, reading)
     with spinner("reading data"):
-        run = prepare(loaded.experiment, loaded.mesh)
+        run = prepare(with_lost_data(loaded.experiment, folder), loaded.mesh)
     try:
         run.data.check_unchanged(folder.read, str(folder.path))
     except UserError as error:

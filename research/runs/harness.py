@@ -30,6 +30,7 @@ from research.parallel.layout import constrain, is_split, num_parts
 from research.parallel.processes import is_first
 from research.parallel.saying import log
 from research.parallel.spinner import spinner
+from research.runs.chosen_step import Step
 from research.runs.restore import LoadedRun
 from research.runs.sample import longest_context, read_tokenizer, texts_of
 from research.runs.saved import own_source, with_own_source
@@ -58,6 +59,7 @@ def evaluate_tasks(
     tasks: Sequence[str],
     task_folder: Path | str | None = None,
     change: Callable[[Experiment], Experiment] = lambda e: e,
+    step: Step = None,
 ) -> dict[str, Any]:
     """Returns the metrics of a run's newest checkpoint by task, prints them, and writes them into
     tasks.json.
@@ -75,7 +77,7 @@ def evaluate_tasks(
                 f"--tasks must be names from `lm-eval ls tasks` or --task-folder, but is {name}"
                 + (f": did you mean `{near[0]}`?" if near else ": check how it is written")
             )
-    model = HarnessModel(path, change)
+    model = HarnessModel(path, change, step)
     try:
         results = lm_eval.simple_evaluate(
             model, tasks=manager.match_tasks(list(tasks)), task_manager=manager
@@ -121,12 +123,17 @@ def _task_manager(tasks: Sequence[str], folder: Path | str | None) -> TaskManage
 class HarnessModel(TemplateLM):
     """The language model of a run's newest checkpoint, for `lm_eval.simple_evaluate`."""
 
-    def __init__(self, path: Path | str, change: Callable[[Experiment], Experiment] = lambda e: e):
+    def __init__(
+        self,
+        path: Path | str,
+        change: Callable[[Experiment], Experiment] = lambda e: e,
+        step: Step = None,
+    ):
         """`change` changes the settings of the run. A batch has as many tokens as in training."""
         super().__init__()
         folder = RunFolder.existing(path)
         with own_source(folder), spinner("restoring"):
-            loaded = LoadedRun(folder, change)
+            loaded = LoadedRun(folder, change, step)
         self._tokenizer = read_tokenizer(folder)
         self.step = loaded.step
         """Number of training steps."""

@@ -1,4 +1,4 @@
-"""Loads the newest checkpoint of a run, for evaluation, sampling and export."""
+"""Loads a checkpoint of a run, for evaluation, sampling and export."""
 
 import contextlib
 from collections.abc import Callable
@@ -11,6 +11,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.parallel.mesh import AXES, MeshConfig
 from research.parallel.saying import warn
+from research.runs.chosen_step import Step, fetch_chosen
 from research.runs.published_weights import with_known_base
 from research.runs.saved import saved_experiment
 from research.runs.setup import RunSetup, tune_process
@@ -20,12 +21,18 @@ from research.training.remote_runs import fetch_checkpoint
 
 
 class LoadedRun:
-    """The newest checkpoint of a run, on its mesh, or on a simple one if that does not fit here.
+    """A checkpoint of a run, on its mesh, or on a simple one if that does not fit here.
 
     It does not load the data of the run.
     """
 
-    def __init__(self, folder: RunFolder, change: Callable[[Experiment], Experiment] = lambda e: e):
+    def __init__(
+        self,
+        folder: RunFolder,
+        change: Callable[[Experiment], Experiment] = lambda e: e,
+        step: Step = None,
+    ):
+        """`step` chooses the checkpoint (None: the newest readable one)."""
         saved = saved_experiment(folder)
         experiment = with_known_base(change(saved))
         self.data = folder.read("data")
@@ -40,10 +47,12 @@ class LoadedRun:
         tune_process(experiment)
         run = RunSetup(experiment, self.mesh, shapes)
         self.experiment, self.functions = run.experiment, run.training.functions
-        fetch_checkpoint(folder.path)
+        if step is None:
+            fetch_checkpoint(folder.path)
+        only = None if step is None else fetch_chosen(folder, step, experiment.run.keep_best)
         checkpoints = Checkpoints(folder.checkpoints, identity=folder.known_identity())
         with contextlib.closing(checkpoints), jax.set_mesh(self.mesh):
-            self.step, self.state = checkpoints.restore(self.functions.abstract_state, warn)
+            self.step, self.state = checkpoints.restore(self.functions.abstract_state, warn, only)
 
 
 def _simple_mesh() -> jax.sharding.Mesh:

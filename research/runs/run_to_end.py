@@ -9,6 +9,7 @@ import jax
 
 from research.cost.collectives import collectives, summary
 from research.errors import BudgetReached, Preempted
+from research.optimizers import describe_groups
 from research.parallel.mesh import describe
 from research.parallel.processes import (
     broadcast_from_process_0,
@@ -30,6 +31,7 @@ from research.plots.run_pictures import draw_data
 from research.runs.guarantee import report_guarantee
 from research.runs.inferred import print_inferred
 from research.runs.initial_state import initial_state
+from research.runs.lost_data import resume_command
 from research.runs.pages.run_page import RunPage
 from research.runs.pages.step_file import record_step
 from research.runs.preflight import check_devices, check_disk_space
@@ -37,6 +39,8 @@ from research.runs.releases import Forgetting, begin, write_secret
 from research.runs.sample import texts_of
 from research.runs.setup import RunSetup
 from research.runs.summary import describe_data, describe_model, print_facts, print_result
+from research.training.batch_sizes import BatchSizes
+from research.training.best import AUTO, BestCheckpoint, Criterion
 from research.training.callbacks import Callbacks
 from research.training.checkpoints import Checkpoints
 from research.training.copying import copied
@@ -51,6 +55,7 @@ from research.training.metrics import (
     remove_records_after,
 )
 from research.training.progress import ProgressReport
+from research.training.skipped import SkippedBatches
 from research.training.snapshots import Snapshots
 from research.training.unlogged import unlogged_record
 
@@ -60,14 +65,17 @@ def run_to_end(
     folder: RunFolder,
     restoring: bool = False,
     record: Callable[[], None] = lambda: None,
+    saved_batch: int | None = None,
 ) -> None:
     """Trains from the initial or the restored state to the end. New and resumed runs share this.
 
     Process 0 calls `record` after the state is restored and the step is compiled. So a change that
-    makes one of them fail is not recorded.
+    makes one of them fail is not recorded. `saved_batch` is the batch size of the run so far.
+
+    Raises Preempted if a signal stops the run before its end.
     """
     with contextlib.ExitStack() as copying, jax.set_mesh(run_setup.mesh):
-        _run(run_setup, folder, restoring, record, copying)
+        _run(run_setup, folder, restoring, record, saved_batch, copying)
 
 
 def _run(
@@ -75,10 +83,13 @@ def _run(
     folder: RunFolder,
     restoring: bool,
     record: Callable[[], None],
+    saved_batch: int | None,
     copying: contextlib.ExitStack,
 ) -> None:
     run, training, data = run_setup.experiment.run, run_setup.training, run_setup.data
     functions = training.functions
+    is_off = run.keep_best is None or (run.keep_best == AUTO and training.account is not None)
+    criterion = None if is_off else Criterion.of(run.keep_best)
     with contextlib.ExitStack() as stack:
         stop = stack.enter_context(StopRequest(folder.announce_end))
         on_stop_request(stop.ask)
@@ -104,7 +115,7 @@ def _run(
         with spinner("restoring" if restoring else "initializing"):
             state, first = initial_state(run_setup, folder, checkpoints, restoring, identity)
         # A run that cannot be restored changes nothing at its address.
-        copying.enter_context(copied(folder, run.keep_every, run.keep_checkpoints))
+        copying.enter_context(copied(folder, run.keep_every, run.keep_checkpoints, criterion))
         unlogged = unlogged_record(folder.path, first) if restoring and first <= run.steps else None
         if first >= run.steps and restoring and unlogged is None:
             log(
@@ -122,12 +133,17 @@ def _run(
             write_secret(folder, run_setup.keys.secret)
         account = training.account  # of the privacy budget, if there is one
         end = run.steps if account is None else account.last_step(state, first, run.steps)
+        batch = run_setup.experiment.data.batch
+        sizes = BatchSizes(folder, saved_batch or batch, first, batch)
+        if hasattr(training.batches, "shift"):  # others sample anew in every step
+            training.batches.shift(sizes.offset)
         report_phase("compiling")
         with spinner("compiling"):
             step_function = training.compile()
         on_explain(lambda: summary(collectives(training.program_text(), run_setup.mesh.shape)))
         stack.callback(on_explain, None)
         if is_first():
+            sizes.record()
             record()
             with spinner("compiling"), errors_as_warnings("step.json was not written"):
                 record_step(folder, training, run_setup.mesh, first)
@@ -137,7 +153,7 @@ def _run(
         functions_of_user = run_setup.experiment.callbacks if is_first() else ()
         callbacks = Callbacks(functions_of_user, checkpoints, stop)
         trackers: list[Tracker] = [progress]
-        seconds = 0.0
+        seconds, records = 0.0, []
         if is_first():
             record_releases()
             records = remove_records_after(folder.metrics, first)
@@ -155,6 +171,8 @@ def _run(
         trackers.append(callbacks)
         for tracker in trackers:
             stack.callback(tracker.close)
+        best = criterion and BestCheckpoint(criterion, checkpoints, records)
+        skipped = SkippedBatches(folder.path, first, training.batches.indexes)
         report_phase("training")
         feed = training.feed(first)
         stack.callback(feed.close)  # type: ignore[attr-defined]
@@ -176,6 +194,8 @@ def _run(
             indexes=training.batches.indexes,
             folder=folder.path,
             unlogged=unlogged,
+            best=best,
+            skipped=skipped if run_setup.experiment.optimizer.skip_non_finite else None,
         )
         report_phase("ending")
         if last == run.steps and run.sample_tokens and data.tokenizer is not None:
@@ -188,6 +208,7 @@ def _run(
         progress.enter("saving")
         checkpoints.wait()
         callbacks.report_checkpoints()
+        checkpoints.remove_old()
         if last == run.steps and is_first():
             progress.enter("drawing")
             draw_data(data, folder.path)
@@ -200,14 +221,17 @@ def _run(
         if last < run.steps and reason != GROWTH:
             progress.line(
                 f"{reason}: saved at step {last} of {run.steps}; "
-                f"continue with `research resume {folder.path}`"
+                f"continue with `{resume_command(folder, run_setup.experiment)}`"
             )
         is_finished = last == run.steps or stop.is_end
         report_phase("finished" if is_finished else "stopped", at=last, reason=reason)
     if is_finished and is_first():
         print_result(folder, data.unit)
-    if not is_finished and Preempted.is_enabled():
-        raise Preempted
+    if not is_finished:
+        raise Preempted(
+            f"{reason} stopped this run at step {last} of {run.steps}: continue it with "
+            f"research.resume({str(folder.path)!r})"
+        )
 
 
 def _print_introduction(run_setup: RunSetup) -> None:
@@ -226,6 +250,8 @@ def _print_introduction(run_setup: RunSetup) -> None:
         devices=devices,
     )
     print_inferred(run_setup)
+    if groups := describe_groups(run_setup.training.setup.optimizer):
+        print_facts(optimizer=groups)
     if details := run_setup.training.summary():
         log(details)
 

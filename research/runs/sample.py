@@ -20,6 +20,7 @@ from research.models.generation import DEFAULT, Sampling, generate
 from research.parallel.processes import is_first
 from research.parallel.saying import log
 from research.parallel.spinner import spinner
+from research.runs.chosen_step import Step
 from research.runs.restore import LoadedRun
 from research.runs.saved import with_own_source
 from research.training.folder import RunFolder
@@ -35,16 +36,18 @@ def sample(
     stop: Sequence[str] = (),
     seed: int = 0,
     change: Callable[[Experiment], Experiment] = lambda e: e,
+    step: Step = None,
 ) -> list[str]:
     """Generates text with the language model of a run, prints and returns it.
 
     Each of the `prompts` is continued `samples` times, by at most `tokens` tokens. A text ends
     before any of the texts in `stop`, and where the model ends it. For a model that has learned
-    from conversations, the prompts are questions, and the texts are its answers.
+    from conversations, the prompts are questions, and the texts are its answers. `step` chooses a
+    checkpoint: its step, or "best" (None: the newest).
     """
     folder = RunFolder.existing(path)
     with spinner("restoring"):
-        loaded = LoadedRun(folder, change)
+        loaded = LoadedRun(folder, change, step)
     tokenizer = read_tokenizer(folder)
     prompts = [prompt for prompt in prompts for _ in range(samples)]
     data = loaded.experiment.data

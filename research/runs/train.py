@@ -27,6 +27,7 @@ from research.parallel.supervision import (
 )
 from research.runs.autotune import autotune
 from research.runs.earlier_versions import take_over
+from research.runs.lost_data import remember_config, with_lost_data
 from research.runs.prepare import prepare
 from research.runs.published_weights import check_tokenizer
 from research.runs.releases import load_secret
@@ -40,6 +41,7 @@ from research.runs.saved import (
 )
 from research.runs.setup import RunSetup
 from research.runs.summary import print_facts
+from research.training.best import Criterion
 from research.training.folder import RunFolder, create_default_folder
 from research.training.provenance import environment
 from research.training.remote_runs import (
@@ -49,18 +51,24 @@ from research.training.remote_runs import (
     working_folder,
 )
 from research.training.snapshot_folders import remove_dead_snapshots
+from research.user_code.modules import stop_saved_script
 
 
 def train(
-    experiment: Experiment, name: str = "run", prepare: Callable[..., RunSetup] = prepare
+    experiment: Experiment,
+    name: str = "run",
+    prepare: Callable[..., RunSetup] = prepare,
+    config: Path | None = None,
 ) -> Path:
     """Trains `experiment` in a new run folder, and returns the folder.
 
-    `prepare` can return another setup, such as one whose clients are on other machines.
+    `prepare` can return another setup, such as one whose clients are on other machines. `config`
+    is the file that defines the experiment, for data that the run folder cannot keep.
 
     Raises UserError for an invalid experiment, and RunError for a run that could not continue. A
-    run that a signal has stopped raises Preempted, if `Preempted.is_enabled()`.
+    run that a signal has stopped raises Preempted, after its state is saved.
     """
+    stop_saved_script()
     directory = experiment.run.directory or ""
     if is_first() and not directory:
         directory = str(create_default_folder(name))
@@ -81,6 +89,7 @@ def train(
             # A supervisor must know the folder before config.json exists, to resume the run later.
             send_report(folder=str(folder.path.absolute()), identity=folder.identity())
             remember_address(folder.path, directory)
+            remember_config(folder, run_setup.experiment, config)
             # config.json comes last, because it makes the folder a run. All settings are resolved.
             save_experiment(run_setup.experiment, folder)
         barrier("run folder")
@@ -99,6 +108,7 @@ def resume(
     `change` can change the experiment, such as its steps or mesh. `data` is the data of the run, if
     its folder does not keep them. `prepare` and the errors are those of `train`.
     """
+    stop_saved_script()
     folder = RunFolder.existing(path)
     print_facts(run_folder=folder.path)
     check_hosts(folder.path)
@@ -106,7 +116,7 @@ def resume(
         fetch_checkpoint(folder.path)
         saved = saved_experiment(folder)
         report_changes(folder)
-        changed = with_data(change(saved), data)
+        changed = with_lost_data(with_data(change(saved), data), folder)
         with spinner("reading data"):
             run_setup = prepare(changed, secret=load_secret(folder))
         run_setup = _with_schedule(run_setup)
@@ -119,7 +129,7 @@ def resume(
             if experiment != saved:
                 save_experiment(experiment, folder)
 
-        run_to_end(run_setup, folder, restoring=True, record=record)
+        run_to_end(run_setup, folder, restoring=True, record=record, saved_batch=saved.data.batch)
     return folder.path
 
 
@@ -130,6 +140,7 @@ def _prepare_or_clean_up(
         check_hosts(folder.path)
         with spinner("reading data"):
             run_setup = prepare(experiment)
+        Criterion.of(experiment.run.keep_best)  # raises UserError before the folder is a run
         run_setup = _with_schedule(run_setup)
         _ = run_setup.training.batches  # raises UserError if the data is too small
         if (place := run_setup.experiment.run.initialize_from) is not None:

@@ -28,7 +28,7 @@ class Callbacks:
 
     def report_checkpoints(self) -> None:
         """Reports the checkpoints that became complete since the last call."""
-        steps = {*self._checkpoints.complete()} - self._reported if self._functions else set()
+        steps = self._checkpoints.regular() - self._reported if self._functions else set()
         for step in sorted(steps):
             path = str(self._checkpoints.folder / str(step))
             for function in self._functions:

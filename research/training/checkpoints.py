@@ -25,6 +25,7 @@ from research.parallel.processes import is_first
 from research.training import digests, disk_errors
 from research.training.folder import RunFolder, complete_steps
 from research.training.remote_runs import steps_to_try
+from research.training.retention import Retention
 from research.training.saved_shapes import (
     Shape,
     as_saved,
@@ -54,8 +55,8 @@ class Checkpoints:
         identity: str = "",
         compress: bool = False,
     ):
-        """Keeps the newest `keep` checkpoints, and all at multiples of `keep_every` steps.
-        `compress` applies to new ones.
+        """Keeps the newest `keep` checkpoints, all at multiples of `keep_every` steps, and the
+        `best` one. `compress` applies to new ones.
 
         With the `identity` of the run in the folder above, checkpoints of other runs are errors.
         """
@@ -66,9 +67,9 @@ class Checkpoints:
         self.folder, self._identity = folder, identity
         self._unreadable: set[int] = set()
         self._saving: int | None = None  # step of the last save
+        self._retention = Retention(keep, keep_every)
         options = ocp.CheckpointManagerOptions(
-            max_to_keep=keep,
-            keep_period=keep_every,
+            preservation_policy=self._retention,
             enable_async_checkpointing=True,
             async_options=ocp.AsyncOptions(
                 post_finalization_callback=self._write_digests,
@@ -81,6 +82,24 @@ class Checkpoints:
             # Without it, a manager that has not saved yet cannot read the metadata of a checkpoint.
             item_handlers=ocp.PyTreeCheckpointHandler(use_compression=compress),
         )
+
+    def keep_as_best(self, step: int, is_extra: bool = False) -> None:
+        """Keeps the checkpoint of `step`, instead of the best one so far. `is_extra` says that it
+        is saved for no other reason."""
+        self._retention.best = step
+        self._retention.extra |= {step} if is_extra else set()
+
+    def regular(self) -> set[int]:
+        """Returns the steps of the complete checkpoints that were not only saved as the best."""
+        return {*self.complete()} - self._retention.extra
+
+    def remove_old(self) -> None:
+        """Deletes the checkpoint that was the best one until after the last save."""
+        self.wait()
+        steps = {*self._manager.all_steps()} - self._unreadable
+        with self._explained():
+            for step in sorted(steps - self._retention.kept(steps)):
+                self._manager.delete(step)
 
     def latest(self) -> int | None:
         """Returns the step of the newest complete checkpoint."""
@@ -126,13 +145,16 @@ class Checkpoints:
             self._manager.close()
 
     def restore(
-        self, abstract: Tree, report: Callable[[str], None] = lambda line: None
+        self,
+        abstract: Tree,
+        report: Callable[[str], None] = lambda line: None,
+        only: int | None = None,
     ) -> tuple[int, Tree]:
         """Returns step and state of the newest readable checkpoint, with the shapes and shardings
         of `abstract`.
 
         Skips checkpoints that cannot be read, and gives `report` one line about each. A run with an
-        address also tries the checkpoints there.
+        address also tries the checkpoints there. With `only`, no other step is tried.
 
         Raises UserError if there is no checkpoint, or if it belongs to another run or model.
         """
@@ -143,7 +165,7 @@ class Checkpoints:
                 "`research train`"
             )
         self._unreadable.clear()
-        for step in steps_to_try(self.folder.parent, steps):
+        for step in steps_to_try(self.folder.parent, steps) if only is None else [only]:
             if step not in steps:  # it was just fetched
                 steps.append(step)
                 self._manager.reload()
@@ -159,11 +181,11 @@ class Checkpoints:
                 raise
             except Exception as error:  # damaged files raise many kinds of errors in Orbax
                 first_line = str(error).strip().splitlines()[0][:200] if str(error).strip() else ""
+                damage = f"checkpoint {step} cannot be read ({type(error).__name__}: {first_line})"
+                if only is not None:
+                    raise UserError(f"{damage}: choose another step") from None
                 if step not in self._unreadable:
-                    report(
-                        f"checkpoint {step} cannot be read ({type(error).__name__}: {first_line}); "
-                        "using the previous one"
-                    )
+                    report(f"{damage}; using the previous one")
                 self._unreadable.add(step)
                 continue
             if step in self._unreadable:

@@ -63,3 +63,7 @@ class RunConfig:
     deterministic: bool = False
     """Whether GPUs use only operations that give the same bits in every run, which can be slower.
     Private runs always do."""
+
+    keep_best: str | None = "auto"
+    """Metric of evaluations whose best step is saved and kept too, such as loss, accuracy or
+    max:NAME (auto: loss, except in private runs; None: none)."""

@@ -22,7 +22,9 @@ from research.errors import RunError, UserError
 from research.parallel.processes import barrier, is_first
 from research.parallel.saying import errors_as_warnings, log, warn
 from research.training import digests
+from research.training.best import Criterion
 from research.training.folder import RunFolder, complete_steps
+from research.training.metrics import read
 from research.training.remote_runs import (
     ADDRESS,
     SAVED,
@@ -32,6 +34,7 @@ from research.training.remote_runs import (
     is_copied,
     read_file,
 )
+from research.training.retention import Retention
 from research.training.unlogged import UNLOGGED
 
 POLL_SECONDS = 0.5
@@ -45,12 +48,14 @@ LAST_COPY_SECONDS = 3600.0
 
 
 @contextlib.contextmanager
-def copied(folder: RunFolder, keep_every: int | None, keep: int = 1) -> Iterator[None]:
+def copied(
+    folder: RunFolder, keep_every: int | None, keep: int = 1, criterion: Criterion | None = None
+) -> Iterator[None]:
     """Copies a run to its address, if it has one, as long as the context lasts.
 
-    The address keeps the newest `keep` checkpoints, those at multiples of `keep_every` steps, and
-    all that the folder has. An error of the store is a warning during the training, and a RunError
-    at the end.
+    The address keeps the newest `keep` checkpoints, those at multiples of `keep_every` steps, the
+    best one by the `criterion`, and all that the folder has. An error of the store is a warning
+    during the training, and a RunError at the end.
     """
     if not (folder.path / ADDRESS).exists():
         yield
@@ -59,7 +64,7 @@ def copied(folder: RunFolder, keep_every: int | None, keep: int = 1) -> Iterator
         yield
         barrier("copied run", LAST_COPY_SECONDS)
         return
-    copy = _Copy(folder, keep_every, keep)
+    copy = _Copy(folder, keep_every, keep, criterion)
     copy.start()
     try:
         yield
@@ -74,9 +79,16 @@ def copied(folder: RunFolder, keep_every: int | None, keep: int = 1) -> Iterator
 class _Copy:
     """The copy of a run folder at its address."""
 
-    def __init__(self, folder: RunFolder, keep_every: int | None, keep: int):
+    def __init__(
+        self,
+        folder: RunFolder,
+        keep_every: int | None,
+        keep: int,
+        criterion: Criterion | None = None,
+    ):
         """Raises UserError if another machine has continued the run."""
         self._folder, self._keep_every, self._keep = folder, keep_every, keep
+        self._criterion = criterion
         self._store = Store((folder.path / ADDRESS).read_text())
         self._writer = read_file(folder.path / WRITER)
         if self._writer:
@@ -138,9 +150,12 @@ class _Copy:
             self._store.write(SAVED, b"")
             self._is_marked = True
         self._copy_files()
-        for step in sorted(step for step in self._steps if step <= self._verified)[: -self._keep]:
-            if step not in steps and not (self._keep_every and step % self._keep_every == 0):
-                self._remove_checkpoint(step)
+        older = {step for step in self._steps if step <= self._verified}
+        # A run that has moved here from another machine has its best checkpoint only there.
+        best = self._criterion and self._criterion.best(read(self._folder.metrics), older)
+        retention = Retention(self._keep, self._keep_every, int(best["step"]) if best else None)
+        for step in sorted(older - retention.kept(older) - {*steps}):
+            self._remove_checkpoint(step)
 
     def _check_writer(self) -> None:
         if self._store.read(WRITER) not in (None, self._writer):

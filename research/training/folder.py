@@ -14,6 +14,8 @@ privacy.key        private runs: the keys of their noise; keep it secret
 releases.json      private runs: the steps that they have released
 checkpoints/       checkpoints in Orbax's format
 evaluation.json    the results of `research evaluate`
+skipped.jsonl      the batches that were skipped, because their gradient was not finite
+batch_sizes.json   the batch sizes of a run that has changed them
 tasks.json         the results of `research evaluate --tasks`
 tensorboard/       events
 generations.jsonl  elastic runs: processes and meshes, and why each generation ended
@@ -25,7 +27,6 @@ import itertools
 import json
 import os
 import secrets
-import time
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
@@ -33,7 +34,7 @@ from typing import Any
 
 from research import formats
 from research.errors import UserError
-from research.parallel.locks import is_locked, remove_lock, try_lock
+from research.parallel.locks import is_locked, remove_lock, wait_for_lock
 from research.parallel.processes import is_first
 from research.parallel.saying import log
 from research.paths import is_address
@@ -156,23 +157,25 @@ class RunFolder:
         Waits for a process that is stopping, because it may still save. Raises UserError with the
         process number if another process still holds the lock after `patience` seconds.
         """
-        deadline = time.monotonic() + max(patience, PEEK_SECONDS)
-        path, is_waiting, notice = self.path / ".lock", False, time.monotonic() + 5
-        while (lock := try_lock(path)) is None:
+        path, holder = self.path / ".lock", ""
+        limit, has_said, is_ending = max(patience, PEEK_SECONDS), False, False
+
+        def keeps_waiting(seconds: float) -> bool:
+            nonlocal holder, limit, has_said, is_ending
             holder, is_stopping, _ = (read_file(path) or b"").decode().partition(STOPPING)
-            if is_stopping and not is_waiting:
-                is_waiting = True
-                deadline = max(deadline, time.monotonic() + STOPPING_SECONDS)
+            if is_stopping and not is_ending:
+                is_ending, limit = True, max(limit, seconds + STOPPING_SECONDS)
                 log(f"waiting for process {holder}, which saves this run and ends")
-            if not is_waiting and notice < time.monotonic() < deadline:
-                notice = deadline
+            if not is_ending and not has_said and 5 < seconds < limit:
+                has_said = True
                 log(f"waiting up to {patience:g} s for process {holder.strip()} to unlock this run")
-            if time.monotonic() > deadline:
-                raise UserError(
-                    f"{self.path} is in use by process {holder.strip() or 'unknown'}: wait for "
-                    "it or stop it, or choose another --run.directory"
-                )
-            time.sleep(0.1)
+            return seconds <= limit
+
+        if (lock := wait_for_lock(path, keeps_waiting)) is None:
+            raise UserError(
+                f"{self.path} is in use by process {holder.strip() or 'unknown'}: wait for it or "
+                "stop it, or choose another --run.directory"
+            )
         with lock:
             lock.file.truncate(0)
             lock.file.write(str(os.getpid()))

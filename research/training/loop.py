@@ -2,8 +2,8 @@
 
 The device always has work: the loop reads the metrics of a step while later steps run. Before it
 saves, it reads the metrics of all steps so far. So no checkpoint holds parameters that are not
-finite, or that follow a step whose loss was not finite. It saves before it evaluates, so a crash in
-an evaluation does not lose the checkpoint.
+finite, or that follow an update whose loss was not finite. It saves before it evaluates, so a crash
+in an evaluation does not lose the checkpoint.
 """
 
 import json
@@ -18,16 +18,18 @@ from typing import Any
 import jax
 import numpy as np
 
-from research.errors import Diverged, RunError
+from research.errors import Diverged, RunError, UserError
 from research.parallel import failures
 from research.parallel.processes import is_first
 from research.parallel.stopping import StopRequest
 from research.parallel.supervision import GROWTH, report_phase, report_step
+from research.training.best import BestCheckpoint
 from research.training.checkpoints import Checkpoints
 from research.training.configuration import RunConfig
 from research.training.metrics import Record, Tracker
 from research.training.pace import Pace
 from research.training.progress import ProgressReport
+from research.training.skipped import SKIPPED, SkippedBatches
 from research.training.snapshots import Snapshots
 from research.training.unlogged import kept
 
@@ -63,6 +65,8 @@ def train(
     indexes: Callable[[int], np.ndarray],
     folder: Path,
     unlogged: Record | None = None,
+    best: BestCheckpoint | None = None,
+    skipped: SkippedBatches | None = None,
 ) -> tuple[State, int]:
     """Runs `step_function` on the batches of `feed` from step `start` to `run.steps`.
 
@@ -75,6 +79,8 @@ def train(
                      not finite
     snapshots        copies of the state in host memory, for a supervisor that restarts processes
     unlogged         the record of step `start`, if its evaluation was interrupted
+    best             says after which evaluations the state is saved, as the best one so far
+    skipped          counts the batches that the optimizer skips, if it does
 
     Raises RunError for a `stop_reason`, or if a process cannot save, and Diverged if a metric is
     not finite.
@@ -84,12 +90,21 @@ def train(
         report_phase(phase)
         progress.enter(phase)
 
-    def evaluate_and_log(record: Record) -> None:
+    def evaluate_and_log(record: Record, is_saved: bool = True) -> None:
         with logger.paused():
             enter("evaluating")
             results = {f"validation_{name}": value for name, value in evaluate(state).items()}
             enter("training")
-        logger.write(record | results)
+        record = record | results
+        logger.write(record)
+        if best is None:
+            return
+        step, problem = int(record["step"]), best.missing_metric(record)
+        if (best.is_improved(record, is_saved) or problem) and not is_saved:
+            save(step)
+        if problem:
+            checkpoints.wait()
+            raise UserError(f"{problem}; step {step} is saved, so resume with another metric")
 
     def save(step: int, wait: bool = False) -> None:
         enter("saving")
@@ -127,8 +142,16 @@ def train(
             values = {name: float(v) for name, v in jax.device_get(metrics_of_step).items()}
             if (reason := stop_reason(values)) is not None:
                 raise RunError(f"step {done}: {reason}; {_saved(checkpoints)}")
-            if not all(math.isfinite(values[name]) for name in FINITE_METRICS):
+            if skipped is not None and skipped.is_skipped(done, values):
+                values = {name: value for name, value in values.items() if math.isfinite(value)}
+                progress.line(
+                    f"warning: step {done}: skipped a batch that is not finite, {len(skipped)} so "
+                    f"far (see {SKIPPED})"
+                )
+            elif not all(math.isfinite(values[name]) for name in FINITE_METRICS):
                 raise _not_finite(done, values, indexes(done - 1), checkpoints, folder)
+            if skipped is not None:
+                values["batches_skipped"] = len(skipped)
             for name in COUNTED:
                 if values.get(name, 0) > dropped.get(name, values.get(name, 0) if start else 0):
                     label = name.replace("_", " ")
@@ -155,7 +178,7 @@ def train(
         elif saving:
             save(step)
         elif evaluating:
-            evaluate_and_log(record)
+            evaluate_and_log(record, is_saved=False)
         has_evaluated |= evaluating
         if in_memory:
             assert snapshots is not None

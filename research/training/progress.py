@@ -83,7 +83,8 @@ class ProgressReport:
         """Shows the metrics of a logged step."""
         step = int(record["step"])
         position = f"step {step}/{self._steps}".ljust(len(f"step {self._steps}/{self._steps}"))
-        figures = self._figures(record["loss"], record[self._rate])
+        loss = record.get("loss")  # a skipped batch has none
+        figures = self._figures(loss, record[self._rate])
         validation = ""
         if "validation_loss" in record:
             validation = f"  validation loss {_loss(record['validation_loss'])}"
@@ -96,7 +97,7 @@ class ProgressReport:
         if validation or step - self._last_line >= (self._steps - self._start) / LINES:
             self._last_line = step
             # The bar has the speed and the time left. Without them, the line fits 80 columns.
-            self.line(f"{position}  loss {_loss(record['loss'])}{validation}".rstrip())
+            self.line(f"{position}  loss {_loss(loss)}{validation}".rstrip())
 
     def line(self, text: str) -> None:
         """Prints a line above the live bar, or to the log."""
@@ -115,7 +116,7 @@ class ProgressReport:
         first, then = self._measured
         return f"{clock((now - then) / max(step - first, 1) * (self._steps - step))} left"
 
-    def _figures(self, loss: float, rate: float) -> str:
+    def _figures(self, loss: float | None, rate: float) -> str:
         """Returns the loss and the speed, always with the same width."""
         speed = f"{rate:,.0f}" if rate < 999_999.5 else f"{rate / 1e6:,.1f} M"
         return f"loss {_loss(loss)} {speed:>7} {self._unit}/s"
@@ -128,5 +129,7 @@ def clock(seconds: float) -> str:
     return f"{hours}:{minutes:02}:{seconds:02}" if hours else f"{minutes}:{seconds:02}"
 
 
-def _loss(value: float) -> str:
+def _loss(value: float | None) -> str:
+    if value is None:
+        return "skipped"
     return f"{value:.4f}".ljust(7) if abs(value) < 100 else f"{value:.3g}".ljust(7)

@@ -153,6 +153,30 @@ def _fetch_checkpoint(folder: Path) -> None:
             break
 
 
+def steps_at_address(folder: Path) -> list[int]:
+    """Returns the steps of the complete checkpoints at the address of a run, if it has one."""
+    if not (folder / ADDRESS).exists():
+        return []
+    store = Store((folder / ADDRESS).read_text())
+    return on_process_0(lambda: sorted(copied_steps(store.find("checkpoints"))))
+
+
+def fetch_step(folder: Path, step: int) -> None:
+    """Copies the checkpoint of `step` from the address of a run, unless its folder has it."""
+    if not (folder / ADDRESS).exists():
+        return
+    store, marker = Store((folder / ADDRESS).read_text()), f"checkpoints/{step}/{digests.NAME}"
+
+    def fetch() -> None:
+        if not is_fetched(folder):  # an old checkpoint must not be its only one, and be resumed
+            _fetch_checkpoint(folder)
+        local = read_file(folder / marker)
+        if local is None or (is_fetched(folder) and store.read(marker) not in (None, local)):
+            _download(store, folder, step)
+
+    on_process_0(fetch)
+
+
 def _check_restart(store: Store) -> None:
     """Raises UserError if a run has lost its checkpoints: a new start would erase its metrics."""
     # Version 0.2 wrote neither file, so its runs may have had checkpoints.

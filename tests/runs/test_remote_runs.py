@@ -16,6 +16,7 @@ from research.cli.main import main
 from research.data.object_stores import Store, local_data
 from research.errors import RunError, UserError
 from research.runs import run_to_end
+from research.runs.restore import LoadedRun
 from research.runs.saved import saved_experiment
 from research.runs.train import resume, train
 from research.training import copying, digests
@@ -385,3 +386,20 @@ def test_a_job_blames_nobody_for_a_store_that_is_down(monkeypatch):
         s3fs.S3FileSystem.clear_instance_cache()
         with pytest.raises(RunError, match=f"{RUN} does not answer"):
             Store(RUN).read("config.json")
+
+
+def test_the_best_checkpoint_stays_at_the_address_and_loads_on_another_machine(
+    config: Path, other_machine: Callable[[], None]
+) -> None:
+    # Training lowers the loss, so the first evaluation has the highest one.
+    settings = ["--run.keep-best", "max:loss", "--run.evaluate-every", "2", "--run.steps", "9"]
+    assert main(["train", str(config), "--run.directory", RUN, *settings]) == 0
+    other_machine()
+    resume(RUN, with_run(steps=15))
+    assert steps_at(RUN) >= {2, 12, 15}
+    assert not steps_at(RUN) & {3, 6, 9}
+    other_machine()
+    assert LoadedRun(RunFolder.existing(RUN), step="best").step == 2
+    assert complete_steps(working_folder(RUN) / "checkpoints") == [2]
+    assert LoadedRun(RunFolder.existing(RUN), step=12).step == 12
+    assert LoadedRun(RunFolder.existing(RUN)).step == 15

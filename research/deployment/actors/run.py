@@ -163,8 +163,8 @@ def _run(experiment: Experiment, folder: RunFolder, options: Options, devices: i
                 f"{stop.signal_name or 'stopped'}: saved at step {status['step']} of {steps}; "
                 f"continue with `research launch --engine ray -- resume {folder.path}`"
             )
-    if status["step"] < steps and Preempted.is_enabled():
-        raise Preempted
+    if status["step"] < steps:
+        raise Preempted(f"this run was stopped at step {status['step']} of {steps}: resume it")
 
 
 def _summary(status: dict[str, Any], engine: Engine, restarts: int) -> str:

@@ -34,7 +34,7 @@ from research.deployment.federation.sites import Sites
 from research.deployment.federation.start import MODEL
 from research.deployment.federation.status import record_connected
 from research.deployment.federation.training import DeployedTraining
-from research.errors import BudgetReached, BudgetSpent, UserError
+from research.errors import BudgetReached, BudgetSpent, Preempted, UserError
 from research.experiment import Experiment
 from research.parallel.private_folders import write_private
 from research.parallel.saying import log
@@ -152,6 +152,10 @@ def _train(
             resume(run.path, prepare=prepare)
         if complete_steps(run.checkpoints)[-1:] != [experiment.run.steps]:
             return False
+    except Preempted:
+        if Preempted.is_enabled():
+            raise
+        return False
     except (BudgetReached, BudgetSpent) as end:
         if not complete_steps(run.checkpoints):
             raise
