@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from research.cli.commands import connected_target
+from research.cli.commands import add_step, connected_target
 from research.cli.options import Parser, path, place
 from research.errors import UserError
 
@@ -45,6 +45,7 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
         "--personal", action="store_true", help="in a site's folder: use its personal model"
     )
     add_reading_options(parser)
+    add_step(parser)
     target, options, fields = connected_target(command, parser, rest)
     if "--help" in fields or "-h" in fields:
         return 0
@@ -63,7 +64,7 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
 
     with trusting(options.trust), own_source(RunFolder.existing(target)):
         with contextlib.redirect_stdout(sys.stderr):
-            model = _model_in(target, options.personal)
+            model = _model_in(target, options.personal, options.step)
         records = model.records(keep=options.keep, **reading_options(options))
         parts = predict_chunks(model, records, options.file)
         if not is_first():
@@ -78,11 +79,13 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
     return 0
 
 
-def _model_in(folder: Path, personal: bool) -> Any:
+def _model_in(folder: Path, personal: bool, step: Any) -> Any:
     """Returns the model of a run, or of a site of a federation."""
     if (folder / "federation.json").exists() and not (folder / "checkpoints").exists():
         from research.deployment.federation.final_model import load_model
 
+        if step is not None:
+            raise UserError(f"--step needs a run, and {folder} is a site's folder: leave it out")
         return load_model(folder, personal)
     if personal:
         raise UserError(
@@ -90,7 +93,7 @@ def _model_in(folder: Path, personal: bool) -> Any:
         )
     from research.runs.load import load
 
-    return load(folder).model
+    return load(folder, step).model
 
 
 def _write_file(destination: Path, parts: Any, kept: list[str]) -> int:

@@ -51,7 +51,7 @@ from research.models.lora import merged
 from research.models.model import Model
 from research.models.specification import Specification
 from research.models.staging import check_stages, into_rounds, out_of_rounds, staged_path
-from research.optimizers import trained_parameters, with_parameter_layout
+from research.optimizers import trained_parameters, unless_skipped, with_parameter_layout
 from research.optimizers.groups import name_of
 from research.parallel.layout import abstract, constrain
 from research.parallel.schedules import PipelineConfig
@@ -164,6 +164,7 @@ class Learner:
         gradients, sums, buffers = self.gradients(state.parameters, state.buffers, batch, key)
         loss = sums.totals.loss / divisor(sums.totals.targets)
         parameters, optimizer, norms = self.apply(gradients, state, loss)
+        buffers = unless_skipped(gradients, loss, buffers, state.buffers)
         metrics = self.metrics(state.step, sums, *norms)
         return TrainState(state.step + 1, parameters, buffers, optimizer), metrics
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 import numpy as np
+from flax import nnx
 from jax.sharding import Mesh
 
 from research.algorithms import Functions
@@ -27,9 +28,11 @@ from research.data.tables.table import ReadOptions
 from research.errors import UserError
 from research.experiment import Experiment
 from research.losses import BinaryCrossEntropy, Loss
+from research.models.modes import in_mode
 from research.parallel.layout import num_parts
 from research.parallel.process_0 import to_host
 from research.parallel.saying import warn
+from research.runs.chosen_step import Step
 from research.runs.plot_runs import plot_runs
 from research.runs.predict import Predictions, predict
 from research.runs.restore import LoadedRun
@@ -46,10 +49,11 @@ if TYPE_CHECKING:  # matplotlib is imported only by functions that draw
 class Run:
     """A run folder. Nothing is read before it is needed."""
 
-    def __init__(self, path: Path | str):
+    def __init__(self, path: Path | str, step: Step = None):
         """Raises UserError if `path` is no run folder."""
         self._folder = RunFolder.existing(path)
         self.path = self._folder.path
+        self._step = step
 
     @functools.cached_property
     def experiment(self) -> Experiment:
@@ -67,10 +71,22 @@ class Run:
 
     @functools.cached_property
     def model(self) -> "TrainedModel":
-        """The model of the newest checkpoint."""
+        """The model of the chosen checkpoint."""
         with own_source(self._folder):
-            loaded = LoadedRun(self._folder)
+            loaded = LoadedRun(self._folder, step=self._step)
         return TrainedModel.of(loaded, lambda: self.schema)
+
+    @functools.cached_property
+    def module(self) -> Any:
+        """The Flax module of `model` with its trained weights, in evaluation mode.
+
+        Raises UserError for an ensemble, whose members are in `model.modules`.
+        """
+        if self.model.is_ensemble:
+            raise UserError(f"{self.path} has several modules: use `model.modules` of this run")
+        [module] = self.model.modules
+        with in_mode(module, train=False):
+            return nnx.clone(module)
 
     @functools.cached_property
     def schema(self) -> Schema:
@@ -266,6 +282,9 @@ class TrainedModel:
         )
 
 
-def load(path: Path | str) -> Run:
-    """Returns the run in a folder. Raises UserError if there is none."""
-    return Run(path)
+def load(path: Path | str, step: Step = None) -> Run:
+    """Returns the run in a folder. Raises UserError if there is none.
+
+    `step` chooses the checkpoint of its model: a step, or "best" (None: the newest).
+    """
+    return Run(path, step)
