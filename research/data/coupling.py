@@ -25,6 +25,7 @@ SCALING = Coupling("values are scaled with the mean and deviation of the private
 CATEGORIES = Coupling("the categories of columns come from the private records")
 CLASSES = Coupling("the classes come from the private records, and not from --data.classes")
 CLASS_WEIGHTS = Coupling("balanced class weights are counted in the private records")
+ESTIMATES = Coupling("the estimates in the schema protect single examples, and not clients")
 SPLIT = Coupling("one more record changes the split into training and held-out examples")
 VOCABULARY = Coupling("the tokenizer is learned from the private text")
 OVERLAP = Coupling("text examples overlap, so each token is in up to --data.context + 1 of them")

@@ -50,7 +50,7 @@ class FederatedDataset(Dataset):
 
     def privacy_violations(self, unit: str) -> tuple[str, ...]:
         if unit == "client" and isinstance(self.partition, Natural):
-            return tuple(each.reason for each in self.couplings if each.crosses_clients)
+            return tuple(each.reason for each in self.couplings_for(unit) if each.crosses_clients)
         return super().privacy_violations(unit)
 
     def clients_of(self, split: str) -> Clients:

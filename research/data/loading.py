@@ -41,6 +41,8 @@ def _check_examples(data: Dataset, examples: Example, where: str) -> None:
     """Raises UserError if `examples` do not fit the specification of `data`."""
     example = map_arrays(lambda array: array[0], examples)
     expected = data.specification.example_of(data.unit)
+    if "weights" not in expected:  # of classes, which only training examples have
+        example.pop("weights", None)
     if _form(example) != _form(expected):
         raise UserError(
             f"{where} has {describe_arrays(example)}, but the specification of the data set has "

@@ -24,6 +24,7 @@ from research.data.hospitals import (
 )
 from research.data.partition import Natural
 from research.data.schema import Schema
+from research.data.schema.stated import stated_schema, takes_schema
 from research.data.shapes import Zeros
 from research.data.tables import TableConfig
 from research.errors import UserError
@@ -57,6 +58,12 @@ def site_specification(config: DataConfig) -> "Specification":
         "every site has its own examples: use --data csv, --data "
         "image-folder, or --data.name heart_disease"
     )
+
+
+def site_schema(config: DataConfig) -> Schema:
+    """Returns the schema that all sites share. It is empty if each site has its own scales."""
+    stated = stated_schema(config) if takes_schema(config) else Schema()
+    return stated if stated.is_complete else Schema()
 
 
 def read_site(config: DataConfig, path: Path, min_examples: int = 1) -> Dataset:
@@ -127,9 +134,14 @@ def data_of_site(
 
 
 def data_of_server(
-    specification: "Specification", names: Sequence[str], sizes: Mapping[str, Sequence[int]]
+    specification: "Specification",
+    names: Sequence[str],
+    sizes: Mapping[str, Sequence[int]],
+    schema: Schema | None = None,
 ) -> FederatedDataset:
-    """Returns a data set without examples, given the `sizes` of all sites in each split."""
+    """Returns a data set without examples, given the `sizes` of all sites in each split, and the
+    `schema` that they share."""
+    schema = schema or Schema()
 
     def owned(split: str) -> Clients:
         owners = np.repeat(np.arange(len(names)), sizes[split])
@@ -149,6 +161,8 @@ def data_of_server(
         unit="examples",
         tokenizer=None,
         digest=hashlib.sha256(known.encode()).hexdigest(),
+        schema=schema,
+        couplings=schema.couplings(),
     )
     return _federated(data, owned)
 

@@ -5,7 +5,8 @@ of the training examples. A fixed shuffle draws the share. If the examples have 
 gives its part of it.
 """
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -186,6 +187,45 @@ def draw_splits(
     else:
         indexes = split_by_client(owners, validation, test)
     return [np.sort(split) for split in indexes]
+
+
+def split_by_content(
+    contents: np.ndarray, validation: float, test: float, owners: np.ndarray | None = None
+) -> list[np.ndarray]:
+    """Returns the indexes of the training, validation and test examples, ascending.
+
+    `contents` has a hash of each example, uint64 `[examples]`. It decides the example's split, so
+    that adding or removing one example moves no other one. Equal examples of one of the `owners`
+    are numbered, and so are spread over the splits. Raises UserError if a split would be empty.
+    """
+    groups = contents if owners is None else mixed(contents, owners.astype(np.uint64))
+    order = np.argsort(groups, kind="stable")
+    numbers = np.empty(len(contents), np.uint64)
+    numbers[order] = np.arange(len(order)) - np.searchsorted(groups[order], groups[order])
+    places = mixed(contents, numbers) / 2.0**64
+    chosen = np.where(places < validation, 1, np.where(places < validation + test, 2, 0))
+    splits = [np.flatnonzero(chosen == number) for number in range(len(SPLITS))]
+    if not len(splits[0]) or (validation and not len(splits[1])):
+        raise UserError(
+            f"--data.validation {validation:g} and --data.test {test:g} leave none of "
+            f"{len(contents)} examples for training or for validation: use more examples, or other "
+            "shares"
+        )
+    return splits
+
+
+def mixed(hashes: np.ndarray, values: np.ndarray) -> np.ndarray:
+    """Returns `hashes` combined with `values`, both uint64, by the finalizer of SplitMix64."""
+    bits = hashes * np.uint64(0x9E3779B97F4A7C15) + values
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
+        bits = (bits ^ (bits >> np.uint64(shift))) * np.uint64(factor)
+    return bits
+
+
+def hashes_of(contents: Iterable[bytes]) -> np.ndarray:
+    """Returns 64 bits for each of the `contents`, uint64."""
+    digests = b"".join(hashlib.blake2b(each, digest_size=8).digest() for each in contents)
+    return np.frombuffer(digests, "<u8")
 
 
 def split_by_client(

@@ -72,6 +72,9 @@ class Budget:
     epsilon: float
     delta: float
     unit: Unit
+    before: Spent = ()
+    """Releases before the first step, such as the estimates in a schema. They use the budget
+    too."""
 
     def plan(
         self,
@@ -94,9 +97,10 @@ class Budget:
                 "less"
             )
         if not 1 <= expected <= units:
+            option = "--data.batch " if self.unit == "example" else ""
             raise UserError(
-                f"a step cannot have {expected:,} of {units:,} {self.unit}s on average: use 1 to "
-                f"{units:,}"
+                f"a step cannot have {expected:,} of {units:,} {self.unit}s on average: use "
+                f"{option}1 to {units:,}"
             )
         groups = round(units / expected) if in_turn else 0
         probability = float(np.float32(1 / groups if groups else expected / units))
@@ -109,11 +113,12 @@ class Budget:
         """Returns the smallest noise multiplier that keeps the budget."""
 
         def by_rdp(noise: float) -> float:
-            spent = [(Event(noise, probability, groups), steps)]
+            spent = [*self.before, (Event(noise, probability, groups), steps)]
             return rdp_epsilon(spent, self.delta * (1 - RESERVED))
 
         def by_pld(noise: float) -> float:
-            return epsilon_of([(Event(noise, probability, groups), steps)], self.delta, COARSE)
+            spent = [*self.before, (Event(noise, probability, groups), steps)]
+            return epsilon_of(spent, self.delta, COARSE)
 
         low, high = 0.0, 1.0
         while by_rdp(high) > self.epsilon:

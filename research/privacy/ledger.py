@@ -99,13 +99,16 @@ class Account:
     def observe(self, state: Any) -> dict[str, float]:
         """Returns the metrics `epsilon`, spent so far, and `delta` of the budget. If this ε does
         not hold, there is also `epsilon_holds`, which is 0."""
-        epsilon = epsilon_of(self.releases(state), self.budget.delta, COARSE)
+        epsilon = self.epsilon_after(state, 0)
         verdict = {"epsilon_holds": 0.0} if self.violations else {}
         return {"epsilon": epsilon, "delta": self.budget.delta, **verdict}
 
     def epsilon_after(self, state: Any, steps: int) -> float:
         """Returns the ε that will be spent after some more `steps`."""
-        return epsilon_of([*self.releases(state), (self.event, steps)], self.budget.delta, COARSE)
+        future = [(self.event, steps)] if steps else []
+        return epsilon_of(
+            [*self.budget.before, *self.releases(state), *future], self.budget.delta, COARSE
+        )
 
     def last_step(self, state: Any, step: int, steps: int) -> int:
         """Returns the last step after `step`, up to `steps`, that the budget allows.
@@ -158,8 +161,10 @@ class Account:
             for event, count in rows
         )
         sampling = "cyclic batches" if self.event.groups else "Poisson sampling"
+        epsilon = epsilon_of([*self.budget.before, *rows], self.budget.delta)
+        schema = " and the estimates in the schema" if self.budget.before else ""
         return (
-            f"{steps:,} steps have spent ε = {epsilon_of(rows, self.budget.delta):.3f} at δ = "
+            f"{steps:,} steps{schema} have spent ε = {epsilon:.3f} at δ = "
             f"{self.budget.delta:g} per {self.budget.unit} ({NEIGHBORS}, {sampling}, PLD "
             "accountant)"
             + (f": {events}" if events else "")

@@ -9,11 +9,14 @@ from research.parallel.saying import errors_as_warnings, warn
 from research.privacy.ledger import Account, does_not_hold
 from research.runs.pages.curves import Curves
 from research.runs.pages.privacy_content import GUARANTEE, recorded_violations
-from research.runs.pages.run_files import state_at_end
+from research.runs.pages.run_files import read_json, state_at_end
 from research.runs.pages.run_page import write_run_page
 from research.runs.summary import print_facts
 from research.training.folder import RunFolder
 from research.training.metrics import read
+
+RECORDS = {"table": " (a row)", "image": " (an image)"}
+"""What an example is, by the kind of inputs in the schema."""
 
 
 def report_guarantee(account: Account | None, folder: RunFolder) -> None:
@@ -27,8 +30,10 @@ def report_guarantee(account: Account | None, folder: RunFolder) -> None:
     violations = list(dict.fromkeys([*(recorded or ()), *account.violations]))
     account.violations = tuple(violations)
     verdict = ", which does not hold" if violations else ""
+    inputs = read_json(folder.path / "schema.json").get("inputs", {})
+    record = RECORDS.get(inputs.get("kind", ""), "") if budget.unit == "example" else ""
     print_facts(
-        privacy=f"budget ε = {budget.epsilon:g} at δ = {budget.delta:g} per {budget.unit}"
+        privacy=f"budget ε = {budget.epsilon:g} at δ = {budget.delta:g} per {budget.unit}{record}"
         f"{verdict}; logged metrics are not private"
     )
     if violations:

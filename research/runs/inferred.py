@@ -3,11 +3,12 @@
 from research.learner.findings import findings
 from research.parallel.sharding_summary import describe_sharding
 from research.runs.setup import RunSetup
-from research.runs.summary import print_facts
+from research.runs.summary import print_facts, print_schema
 
 
 def print_inferred(run_setup: RunSetup) -> None:
     """Prints a line for each fact that no setting states."""
+    print_schema(run_setup.data)
     learner = run_setup.training.functions.single
     facts = findings(learner)
     if sharding := describe_sharding(learner.abstract_state.parameters):

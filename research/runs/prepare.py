@@ -11,6 +11,7 @@ from research.parallel.saying import warn_once
 from research.paths import with_absolute_paths
 from research.privacy.keys import RunSecret
 from research.runs.distillation import label_data
+from research.runs.private_schema import with_private_schema
 from research.runs.published_weights import with_known_base
 from research.runs.setup import RunSetup, tune_process
 
@@ -34,6 +35,7 @@ def prepare(
     tune_process(experiment)
     mesh = experiment.mesh.build() if mesh is None else mesh
     secret = secret or RunSecret.random()
+    experiment = with_private_schema(experiment, secret)
     data = label_data(load_data(experiment.data), experiment.distillation, secret.labels)
     data = experiment.algorithm.prepare_data(data, experiment.run.seed)
     return RunSetup(experiment, mesh, data, secret)

@@ -18,6 +18,7 @@ from research.algorithms.private.private_functions import (
 )
 from research.configuration import InnerShare, PositiveFloat, PositiveInt
 from research.data import Dataset, DistillationData, PoissonBatches, Source
+from research.data.shapes import ShapesOnly
 from research.errors import UserError
 from research.optimizers import Optimizer
 from research.parallel.batch_layout import BatchLayout
@@ -92,15 +93,24 @@ class PrivateAlgorithm(AuditableAlgorithm):
     def plan(self, setup: Setup) -> Plan:
         """Returns the noise, the sampling and the batch size. Raises UserError for an impossible
         budget."""
-        examples = len(setup.data.train)
-        return self.budget.plan(
-            examples, setup.batch_size, setup.steps, self.noise_multiplier, self.uses_cycle
+        examples, batch = len(setup.data.train), setup.batch_size
+        is_drawn = setup.data.schema is not None and setup.data.schema.split == "record"
+        is_restored = isinstance(setup.data, ShapesOnly)
+        if (is_drawn or is_restored) and batch <= examples + 4 * examples**0.5:
+            batch = min(batch, examples)  # such a split has its share of the examples on average
+        return self.budget_for(setup.data).plan(
+            examples, batch, setup.steps, self.noise_multiplier, self.uses_cycle
         )
 
     @property
     def budget(self) -> Budget:
         """The privacy budget for one example."""
         return Budget(self.epsilon, self.delta, "example")
+
+    def budget_for(self, data: Dataset) -> Budget:
+        """Returns the budget, with the releases that the schema of `data` has made."""
+        releases = () if data.schema is None else data.schema.releases
+        return replace(self.budget, before=tuple((Event(noise, 1.0), 1) for noise in releases))
 
     def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
         super().check(mesh, optimizer, batch_size)
@@ -141,7 +151,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
             rows // microbatches,
         )
         training.account = Account(
-            self.budget,
+            self.budget_for(setup.data),
             plan.event,
             lambda state: state.ledger,
             lambda state, ledger: state._replace(ledger=ledger),

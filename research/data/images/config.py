@@ -19,6 +19,7 @@ from research.data.images.pixels import Color
 from research.data.images.source import read_images
 from research.data.joined import join_clients
 from research.data.schema import Classes, ImageInputs, Schema
+from research.data.schema.private import RARE_CLASSES, Noise, private_classes
 from research.data.schema.stated import (
     check_kind,
     for_digest,
@@ -26,6 +27,7 @@ from research.data.schema.stated import (
     with_stated_options,
     without_schema_file,
 )
+from research.data.splits import hashes_of, split_by_content
 from research.errors import UserError
 from research.paths import FilePath
 
@@ -96,7 +98,7 @@ class ImageFolderConfig:
             classes = Classes("", tuple(names), "stated" if self.classes else "inferred")
         schema = replace(stated, inputs=inputs, targets=classes)
         named = split_folders(Path(self.path), stated.legacy)
-        is_drawn = not (named["train"] and named["validation"])
+        is_drawn = stated.split == "shuffle" and not (named["train"] and named["validation"])
         return Dataset(
             name=Path(self.path).name,
             train=sources[0],
@@ -114,8 +116,47 @@ class ImageFolderConfig:
         )
 
     def _find(self, stated: Schema, notes: list[str]) -> tuple[list[str], list[LabeledFiles]]:
-        shares = self.validation, self.test
-        return find_images(Path(self.path), self.classes, *shares, stated.legacy, notes)
+        """Returns the classes, and the files of each split."""
+        folder = Path(self.path)
+        if stated.split != "record":
+            shares = self.validation, self.test
+            return find_images(folder, self.classes, *shares, stated.legacy, notes)
+        is_private = getattr(stated.targets, "origin", "") == "private"
+        known = () if is_private else self.classes
+        names, splits = find_images(folder, known, 0.0, 0.0, False, notes)
+        named = split_folders(folder)
+        if not (named["train"] and named["validation"]):
+            files, test = splits[0], 0.0 if named["train"] else self.test
+            contents = hashes_of(_content(file, names[label]) for file, label in files)
+            drawn = split_by_content(contents, self.validation, test)
+            splits = [*([files[i] for i in split] for split in drawn if len(split)), *splits[2:]]
+        if not is_private:
+            return names, splits
+        numbers = {name: number for number, name in enumerate(self.classes)}
+        kept = [[(f, numbers[names[i]]) for f, i in own if names[i] in numbers] for own in splits]
+        if rare := sum(map(len, splits)) - sum(map(len, kept)):
+            notes.append(f"{rare:,} images are dropped: they {RARE_CLASSES}")
+        return list(self.classes), kept
+
+    def private_schema(self, noise: Noise) -> Schema:
+        """Returns the stated schema, completed with differential privacy for each image.
+
+        Pixels get a fixed scale, which costs no privacy.
+        """
+        stated, config = stated_schema(self), self._completed()
+        if self.folders_are_clients or not Path(self.path).is_dir():
+            return stated
+        inputs: Any = stated.inputs or ImageInputs(self.size, self.color)
+        if inputs.is_open:
+            channels = inputs.shape[-1]
+            scale = {"mean": (0.5,) * channels, "deviation": (0.25,) * channels}
+            inputs = replace(inputs, **scale, origin="stated")
+        schema = replace(stated, inputs=inputs, split="record")
+        if config.classes:
+            return schema
+        names, (train, *_) = config._find(schema, [])
+        classes, _ = private_classes(Classes(), [names[label] for _, label in train], noise)
+        return replace(schema, targets=classes, releases=(*stated.releases, noise.multiplier))
 
     def _completed(self) -> "ImageFolderConfig":
         """Returns the settings with the values that the stated schema has for them."""
@@ -172,3 +213,9 @@ class ImageFolderConfig:
                 digest.update(f"{label} {file.stat().st_size} {name}\n".encode())
             digest.update(b"\n")
         return digest.hexdigest()
+
+
+def _content(file: Path, label: str) -> bytes:
+    """Returns the class and the beginning of an image, which decide its split."""
+    with file.open("rb") as opened:
+        return ascii(label).encode() + opened.read(2**16)

@@ -39,6 +39,14 @@ class Schema:
     """The inputs of each client, if clients have their own scales."""
     legacy: bool = False
     """Whether files are read as versions up to 0.3 read them, for a run that one of them began."""
+    split: Literal["shuffle", "record"] = "shuffle"
+    """What holds a record out: a fixed shuffle of all records, or its own content."""
+    releases: tuple[float, ...] = ()
+    """Noise multipliers of the Gaussian releases behind the values of the origin `private`."""
+
+    def __post_init__(self) -> None:
+        if min(self.releases, default=1.0) <= 0:
+            raise ValueError("`releases` must be above 0")
 
     @property
     def is_complete(self) -> bool:
@@ -75,10 +83,11 @@ class Schema:
 
     def couplings(self) -> tuple[Coupling, ...]:
         """Returns what the schema has learned from records without differential privacy."""
+        origins = ("inferred", "agreed") if self.releases else ("inferred", "agreed", "private")
         learned = {
             {Category: CATEGORIES, Classes: CLASSES}.get(type(part), SCALING)
             for part in self.parts()
-            if part.origin in ("inferred", "agreed") and not isinstance(part, TokenInputs)
+            if part.origin in origins and not isinstance(part, TokenInputs)
         }
         return tuple(each for each in (SCALING, CATEGORIES, CLASSES) if each in learned)
 

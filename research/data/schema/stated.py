@@ -41,6 +41,14 @@ def without_schema_file(config: Any) -> Any:
     return with_schema(config, stated_schema(config)) if takes_schema(config) else config
 
 
+def with_split_by_record(config: Any) -> Any:
+    """Returns `config`, in which no record decides the split of another one, if it takes a
+    schema."""
+    if not takes_schema(config) or (stated := stated_schema(config)).legacy:
+        return config
+    return with_schema(config, replace(stated, split="record"))
+
+
 def for_digest(schema: Schema) -> bytes:
     """Returns what a stated schema adds to the digest of its data."""
     return b"" if schema in (Schema(), LEGACY) else schema.to_text().encode()

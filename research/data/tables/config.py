@@ -13,6 +13,7 @@ from research.data.array_examples import specification_of
 from research.data.class_weights import ClassWeights, with_class_weights
 from research.data.dataset import Dataset
 from research.data.schema import Category, Classes, Schema, TableInputs, Values
+from research.data.schema.private import Noise
 from research.data.schema.rows import number_formats, target_columns
 from research.data.schema.stated import (
     check_kind,
@@ -24,10 +25,12 @@ from research.data.schema.stated import (
 from research.data.tables.examples import Rows, dataset_of, usable_rows
 from research.data.tables.inference import Problem
 from research.data.tables.numbers import Decimal
+from research.data.tables.private import private_schema
 from research.data.tables.read import read_table, table_files
 from research.data.tables.table import MISSING_VALUES, ReadOptions, Table
 from research.errors import UserError
 from research.json_settings import to_json
+from research.parallel.saying import warn
 from research.paths import FilePath
 
 if TYPE_CHECKING:
@@ -145,6 +148,19 @@ class TableFile:
         if not self.path:
             raise UserError("--data.path is empty: add the path of your table")
         return usable_rows(self.read(), self._completed(), stated_schema(self))
+
+    def private_schema(self, noise: Noise) -> Schema:
+        """Returns the stated schema, completed with differential privacy for each row."""
+        stated = stated_schema(self)
+        if self.scaling == "client":
+            return stated
+        schema, weak = private_schema(self.rows(), self._completed(), stated, noise)
+        if weak:
+            warn(
+                f"there are too few rows to estimate the scales or categories of {', '.join(weak)} "
+                "privately: state them with --data.schema"
+            )
+        return schema
 
     def _completed(self) -> "TableFile":
         """Returns the settings with the values that the stated schema has for them."""

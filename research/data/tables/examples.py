@@ -10,14 +10,17 @@ from research.data.array_examples import specification_of
 from research.data.coupling import SCALING, SPLIT, Coupling
 from research.data.dataset import Dataset, LabeledArrays, NaturalClients
 from research.data.schema import Classes, Schema, TableInputs, Values
+from research.data.schema.private import RARE_CLASSES
 from research.data.schema.rows import (
+    UNKNOWN,
     Replaced,
     counts_text,
     encode_rows,
     encode_targets,
     is_missing,
+    numbers_of,
 )
-from research.data.splits import draw_splits
+from research.data.splits import draw_splits, hashes_of, mixed, split_by_content
 from research.data.tables.inference import (
     check_size,
     check_texts,
@@ -61,6 +64,11 @@ def usable_rows(table: Table, config: "TableFile", stated: Schema) -> Rows:
     )
     if isinstance(targets, Classes) and targets.is_open and config.classes:
         targets = replace(targets, names=config.classes, origin="stated")
+    if isinstance(targets, Classes) and targets.origin == "private":
+        is_rare = numbers_of(table.columns[targets.column], targets.names or ()) == UNKNOWN
+        if is_rare.any():
+            table = table.select(~is_rare)
+            dropped.append(f"{is_rare.sum():,} rows {RARE_CLASSES}")
     return Rows(table, inputs, targets, dropped)
 
 
@@ -91,9 +99,9 @@ def _without_missing_values(
 def dataset_of(rows: Rows, config: "TableFile", stated: Schema, digest: str) -> Dataset:
     """Returns the data set of a table, with its complete schema."""
     table, replaced = rows.table, Replaced()
-    names, owners = _clients(table, config.client)
-    splits, couplings = split_rows(table, owners, config, stated)
-    schema = Schema(client_column=config.client, legacy=stated.legacy)
+    names, owners = clients_of(table, config.client)
+    splits, couplings = split_rows(rows, owners, config, stated)
+    schema = replace(stated, inputs=None, client_column=config.client)
     if config.scaling == "client":
         rows = _for_own_scales(rows, config)
     targets = infer_targets(table, rows.targets, splits[0])
@@ -144,7 +152,7 @@ def dataset_of(rows: Rows, config: "TableFile", stated: Schema, digest: str) -> 
     )
 
 
-def _clients(table: Table, column: str) -> tuple[tuple[str, ...], np.ndarray | None]:
+def clients_of(table: Table, column: str) -> tuple[tuple[str, ...], np.ndarray | None]:
     """Returns the names of the clients in alphabetical order, and the number of each row's."""
     if not column:
         return (), None
@@ -158,19 +166,35 @@ def _rows_by_client(owners: np.ndarray) -> list[np.ndarray]:
 
 
 def split_rows(
-    table: Table, owners: np.ndarray | None, config: "TableFile", stated: Schema
+    rows: Rows, owners: np.ndarray | None, config: "TableFile", stated: Schema
 ) -> tuple[list[np.ndarray], tuple[Coupling, ...]]:
     """Returns the training, validation and test rows, and how the split couples them.
 
     Clients that could be sites of a federation split their own rows, as those sites would.
     """
-    shares = config.validation, config.test
+    table, shares = rows.table, (config.validation, config.test)
+    if stated.split == "record":
+        return split_by_content(_contents(table, config.client), *shares, owners), ()
     if config.scaling != "client" and not (stated.is_complete and owners is not None):
         return draw_splits(len(table), owners, *shares), (SPLIT,)
     groups = [np.arange(len(table))] if owners is None else _rows_by_client(owners)
     by_client = [[own[split] for split in draw_splits(len(own), None, *shares)] for own in groups]
     splits = [np.concatenate(split) for split in zip(*by_client, strict=True)]
     return splits, (SPLIT.within_clients(),)
+
+
+def _contents(table: Table, client: str) -> np.ndarray:
+    """Returns a hash of each row's values without its `client`, uint64 `[rows]`."""
+    hashes = np.zeros(len(table), np.uint64)
+    for column in (table.columns[name] for name in sorted(table.columns.keys() - {client})):
+        if column.is_text:
+            numbers = {text: number for number, text in enumerate(dict.fromkeys(column.values))}
+            known = hashes_of(ascii(text).encode() for text in numbers)
+            bits = known[np.fromiter(map(numbers.__getitem__, column.values), np.int64)]
+        else:
+            bits = np.where(column.missing, np.inf, column.values + 0.0).view(np.uint64)
+        hashes = mixed(hashes, bits)
+    return hashes
 
 
 def _for_own_scales(rows: Rows, config: "TableFile") -> Rows:

@@ -1,0 +1,129 @@
+"""Estimates scales, categories and classes with differential privacy, without known bounds.
+
+Every query below has sensitivity 1 for adding or removing one record. A query with the share s gets
+Gaussian noise z/√s, and the shares add up to at most 1. Together they are one Gaussian release with
+the noise multiplier z (Dong, Roth and Su 2019, arXiv:1905.02383, corollary 3.3).
+
+**Scales.** A histogram over powers of 2 gives a radius around a center, and the noisy mean within
+that radius moves the center. The second round finds a narrow column that is far from 0. The
+variance within twice the last radius gives the deviation.
+
+**Names.** A name is released if its noisy count is above a threshold. A name of one record passes
+with a probability below `TAIL`, for which the accountant reserves a part of δ.
+"""
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from research.data.poisson import TAIL
+from research.data.schema.parts import Classes, Number
+
+OCTAVES = np.arange(-24, 48)
+"""Exponents of the radii that the histogram can find."""
+SIGNIFICANT = 4.0
+"""Standard deviations of noise above which an octave counts as occupied."""
+LIMIT = 8.0
+"""Deviations from the mean at which values are cut, because the estimate may be too small."""
+SHARE_OF_CLASSES = 0.3
+"""Share of the release for the names of the classes, if they are not stated."""
+
+RARE_CLASSES = "have classes that are too rare to be found privately: name all in --data.classes"
+
+
+@dataclass(frozen=True)
+class Noise:
+    """The secret noise of a release, or of a part of it."""
+
+    key: bytes
+    multiplier: float
+    """Standard deviation of the noise of a query that uses all of this part."""
+
+    def part(self, name: str, share: float) -> "Noise":
+        """Returns independent noise for a `share` of this part. Each `name` is used once."""
+        key = hashlib.sha256(self.key + name.encode(errors="surrogatepass")).digest()
+        return Noise(key, self.multiplier / np.sqrt(share))
+
+    def added(self, values: np.ndarray | float) -> np.ndarray:
+        """Returns `values` with noise. Call it once."""
+        from scipy.special import ndtri
+
+        stream = hashlib.shake_256(self.key).digest(8 * np.size(values))
+        uniform = ((np.frombuffer(stream, "<u8") >> np.uint64(12)) + 0.5) / 2.0**52
+        return values + self.multiplier * ndtri(uniform).reshape(np.shape(values))
+
+
+def private_scale(values: np.ndarray, number: Number, noise: Noise) -> tuple[Number, bool]:
+    """Returns `number` with the scale of `values`, and whether there were enough of them.
+
+    `values` has NaN for missing ones.
+    """
+    values, share = values[~np.isnan(values)], 1 / 6
+    count = max(float(noise.part("count", share).added(len(values))), 1.0)
+    center, is_reliable = 0.0, True
+    for name in ("first", "second"):
+        radius, is_found = _radius(values - center, noise.part(f"{name} radius", share))
+        is_reliable &= is_found
+        terms = np.clip((values - center) / radius, -1, 1)
+        center += radius * np.clip(
+            noise.part(f"{name} mean", share).added(terms.sum()) / count, -1, 1
+        )
+    last = noise.part("variance", share)
+    squares = np.minimum(np.abs(values - center) / (2 * radius), 1) ** 2
+    deviation = (
+        2 * radius * np.sqrt(np.clip(last.added(squares.sum()), last.multiplier, None) / count)
+    )
+    # Rounding hides the low bits of the noise.
+    deviation = float(f"{2 ** (np.round(2 * np.log2(deviation)) / 2):.3g}")
+    mean = float(np.round(4 * center / deviation) * deviation / 4) + 0.0
+    if number.low is None and number.high is None and is_reliable:
+        number = replace(number, low=mean - LIMIT * deviation, high=mean + LIMIT * deviation)
+    return replace(number, mean=mean, deviation=deviation, origin="private"), is_reliable
+
+
+def _radius(offsets: np.ndarray, noise: Noise) -> tuple[float, bool]:
+    """Returns a power of 2 that most `offsets` are below, and whether it stands out of the
+    noise."""
+    exponents = np.clip(np.frexp(offsets)[1], OCTAVES[0], OCTAVES[-1]) - OCTAVES[0]
+    places = np.where(offsets == 0, len(OCTAVES), exponents)
+    *counts, zeros = noise.added(np.bincount(places, minlength=len(OCTAVES) + 1)) / noise.multiplier
+    sums = np.convolve(counts, np.ones(3), "same") / np.sqrt(3)  # of three neighboring octaves
+    top = int(sums.argmax())
+    if sums[top] < SIGNIFICANT and max(counts) < SIGNIFICANT and zeros > SIGNIFICANT:
+        return 1.0, True
+    occupied = [i for i in np.flatnonzero(np.array(counts) > SIGNIFICANT) if i <= top + 8]
+    last = max(occupied, default=min(top + 1, len(OCTAVES) - 1))
+    return 2.0 ** OCTAVES[last], bool(occupied) or sums[top] > SIGNIFICANT
+
+
+def private_counts(names: Iterable[str], noise: Noise, queries: int = 1) -> dict[str, float]:
+    """Returns the frequent `names` in alphabetical order, with noisy counts.
+
+    `queries` is the number of such queries of the release, which share `TAIL`.
+    """
+    from scipy.special import ndtri
+
+    threshold = 1 - noise.multiplier * ndtri(TAIL / queries)
+    counts = {name: float(noise.part(name, 1).added(n)) for name, n in Counter(names).items()}
+    return {name: counts[name] for name in sorted(counts) if counts[name] > threshold}
+
+
+def private_classes(
+    classes: Classes, labels: Sequence[str], noise: Noise, queries: int = 1
+) -> tuple[Classes, list[str]]:
+    """Returns `classes` with the frequent ones among the `labels` of all records, and these names.
+
+    The classes stay open unless they cover nearly all records. Only noisy counts decide this.
+    """
+    counts = private_counts(labels, noise.part("names", 0.75), queries)
+    of_others = noise.part("others", 0.25)
+    others = of_others.added(sum(label not in counts for label in labels))
+    if len(counts) < 2 or others > SIGNIFICANT * of_others.multiplier:
+        return classes, list(counts)
+    names = list(counts)
+    if classes.column and all(name.removeprefix("-").isdecimal() for name in names):
+        names.sort(key=int)
+    return replace(classes, names=tuple(names), origin="private"), names
