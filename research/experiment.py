@@ -25,6 +25,7 @@ from research.data import (
 from research.data.chat import ChatConfig
 from research.data.corpus import TokensConfig
 from research.data.distillation import Distillation
+from research.data.labeled_texts import LabeledTextConfig
 from research.errors import UserError
 from research.json_settings import Find, from_json, is_shipped, to_json
 from research.learner import ModelConfig
@@ -45,6 +46,7 @@ from research.models import (
     ResNetConfig,
     TransformerConfig,
 )
+from research.models.classifiers import BertConfig, ImageNetResNetConfig, ViTConfig
 from research.models.huggingface import HuggingFace
 from research.models.lora import Head, LoRA
 from research.optimizers import (
@@ -90,6 +92,7 @@ __all__ = [
     "ImageFolderConfig",
     "ImagesConfig",
     "LSTMConfig",
+    "LabeledTextConfig",
     "LinearConfig",
     "Lion",
     "LoRA",
@@ -122,6 +125,9 @@ MODELS: dict[str, type] = choices(
         "resnet": ResNetConfig,
         "linear": LinearConfig,
         "hf": HuggingFace,
+        "imagenet-resnet": ImageNetResNetConfig,
+        "vit": ViTConfig,
+        "bert": BertConfig,
     },
 )
 """Models by name."""
@@ -132,6 +138,7 @@ DATASETS: dict[str, type] = choices(
         "text": TextConfig,
         "tokens": TokensConfig,
         "chat": ChatConfig,
+        "labeled-text": LabeledTextConfig,
         "images": ImagesConfig,
         "table": TableConfig,
         "synthetic": SyntheticConfig,

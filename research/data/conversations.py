@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from research.data.file_contents import ending, is_hidden, marked_encoding, open_bytes, parse_json
 from research.errors import UserError
 
 ROLES = ("system", "user", "assistant", "tool", "developer", "ipython")
@@ -43,7 +44,8 @@ def find_files(source: str) -> list[Path]:
     """Returns the files of a path, a folder or a pattern. Raises UserError if there are none."""
     place = Path(source)
     if source and place.is_dir():
-        paths = sorted(place.rglob("*.jsonl"))
+        paths = sorted(path for path in place.rglob("*") if ending(path) == ".jsonl")
+        paths = [path for path in paths if path.is_file() and not is_hidden(path, place)]
     else:
         names = [source] if place.is_file() else sorted(glob.glob(source, recursive=True))
         paths = [Path(name) for name in names if Path(name).is_file()]
@@ -57,10 +59,10 @@ def find_files(source: str) -> list[Path]:
 
 def read_lines(path: Path) -> Iterator[tuple[str, bytes]]:
     """Yields the lines of a file with their places, for errors."""
-    with path.open("rb") as file:
-        if file.peek(2)[:2] in (b"\xff\xfe", b"\xfe\xff"):  # as Windows PowerShell writes
+    with open_bytes(path) as file:
+        if (encoding := marked_encoding(file.peek(4))) in ("utf-16", "utf-32"):
             try:
-                lines: Any = file.read().decode("utf-16").encode().splitlines(keepends=True)
+                lines: Any = file.read().decode(encoding).encode().splitlines(keepends=True)
             except UnicodeError as error:
                 raise UserError(f"{path} is damaged ({error}): save it as UTF-8") from error
         else:
@@ -73,11 +75,13 @@ def read_lines(path: Path) -> Iterator[tuple[str, bytes]]:
 def parse_row(line: bytes, place: str) -> dict[str, Any]:
     """Returns the object in a line. Raises UserError if there is none."""
     try:
-        row = json.loads(line.decode("utf-8-sig"))
+        row = parse_json(line.decode("utf-8-sig"))
         json.dumps(row, ensure_ascii=False).encode()  # fails for half of a surrogate pair
     except UnicodeError as error:
-        raise UserError(f"{place} is no valid text ({error.args[-1]}): save it as UTF-8") from error
-    except (ValueError, RecursionError) as error:
+        raise UserError(
+            f"{place} is no valid text ({error.args[-1]}): correct it, in UTF-8"
+        ) from error
+    except ValueError as error:
         raise UserError(
             f"{place} is no JSON ({error}): write each conversation as an object in one line"
         ) from error
@@ -123,7 +127,7 @@ def _as_messages(value: Any, role: str, place: str) -> list[Message]:
 def _objects(value: Any, name: str, place: str) -> list[dict[str, Any]]:
     """Returns a list of objects, which tables often store as JSON text."""
     try:
-        objects = json.loads(value) if isinstance(value, str) else value
+        objects = parse_json(value) if isinstance(value, str) else value
     except ValueError:
         objects = None
     if not isinstance(objects, list) or not all(isinstance(each, dict) for each in objects):

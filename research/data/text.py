@@ -19,6 +19,7 @@ from research.data.client_texts import client_windows, split_texts
 from research.data.coupling import OVERLAP, VOCABULARY, WINDOWS
 from research.data.dataset import Dataset, NaturalClients
 from research.data.download import PublishedFile, cache_folder, find, read_cached, save_atomically
+from research.data.file_contents import marked_encoding, open_bytes
 from research.data.roles import read_speeches
 from research.data.source import Example, Source, read_one
 from research.data.tokenizer import (
@@ -311,9 +312,11 @@ def _library_files(root: Path) -> Iterable[Path]:
 
 
 def _read(path: Path) -> str:
-    content = path.read_bytes()
-    try:
-        return content.decode()
+    with open_bytes(path) as file:
+        content = file.read()
+    encoding = marked_encoding(content)
+    try:  # the mark of UTF-8 stays, so that stored runs keep the digest of their text
+        return content.decode(encoding if encoding in ("utf-16", "utf-32") else "utf-8")
     except UnicodeDecodeError as error:
         raise UserError(
             f"{path} is not UTF-8 text: byte {error.start} of {len(content)} is "
@@ -325,7 +328,7 @@ def _encode(tokenizer: Tokenizer, text: str) -> np.ndarray:
     """Returns the tokens of a text. Caches those of words' pieces, which take seconds."""
     if not isinstance(tokenizer, SubwordTokenizer):
         return tokenizer.encode(text)
-    digest = hashlib.sha256(tokenizer.to_json().encode() + text.encode()).hexdigest()
+    digest = hashlib.sha256(tokenizer.digest + text.encode()).hexdigest()
     cached = cache_folder() / "data" / "tokens" / f"{digest}.npy"
     if (content := read_cached(cached)) is not None:
         with contextlib.suppress(ValueError, EOFError):  # incomplete

@@ -4,6 +4,7 @@ import hashlib
 import json
 import re
 from collections.abc import Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -16,6 +17,10 @@ from research.errors import UserError
 Tokens = np.ndarray | Sequence[int]
 
 _LINE_BREAK = re.compile(r"(?<=\S)\n(?=\S)")
+_BETWEEN_WORDS = re.compile(r"(?<=[^\W\d_])(?= [^\W\d_])")
+
+LONGEST_PIECE = 2**20
+"""Number of characters after which a line is divided between words, to bound the memory."""
 
 PARALLEL_PIECES = 64
 
@@ -185,23 +190,55 @@ class SubwordTokenizer:
 
         Encodes the pieces of a long text in parallel, with the same result.
         """
-        # Some tokenizers add a space at the beginning. So all pieces but the first get a line break
-        # before them, whose tokens are removed again.
-        pieces = [f"\n{piece}" if number else piece for number, piece in enumerate(_pieces(text))]
-        dtype, start = smallest_unsigned(self.size), len(self._line_break)
-        tokens: list[np.ndarray] = []
-        for group in range(0, len(pieces), PARALLEL_PIECES):  # their encodings need much memory
+        # Some tokenizers add a space at the beginning. So all pieces but the first get the last
+        # character before them, whose tokens are removed again.
+        pieces = _pieces(text, longest=LONGEST_PIECE)
+        overlaps = ["", *(piece[-1] for piece in pieces[:-1])]
+        dtype, tokens = smallest_unsigned(self.size), []
+        group = PARALLEL_PIECES if max(map(len, pieces)) < LONGEST_PIECE else 2
+        for first in range(0, len(pieces), group):  # their encodings need much memory
+            numbers = range(len(pieces))[first : first + group]
             encodings = self._tokenizer.encode_batch_fast(
-                pieces[group : group + PARALLEL_PIECES], add_special_tokens=False
+                [overlaps[number] + pieces[number] for number in numbers], add_special_tokens=False
             )
-            tokens += [np.array(encoding.ids, dtype) for encoding in encodings]
-        return np.concatenate([tokens[0], *(piece[start:] for piece in tokens[1:])])
+            for number, encoding in zip(numbers, encodings, strict=True):
+                tokens.append(
+                    np.array(encoding.ids[len(self._encode_one(overlaps[number])) :], dtype)
+                )
+        return np.concatenate(tokens)
 
     def encode_with_places(self, text: str) -> tuple[np.ndarray, np.ndarray]:
         """Returns the tokens of `text`, int32 `[tokens]`, and the start and end of each among its
         characters, `[tokens, 2]`."""
         encoding = self._tokenizer.encode(text, add_special_tokens=False)
         return np.array(encoding.ids, np.int32), np.array(encoding.offsets, int).reshape(-1, 2)
+
+    def encode_padded(self, texts: list[Any], context: int) -> tuple[np.ndarray, np.ndarray]:
+        """Returns the tokens of texts or of pairs of texts, with the special tokens around them.
+
+        They are cut or padded to int32 `[texts, context]`. Also returns their numbers before that.
+        """
+        tokens = np.full((len(texts), context), self.special("pad_token"), np.int32)
+        lengths = np.zeros(len(texts), np.int64)
+        is_pair = bool(texts) and not isinstance(texts[0], str)
+        if context <= (special := self._tokenizer.num_special_tokens_to_add(is_pair)) + is_pair:
+            raise UserError(
+                f"--data.context {context} leaves no room beside {special} special tokens: use a "
+                "longer one"
+            )
+        for first in range(0, len(texts), 1024):  # their encodings need much memory
+            part = texts[first : first + 1024]
+            encodings = self._tokenizer.encode_batch_fast(part)
+            lengths[first : first + len(part)] = [*map(len, encodings)]
+            self._tokenizer.enable_truncation(context)
+            try:
+                for row, text, encoding in zip(tokens[first:], part, encodings, strict=False):
+                    if len(encoding) > context:
+                        [encoding] = self._tokenizer.encode_batch_fast([text])
+                    row[: len(encoding)] = encoding.ids
+            finally:
+                self._tokenizer.no_truncation()
+        return tokens, lengths
 
     def begin(self, text: str) -> np.ndarray:
         """Returns the tokens of `text` after the token for the beginning, if the model has one.
@@ -219,6 +256,12 @@ class SubwordTokenizer:
         """Returns a special token by its name in `settings`, or None if there is none."""
         text = self.special_text(name)
         return None if text is None else self._tokenizer.token_to_id(text)
+
+    @cached_property
+    def digest(self) -> bytes:
+        """SHA-256 of everything that decides the tokens of a text."""
+        content = f"{self._tokenizer.encode_special_tokens} {self._tokenizer.to_str()}"
+        return hashlib.sha256(content.encode()).digest()
 
     def ends(self) -> list[int]:
         """Returns all tokens with which a model ends a text. Chat models often have several."""
@@ -292,14 +335,19 @@ def _learn_byte_pairs(text: str, size: int) -> Any:
     return tokenizer
 
 
-def _pieces(text: str, characters: int = 2**16) -> list[str]:
+def _pieces(text: str, characters: int = 2**16, longest: int | None = None) -> list[str]:
     """Returns consecutive pieces with about `characters` characters, one or more.
 
     All pieces but the last end with a single line break, with no other space around it. There, the
-    tokens of the whole text have a boundary, too.
+    tokens of the whole text have a boundary, too. If there is none within `longest` characters, a
+    piece ends before a space between two letters.
     """
     pieces, start = [], 0
-    while (cut := _LINE_BREAK.search(text, start + characters)) is not None:
+    while True:
+        limit = len(text) if longest is None else start + longest
+        cut = _LINE_BREAK.search(text, start + characters, limit)
+        cut = cut or _BETWEEN_WORDS.search(text, limit) or _LINE_BREAK.search(text, limit)
+        if cut is None:
+            return [*pieces, text[start:]]
         pieces.append(text[start : cut.end()])
         start = cut.end()
-    return [*pieces, text[start:]]

@@ -11,8 +11,9 @@ and B have gradients and optimizer states, and only they are sent and saved.
 
 import copy
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 import jax
@@ -21,8 +22,12 @@ from flax import nnx
 
 from research.configuration import PositiveFloat, PositiveInt, choices
 from research.errors import UserError
+from research.models.any_module import build_module
 from research.models.frozen import freeze
 from research.models.specification import Specification
+
+ADAPTER_MATRICES = ("lora_down", "lora_up")
+"""Names of A and B in an adapted layer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,7 +129,7 @@ class AdaptedModel:
 
     def build(self, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
         """Returns the model with frozen parameters and adapters."""
-        module = self.model.build(specification, rngs)
+        module = build_module(self.model, specification, rngs)
         self.lora.adapt(module, rngs)
         return module
 
@@ -135,7 +140,7 @@ class AdaptedLinear(nnx.Linear):
     lora_scale: float
 
     def __call__(self, inputs: jax.Array, out_sharding: Any = None) -> jax.Array:
-        return super().__call__(inputs, out_sharding) + _product_with(self, inputs)
+        return _adapted(self, partial(super().__call__, out_sharding=out_sharding), inputs)
 
 
 class AdaptedLinearGeneral(nnx.LinearGeneral):
@@ -144,7 +149,7 @@ class AdaptedLinearGeneral(nnx.LinearGeneral):
     lora_scale: float
 
     def __call__(self, inputs: jax.Array, out_sharding: Any = None) -> jax.Array:
-        return super().__call__(inputs, out_sharding) + _product_with(self, inputs)
+        return _adapted(self, partial(super().__call__, out_sharding=out_sharding), inputs)
 
 
 class AdaptedConv(nnx.Conv):
@@ -160,6 +165,15 @@ class AdaptedConv(nnx.Conv):
         vars(down).update(kernel=self.lora_down, bias=None, use_bias=False)
         thin = nnx.Conv.__call__(down, inputs)  # [..., rank]
         return outputs + self.lora_scale * thin @ self.lora_up[...].astype(thin.dtype)
+
+
+def _adapted(layer: Any, frozen: Callable[..., jax.Array], inputs: jax.Array) -> jax.Array:
+    """Returns the output of an adapted layer, whose own product is `frozen`.
+
+    The backward pass keeps only the inputs. It would else keep a converted copy of every frozen
+    matrix. Only the thin product x·A is computed again.
+    """
+    return jax.checkpoint(lambda x: frozen(x) + _product_with(layer, x), prevent_cse=False)(inputs)
 
 
 def _product_with(layer: Any, inputs: jax.Array) -> jax.Array:

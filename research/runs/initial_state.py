@@ -10,7 +10,7 @@ from research.parallel.compilation import compile_on_all_processes
 from research.parallel.processes import count, gather_from_processes, index
 from research.parallel.saying import log, warn
 from research.parallel.supervision import send_report
-from research.runs.published_weights import published_weights
+from research.runs.published_weights import initial_weights
 from research.runs.setup import RunSetup
 from research.training import snapshots as host_memory
 from research.training.checkpoints import Checkpoints
@@ -49,10 +49,7 @@ def initial_state(
     if place is not None:
         log(f"starting from the weights of {place}")
         _check_learning_rate(run_setup.experiment)
-    weights = None
-    if place is not None and run_setup.experiment.adapter is None:
-        learner = functions.single
-        weights = published_weights(place, learner, learner.abstract_state.parameters)
+    weights = initial_weights(run_setup.experiment, functions.single)
     return compile_on_all_processes(functions.init.lower(weights))(weights), 0
 
 

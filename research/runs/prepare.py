@@ -10,6 +10,7 @@ from research.experiment import ChatConfig, Experiment, TransformerConfig
 from research.parallel.saying import warn_once
 from research.paths import with_absolute_paths
 from research.privacy.keys import RunSecret
+from research.runs.classifier_inputs import with_data_for_model, with_model_for_data
 from research.runs.distillation import label_data
 from research.runs.private_schema import with_private_schema
 from research.runs.published_weights import with_known_base
@@ -30,13 +31,14 @@ def prepare(
     """
     experiment.check()
     experiment = _without_separator(with_absolute_paths(experiment))
-    experiment = with_known_base(experiment)
+    experiment = with_data_for_model(with_known_base(experiment))
     experiment = replace(experiment, data=without_schema_file(experiment.data))
     tune_process(experiment)
     mesh = experiment.mesh.build() if mesh is None else mesh
     secret = secret or RunSecret.random()
     experiment = with_private_schema(experiment, secret)
     data = label_data(load_data(experiment.data), experiment.distillation, secret.labels)
+    experiment = with_model_for_data(experiment, data)
     data = experiment.algorithm.prepare_data(data, experiment.run.seed)
     return RunSetup(experiment, mesh, data, secret)
 

@@ -14,17 +14,24 @@ from research.data import Dataset, SubwordTokenizer, cache_folder
 from research.errors import UserError
 from research.experiment import Experiment
 from research.models import huggingface
+from research.models.classifiers import ClassifierConfig
+from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
+from research.models.huggingface.classifiers import read_classifier
 from research.models.huggingface.digest import digest_of_files
 from research.models.huggingface.hub import with_revision
 from research.models.huggingface.transformer_weights import TransformerWeights
+from research.models.lora import ADAPTER_MATRICES
 from research.models.model import LAYERS
 from research.parallel.process_0 import on_process_0
+from research.parallel.saying import log
 
 
 def check_tokenizer(place: str, data: Dataset) -> None:
     """Raises UserError if the weights at `place` belong to another tokenizer than `data` has."""
     source = huggingface.find_model(place)
-    if not SubwordTokenizer.of_folder(source).has_tokens_of(data.tokenizer):
+    if read_classifier(source) is None and not SubwordTokenizer.of_folder(source).has_tokens_of(
+        data.tokenizer
+    ):
         raise UserError(
             f"the weights of {place} belong to its own tokenizer, but the data have another one: "
             f"use --data.tokenizer {place}"
@@ -40,7 +47,10 @@ def with_known_base(experiment: Experiment) -> Experiment:
     place, adapter = experiment.run.initialize_from, experiment.adapter
     if place is None or adapter is None:
         return experiment
-    files = TransformerWeights(huggingface.find_model(place)).files
+    kind = (
+        ClassifierWeights if isinstance(experiment.model, ClassifierConfig) else TransformerWeights
+    )
+    files = kind(huggingface.find_model(place)).files
     digest = on_process_0(lambda: digest_of_files(files.paths, cache_folder() / "digests"))
     if adapter.base_digest not in (None, digest):
         raise UserError(
@@ -58,14 +68,73 @@ def with_known_base(experiment: Experiment) -> Experiment:
     )
 
 
-def published_weights(place: str, functions: Functions, abstract: Any) -> Any:
-    """Returns the weights of the published model at `place`, a folder or a name on the Hub.
+def initial_weights(experiment: Experiment, learner: Any) -> Any:
+    """Returns the published weights among the trained parameters (None: there are none)."""
+    place, abstract = experiment.run.initialize_from, learner.abstract_state.parameters
+    trained = _without_adapters(abstract)
+    if place is None or not trained:
+        return None
+    if isinstance(experiment.model, ClassifierConfig):
+        return _classifier_weights(place, experiment.model, learner, trained)
+    return published_weights(place, learner, trained, is_part=experiment.adapter is not None)
 
-    They have the shapes, types and shardings of `abstract`. Raises UserError if they have another
-    form.
+
+def frozen_weights(experiment: Experiment, learner: Any) -> Any:
+    """Returns the published weights below the adapter of `experiment`."""
+    place, adapter, abstract = (
+        experiment.run.initialize_from,
+        experiment.adapter,
+        learner.frozen.abstract,
+    )
+    assert place is not None and adapter is not None
+    if isinstance(experiment.model, ClassifierConfig):
+        return _classifier_weights(place, experiment.model, learner, abstract)
+    return published_weights(place, learner, abstract, is_part=bool(adapter.trained))
+
+
+def _classifier_weights(place: str, model: ClassifierConfig, learner: Any, abstract: Any) -> Any:
+    """Returns the parameters of `abstract`. New layers begin the same in every run."""
+    weights = ClassifierWeights(huggingface.find_model(place))
+    classes = learner.specification.outputs
+    keeps_head = weights.classes == classes and not model.new_head
+
+    def placed(keys: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
+        path = path_of(keys)
+        if path == "head.kernel" and keeps_head:
+            log(f"keeping the head for {classes} classes; --model.new-head True replaces it")
+        if path.startswith("pooler.") and not weights.has(path):
+            deviation = 0.02 if path.endswith("kernel") else 0.0
+            value = np.random.RandomState(0).normal(0, deviation, like.shape)
+        elif path.startswith("head.") and not keeps_head:
+            value = np.zeros(like.shape)
+        else:
+            value = weights.read(path, like.shape)
+        value = value.astype(like.dtype)
+        return jax.make_array_from_callback(like.shape, like.sharding, lambda index: value[index])
+
+    return jax.tree.map_with_path(placed, abstract)
+
+
+def _without_adapters(tree: dict[Any, Any]) -> dict[Any, Any]:
+    """Returns parameters without the matrices of LoRA, and without empty dicts."""
+    nodes = {
+        key: _without_adapters(node) if isinstance(node, dict) else node
+        for key, node in tree.items()
+        if key not in ADAPTER_MATRICES
+    }
+    return {key: node for key, node in nodes.items() if not isinstance(node, dict) or node}
+
+
+def published_weights(
+    place: str, functions: Functions, abstract: Any, is_part: bool = False
+) -> Any:
+    """Returns the weights of the published transformer at `place`, a folder or a name on the Hub.
+
+    They have the shapes, types and shardings of `abstract`, which has all parameters of the model
+    unless it `is_part`. Raises UserError if they have another form.
     """
     weights = TransformerWeights(huggingface.find_model(place))
-    _check_form(place, weights, getattr(functions, "single", functions), abstract)
+    _check_form(place, weights, getattr(functions, "single", functions), abstract, is_part)
 
     def placed(path: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
         name = tuple(key.key for key in path)
@@ -99,7 +168,9 @@ def _read_shard(
     return shard
 
 
-def _check_form(place: str, weights: TransformerWeights, learner: Any, abstract: Any) -> None:
+def _check_form(
+    place: str, weights: TransformerWeights, learner: Any, abstract: Any, is_part: bool
+) -> None:
     """Raises UserError if the parameters in the files differ from those of `abstract`."""
     tree: dict[str, Any] = {}
     for name, shape in weights.shapes.items():
@@ -110,7 +181,7 @@ def _check_form(place: str, weights: TransformerWeights, learner: Any, abstract:
     stored, expected = map(
         _shapes, (jax.eval_shape(lambda x: learner.to_pipeline_layout(x), tree), abstract)
     )
-    for name in sorted(stored.keys() | expected.keys()):
+    for name in sorted(expected if is_part else stored | expected):
         if stored.get(name) != expected.get(name) and (
             name in stored or not weights.may_lack(name)
         ):

@@ -22,7 +22,7 @@ from research.parallel.host_memory import keep_freed_memory
 from research.parallel.sharding import ShardingConfig
 from research.paths import source_files
 from research.privacy.keys import RunSecret, StepKeys
-from research.runs.published_weights import published_weights
+from research.runs.published_weights import frozen_weights
 from research.training import RunConfig
 from research.user_code.source import source_of
 
@@ -85,7 +85,7 @@ class RunSetup:
         place = experiment.run.initialize_from
         if experiment.adapter is not None and place is not None:
             learner = self.training.functions.single
-            learner.frozen.read = lambda: published_weights(place, learner, learner.frozen.abstract)
+            learner.frozen.read = lambda: frozen_weights(experiment, learner)
 
     def with_experiment(self, experiment: Experiment) -> "RunSetup":
         """Returns the setup of another `experiment` with the same mesh and data."""

@@ -33,10 +33,13 @@ def decode(
     color: Color,
     legacy: bool = False,
     interpolation: str = "bicubic",
+    framing: str = "square",
+    cropped: int | None = None,
 ) -> np.ndarray:
     """Returns the pixels of `read_pixels` for several images, `[images, size, size, channels]`."""
+    options = size, color, legacy, interpolation, framing, cropped
     with ThreadPoolExecutor() as threads:  # Pillow decodes without Python's global lock
-        images = threads.map(lambda f: read_pixels(f, size, color, legacy, interpolation), files)
+        images = threads.map(lambda f: read_pixels(f, *options), files)
         return np.stack(list(images))
 
 
@@ -46,9 +49,12 @@ def read_pixels(
     color: Color,
     legacy: bool = False,
     interpolation: str = "bicubic",
+    framing: str = "square",
+    cropped: int | None = None,
 ) -> np.ndarray:
     """Returns the middle square of an image, uint8 or float32 `[size, size, channels]`.
 
+    `framing` is that of `ImageInputs`. With crop, the result has the size `cropped`.
     With `legacy`, it has 8 bits and ignores transparency, as in versions up to 0.3. Raises
     UserError for a file that is no image.
     """
@@ -56,7 +62,17 @@ def read_pixels(
 
     def fit(image: "Image.Image") -> np.ndarray:
         method = Image.Resampling[interpolation.upper()]
-        return np.atleast_3d(np.asarray(ImageOps.fit(image, (size, size), method)))
+        if framing == "square":
+            return np.atleast_3d(np.asarray(ImageOps.fit(image, (size, size), method)))
+        if framing == "stretch":
+            return np.atleast_3d(np.asarray(image.resize((size, size), method)))
+        width, height = (size * side // min(image.size) for side in image.size)
+        if width * height > 100 * size**2:  # a long strip would fill the memory
+            image, width, height = ImageOps.fit(image, (size, size), method), size, size
+        side = cropped or size
+        left, top = (width - side) // 2, (height - side) // 2
+        image = image.resize((width, height), method).crop((left, top, left + side, top + side))
+        return np.atleast_3d(np.asarray(image))
 
     is_open = isinstance(file, Image.Image)
     try:
@@ -74,7 +90,7 @@ def read_pixels(
     if color == "gray" and planes.shape[-1] == 3:
         planes = planes @ _LUMA
     pixels = np.concatenate([fit(Image.fromarray(p)) for p in np.moveaxis(planes, -1, 0)], axis=-1)
-    return np.broadcast_to(pixels, (size, size, 3 if color == "color" else 1)).copy()
+    return np.broadcast_to(pixels, (*pixels.shape[:2], 3 if color == "color" else 1)).copy()
 
 
 def _deep_planes(image: "Image", file: Any) -> np.ndarray | None:

@@ -22,8 +22,10 @@ SAMPLED_IMAGES = 1000
 def pixels_of(files: Sequence[Any], inputs: ImageInputs, legacy: bool = False) -> np.ndarray:
     """Returns the images, resized and cropped: `[images, size, size, channels]`, 0 to `white`."""
     resize = inputs.resize or inputs.size
-    pixels = decode(files, resize, inputs.color, legacy, inputs.interpolation)
-    if resize > inputs.size:
+    pixels = decode(
+        files, resize, inputs.color, legacy, inputs.interpolation, inputs.framing, inputs.size
+    )
+    if pixels.shape[1] > inputs.size:
         center = slice((resize - inputs.size) // 2, (resize + inputs.size) // 2)
         pixels = np.ascontiguousarray(pixels[:, center, center])
     return pixels if inputs.white == 255 else pixels * np.float32(inputs.white / 255)

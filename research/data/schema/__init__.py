@@ -15,6 +15,7 @@ from research.data.schema.parts import (
     Number,
     Origin,
     TableInputs,
+    TextInputs,
     TokenInputs,
     Values,
 )
@@ -30,6 +31,7 @@ __all__ = [
     "Origin",
     "Schema",
     "TableInputs",
+    "TextInputs",
     "TokenInputs",
     "Values",
 ]

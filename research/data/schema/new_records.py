@@ -22,6 +22,7 @@ from research.data.schema.parts import (
     ImageInputs,
     Missing,
     TableInputs,
+    TextInputs,
     Values,
 )
 from research.data.schema.record import Schema
@@ -35,6 +36,7 @@ from research.data.schema.rows import (
     target_columns,
     texts_of,
 )
+from research.data.schema.texts import cut_sentence, encode_texts
 from research.data.source import map_arrays
 from research.data.tables.read import read_chunks
 from research.data.tables.table import MISSING_VALUES, ReadOptions, Table
@@ -89,10 +91,12 @@ class NewRecords:
             source = Path(local_data(os.path.expanduser(source)))
             if not source.exists():
                 raise UserError(f"{source} does not exist: give the file or folder of the records")
-        if self.keep and not isinstance(inputs, TableInputs):
+        if self.keep and not isinstance(inputs, TableInputs | TextInputs):
             raise UserError("--keep copies columns of a table, but this model reads none")
         if isinstance(inputs, TableInputs):
             return self._rows(source, inputs)
+        if isinstance(inputs, TextInputs):
+            return self._texts(source, inputs)
         inputs = self.schema.inputs_of(self.client)
         if isinstance(inputs, ImageInputs):
             return self._images(source, inputs)
@@ -192,6 +196,45 @@ class NewRecords:
         for name in dict.fromkeys(clients):
             features[clients == name] = encode_rows(table, inputs_of(name), clients == name)
         return features
+
+    def _texts(self, source: Any, inputs: TextInputs) -> Iterator[Chunk]:
+        if isinstance(source, list | tuple) and all(isinstance(text, str) for text in source):
+            source = {inputs.columns[0]: list(source)}
+        targets: Any = self.schema.targets if self.with_targets else None
+        labels = target_columns(targets) if targets else []
+        needed = list(dict.fromkeys([*inputs.columns, *labels, *self.keep]))
+
+        def choose(present: list[str]) -> list[str]:
+            for name in (name for name in needed if name not in present):
+                raise UserError(f"the table has no column `{name}`: {nearest(name, present)}")
+            return needed
+
+        numbers = number_formats(targets.columns if isinstance(targets, Values) else ())
+        names = tuple(name for name in needed if name not in numbers)
+        options = replace(self.options, names=names, numbers=numbers)
+        policy, lengths, unusable = self.missing or inputs.missing, [np.zeros(0, int)], 0
+        for table in read_chunks(source, options, choose, self._chunk_size):
+            self.notes, is_usable = list(table.notes), np.ones(len(table), bool)
+            for name in [*labels, *(inputs.columns if policy != "fill" else ())]:
+                if (rows := table.columns[name].missing).any() and policy == "refuse":
+                    raise UserError(
+                        f"{table.file}, line {table.lines[rows][0]}: column `{name}` has no "
+                        "value: complete it, or add --missing drop"
+                    )
+                is_usable &= ~rows
+            unusable += int((~is_usable).sum())
+            if targets:
+                table, is_usable = table.select(is_usable), is_usable[is_usable]
+            tokens, counts = encode_texts(table, inputs)
+            lengths.append(counts)
+            kept = {name: _as_given(table, name) for name in self.keep}
+            yield Chunk(
+                tokens, encode_targets(table, targets) if targets else None, is_usable, kept
+            )
+        if unusable:
+            result = "are left out" if targets else "have no prediction"
+            self.notes.append(f"{unusable:,} rows lack a value and {result}")
+        self.notes += cut_sentence(np.concatenate(lengths), inputs.context)
 
     # Images ---------------------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 Origin = Literal["stated", "inferred", "private", "agreed"]
@@ -124,6 +124,9 @@ class ImageInputs:
     interpolation: Literal["bicubic", "bilinear", "nearest", "lanczos"] = "bicubic"
     white: float = 255.0
     """Value of a white pixel."""
+    framing: Literal["square", "crop", "stretch"] = "square"
+    """square: the middle square is resized. crop: the whole image is resized, and then cropped, as
+    for pretrained models. stretch: the whole image becomes a square."""
 
     def __post_init__(self) -> None:
         _check_scale(self.mean, self.deviation, self.deviation or ())
@@ -171,6 +174,21 @@ class TokenInputs:
 
     context: int
     vocabulary: int
+    origin: Origin = "stated"
+
+
+@dataclass(frozen=True)
+class TextInputs:
+    """A column of texts, or two for pairs, which become `context` tokens with padding."""
+
+    kind: ClassVar[str] = "texts"
+    is_open: ClassVar[bool] = False
+
+    columns: tuple[str, ...]
+    context: int
+    tokenizer: str = field(repr=False)
+    """The whole tokenizer as JSON, so that predictions need no other file."""
+    missing: Missing = "refuse"
     origin: Origin = "stated"
 
 
@@ -223,7 +241,7 @@ class Labels:
     names: tuple[str, ...]
 
 
-Inputs = TableInputs | ImageInputs | ArrayInputs | TokenInputs
+Inputs = TableInputs | ImageInputs | ArrayInputs | TokenInputs | TextInputs
 Targets = Classes | Values | Labels
 
 

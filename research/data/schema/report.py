@@ -14,6 +14,7 @@ from research.data.schema.parts import (
     Labels,
     Number,
     TableInputs,
+    TextInputs,
     TokenInputs,
     Values,
 )
@@ -85,6 +86,8 @@ def _inputs_text(data: Dataset, most: int) -> str:
         size = f"{len(inputs.features):,} features of {len(names):,} columns"
         origins = dict.fromkeys(ORIGINS[column.origin] for column in inputs.columns)
         return f"{size}, {' and '.join(origins)}: {_listed(names, most)}"
+    if isinstance(inputs, TextInputs):
+        return f"up to {inputs.context:,} tokens of {_listed(list(inputs.columns), most)}"
     if isinstance(inputs, TokenInputs):
         return f"{inputs.context:,} tokens of a vocabulary of {inputs.vocabulary:,}"
     scale = ""

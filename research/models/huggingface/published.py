@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from research.errors import UserError
+from research.models.classifiers import ClassifierConfig
+from research.models.huggingface.classifiers import read_classifier
 from research.models.huggingface.families import read_config
 from research.models.huggingface.hub import find_model
 from research.models.huggingface.weight_files import read_json
@@ -19,8 +21,8 @@ if TYPE_CHECKING:
 class HuggingFace:
     """A model of Hugging Face with its weights and its tokenizer.
 
-    An experiment replaces it by the `TransformerConfig` with the same form, and takes the initial
-    weights and the tokenizer from it.
+    An experiment replaces it by the config with the same form, and takes the initial weights and
+    the tokenizer or the preprocessing of images from it.
     """
 
     place: str
@@ -33,9 +35,12 @@ class HuggingFace:
                 "Face Hub, such as hf:openai-community/gpt2"
             )
 
-    def config(self) -> TransformerConfig:
+    def config(self) -> TransformerConfig | ClassifierConfig:
         """Returns the form of the model. Raises UserError if there is no such model."""
-        path = find_model(self.place, weights=False) / "config.json"
+        folder = find_model(self.place, weights=False)
+        if (classifier := read_classifier(folder)) is not None:
+            return classifier.config
+        path = folder / "config.json"
         return read_config(read_json(path), path)[1]
 
     def build(self, specification: "Specification", rngs: "nnx.Rngs") -> "nnx.Module":

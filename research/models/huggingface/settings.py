@@ -37,8 +37,8 @@ class Settings:
         value = self.get(key, allowed[0])
         if value not in allowed:
             raise UserError(
-                f"{self.path} has {key} {value}, but our transformer supports only "
-                f"{', '.join(map(str, allowed))}"
+                f"{self.path} has {key} {value}, but Reigen supports only "
+                f"{', '.join(map(str, dict.fromkeys(allowed)))}: use another model"
             )
         return value
 

@@ -1,0 +1,20 @@
+"""The classifiers that people fine-tune: ResNet and ViT for images, and BERT for texts.
+
+They are ordinary Flax modules, which use the same interface as a user's own model.
+`research.models.huggingface.classifiers` gives them the weights of published models.
+"""
+
+from research.models.classifiers.bert import BertConfig
+from research.models.classifiers.images import ImageClassifierConfig
+from research.models.classifiers.resnet import ImageNetResNetConfig
+from research.models.classifiers.vit import ViTConfig
+
+ClassifierConfig = ImageNetResNetConfig | ViTConfig | BertConfig
+
+__all__ = [
+    "BertConfig",
+    "ClassifierConfig",
+    "ImageClassifierConfig",
+    "ImageNetResNetConfig",
+    "ViTConfig",
+]

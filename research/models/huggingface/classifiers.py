@@ -1,0 +1,264 @@
+"""The published classifiers: their settings, and the names of their layers in the files."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from research.models.classifiers import (
+    BertConfig,
+    ClassifierConfig,
+    ImageNetResNetConfig,
+    ViTConfig,
+)
+from research.models.huggingface.settings import Settings
+from research.models.huggingface.weight_files import read_json
+
+TIMM_RESNETS = {
+    "resnet18": ((2, 2, 2, 2), False),
+    "resnet34": ((3, 4, 6, 3), False),
+    "resnet50": ((3, 4, 6, 3), True),
+    "resnet101": ((3, 4, 23, 3), True),
+    "resnet152": ((3, 8, 36, 3), True),
+}
+"""The blocks of each stage, and whether they are bottlenecks."""
+
+LAYER_PARTS = (
+    *("attention.query", "attention.key", "attention.value", "attention.output"),
+    *("attention_norm", "mlp.up", "mlp.down", "mlp_norm"),
+)
+VIT_PARTS = (
+    *(f"attention.attention.{name}" for name in ("query", "key", "value")),
+    *("attention.output.dense", "layernorm_before", "intermediate.dense", "output.dense"),
+    "layernorm_after",
+)
+BERT_PARTS = (
+    *(f"attention.self.{name}" for name in ("query", "key", "value")),
+    *("attention.output.dense", "attention.output.LayerNorm", "intermediate.dense"),
+    *("output.dense", "output.LayerNorm"),
+)
+DISTILBERT_PARTS = (
+    *(f"attention.{name}_lin" for name in ("q", "k", "v", "out")),
+    *("sa_layer_norm", "ffn.lin1", "ffn.lin2", "output_layer_norm"),
+)
+
+
+class Classifier(NamedTuple):
+    """The description of a published classifier."""
+
+    config: ClassifierConfig
+    names: dict[str, str]
+    """Names in the files by the paths of our layers and single parameters. A path that ends with
+    `.statistics` names the BatchNorm after a convolution."""
+    architecture: str | None
+    """Class of `transformers` that reads an export (None: the model is one of `timm`)."""
+
+
+def read_classifier(folder: Path) -> Classifier | None:
+    """Returns the classifier in `folder`, or None for a model of another kind.
+
+    Raises UserError for settings that our modules do not support.
+    """
+    settings = Settings(read_json(folder / "config.json"), folder / "config.json")
+    kind = str(settings.get("model_type", "timm_wrapper" if settings.get("architecture") else ""))
+    if kind == "timm_wrapper":
+        return _timm_resnet(settings)
+    return CLASSIFIERS[kind](settings) if kind in CLASSIFIERS else None
+
+
+# Images -------------------------------------------------------------------------------------------
+
+
+def _timm_resnet(settings: Settings) -> Classifier:
+    depths, bottleneck = TIMM_RESNETS[settings.require("architecture", *TIMM_RESNETS)]
+    settings.require("model_args", None)
+    pixels = settings.inner("pretrained_cfg") or settings
+    config = ImageNetResNetConfig(
+        depths=depths,
+        widths=tuple((256 if bottleneck else 64) << stage for stage in range(4)),
+        bottleneck=bottleneck,
+        size=pixels.get("input_size", [224])[-1],
+        crop=pixels.number("crop_pct", 0.875),
+        interpolation=pixels.require("interpolation", "bicubic", "bilinear"),
+        mean=tuple(pixels.get("mean", ImageNetResNetConfig.mean)),
+        deviation=tuple(pixels.get("std", ImageNetResNetConfig.deviation)),
+    )
+
+    def layer(stage: int, block: int, number: int | None) -> tuple[str, str]:
+        name = f"layer{stage + 1}.{block}"
+        if number is None:
+            return f"{name}.downsample.0", f"{name}.downsample.1"
+        return f"{name}.conv{number + 1}", f"{name}.bn{number + 1}"
+
+    return Classifier(config, _resnet_names(config, ("conv1", "bn1"), layer, "fc"), None)
+
+
+def _resnet(settings: Settings) -> Classifier:
+    settings.require("hidden_act", "relu")
+    settings.require("downsample_in_first_stage", False)
+    settings.require("downsample_in_bottleneck", False)
+    config = ImageNetResNetConfig(
+        depths=tuple(settings.get("depths", (3, 4, 6, 3))),
+        widths=tuple(settings.get("hidden_sizes", (256, 512, 1024, 2048))),
+        stem_width=settings.positive_int("embedding_size", 64),
+        bottleneck=settings.require("layer_type", "bottleneck", "basic") == "bottleneck",
+        **_preprocessing(settings, 224, crop=0.875, resample=3),
+    )
+
+    def pair(name: str) -> tuple[str, str]:
+        return f"resnet.{name}.convolution", f"resnet.{name}.normalization"
+
+    def layer(stage: int, block: int, number: int | None) -> tuple[str, str]:
+        last = "shortcut" if number is None else f"layer.{number}"
+        return pair(f"encoder.stages.{stage}.layers.{block}.{last}")
+
+    names = _resnet_names(config, pair("embedder.embedder"), layer, "classifier.1")
+    return Classifier(config, names, "ResNetForImageClassification")
+
+
+def _resnet_names(
+    config: ImageNetResNetConfig,
+    stem: tuple[str, str],
+    layer: Callable[[int, int, int | None], tuple[str, str]],
+    head: str,
+) -> dict[str, str]:
+    """`stem` and `layer` give the names of a convolution and its BatchNorm (None: a shortcut)."""
+    pairs = {"stem": stem}
+    for stage, depth in enumerate(config.depths):
+        pairs[f"stages.{stage}.0.shortcut"] = layer(stage, 0, None)
+        for block in range(depth):
+            for number in range(3 if config.bottleneck else 2):
+                pairs[f"stages.{stage}.{block}.layers.{number}"] = layer(stage, block, number)
+    names = {"head": head}
+    for path, (convolution, norm) in pairs.items():
+        names |= {f"{path}.convolution": convolution, f"{path}.statistics": norm, path: norm}
+    return names
+
+
+def _vit(settings: Settings) -> Classifier:
+    settings.require("qkv_bias", True)
+    size, patch = settings.positive_int("image_size", 224), settings.positive_int("patch_size", 16)
+    pixels = _preprocessing(settings, size, crop=None, resample=2)
+    config = ViTConfig(patch=patch, grid=size // patch, **_encoder(settings, 0.0), **pixels)
+    names = {
+        "patches": "vit.embeddings.patch_embeddings.projection",
+        "class_token": "vit.embeddings.cls_token",
+        "positions": "vit.embeddings.position_embeddings",
+        "norm": "vit.layernorm",
+        "head": "classifier",
+        **_layer_names(config.layers, "vit.encoder.layer", VIT_PARTS),
+    }
+    return Classifier(config, names, "ViTForImageClassification")
+
+
+def _preprocessing(
+    settings: Settings, size: int, crop: float | None, resample: int
+) -> dict[str, Any]:
+    """Returns our settings for a `preprocessor_config.json`. The arguments are its defaults."""
+    settings.require("num_channels", 3)
+    path = settings.path.with_name("preprocessor_config.json")
+    pixels = Settings(read_json(path) if path.exists() else {}, path)
+    stated = pixels.get("size", size)
+    if isinstance(stated, dict):
+        stated = stated.get("shortest_edge", stated.get("height"))
+    size = Settings({"size": stated}, path).positive_int("size")
+    normalizes = pixels.get("do_normalize", True)
+    # The processor of ResNets stretches large images, and crops the others.
+    is_cropped = crop is not None and size < 384
+    return {
+        "size": size,
+        "crop": pixels.number("crop_pct", crop or 1) if is_cropped else None,
+        "interpolation": {2: "bilinear", 3: "bicubic"}[pixels.require("resample", resample, 2, 3)],
+        "mean": tuple(pixels.get("image_mean", [0.5] * 3) if normalizes else [0.0] * 3),
+        "deviation": tuple(pixels.get("image_std", [0.5] * 3) if normalizes else [1.0] * 3),
+    }
+
+
+# Texts --------------------------------------------------------------------------------------------
+
+
+def _bert(settings: Settings) -> Classifier:
+    settings.require("position_embedding_type", "absolute")
+    settings.require("is_decoder", False)
+    kind = settings.get("model_type")
+    family: Any = "bert" if kind == "bert" else "roberta"
+    config = BertConfig(
+        family=family,
+        vocabulary_size=settings.positive_int("vocab_size"),
+        positions=settings.positive_int("max_position_embeddings", 512),
+        segments=settings.positive_int("type_vocab_size", 2),
+        padding=settings.get("pad_token_id", 0 if kind == "bert" else 1),
+        **_encoder(settings, 0.1),
+    )
+    names = {
+        **_embedding_names(family),
+        "segments": f"{family}.embeddings.token_type_embeddings.weight",
+        "pooler": "bert.pooler.dense" if kind == "bert" else "classifier.dense",
+        "head": "classifier" if kind == "bert" else "classifier.out_proj",
+        **_layer_names(config.layers, f"{family}.encoder.layer", BERT_PARTS),
+    }
+    prefix = {"bert": "Bert", "roberta": "Roberta", "xlm-roberta": "XLMRoberta"}[kind]
+    return Classifier(config, names, f"{prefix}ForSequenceClassification")
+
+
+def _distilbert(settings: Settings) -> Classifier:
+    settings.require("activation", "gelu")
+    config = BertConfig(
+        family="distilbert",
+        layers=settings.positive_int("n_layers", 6),
+        width=settings.positive_int("dim", 768),
+        heads=settings.positive_int("n_heads", 12),
+        hidden=settings.positive_int("hidden_dim", 3072),
+        dropout=settings.number("dropout", 0.1),
+        attention_dropout=settings.number("attention_dropout", 0.1),
+        vocabulary_size=settings.positive_int("vocab_size"),
+        positions=settings.positive_int("max_position_embeddings", 512),
+        segments=0,
+        padding=settings.get("pad_token_id", 0),
+    )
+    names = {
+        **_embedding_names("distilbert"),
+        "pooler": "pre_classifier",
+        "head": "classifier",
+        **_layer_names(config.layers, "distilbert.transformer.layer", DISTILBERT_PARTS),
+    }
+    return Classifier(config, names, "DistilBertForSequenceClassification")
+
+
+def _embedding_names(family: str) -> dict[str, str]:
+    return {
+        "embedding": f"{family}.embeddings.word_embeddings.weight",
+        "positions": f"{family}.embeddings.position_embeddings.weight",
+        "norm": f"{family}.embeddings.LayerNorm",
+    }
+
+
+def _encoder(settings: Settings, dropout: float) -> dict[str, Any]:
+    settings.require("hidden_act", "gelu")
+    return {
+        "layers": settings.positive_int("num_hidden_layers", 12),
+        "width": settings.positive_int("hidden_size", 768),
+        "heads": settings.positive_int("num_attention_heads", 12),
+        "hidden": settings.positive_int("intermediate_size", 3072),
+        "epsilon": settings.number("layer_norm_eps", 1e-12),
+        "dropout": settings.number("hidden_dropout_prob", dropout),
+        "attention_dropout": settings.number("attention_probs_dropout_prob", dropout),
+    }
+
+
+def _layer_names(layers: int, prefix: str, parts: tuple[str, ...]) -> dict[str, str]:
+    return {
+        f"layers.{layer}.{ours}": f"{prefix}.{layer}.{theirs}"
+        for layer in range(layers)
+        for ours, theirs in zip(LAYER_PARTS, parts, strict=True)
+    }
+
+
+CLASSIFIERS: dict[str, Callable[[Settings], Classifier]] = {
+    "resnet": _resnet,
+    "vit": _vit,
+    "bert": _bert,
+    "roberta": _bert,
+    "xlm-roberta": _bert,
+    "distilbert": _distilbert,
+}
+"""Readers by the `model_type` of a `config.json`."""
