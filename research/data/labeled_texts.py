@@ -93,9 +93,13 @@ class LabeledTextConfig:
             specification=specification_of(train[0], len(classes) or None),
             unit="examples",
             tokenizer=None,  # the schema has it
-            digest=hashlib.sha256(b"".join(x.tobytes() for x in (tokens, labels, order))).hexdigest(),
+            digest=hashlib.sha256(
+                b"".join(x.tobytes() for x in (tokens, labels, order))
+            ).hexdigest(),
             labels=classes,
-            clients=None if owners is None else NaturalClients(tuple(names), *(owners[s] for s in splits)),
+            clients=None
+            if owners is None
+            else NaturalClients(tuple(names), *(owners[s] for s in splits)),
             couplings=(*schema.couplings(), SPLIT),
             schema=schema,
             dropped=(*dropped, *cut_sentence(lengths, self.context)),
