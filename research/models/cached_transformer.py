@@ -25,7 +25,9 @@ class CachedTransformer:
     token."""
 
     def __init__(self, model: Transformer):
-        self.model, self.config = model, model.config
+        self.model, self.config = nnx.clone(model), model.config
+        for table in (self.model.embedding, *([] if self.config.tied_head else [self.model.head])):
+            table.set_value(table.get_value().astype(self.config.dtype))  # not again for each token
         graph, stacked = nnx.split(stacked_block(model.blocks))
         stacked = jax.tree_util.tree_map_with_path(self._convert, stacked)
         leaves, structure = jax.tree.flatten(stacked)

@@ -29,6 +29,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.losses import BinaryCrossEntropy, Loss
 from research.models.modes import in_mode
+from research.models.packing import inputs_of
 from research.parallel.layout import num_parts
 from research.parallel.process_0 import to_host
 from research.parallel.saying import warn
@@ -158,7 +159,13 @@ class TrainedModel:
         self._mesh, self._state, self._schema = mesh, state, schema
         with jax.set_mesh(self._mesh):
             self._parts = num_parts("batch")
-        self._call = functions.jit(lambda state, inputs: functions.model(state)(inputs))
+
+        def call(state: Any, batch: Any) -> Any:
+            model = functions.model(state)
+            return model(inputs_of(getattr(model, "module", model), batch))
+
+        self._call = functions.jit(lambda state, inputs: call(state, {"inputs": inputs}))
+        self._call_packed = functions.jit(call)
 
     @classmethod
     def of(cls, loaded: LoadedRun, schema: Callable[[], Schema]) -> "TrainedModel":
@@ -173,6 +180,9 @@ class TrainedModel:
         inputs.
         """
         if isinstance(inputs, Mapping) and "inputs" in inputs:
+            if "documents" in inputs:
+                batch = {name: inputs[name] for name in ("inputs", "documents")}
+                return self._apply(self._call_packed, batch)
             inputs = inputs["inputs"]
         return self._apply(self._call, inputs)
 

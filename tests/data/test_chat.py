@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from research import SGD, TransformerConfig
+from research import SGD, TransformerConfig, load
 from research.algorithms import FedAvg
 from research.data import load_data
 from research.data.chat import IGNORED, ChatConfig
@@ -181,6 +181,11 @@ def test_packing_does_not_change_the_loss(config: ChatConfig, tmp_path: Path) ->
             )
         )
         losses.append(evaluate(folder)["loss"])
+        if pack:  # the second conversation of a sequence does not depend on the first one
+            rows = load_data(data).train.rows(np.array([0, 0]))
+            rows["inputs"][0, :5] = 7
+            logits = load(folder).model(rows)[:, rows["documents"][0] == 1]
+            np.testing.assert_allclose(logits[0], logits[1], atol=1e-5)
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)  # float32 sums in another order
 
 
