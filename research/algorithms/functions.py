@@ -43,6 +43,8 @@ class Functions:
     """Sharding of every array of the state."""
     abstract_state: Any
     """Shapes and shardings of the state."""
+    evaluates_average: bool = True
+    """Whether evaluations use the moving average of the weights, if the optimizer keeps one."""
     copies: int | None = None
     """Size of the leading axis of the state's parameters, if it has several models."""
 

@@ -289,7 +289,7 @@ class Learner:
         in_order = out_of_rounds(self.trained(state), self._rounds, self._blocks)
         return self.structure.in_own_types(in_order)
 
-    def trained(self, state: TrainState) -> Tree:
+    def trained(self, state: Any) -> Tree:
         """Returns the parameters to evaluate. They differ from those in `state` for schedule-free
         optimizers and for moving averages."""
         return trained_parameters(state.parameters, state.optimizer)

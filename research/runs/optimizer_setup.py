@@ -39,7 +39,7 @@ def build_training(algorithm: Algorithm, setup: Setup) -> Training:
         if optimizer.skip_non_finite or optimizer.average_decay is not None:
             raise UserError(
                 f"--algorithm.{name.replace('_', '-')} can neither skip batches nor average the "
-                "weights: leave out its skip-non-finite and average-decay"
+                "weights: leave out its skip-non-finite, and use --optimizer.average-decay"
             )
     if others:
         algorithm = replace(algorithm, **{name: fitted(value) for name, value in others.items()})
@@ -98,7 +98,8 @@ def _check_skipping(algorithm: Algorithm, training: Training) -> None:
 def _check_average(algorithm: Algorithm, training: Training) -> None:
     if training.setup.optimizer.average_decay is None:
         return
-    if algorithm.uses_replicas or not averages_in(training.functions.abstract_state):
+    functions = training.functions
+    if not (functions.evaluates_average and averages_in(functions.abstract_state)):
         raise UserError(
             f"--optimizer.average-decay does not work with --algorithm {option_name(algorithm)}, "
             "which does not evaluate the weights of one optimizer: leave it out, or use "

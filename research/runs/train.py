@@ -11,6 +11,7 @@ from pathlib import Path
 
 from research.data import DataConfig
 from research.experiment import Experiment
+from research.learner.findings import check_flags
 from research.parallel import outages
 from research.parallel.hosts import check_hosts
 from research.parallel.lifeline import ORPHAN_SECONDS
@@ -141,6 +142,7 @@ def _prepare_or_clean_up(
         with spinner("reading data"):
             run_setup = prepare(experiment)
         Criterion.of(experiment.run.keep_best)  # raises UserError before the folder is a run
+        check_flags(run_setup.training.functions.single)
         run_setup = _with_schedule(run_setup)
         _ = run_setup.training.batches  # raises UserError if the data is too small
         if (place := run_setup.experiment.run.initialize_from) is not None:

@@ -8,6 +8,7 @@ from flax import nnx
 
 from research.algorithms import Functions
 from research.algorithms.ensembles.ensemble_functions import ACTIVE, EnsembleFunctions
+from research.learner.stack import replica_at
 from research.parallel.process_0 import to_host
 
 
@@ -21,8 +22,7 @@ def trained_modules(functions: Functions, state: Any) -> list[nnx.Module]:
             shared, members = functions._split(state)
             modules = []
             for number in np.flatnonzero(to_host(members.frozen_at) == ACTIVE).tolist():
-                member = members._replace(optimizer=())
-                member = jax.tree.map(lambda leaf, number=number: leaf[number], member)
+                member = replica_at(members, number)
                 modules.append(functions.single.module(*functions._model_of(shared, member)))
         else:
             model = functions.model(state)

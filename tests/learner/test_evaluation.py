@@ -5,6 +5,7 @@ from dataclasses import replace
 import jax
 import numpy as np
 import pytest
+from flax import nnx
 
 from research import SGD, MeshConfig, TransformerConfig
 from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, FedAvg, Synchronous
@@ -55,3 +56,22 @@ def test_a_limit_counts_whole_batches(fit):
     run = fit(MODEL, TOKENS, batch=8, steps=0, optimizer=SGD(microbatches=4))
     batches = list(run.training.evaluation_batches(run.setup.data.validation, limit=2))
     assert [len(batch["inputs"]) for batch in batches] == [2] * 8
+
+
+@pytest.mark.parametrize("family", ["replicated", "federated", "ensemble"])
+def test_a_family_predicts_with_the_moving_average_of_its_weights(family, fit):
+    inputs = np.random.default_rng(0).normal(size=(16, 2)).astype(np.float32)
+    optimizer = SGD(learning_rate=0.1, schedule="constant", average_decay=0.5)
+    first, second = (
+        fit(
+            lambda rngs: nnx.Linear(2, 2, use_bias=False, rngs=rngs),
+            (inputs, inputs),
+            steps=steps,
+            algorithm=FAMILIES[family],
+            optimizer=optimizer,
+        )
+        for steps in (1, 2)
+    )
+    average = (0.5 * first.parameters["kernel"] + second.parameters["kernel"]) / 1.5
+    errors = inputs @ average.reshape(-1, 2, 2).mean(axis=0) - inputs
+    assert second.evaluate()["loss"] == pytest.approx(np.mean(errors**2), rel=1e-5)

@@ -14,6 +14,7 @@ from research.errors import UserError
 from research.learner.findings import check_flags, findings
 from research.models.any_module import forward
 from research.models.modes import with_modes
+from tests.learner.conftest import Built
 
 X = np.random.default_rng(0).normal(size=(32, 4)).astype(np.float32)
 ROWS = X, (X[:, 0] > 0).astype(int)
@@ -69,9 +70,10 @@ class Unusual(nnx.Module):
 
 
 def test_an_unknown_flag_is_refused_if_it_switches_dropout(fit, tmp_path):
-    experiment = fit(Unusual, ROWS, steps=0)
     with pytest.raises(UserError, match=r"`fitting` of Unusual.__call__ .* research.with_modes"):
-        check_flags(experiment.learner)
+        run = research.RunConfig(directory=str(tmp_path / "run"))
+        research.train(research.Experiment(Built(Unusual), research.ArraysConfig(ROWS), run=run))
+    assert not (tmp_path / "run").exists()
 
     def stated(rngs):
         return research.with_modes(Unusual(rngs), {"fitting": True}, {"fitting": False})

@@ -62,6 +62,8 @@ class LocalStepFunctions(ServerFunctions):
     of each step. Evaluation, sampling and export use the server's parameters.
     """
 
+    evaluates_average = False  # only workers have an optimizer
+
     def __init__(
         self,
         single: Learner,

@@ -181,7 +181,7 @@ class BatchEnsembleFunctions(EnsembleFunctions):
     def _step(
         self, state: BatchEnsembleState, batch: Batch
     ) -> tuple[BatchEnsembleState, StepMetrics]:
-        shared, members = self._split(state)
+        shared, members = self._parts(state.parameters, state.buffers)
 
         def on_device(step: jax.Array, shared: Tree, *members: Tree) -> Any:
             def gradients(number: jax.Array, member: Member, batch: Batch) -> Any:
@@ -222,9 +222,12 @@ class BatchEnsembleFunctions(EnsembleFunctions):
     # The common interface -------------------------------------------------------------------------
 
     def _split(self, state: BatchEnsembleState) -> tuple[Tree, Member]:
-        parameters = {part: state.parameters[part] for part in (ROWS, COLUMNS, VECTORS)}
+        return self._parts(self.single.trained(state), state.buffers)
+
+    def _parts(self, parameters: Tree, buffers: Tree) -> tuple[Tree, Member]:
+        own = {part: parameters[part] for part in (ROWS, COLUMNS, VECTORS)}
         frozen_at = jnp.full((self.count,), ACTIVE, jnp.int32)
-        return state.parameters[SHARED], Member(parameters, state.buffers, (), frozen_at)
+        return parameters[SHARED], Member(own, buffers, (), frozen_at)
 
     def _model_of(self, shared: Tree, member: Member) -> tuple[Tree, Tree]:
         return merge_parameters({SHARED: shared, **member.parameters}), member.buffers

@@ -98,7 +98,8 @@ class EnsembleFunctions(Functions):
 
     def _split(self, state: Any) -> tuple[Tree, Member]:
         """Returns the arrays that all members share, and the members [members, ...]."""
-        return (), state.members
+        members = state.members
+        return (), members._replace(parameters=self.single.trained(members), optimizer=())
 
     def _model_of(self, shared: Tree, member: Member) -> tuple[Tree, Tree]:
         """Returns the parameters and buffers of a member's model."""

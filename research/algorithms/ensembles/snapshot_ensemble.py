@@ -99,6 +99,8 @@ class SnapshotEnsembleFunctions(EnsembleFunctions):
     `single` has the functions of one model with the learning rate of `cyclic_learning_rate`.
     """
 
+    evaluates_average = False  # a member is the end of a cycle
+
     def __init__(self, single: Learner, count: int, combination: Combination, steps: int):
         super().__init__(single, count, combination)
         self._steps_per_cycle = steps_per_cycle(steps, count)

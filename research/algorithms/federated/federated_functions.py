@@ -12,6 +12,7 @@ updates side by side, there is an all-gather of the updates instead. If clients 
 sent to the device that computes the client, and back.
 """
 
+from dataclasses import replace
 from typing import Any
 
 import jax
@@ -79,7 +80,9 @@ class FederatedFunctions(Functions):
             if update_attack := algorithm.attack.update_attack():
                 attack = [update_attack.stage(byzantine)]
         self.aggregation = Aggregation(algorithm.stages(attack, num_clients), setup.seed)
-        local = setup.optimizer
+        # Clients forget their optimizer after each round, so the server keeps the moving average.
+        local = replace(setup.optimizer, average_decay=None)
+        server = replace(algorithm.server_optimizer, average_decay=setup.optimizer.average_decay)
         self.population = Population(num_clients, cohort, self._min_clients())
         self.copies = algorithm.num_server_models()
         self.round = Round(
@@ -93,7 +96,7 @@ class FederatedFunctions(Functions):
             ),
             algorithm.clients_side_by_side(self.models_per_device),
             self.aggregation,
-            algorithm.server_optimizer.build(setup.steps),
+            server.build(setup.steps),
             self.population,
             byzantine,
             len(data.train_clients.indexes) if isinstance(data, FederatedDataset) else None,
@@ -229,8 +232,9 @@ class FederatedFunctions(Functions):
         )
 
     def _one_model(self, state: FederatedState) -> Any:
-        """Returns the state with one model: the mean, if the server has several."""
-        if self.algorithm.num_server_models() is None:
+        """Returns the state with the model to evaluate: the mean, if the server has several."""
+        state = state._replace(parameters=self.single.trained(state), optimizer=())
+        if self.copies is None:
             return state
         mean = jax.tree.map(lambda models: jnp.mean(models, axis=0), state.parameters)
         return state._replace(parameters=mean)

@@ -236,7 +236,7 @@ class ReplicatedFunctions(Functions):
         def average(leaf: jax.Array) -> jax.Array:
             return jnp.mean(leaf, axis=0).astype(leaf.dtype)
 
-        parameters, buffers, *_ = state.replicas
+        parameters, buffers = self.single.trained(state), state.replicas.buffers
         buffers = self.single.with_statistics(
             replica_at(buffers, 0), lambda _, stacked: average(stacked), buffers
         )

@@ -51,6 +51,7 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
         )
     for option, value in {
         "--adapter": experiment.adapter,
+        "--optimizer.average-decay": getattr(experiment.optimizer, "average_decay", None),
         "--distillation": experiment.distillation,
         "callbacks": experiment.callbacks,
     }.items():

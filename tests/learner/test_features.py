@@ -1,0 +1,175 @@
+"""Every feature of the learner reaches every family, or is refused. Programs are only traced."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+from jax.interpreters.partial_eval import dce_jaxpr
+
+from research import SGD, ArraysConfig, CrossEntropy, MeshConfig, MLPConfig, algorithms
+from research.data import IID, load_data
+from research.errors import UserError
+from research.learner import program
+from research.models.lora import AdaptedModel, LoRA
+from research.optimizers.average import averages_in
+from research.runs.optimizer_setup import build_training
+from tests.laws.algorithms import ROWS as ALGORITHMS
+
+FAMILIES = {
+    "synchronous": algorithms.Synchronous(),
+    "replicas": algorithms.DiLoCo(replicas=2),
+    "backup workers": algorithms.BackupWorkers(),
+    "servers of gradients": algorithms.AsyncSGD(),
+    "servers of local steps": algorithms.AsyncEASGD(),
+    "federated": algorithms.FedAvg(IID(num_clients=2), clients_per_round=2),
+    "private": algorithms.DPSGD(noise_multiplier=2.0),
+    "deep ensemble": algorithms.DeepEnsemble(members=2),
+    "batch ensemble": algorithms.BatchEnsemble(members=2),
+    "snapshot ensemble": algorithms.SnapshotEnsemble(members=2),
+}
+MODEL = MLPConfig(widths=(4,))
+ROWS = {"inputs": np.zeros((400, 3)), "targets": np.arange(400) % 2, "weights": np.ones(400)}
+DATA = load_data(ArraysConfig(ROWS, ROWS))
+MESH = MeshConfig().build(jax.devices()[:1])
+
+
+@dataclass(frozen=True)
+class Watched(CrossEntropy):
+    """Records the number of examples that a model sees at once."""
+
+    sizes: list = field(default_factory=list, hash=False)
+
+    def terms(self, outputs, targets, batch):
+        self.sizes.append(len(outputs))
+        return super().terms(outputs, targets, batch)
+
+
+def build(algorithm, model=MODEL, loss=None, batch=12, **settings):
+    optimizer = SGD(**settings)
+    algorithm.check(MeshConfig(), optimizer, batch)
+    data = algorithm.prepare_data(DATA, 0)
+    setup = algorithms.Setup(model, data, optimizer, MESH, 10, batch, loss=loss or CrossEntropy())
+    return build_training(algorithm.resolve(setup), setup)
+
+
+def used_by(function, *arguments):
+    """Returns whether the results of a function depend on each array of its arguments."""
+    with jax.set_mesh(MESH):
+        jaxpr = jax.make_jaxpr(function)(*arguments).jaxpr
+    used = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[1]
+    return jax.tree.unflatten(jax.tree.structure(arguments), used)
+
+
+def draws_weights(training, weights):
+    """Returns whether random weights are a part of the initial state."""
+    with jax.set_mesh(MESH):
+        return "erf_inv" in training.functions.init.lower(weights).as_text()
+
+
+def pretrained_start(algorithm, batch=12):
+    training = build(algorithm, batch=batch)
+    assert draws_weights(training, None)
+    assert not draws_weights(training, training.functions.single.abstract_state.parameters)
+
+
+def lora(algorithm):
+    training = build(algorithm, AdaptedModel(MODEL, LoRA(rank=2)))
+    frozen = training.functions.single.frozen
+    frozen.read = lambda: pytest.fail("the base weights would be constants of the program")
+    with jax.set_mesh(MESH):
+        (weights, state, _), _ = training.lower().args_info
+    assert jax.tree.structure(weights) == jax.tree.structure(frozen.abstract)
+    assert not any("kernel" in str(path) for path, _ in jax.tree.leaves_with_path(state))
+
+
+def microbatches(algorithm):
+    sizes = []
+    for count in (1, 3):
+        training = build(algorithm, loss=(loss := Watched()), microbatches=count)
+        with jax.set_mesh(MESH):
+            training.functions.step.eval_shape(
+                training.functions.abstract_state, training.abstract_batch()
+            )
+        sizes.append(max(loss.sizes))
+    assert sizes[0] == 3 * sizes[1]
+
+
+def example_weights(algorithm):
+    training = build(algorithm)
+    functions, batch = training.functions, training.abstract_batch()
+    assert used_by(functions.step, functions.abstract_state, batch)[1]["weights"]
+
+
+def moving_average(algorithm):
+    training = build(algorithm, average_decay=0.9)
+    functions = training.functions
+    used, _ = used_by(functions.evaluate, functions.abstract_state, DATA.specification.batch(12))
+    (found,) = averages_in(used)
+    assert all(jax.tree.leaves(found.average)) and not any(jax.tree.leaves(used.parameters))
+
+
+def skipping(algorithm):
+    with jax.set_mesh(MESH):
+        texts = [build(algorithm, skip_non_finite=on).lower().as_text() for on in (False, True)]
+    assert texts[1].count("is_finite") > texts[0].count("is_finite")
+
+
+FEATURES = {
+    "pretrained start": pretrained_start,
+    "LoRA": lora,
+    "microbatches": microbatches,
+    "example weights": example_weights,
+    "moving average": moving_average,
+    "skipping bad batches": skipping,
+}
+REFUSED = {
+    ("batch ensemble", "LoRA"): "no",
+    ("private", "microbatches"): "its own option",
+    ("servers of local steps", "moving average"): "no",
+    ("snapshot ensemble", "moving average"): "no",
+    ("replicas", "skipping bad batches"): "drops the replica",
+    ("federated", "skipping bad batches"): "drops the client",
+    ("private", "skipping bad batches"): "drops the example",
+    ("deep ensemble", "skipping bad batches"): "freezes the member",
+    **{
+        (family, "skipping bad batches"): "no"
+        for family in FAMILIES
+        if family.startswith(("servers", "backup", "batch", "snapshot"))
+    },
+}
+"""What the documentation says in place of yes."""
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_family_has_a_feature_or_refuses_it(family, feature):
+    if (family, feature) in REFUSED:
+        with pytest.raises(UserError):
+            FEATURES[feature](FAMILIES[family])
+    else:
+        FEATURES[feature](FAMILIES[family])
+
+
+def test_the_documentation_has_this_table():
+    rows = [["family", *FEATURES], ["---"] * (1 + len(FEATURES))]
+    rows += [[name, *(REFUSED.get((name, each), "yes") for each in FEATURES)] for name in FAMILIES]
+    table = "\n".join(f"| {' | '.join(row)} |" for row in rows)
+    assert table in (Path(__file__).parents[2] / "docs/optimizers.md").read_text(), table
+
+
+@pytest.mark.parametrize(
+    "name", {type(row.algorithm): name for name, row in ALGORITHMS.items()}.values()
+)
+def test_every_algorithm_starts_from_pretrained_weights(name):
+    row = ALGORITHMS[name]
+    pretrained_start(row.with_models(4), batch=16)
+
+
+def test_a_program_gets_the_options_of_its_devices_unless_it_is_a_part_of_another(monkeypatch):
+    monkeypatch.setattr(program, "compiler_options", lambda deterministic: {"no_such": True})
+    double = program.Compiler().jit(lambda x: 2 * x)
+    assert jax.jit(double)(1.0) == 2
+    with pytest.raises(jax.errors.JaxRuntimeError, match="no_such"):
+        double(1.0)
