@@ -1,6 +1,7 @@
 """Prints what a run has inferred about its model, its loss and its optimizer."""
 
 from research.learner.findings import findings
+from research.optimizers import describe_groups
 from research.parallel.sharding_summary import describe_sharding
 from research.runs.setup import RunSetup
 from research.runs.summary import print_facts, print_schema
@@ -10,7 +11,8 @@ def print_inferred(run_setup: RunSetup) -> None:
     """Prints a line for each fact that no setting states."""
     print_schema(run_setup.data)
     learner = run_setup.training.functions.single
-    facts = findings(learner)
-    if sharding := describe_sharding(learner.abstract_state.parameters):
-        facts["sharding"] = sharding
-    print_facts(**facts)
+    facts = findings(learner) | {
+        "optimizer": describe_groups(run_setup.training.setup.optimizer),
+        "sharding": describe_sharding(learner.abstract_state.parameters),
+    }
+    print_facts(**{name: fact for name, fact in facts.items() if fact})

@@ -5,8 +5,10 @@ from dataclasses import replace
 import jax
 
 from research.data import load_data
+from research.data.labels import check_splits
 from research.data.schema.stated import without_schema_file
 from research.experiment import ChatConfig, Experiment, TransformerConfig
+from research.losses import CrossEntropy
 from research.parallel.saying import warn_once
 from research.paths import with_absolute_paths
 from research.privacy.keys import RunSecret
@@ -39,8 +41,12 @@ def prepare(
     experiment = with_private_schema(experiment, secret)
     data = label_data(load_data(experiment.data), experiment.distillation, secret.labels)
     experiment = with_model_for_data(experiment, data)
-    data = experiment.algorithm.prepare_data(data, experiment.run.seed)
-    return RunSetup(experiment, mesh, data, secret)
+    prepared = experiment.algorithm.prepare_data(data, experiment.run.seed)
+    run_setup = RunSetup(experiment, mesh, prepared, secret)
+    loss = run_setup.training.setup.loss
+    if isinstance(loss, CrossEntropy) and data.specification.predicts_classes:
+        check_splits(data, loss.ignore)
+    return run_setup
 
 
 def _without_separator(experiment: Experiment) -> Experiment:

@@ -9,7 +9,6 @@ import jax
 
 from research.cost.collectives import collectives, summary
 from research.errors import BudgetReached, Preempted
-from research.optimizers import describe_groups
 from research.parallel.mesh import describe
 from research.parallel.processes import (
     broadcast_from_process_0,
@@ -250,8 +249,6 @@ def _print_introduction(run_setup: RunSetup) -> None:
         devices=devices,
     )
     print_inferred(run_setup)
-    if groups := describe_groups(run_setup.training.setup.optimizer):
-        print_facts(optimizer=groups)
     if details := run_setup.training.summary():
         log(details)
 
