@@ -175,6 +175,7 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
         help="a folder for transformers, or safetensors and a function of jax.export (auto: the "
         "first one for transformers)",
     )
+    add_step(parser)
     target, options, fields = connected_target(command, parser, rest)
     from research.runs.export import export
     from research.runs.saved import trusting
@@ -182,7 +183,7 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
     if fields:
         raise UserError(f"unknown option {fields[0]} (see research export --help)")
     with trusting(options.trust):
-        export(target, options.to, options.only_adapter, options.format)
+        export(target, options.to, options.only_adapter, options.format, options.step)
     return 0
 
 

@@ -13,6 +13,7 @@ from research.models.huggingface.classifier_weights import export_classifier
 from research.parallel.process_0 import on_process_0, to_host
 from research.parallel.processes import is_first
 from research.parallel.saying import log
+from research.runs.chosen_step import Step
 from research.runs.export_function import export_function
 from research.runs.export_transformer import export_transformer
 from research.runs.load import TrainedModel
@@ -27,7 +28,11 @@ Format = Literal["auto", "huggingface", "jax"]
 
 @with_own_source
 def export(
-    path: Path | str, destination: Path | str, only_adapter: bool = False, format: Format = "auto"
+    path: Path | str,
+    destination: Path | str,
+    only_adapter: bool = False,
+    format: Format = "auto",
+    step: Step = None,
 ) -> Path:
     """Writes the model of a run and its schema into the folder `destination`.
 
@@ -35,12 +40,14 @@ def export(
     serialized function. auto chooses the first one for transformers and pretrained models. With
     `only_adapter`, it writes a LoRA adapter for `peft`, without the published model. With several
     processes, all must call this, and process 0 writes.
+
+    `step` chooses a checkpoint: its step, or "best" (None: the newest).
     """
     destination = Path(destination)
     folder = RunFolder.existing(path)
     if destination.exists() and not destination.is_dir():
         raise UserError(f"--to {destination} is a file: give a folder")
-    loaded = LoadedRun(folder)
+    loaded = LoadedRun(folder, step=step)
     is_pretrained = loaded.experiment.run.initialize_from is not None
     is_known = is_pretrained or isinstance(loaded.experiment.model, TransformerConfig)
     if only_adapter or format == "huggingface" or (format == "auto" and is_known):

@@ -22,6 +22,7 @@ from research.parallel.host_memory import keep_freed_memory
 from research.parallel.sharding import ShardingConfig
 from research.paths import source_files
 from research.privacy.keys import RunSecret, StepKeys
+from research.runs.optimizer_setup import build_training
 from research.runs.published_weights import frozen_weights
 from research.training import RunConfig
 from research.user_code.source import source_of
@@ -78,7 +79,7 @@ class RunSetup:
         )
         algorithm = experiment.algorithm.resolve(setup)
         self.experiment = replace(experiment, algorithm=algorithm)
-        self.training: Training = algorithm.build(setup)
+        self.training: Training = build_training(algorithm, setup)
         # A resumed private run repeats its noise. Two different sums with the same noise would
         # reveal their difference.
         self.training.deterministic = experiment.run.deterministic or self.needs_secret
