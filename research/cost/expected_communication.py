@@ -39,7 +39,6 @@ from research.cost.expected_matrices import expected_of_matrices
 from research.cost.step import Passes, Step, passes_of
 from research.models import TransformerConfig
 from research.models.dispatch import capacity_of
-from research.models.model import LAYERS
 from research.parallel.layout import axes_of_spec
 
 
@@ -72,7 +71,7 @@ def _parameters(step: Step, passes: Passes) -> Iterator[Expected]:
     for path, leaf in jax.tree_util.tree_leaves_with_path(step.single.abstract_state.parameters):
         split = axes_of_spec(leaf.sharding.spec)
         size = leaf.size // math.prod(step.mesh[axis] for axis in split)  # on one device
-        is_layer = path[0].key == LAYERS
+        is_layer = step.is_of_layers(path)
         is_embedding, is_head = path[0].key == "embedding", _computes_logits(step, path)
         # Number of times that the gradient is computed; of layers, which are stacked in one array,
         # the average.

@@ -88,7 +88,7 @@ class Inspection:
     placed: tuple[ParameterSharding, ...]
     traffic: tuple[Traffic, ...]
     pipeline: Pipeline | None
-    attention: str | None  # its kernel, cudnn or xla; None for models other than transformers
+    attention: str | None  # its kernel, cudnn or xla; None if that of a user's model is not cudnn
     unit: str  # tokens or examples
     flops: float  # per unit, of the program's matrix products on all devices
     model_flops: float | None  # per unit, by the formula 6 N + 12 layers · width · context
@@ -233,23 +233,26 @@ def compiled_ticks(found: list[Collective], step: Step) -> int:
     """Returns the number of ticks in which the program sends activations or their gradients to
     another stage. These are permutes of that size in loops, or in the short phases of 1f1b."""
     is_mixed = step.pipeline.build(step.mesh["stage"], step.microbatches).name == "1f1b"
-    return sum(
-        each.calls
+    permutes = [
+        each
         for each in found
-        if each.kind == "collective-permute"
-        and each.axes == ("stage",)
-        and each.payload == step.activation
+        if (each.kind, each.axes) == ("collective-permute", ("stage",))
         and (each.calls > 1 or is_mixed)
-    )
+    ]
+    if isinstance(step.model, TransformerConfig):
+        activation = step.activation
+    else:  # the parts for the loss are smaller
+        activation = max((each.payload for each in permutes), default=0)
+    return sum(each.calls for each in permutes if each.payload == activation)
 
 
 # Arithmetic --------------------------------------------------------------------------------------
 
 
 def _attention(program: Program, step: Step) -> str | None:
-    if not isinstance(step.model, TransformerConfig):
-        return None
-    return "cudnn" if any(is_attention(visit.instruction) for visit in program.visits()) else "xla"
+    if any(is_attention(visit.instruction) for visit in program.visits()):
+        return "cudnn"
+    return "xla" if isinstance(step.model, TransformerConfig) else None
 
 
 def _model_flops(step: Step) -> float | None:

@@ -2,14 +2,17 @@
 
 import math
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import jax.numpy as jnp
+from flax import nnx
 
 from research.algorithms import Functions
 from research.learner import Learner
+from research.models.blocks import Settings, find_blocks, settings_of
 from research.models.model import LAYERS
-from research.parallel.layout import LAYOUT, axes_of_spec
+from research.parallel.layout import LAYOUT, axes_of_spec, path_text
 from research.parallel.schedules import PipelineConfig
 
 
@@ -100,7 +103,19 @@ class Step:
     @property
     def recomputes(self) -> bool:
         """Whether the backward pass of a layer repeats its forward pass."""
-        return bool(self.model.remat == "full")
+        return getattr(self.blocks or self.model, "remat", None) == "full"
+
+    @cached_property
+    def blocks(self) -> Settings | None:
+        """The settings of the `Blocks` that a pipeline would split, if the model has any."""
+        structure = self.single.structure
+        states = structure.parameters, structure.buffers, structure.frozen
+        found = find_blocks(structure.merge(*map(nnx.to_pure_dict, states)))
+        return next((each for each in map(settings_of, found.values()) if each.is_staged), None)
+
+    def is_of_layers(self, path: tuple[Any, ...]) -> bool:
+        """Returns whether the parameter at `path` belongs to the stacked layers."""
+        return path_text(path).startswith(f"{self.blocks.name if self.blocks else LAYERS}.")
 
     def is_split(self, name: str, axis: str = "tensor") -> bool:
         """Returns whether the layers' parameter `name`, such as `attention/query`, is split over
@@ -131,7 +146,7 @@ class Passes:
 def passes_of(step: Step) -> Passes:
     """Returns how often each part runs, from the loops over microbatches and pipeline ticks."""
     stages, count = step.mesh["stage"], step.microbatches
-    layers = getattr(step.model, "layers", 1)
+    layers = step.blocks.layers if step.blocks else getattr(step.model, "layers", stages)
     if stages == 1:
         times = count * layers
         return Passes(times, times, 2 * times, layers, count, count, 1, 1)  # outside of loops

@@ -55,7 +55,8 @@ class Blocks(nnx.Module):
 
     Args:
         blocks: the blocks, or one module whose arrays are [layers, ...] already, from `nnx.vmap`.
-        remat: what the backward pass computes again, as in `--model.remat`.
+        remat: what the backward pass computes again, as in `--model.remat`. `auto` is `dots` on
+            accelerators, which compute a norm faster than they read its result, and `none` on CPUs.
         unroll: blocks in each iteration of the loop. More may be faster, but compile longer.
         dtype: type in which `fsdp` sends the matrices (None: their own type).
         split_loss: how pipeline stages share the work after the last block. `examples` is always
@@ -72,13 +73,13 @@ class Blocks(nnx.Module):
         self,
         blocks: Iterable[nnx.Module] | nnx.Module,
         *,
-        remat: Literal["none", "full", "dots", "dots_without_batch", "attention"] = "none",
+        remat: Literal["auto", "none", "full", "dots", "dots_without_batch", "attention"] = "auto",
         unroll: int = 1,
         dtype: Any = None,
         split_loss: Literal["examples", "tokens"] = "examples",
         name: str = "blocks",
     ):
-        _check_choice("remat", remat, ("none", *REMAT_POLICIES, "attention"))
+        _check_choice("remat", remat, ("auto", "none", *REMAT_POLICIES, "attention"))
         _check_choice("split_loss", split_loss, ("examples", "tokens"))
         if isinstance(blocks, nnx.Sequential):
             blocks = blocks.layers
@@ -201,16 +202,17 @@ def run_blocks(
         changed = {path: after[path] for path in before if after.get(path) is not before[path]}
         return jax.tree.map(_split_as_activations, y), (extras, changed)
 
+    remat = settings.remat
+    if remat == "auto":
+        remat = "none" if platform() == "cpu" else "dots"
     # Without a loop, XLA for CPUs undoes recomputation.
-    keeps_loop = platform() == "cpu" and settings.remat != "none"
+    keeps_loop = platform() == "cpu" and remat != "none"
     unroll = 1 if keeps_loop else min(settings.unroll, count)
-    if settings.remat in REMAT_POLICIES:
+    if remat in REMAT_POLICIES:
         # Without a loop between the two passes, XLA would reuse what should be recomputed.
         is_in_own_loop = count == 1 < settings.layers and current_interception() is None
         has_no_loop = 2 * unroll > count > 1 or is_in_own_loop
-        layer = jax.checkpoint(
-            layer, policy=REMAT_POLICIES[settings.remat], prevent_cse=has_no_loop
-        )
+        layer = jax.checkpoint(layer, policy=REMAT_POLICIES[remat], prevent_cse=has_no_loop)
     else:
         layer = gather_again_in_backward(layer)
     variables = (*jax.tree.map(part, (parameters, others)), first + jnp.arange(count))

@@ -7,6 +7,8 @@ from flax import nnx
 
 from research.layers import Blocks, SelfAttention
 
+COLUMNS, ROWS = {"out_sharding": (None, "tensor")}, {"out_sharding": ("tensor", None)}
+
 
 class Block(nnx.Module):
     def __init__(self, config, rngs):
@@ -14,10 +16,8 @@ class Block(nnx.Module):
         self.norm1 = nnx.LayerNorm(width, dtype=dtype, rngs=rngs)
         self.attention = SelfAttention(width, heads, use_bias=True, dtype=dtype, rngs=rngs)
         self.norm2 = nnx.LayerNorm(width, dtype=dtype, rngs=rngs)
-        columns = nnx.with_partitioning(nnx.initializers.lecun_normal(), (None, "tensor"))
-        rows = nnx.with_partitioning(nnx.initializers.lecun_normal(), ("tensor", None))
-        self.up = nnx.Linear(width, 4 * width, kernel_init=columns, dtype=dtype, rngs=rngs)
-        self.down = nnx.Linear(4 * width, width, kernel_init=rows, dtype=dtype, rngs=rngs)
+        self.up = nnx.Linear(width, 4 * width, kernel_metadata=COLUMNS, dtype=dtype, rngs=rngs)
+        self.down = nnx.Linear(4 * width, width, kernel_metadata=ROWS, dtype=dtype, rngs=rngs)
         self.dropout = nnx.Dropout(config.dropout, rngs=rngs)
 
     def __call__(self, x, mask):
@@ -28,7 +28,7 @@ class Block(nnx.Module):
 class GPT(nnx.Module):
     def __init__(self, config, vocabulary, context, rngs):
         width, dtype = config.width, config.dtype
-        self.tokens = nnx.Embed(vocabulary, width, dtype=dtype, rngs=rngs)
+        self.tokens = nnx.Embed(vocabulary, width, embedding_metadata=ROWS, dtype=dtype, rngs=rngs)
         self.positions = nnx.Embed(context, width, dtype=dtype, rngs=rngs)
         self.dropout = nnx.Dropout(config.dropout, rngs=rngs)
         self.blocks = Blocks([Block(config, rngs) for _ in range(config.layers)])
