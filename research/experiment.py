@@ -67,6 +67,7 @@ from research.optimizers import (
 )
 from research.parallel.mesh import MeshConfig
 from research.parallel.schedules import PipelineConfig
+from research.parallel.sharding import ShardingConfig
 from research.paths import expand_homes, find_config
 from research.training import RunConfig
 from research.user_code.modules import load_file
@@ -106,6 +107,7 @@ __all__ = [
     "ResNetConfig",
     "RunConfig",
     "Shampoo",
+    "ShardingConfig",
     "SquaredError",
     "SyntheticConfig",
     "TableConfig",
@@ -190,6 +192,9 @@ class Experiment:
 
     callbacks: tuple[Callable[[dict[str, Any]], Any], ...] = ()
     """Functions that get each logged record and each new checkpoint, and can stop the run."""
+
+    sharding: ShardingConfig = ShardingConfig()
+    """Rules that split the parameters of a model of your own, by their paths."""
 
     def __post_init__(self) -> None:
         """Puts the user's home folder in place of `~` in all paths, makes a record of an optimizer

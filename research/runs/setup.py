@@ -19,7 +19,6 @@ from research.models.products import with_chosen_products
 from research.models.sharded_model import with_sharding
 from research.parallel.compilation import allows_determinism, enable_compilation_cache
 from research.parallel.host_memory import keep_freed_memory
-from research.parallel.sharding import ShardingConfig
 from research.paths import source_files
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.optimizer_setup import build_training
@@ -62,7 +61,7 @@ class RunSetup:
             )
         model = with_chosen_products(experiment.model, mesh)
         experiment = replace(experiment, model=model)
-        model = with_sharding(model, ShardingConfig(), experiment.pipeline.blocks)
+        model = with_sharding(model, experiment.sharding, experiment.pipeline.blocks)
         if experiment.adapter is not None:
             model = AdaptedModel(model, experiment.adapter)
         setup = Setup(
