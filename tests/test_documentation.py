@@ -19,6 +19,7 @@ from research.aggregation import ATTACKS, EXCHANGES, STAGES
 from research.algorithms import ALGORITHMS
 from research.algorithms.asynchronous.durations import DURATIONS
 from research.cli.main import COMMANDS, main
+from research.cli.options import change
 from research.configuration import choices_of
 from research.data import PARTITIONS
 from research.data.distillation import DISTILLATIONS
@@ -141,6 +142,10 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         "research.runs.evaluate.evaluate": stubs.change,
         "research.runs.sample.sample": stubs.change,
         "research.runs.export.export": stubs.change,
+        "research.cli.predict._predict": stubs.look,
+        "research.cli.data._show": lambda _, fields, trust: stubs.change(change(fields, "data")),
+        "research.cli.data._agreed": stubs.look,
+        "research.cli.data._write": lambda schema, file: None,
         "research.runs.clean.clean": stubs.clean,
         "research.runs.inspect.inspect_experiment": stubs.train,
         "research.runs.plan.plan_experiment": stubs.train,

@@ -29,19 +29,27 @@ def data(command: str, parser: Parser, rest: list[str]) -> int:
     if options.agree_with:
         if fields or options.to is None:
             raise UserError("--agree-with needs --to FILE, and no other option")
-        from research.data.schema import Schema
-        from research.data.schema.agreement import agreed
-
-        schema = agreed({str(file): Schema.read(file) for file in [target, *options.agree_with]})
+        schema = _agreed([target, *options.agree_with])
     else:
         schema = _show(target, fields, options.trust)
     if options.to is not None:
-        try:
-            schema.write(options.to)
-        except OSError as error:
-            raise UserError(f"--to {options.to} cannot be written ({error.strerror})") from None
-        print(f"wrote the schema to {options.to}: --data.schema {options.to} uses it")
+        _write(schema, options.to)
     return 0
+
+
+def _agreed(files: list[Path]) -> Any:
+    from research.data.schema import Schema
+    from research.data.schema.agreement import agreed
+
+    return agreed({str(file): Schema.read(file) for file in files})
+
+
+def _write(schema: Any, file: Path) -> None:
+    try:
+        schema.write(file)
+    except OSError as error:
+        raise UserError(f"--to {file} cannot be written ({error.strerror})") from None
+    print(f"wrote the schema to {file}: --data.schema {file} uses it")
 
 
 def _show(target: Path, fields: list[str], trust: bool) -> Any:

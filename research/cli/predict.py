@@ -55,9 +55,13 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
         raise UserError(f"give the new records after the run: research predict {target} FILE")
     if options.to is not None and options.to.resolve() == options.file.resolve():
         raise UserError(f"--to {options.to} is the file of the records: choose another one")
+    _predict(target, options)
+    return 0
+
+
+def _predict(target: Path, options: argparse.Namespace) -> None:
     from research.parallel.processes import is_first
     from research.parallel.saying import log, warn
-    from research.plain_text import printable
     from research.runs.predict import predict_chunks, write_csv
     from research.runs.saved import own_source, trusting
     from research.training.folder import RunFolder
@@ -75,8 +79,7 @@ def predict(command: str, parser: Parser, rest: list[str]) -> int:
             count = _write_file(options.to, parts, options.keep)
             log(f"wrote {count:,} predictions of step {model.step} to {options.to}")
     for note in records.notes:
-        warn(printable(note))
-    return 0
+        warn(note)
 
 
 def _model_in(folder: Path, personal: bool, step: Any) -> Any:

@@ -252,7 +252,7 @@ class TrainedModel:
     @property
     def loss(self) -> Loss:
         """The loss with which the model was trained."""
-        return self._functions.single.loss
+        return getattr(self._functions, "single", self._functions).loss  # or a single learner
 
     @property
     def has_logits(self) -> bool:

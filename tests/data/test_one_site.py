@@ -118,13 +118,13 @@ def test_a_hospital_file_that_does_not_fit_is_named(
 
 
 def test_a_folder_is_no_table(config: CSVConfig, tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="is no file: give the table"):
+    with pytest.raises(UserError, match="is no file.*give the file of your table"):
         read_site(config, tmp_path)
 
 
 def test_settings_that_need_all_rows_are_refused(config: CSVConfig) -> None:
     for data, error in (
-        (replace(config, scaling="all"), "--data.scaling all uses the mean of all rows"),
+        (replace(config, scaling="all", path=""), "--data.scaling all uses the mean of all rows"),
         (replace(config, inputs=()), "add --data.inputs"),
         (replace(config, classes=()), "add --data.classes"),
         (ImagesConfig(name="digits"), "is prepared in one place"),

@@ -13,6 +13,7 @@ import numpy as np
 
 from research.data.schema.parts import Category, Classes, Number, TableInputs, Values
 from research.data.schema.record import Schema
+from research.data.schema.rows import without_zero_fraction
 from research.errors import UserError
 
 
@@ -55,7 +56,8 @@ def _column(sites: Mapping[str, Any]) -> Number | Category:
         return first
     _check_equal({site: column.kind for site, column in sites.items()}, f"`{first.name}`")
     if isinstance(first, Category):
-        categories = sorted({name for column in columns for name in column.categories})
+        # One site's program writes `1`, and another one's `1.0`.
+        categories = sorted({without_zero_fraction(n) for c in columns for n in c.categories})
         return replace(first, categories=tuple(categories), origin="agreed")
     counts = np.array([column.count or 1 for column in columns])
     means = np.array([column.mean for column in columns])

@@ -30,7 +30,7 @@ from research.data.tables.read import read_table, table_files
 from research.data.tables.table import MISSING_VALUES, ReadOptions, Table
 from research.errors import UserError
 from research.json_settings import to_json
-from research.parallel.saying import warn
+from research.parallel.saying import warn, warn_once
 from research.paths import FilePath
 
 if TYPE_CHECKING:
@@ -221,6 +221,10 @@ class TableFile:
             )
         inferred = self.load().schema
         assert inferred is not None
+        warn_once(
+            f"all sites get the scales and categories that were inferred from {self.path}, and can "
+            "read them: --data.schema states others"
+        )
         return replace(inferred, client_column="")
 
     def check_own_scales(self) -> None:

@@ -3,7 +3,7 @@
 from research.deployment.federation.final_model import load_model
 
 model = load_model("hospitals/sites/a")
-probabilities = model(inputs)
+predictions = model.predict("new_patients.csv")
 """
 
 from collections.abc import Mapping
@@ -12,6 +12,8 @@ from pathlib import Path
 import jax
 import numpy as np
 
+from research.data import Dataset
+from research.data.schema import Schema
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.messages import Message, encode, read_file, to_tree
 from research.deployment.federation.server_setup import setup_of_server
@@ -20,6 +22,7 @@ from research.errors import UserError
 from research.parallel.private_folders import write_private
 from research.runs.load import TrainedModel
 from research.runs.saved import own_source, saved_experiment
+from research.runs.stored_schema import SCHEMA
 
 PERSONAL = "personal.safetensors"
 
@@ -56,4 +59,19 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
                 "the server runs again"
             ) from None
     state = state._replace(parameters=parameters, buffers=buffers)
-    return TrainedModel(functions, setup.mesh, state, int(step))
+    return TrainedModel(functions, setup.mesh, state, int(step), lambda: _schema_in(folder.path))
+
+
+def write_schema(folder: FederationFolder, data: Dataset) -> None:
+    """Keeps the schema of a site's `data`, with which its models predict. It stays at the site."""
+    assert data.schema is not None
+    folder.run.write("schema", data.schema.to_json())
+
+
+def _schema_in(path: Path) -> Schema:
+    if not (path / SCHEMA).exists():
+        raise UserError(
+            f"{path} has no {SCHEMA}, because an earlier version took part with it: `research "
+            f"federate join {path} --data FILE` rebuilds it from the site's training data"
+        )
+    return Schema.read(path / SCHEMA)

@@ -23,7 +23,7 @@ from research.deployment.federation.answers import ANSWERED
 from research.deployment.federation.certificates import Identity
 from research.deployment.federation.connection import take_part
 from research.deployment.federation.deployable import federated
-from research.deployment.federation.final_model import PERSONAL, write_model
+from research.deployment.federation.final_model import PERSONAL, write_model, write_schema
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.gate import introduction
 from research.deployment.federation.keys import SIGNING
@@ -37,10 +37,11 @@ from research.deployment.federation.start import MODEL
 from research.deployment.federation.trainer import Trainer, TrainerModel, check_trainer
 from research.deployment.federation.verification import SENT, check_model
 from research.errors import RunError, UserError
-from research.parallel.saying import log
+from research.parallel.saying import errors_as_warnings, log
 from research.privacy.keys import derive
 from research.runs.saved import own_source, saved_experiment
 from research.runs.setup import tune_process
+from research.runs.stored_schema import SCHEMA
 from research.user_code.modules import find
 
 UPDATES = ("sums/updates/", "separate/updates/")
@@ -67,6 +68,10 @@ def join(
             f"this run is over, and {folder.path / MODEL} is its model: `research federate verify "
             f"{folder.path}` checks the receipt"
         )
+        if not (folder.path / SCHEMA).exists() and data.exists():  # an earlier version took part
+            with errors_as_warnings(f"{SCHEMA} was not rebuilt"), own_source(folder.run):
+                write_schema(folder, read_site(saved_experiment(folder.run).data, data))
+                log(f"rebuilt {folder.path / SCHEMA} from {data}")
         return
     if folder.run.is_in_use(wait=True):
         raise UserError(f"another process takes part with {folder.path}: stop it before")
@@ -106,6 +111,7 @@ class Site:
             raise UserError(
                 f"{error} (change your data: only whoever ran `prepare` can change settings)"
             ) from None
+        write_schema(folder, self._data)
         self._model: SiteModel | None = None
         self._secure = SecureSite(folder, self._policy.min_sites)
         tune_process(self._experiment)

@@ -10,7 +10,7 @@ from research.algorithms.federated.federated_training import FederatedTraining
 from research.algorithms.federated.round import ClientResults
 from research.configuration import option_name
 from research.data.dataset import SPLITS
-from research.data.one_site import data_of_server, site_specification
+from research.data.one_site import data_of_server, site_schema, site_specification
 from research.deployment.federation.deployable import federated
 from research.errors import UserError
 from research.experiment import Experiment
@@ -25,7 +25,9 @@ def setup_of_server(
     tune_process(experiment)
     examples = examples or [dict.fromkeys(SPLITS, 1)] * len(names)
     sizes = {split: [of_site[split] for of_site in examples] for split in SPLITS}
-    data = data_of_server(site_specification(experiment.data), names, sizes)
+    data = data_of_server(
+        site_specification(experiment.data), names, sizes, site_schema(experiment.data)
+    )
     return RunSetup(experiment, experiment.mesh.build(jax.devices()[:1]), data)
 
 

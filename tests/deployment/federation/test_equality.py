@@ -15,8 +15,10 @@ from research.aggregation import Clip, SecureSum
 from research.algorithms import FedAvg
 from research.algorithms.federated.client_privacy import ClientPrivacy
 from research.algorithms.federated.federated_training import FederatedTraining
+from research.cli.main import main
 from research.data import Natural, read_rows
 from research.data.one_site import read_site
+from research.data.splits import draw_splits
 from research.experiment import Experiment
 from research.runs.prepare import prepare
 from research.runs.saved import saved_experiment
@@ -176,6 +178,13 @@ def test_a_site_keeps_the_personal_model_that_was_tested(
     logits = load_model(tmp_path / "federation/sites/west", personal=True)(rows)
     loss = optax.softmax_cross_entropy_with_integer_labels(logits, rows["targets"]).sum()
     assert float(loss) == pytest.approx(sums["personal/loss"], rel=1e-5)  # float32
+
+    site, written = tmp_path / "federation/sites/west", tmp_path / "predictions.csv"
+    command = ["predict", str(site), str(tables.files[-1]), "--personal", "--to", str(written)]
+    assert main(command) == 0
+    predicted = np.loadtxt(written, delimiter=",", skiprows=1, usecols=2)
+    tested = draw_splits(len(predicted), None, 0.1, 0.1)[2]
+    np.testing.assert_allclose(predicted[tested], jax.nn.softmax(logits)[:, 1], rtol=1e-4)
 
 
 @pytest.mark.long
