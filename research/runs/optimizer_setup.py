@@ -13,6 +13,7 @@ from research.errors import UserError
 from research.learner.traits import on_one_device
 from research.models.any_module import Structure, abstract_module, forward
 from research.models.model import Model
+from research.models.packing import inputs_of
 from research.optimizers import Optimizer
 from research.optimizers.average import averages_in
 from research.optimizers.matrix_choice import MatrixChoice
@@ -70,7 +71,9 @@ def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None]:
     def by_use() -> dict[str, str]:
         weights = {"trained": parameters, "frozen": frozen}
         with on_one_device(setup.mesh):
-            forms = hidden_matrices(call, weights, (specification.batch(2)["inputs"], buffers))
+            forms = hidden_matrices(
+                call, weights, (inputs_of(module, specification.batch(2)), buffers)
+            )
         return {name.removeprefix("trained/"): form for name, form in forms.items()}
 
     layers = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]

@@ -12,7 +12,20 @@ import pytest
 from flax import nnx
 from optax.contrib import MuonDimensionNumbers
 
-from research import SOAP, ArraysConfig, Experiment, Muon, Optax, RunConfig, Shampoo, resume, train
+from research import (
+    SOAP,
+    ArraysConfig,
+    Experiment,
+    MeshConfig,
+    Muon,
+    Optax,
+    PipelineConfig,
+    RunConfig,
+    Shampoo,
+    load,
+    resume,
+    train,
+)
 from research.algorithms import FedAvg
 from research.data import IID
 from research.errors import UserError
@@ -21,6 +34,7 @@ from research.optimizers.matrix_use import hidden_matrices
 from research.runs.prepare import prepare
 from research.runs.restore import LoadedRun
 from research.training.folder import RunFolder
+from tests.laws import flax_table
 from tests.releases.stored import with_run
 
 
@@ -180,6 +194,50 @@ def test_updates_are_those_of_optax_with_dimensions_written_by_hand():
         "output/kernel (io); Adam for lm_head/kernel, wpe, wte/embedding, biases and scales"
     )
     assert describe_groups(AdamW()) == ""
+
+
+BLOCK = {f"attention/{name}": "ioo" for name in ("query", "key", "value")}
+BLOCK |= {"attention/out": "iio", "up": "io", "down": "io"}
+
+
+def below(*prefixes):
+    return {f"{prefix}/{name}": form for prefix in prefixes for name, form in BLOCK.items()}
+
+
+KERNELS = {
+    "list-gpt": below("blocks/0", "blocks/1"),
+    "scan-gpt": below("layers"),
+    "tagger": {"rnn/cell/dense_i": "io", "rnn/cell/dense_h": "io"},
+    "vit": below("encoder/layers/0") | {"patches": "iiio"},
+    "resnet": {"stem": "iiio", "conv": "iiio"},
+    "bfloat16": {"hidden": "io"},
+    "linen": {"Conv_0": "iiio"},
+    "vae": {"encoder": "io"},
+}
+
+
+@pytest.mark.parametrize("name", KERNELS)
+def test_the_matrices_of_models_in_the_style_of_tutorials(name):
+    forms = prepare(flax_table.experiment(name, optimizer=Muon())).training.setup.optimizer.matrices
+    found = {name.removesuffix("/kernel"): form for name, form in forms.items() if form != "adam"}
+    assert found == KERNELS[name]
+
+
+@pytest.mark.exhaustive
+def test_muon_and_an_average_give_the_losses_of_one_device_in_a_pipeline(tmp_path):
+    def metrics(name, **mesh):
+        experiment = flax_table.experiment(
+            "list-gpt",
+            optimizer=Muon(0.02, microbatches=2, average_decay=0.5, skip_non_finite=True),
+            pipeline=PipelineConfig(blocks="blocks"),
+            mesh=MeshConfig(**mesh),
+            run=RunConfig(str(tmp_path / name), steps=3, log_every=1, sample_tokens=0),
+        )
+        return load(train(experiment)).metrics
+
+    one, split = metrics("one", data=1), metrics("split", data=2, fsdp=2, stage=2)
+    for name in ("loss", "validation_loss"):
+        np.testing.assert_allclose(split[name], one[name], rtol=1e-3)  # Newton-Schulz, as above
 
 
 def test_the_user_can_choose():

@@ -114,6 +114,16 @@ def test_the_moving_average_is_that_of_optax_and_survives_a_resume(experiment):
     )
 
 
+@pytest.mark.exhaustive
+def test_a_private_run_evaluates_its_average(experiment):
+    experiment = replace(with_optimizer(experiment, average_decay=0.8), algorithm=DPSGD())
+    run = train(with_run(checkpoint_every=1, keep_checkpoints=10)(experiment))
+    states = [LoadedRun(RunFolder(run), step=step).state for step in range(1, 11)]
+    kernels = [np.asarray(state.parameters["last"]["kernel"]) for state in states]
+    expected = np.average(kernels, axis=0, weights=0.8 ** np.arange(9, -1, -1))
+    np.testing.assert_allclose(load(run).module.last.kernel[...], expected, atol=1e-5)
+
+
 def poisoned(experiment, rows):
     inputs = X.copy()
     inputs[rows] = 1e6
@@ -195,6 +205,22 @@ def test_the_best_checkpoint_is_kept_and_any_kept_step_loads(experiment, capsys)
         LoadedRun(RunFolder(run), step="best")
 
 
+@pytest.mark.exhaustive
+def test_two_processes_keep_a_best_step_that_is_sampled_and_exported(
+    config, research, tmp_path, capsys
+):
+    run, options = tmp_path / "run", ["--run.evaluate-every", 2, "--run.keep-checkpoints", 1]
+    options += ["--optimizer.skip-non-finite", "--optimizer.average-decay", 0.5]
+    launch = "launch", "--processes", 2, "--"
+    research(*launch, "train", config, "--run.directory", run, *options)
+    assert complete_steps(run / "checkpoints") == [12]
+    research(*launch, "resume", run, "--run.steps", 15, "--run.keep-best", "max:loss")
+    assert complete_steps(run / "checkpoints") == [12, 15]
+    assert main(["sample", str(run), "--step", "best", "--tokens", "2"]) == 0
+    assert main(["export", str(run), "--step", "best", "--to", str(tmp_path / "out")]) == 0
+    assert "exported step 12" in capsys.readouterr().out
+
+
 def test_an_earlier_best_checkpoint_is_deleted(experiment):
     run = train(with_run(evaluate_every=5, checkpoint_every=5, keep_checkpoints=1)(experiment))
     assert complete_steps(run / "checkpoints") == [10]
@@ -226,7 +252,9 @@ def test_train_raises_after_a_signal(experiment):
     assert load(resume(experiment.run.directory)).model.step == 10
 
 
-@pytest.mark.parametrize("algorithm", [None, DeepEnsemble(members=8)])
+@pytest.mark.parametrize(
+    "algorithm", [None, pytest.param(DeepEnsemble(members=8), marks=pytest.mark.exhaustive)]
+)
 def test_an_epoch_has_each_example_once_if_the_batch_changes(experiment, algorithm, monkeypatch):
     seen, indexes = {}, Batches._examples
 
