@@ -224,7 +224,7 @@ def test_the_matrices_of_models_in_the_style_of_tutorials(name):
 
 
 @pytest.mark.exhaustive
-def test_muon_and_an_average_give_the_losses_of_one_device_in_a_pipeline(tmp_path):
+def test_muon_and_an_average_give_the_losses_of_a_data_mesh_in_a_pipeline(tmp_path):
     def metrics(name, **mesh):
         experiment = flax_table.experiment(
             "list-gpt",
@@ -233,9 +233,10 @@ def test_muon_and_an_average_give_the_losses_of_one_device_in_a_pipeline(tmp_pat
             mesh=MeshConfig(**mesh),
             run=RunConfig(str(tmp_path / name), steps=3, log_every=1, sample_tokens=0),
         )
+        experiment = replace(experiment, data=replace(experiment.data, batch=16))
         return load(train(experiment)).metrics
 
-    one, split = metrics("one", data=1), metrics("split", data=2, fsdp=2, stage=2)
+    one, split = metrics("one", data=8), metrics("split", data=2, fsdp=2, stage=2)
     for name in ("loss", "validation_loss"):
         np.testing.assert_allclose(split[name], one[name], rtol=1e-3)  # Newton-Schulz, as above
 

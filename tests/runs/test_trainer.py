@@ -210,7 +210,7 @@ def test_two_processes_keep_a_best_step_that_is_sampled_and_exported(
     config, research, tmp_path, capsys
 ):
     run, options = tmp_path / "run", ["--run.evaluate-every", 2, "--run.keep-checkpoints", 1]
-    options += ["--optimizer.skip-non-finite", "--optimizer.average-decay", 0.5]
+    options += ["--optimizer.skip-non-finite", True, "--optimizer.average-decay", 0.5]
     launch = "launch", "--processes", 2, "--"
     research(*launch, "train", config, "--run.directory", run, *options)
     assert complete_steps(run / "checkpoints") == [12]
