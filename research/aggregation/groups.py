@@ -14,6 +14,10 @@ reveal no single update.
 A secure sum adds integers modulo 2^32, so it has the same bits as the sum of the protocol. If fewer
 than 3 clients of a group answer, the group has no result: with two, each client could compute the
 other's update.
+
+Checked against NumPy's means of the groups, and against the bits of the secure protocol.
+Departures: groups differ in size by at most one, so the last bucket is never much smaller than the
+others.
 """
 
 from collections.abc import Sequence

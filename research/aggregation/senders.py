@@ -8,6 +8,9 @@ Only the codec qsgd is unbiased. There is no error feedback, because a client ma
 again for a long time. An update of B bytes in float32 takes about B/2 (bfloat16), B/4 (int8, qsgd),
 B/32 (sign) or 2·ratio·B bytes (sparsify: a value and an index per entry). Arrays whose size does
 not suit a codec are sent in full.
+
+Checked against these rules in NumPy, with arrays of zeros and of very different sizes. No departure
+is known.
 """
 
 import math

@@ -8,6 +8,8 @@ Replicas that are not alive contribute nothing, and get the mean of the others.
 With B bytes per device and n devices, the mean is one all-reduce of B bytes. The hierarchical mean
 has two: one between the n / G devices of a group, over fast links, and one between the G groups,
 over slow links. A device then sends only 2·(G-1)/G·B bytes over slow links, for groups of any size.
+
+Checked against NumPy's mean, also with replicas that fail. No departure is known.
 """
 
 from dataclasses import dataclass

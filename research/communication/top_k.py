@@ -15,8 +15,9 @@ all-reduce of masked dense arrays would save nothing.
 
 The authors' code (synxlin/deep-gradient-compression) averages vectors exactly, with momentum and
 without masking: `whole_vectors`. `gradient-averaging` has the paper's local clipping and warm-up.
-Checked against Alg. 1 in NumPy. The authors estimate a threshold for each layer from a sample.
-Here, the k largest entries are exact, and layers that are stacked in one array compete for them.
+Checked against Alg. 1 in NumPy. Departures: the authors estimate a threshold for each layer from a
+sample. Here, the k largest entries are exact, and layers that are stacked in one array compete for
+them.
 """
 
 import math

@@ -8,8 +8,19 @@ import numpy as np
 import pytest
 from scipy.fft import dctn, idctn
 
+from research.aggregation import Quantize
+from research.aggregation.stages import AggregationContext
 from research.algorithms import DeMo, Setup
-from research.communication import PowerSGD, Replicas, StepContext, adasum
+from research.communication import (
+    QSGD,
+    BFloat16,
+    Int8,
+    PowerSGD,
+    Replicas,
+    Sign,
+    StepContext,
+    adasum,
+)
 from research.communication.replicas import LOCAL_REPLICA
 from research.optimizers import SGD
 
@@ -94,3 +105,60 @@ def test_adasum_treats_each_stacked_layer_by_itself():
     gradients = np.array([[[1, 2], [3, 0]], [[1, 2], [0, 4]]], np.float32)
     [result] = exchanged(*adasum(2)[:2], [{"blocks": gradients}])
     np.testing.assert_allclose(result["blocks"], [[1, 2], [3, 4]])
+
+
+def in_bfloat16(x):
+    """Rounds float32 to its upper 16 bits, with ties to even."""
+    bits = np.float32(x).view(np.uint32)
+    return ((bits + 0x7FFF + (bits >> 16 & 1)) & 0xFFFF0000).view(np.float32)
+
+
+def in_int8(x):
+    step = abs(x).max() / 127
+    return step * np.round(x / step) if step else x
+
+
+COMPRESSORS = {
+    "bfloat16": (BFloat16(), in_bfloat16),
+    "int8": (Int8(), in_int8),
+    "sign": (Sign(), lambda x: abs(x).mean() * np.where(x < 0, -1, 1).astype(x.dtype)),
+}
+
+
+@pytest.mark.parametrize("name", COMPRESSORS)
+def test_quantized_means_follow_the_two_steps_of_one_bit_adam(name):
+    """With a step of zeros, entries that are always zero, and a replica that has failed."""
+    exchange, compress = COMPRESSORS[name]
+    gradients = normal(5, 3, 48) * np.float32(np.arange(48) % 7 > 0)
+    gradients[0] = 0
+    collective = exchange.collective(Replicas(1, 3))
+    found = exchanged(*collective[:2], [{"w": g} for g in gradients], np.arange(3) != 1)
+    errors, server = np.zeros((2, 48), np.float32), np.zeros(48, np.float32)
+    for g, result in zip(gradients[:, [0, 2]], found, strict=True):
+        for part in (np.s_[j::3] for j in range(3)):
+            corrected = g[:, part] + errors[:, part]
+            sent = np.array([compress(row) for row in corrected])
+            mean = sent.mean(0) + server[part]
+            errors[:, part], server[part] = corrected - sent, mean - compress(mean)
+            np.testing.assert_allclose(result["w"][part], compress(mean), atol=1e-5)  # rounding
+
+
+@pytest.mark.parametrize("name", COMPRESSORS)
+def test_a_client_quantizes_each_array_by_itself(name):
+    update = {"small": 1e-6 * normal(4, 8), "large": 50 * normal(16), "zero": 0 * normal(8)}
+    context = AggregationContext(0, jax.random.key(0))
+    found, _ = jax.jit(Quantize(name).functions(()).apply)(update, (), context)
+    for key, x in update.items():
+        np.testing.assert_allclose(found[key], COMPRESSORS[name][1](x), rtol=1e-5)
+
+
+def test_qsgd_chooses_between_the_two_nearest_levels_with_the_papers_probabilities():
+    x, draws = normal(16) * (np.arange(16) > 1), 4000
+    codec, level = QSGD.codec(), np.linalg.norm(x) / 127
+    parts = np.tile(x, (draws, 1, 1))
+    found = jax.jit(lambda: codec.decode(codec.encode(parts, jax.random.key(0))))()
+    is_up = np.asarray(found)[:, 0] * np.sign(x) / level - np.floor(abs(x) / level)
+    np.testing.assert_allclose(is_up, is_up > 0.5, atol=1e-4)
+    assert not np.asarray(found)[..., :2].any()
+    # Five standard deviations of a share.
+    np.testing.assert_allclose(is_up.mean(0), abs(x) / level % 1, atol=2.5 / draws**0.5)

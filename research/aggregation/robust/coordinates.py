@@ -9,6 +9,9 @@ arXiv:1803.01498, def. 1 and 2. With the n sorted values x_(1) ≤ ... ≤ x_(n)
 In each coordinate, both tolerate f < n/2 values of any size. The result mixes coordinates of
 different updates, and may equal none of them. If honest updates differ in their signs, much of each
 update is lost.
+
+Checked against NumPy's median and SciPy's trimmed mean, also with updates that are missing, zero or
+equal. No departure is known.
 """
 
 from dataclasses import dataclass

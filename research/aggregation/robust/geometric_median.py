@@ -11,6 +11,13 @@ It tolerates f < n/2 Byzantine updates. If all updates are rotated, the result r
 unlike the median of each coordinate. The paper starts the iteration at the mean. Here it starts at
 the median of each coordinate, because the effect of one huge update on the mean takes many steps to
 undo.
+
+That start may equal an update, whose weight 1/ν would hold v in place. So the m updates within ν of
+v have no weight, and the step is shortened by the factor max(0, 1 - m/r) instead (Vardi and Zhang
+2000). r is the length of the sum of the unit vectors from v to the other updates.
+
+Checked against SciPy's minimum of the sum of distances, also with updates that are missing, zero or
+equal. Departures: the start, that step, and equal weights for all updates.
 """
 
 from dataclasses import dataclass
@@ -18,6 +25,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from research.aggregation.robust.coordinates import median
 from research.aggregation.robust.rule import RobustRule
@@ -35,8 +43,12 @@ def geometric_median(x: Tree, alive: jax.Array) -> Tree:
 
     def step(v: Tree, _: None) -> tuple[Tree, None]:
         distance = jnp.sqrt(squared_distances_to(x, v))
-        a = alive / jnp.maximum(SMOOTHING, distance)
-        return weighted_sum(x, a / jnp.sum(a)), None
+        is_at_v = alive & (distance <= SMOOTHING)
+        a = (alive & ~is_at_v) / jnp.maximum(SMOOTHING, distance)
+        target = weighted_sum(x, a / jnp.where(jnp.any(a > 0), jnp.sum(a), 1))
+        m, r = jnp.sum(is_at_v), jnp.sum(a) * optax.tree.norm(optax.tree.sub(target, v))
+        factor = jnp.where(r > m, 1 - m / jnp.maximum(r, 1), 0)
+        return jax.tree.map(lambda t, v: factor * t + (1 - factor) * v, target, v), None
 
     return jax.lax.scan(step, median(x, alive), None, length=STEPS)[0]
 

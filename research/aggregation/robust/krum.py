@@ -10,6 +10,9 @@ arXiv:1703.02757, §4. i → j means that x_j is one of the n - f - 2 nearest ne
 Both need n ≥ 2f + 3. Krum returns the update of a single sender. If clients are heterogeneous, it
 fits only this one. The paper leaves open how many updates multi-Krum averages. Here it is n - f,
 the minimum number of honest ones.
+
+Checked against these equations in NumPy, also with updates that are missing, zero or equal. The
+authors' code was not compared. No departure is known.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,7 @@
-"""The mean as a rule, for comparison. It tolerates no Byzantine update, so attacks show in full."""
+"""The mean as a rule, for comparison. It tolerates no Byzantine update, so attacks show in full.
+
+Checked against NumPy's mean. No departure is known.
+"""
 
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -8,6 +8,10 @@ Alg. 1. After every H local steps of worker k (the paper's τ), without waiting 
     w̃ ← w̃ + e                           center, on the server
 
 With B bytes of parameters, a worker sends B bytes every H-th step, and the server sends B back.
+
+Checked against these equations in NumPy, with a slow worker. The authors' code was not compared.
+Departures: e is computed after the H-th update. The paper computes it from the parameters before an
+update.
 """
 
 from dataclasses import dataclass

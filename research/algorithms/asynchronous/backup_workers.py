@@ -15,6 +15,9 @@ d is the duration of a gradient, and c the time of a round trip to the server. T
 workers have weight 0 in the loss, so the gradient is the mean over the targets of the other
 workers. (The penalties of a mixture of experts and BatchNorm statistics still include late
 workers.) With B bytes of parameters, the server receives n·B bytes per step and sends (n + b)·B.
+
+Checked against SGD on the examples of the fast workers in NumPy. The authors' code was not
+compared. Departures: a late worker starts the next step together with the others.
 """
 
 from dataclasses import dataclass

@@ -11,8 +11,10 @@ In the adaptive form (DC-ASGD-a), λ = λ_0 / √(s + ε), with a moving average
 
     s ← m·s + (1 - m)·g⊙g
 
-The server has one s for all workers. The authors' code, from which ε is taken, has one per worker.
 With B bytes of parameters, a worker sends B bytes per gradient, and the server sends B back.
+
+Checked against both forms in NumPy, with gradients that are 2 updates late. Departures: the server
+has one s for all workers. The authors' code, from which ε is taken, has one per worker.
 """
 
 from dataclasses import dataclass

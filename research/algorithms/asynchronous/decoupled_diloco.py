@@ -11,6 +11,9 @@ seconds after the Q-th update has arrived, with all M updates that have arrived 
 A late update is part of the next merge. The paper weights updates by their number of tokens, which
 is equal here. It also sends models in fragments, and its workers continue during a merge. With B
 bytes of parameters, a worker sends B bytes every H-th step, and the server sends B back.
+
+Checked against these equations in NumPy, with a slow worker and a grace time. The authors' code was
+not compared. Departures: models are sent whole, and workers wait during a merge.
 """
 
 from dataclasses import dataclass

@@ -13,6 +13,10 @@ The paper's processors share memory, and may overwrite each other's updates. Her
 applied completely, but updates are sparse and gradients are stale, as in the paper. With B bytes of
 parameters, a worker sends ρ·B bytes per gradient, and the server sends B back. Both derive the
 selected entries from the same random key, so they do not send indexes.
+
+Checked against SGD with late gradients of sparse examples in NumPy, and against the expected update
+for ρ < 1. The authors' code was not compared. Departures: the random share, and updates that are
+never overwritten.
 """
 
 from dataclasses import dataclass

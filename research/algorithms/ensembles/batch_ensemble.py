@@ -15,6 +15,9 @@ where G_m = ∂ℓ_m/∂W_m. The paper computes ((x ∘ r) W) ∘ s, which is eq
 explicitly, so that any model of matrices and vectors works. A member adds fan-in + fan-out
 parameters per weight matrix. With B bytes of W and n devices along `replica`, a device sends
 2·(n-1)/n·B bytes per step to sum ∂W.
+
+Checked against the paper's form in NumPy. The authors' code was not compared. Departures: W_m is
+computed explicitly, which takes more memory, and each member has its own batches.
 """
 
 from dataclasses import dataclass

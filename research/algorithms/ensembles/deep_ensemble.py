@@ -7,15 +7,17 @@ using Deep Ensembles*, arXiv:1612.01474, Alg. 1, for members m = 1 .. M:
     θ_m ← θ_m - update(∇ℓ(θ_m; batch of m))      with a different data order, or different data
     p(y|x) = 1/M · Σ_m p(y|x, θ_m)               or another `combination`
 
-The paper's optional adversarial training is not implemented. Learning rate, weight decay, dropout
-and width can differ between members, so an ensemble can also be a hyperparameter sweep. Member 0
-trains exactly like a single model with the same seed.
+Learning rate, weight decay, dropout and width can differ between members, so an ensemble can also
+be a hyperparameter sweep. Member 0 trains exactly like a single model with the same seed.
 
 If the loss or a norm of a member is not finite, the member is frozen in its state before that step.
 It no longer takes part in predictions.
 
 A step sends nothing over `replica`, and a prediction sends one all-gather. After the step, a second
 program reduces the metrics, which are scalars.
+
+Checked against SGD on each member's batches in NumPy. The authors' code was not compared.
+Departures: the paper's optional adversarial training is not implemented.
 """
 
 from dataclasses import dataclass

@@ -15,6 +15,10 @@ stochastic AFL (fig. 3) takes a single step of w where clients here train for E 
 this is FedAvg. The paper weighs clients by λ only: --algorithm.weighting uniform. By default, λ_k
 is multiplied by the client's number of examples.
 
+Checked against these equations in NumPy, with unequal clients and partial participation, and
+against SciPy's minimum of the highest loss. The authors' code was not compared. Departures: local
+epochs and weights, as described above. The result is the last w, and not the mean over all rounds.
+
 Options:
 
     |S|   --algorithm.clients-per-round

@@ -13,9 +13,12 @@ The server updates
     h ← h - α/m · Σ_{k ∈ P} (θ_k - θ)
     θ ← 1/|P| · Σ_{k ∈ P} θ_k - h/α
 
-With weights by examples, the mean is weighted, and 1/m is client k's share of all examples. The
-paper has equal weights. Checked against these equations in NumPy, and against the least-squares
-optimum with unequal clients and partial participation.
+With weights by examples, the mean is weighted, and 1/m is client k's share of all examples.
+
+Checked against these equations in NumPy, and against the least-squares optimum with unequal clients
+and partial participation. Departures: the paper has equal weights. For unequal clients, the
+authors' code (alpemreacar/FedDyn) divides α by a client's relative size instead of weighting the
+means.
 
 Options:
 

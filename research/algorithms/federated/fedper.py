@@ -14,6 +14,10 @@ The server averages the bodies:
 The server's own model has the initial head, which is never trained. So evaluate FedPer by the
 metrics of the clients' own models (`personal_...`).
 
+Checked against these equations in NumPy, with unequal clients and partial participation, and
+against the least-squares optimum with an intercept for each client. The authors' code was not
+compared. Departures: all heads start from the same parameters.
+
 Options:
 
     |S|   --algorithm.clients-per-round

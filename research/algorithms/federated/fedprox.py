@@ -10,6 +10,11 @@ its mean loss:
 The server averages the w_k. Some clients (stragglers) may finish fewer than E epochs. With μ = 0
 and no stragglers this is FedAvg.
 
+Checked against these equations in NumPy, with unequal clients and partial participation, and
+against the closed form of its limit for least squares. FedJAX has the same proximal term. The
+authors' code was not compared. Departures: the paper's theory allows any local solver of a given
+accuracy, and here it is a number of epochs.
+
 Options:
 
     |S|   --algorithm.clients-per-round

@@ -15,6 +15,10 @@ The server averages the bodies:
 As with FedPer, the head of the server's own model is never trained. So evaluate FedRep by the
 metrics of the clients' own models (`personal_...`).
 
+Checked against these equations in NumPy, with unequal clients and partial participation, and
+against the least-squares optimum with an intercept for each client. Departures: the authors' code
+(lgcollins/FedRep) has an option for the epochs of the body, and its SGD has a momentum of 0.5.
+
 Options:
 
     |S|   --algorithm.clients-per-round

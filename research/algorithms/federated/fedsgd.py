@@ -10,6 +10,9 @@ The server averages:
 
     w ← Σ_{k ∈ S} n_k·w_k / Σ_{k ∈ S} n_k
 
+Checked against gradient descent on all examples in NumPy, with unequal clients. The authors' code
+was not compared. No departure is known.
+
 Options:
 
     |S|   --algorithm.clients-per-round

@@ -16,6 +16,11 @@ The models have different initializations. If several models have the same loss 
 start at zero), client i takes the first of them in the order i, i + 1, ... (modulo their number).
 Evaluations of the server's model use the mean of the models.
 
+Checked against these equations in NumPy, with unequal clients and partial participation, and
+against two known regression models that it has to recover. Departures: the authors' code
+(jichan3751/ifca) gives clients equal weights: --algorithm.weighting uniform. Gradient averaging,
+the paper's other option, is not implemented.
+
 Options:
 
     |S|   --algorithm.clients-per-round

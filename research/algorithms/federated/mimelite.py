@@ -13,6 +13,10 @@ It sends y_i - x and the gradient ∇f_i(x) over all its examples. The server up
     m ← (1 - β) · 1/|S| · Σ_{i ∈ S} ∇f_i(x) + β·m
     x ← 1/|S| · Σ_{i ∈ S} y_i
 
+Checked against these equations in NumPy, with unequal clients and partial participation, and
+against the least-squares optimum. FedJAX's MimeLite has the same round. Departures: momentum SGD is
+the only base algorithm. FedJAX takes any optimizer, and optax's momentum has no factor 1 - β.
+
 Options:
 
     |S|   --algorithm.clients-per-round

@@ -12,8 +12,14 @@ The server updates
 
     w ← (1 - β)·w + β · 1/|S| · Σ_{i ∈ S} w_i
 
-The authors' code starts each search at the last θ_i instead of w_i. With a single local step of
-learning rate η' in each search, w_i is that of FedAvg with learning rate η·λ·η'.
+With a single local step of learning rate η' in each search, w_i is that of FedAvg with learning
+rate η·λ·η'.
+
+Checked against these equations in NumPy, with unequal clients and partial participation, and
+against the exact minimum of the Moreau envelopes for least squares. Departures: the authors' code
+(CharlieDinh/pFedMe) starts each search at the last θ_i of the round: --algorithm.search-from last.
+It also decays θ_i by 0.001. It trains all clients in every round and averages a sample, whereas
+only the sample trains here.
 
 Options:
 
@@ -30,8 +36,8 @@ their learning rate.
 Communication: a client receives w, and sends w - w_i.
 """
 
-from dataclasses import dataclass
-from typing import Any, ClassVar
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Literal
 
 import jax
 import jax.numpy as jnp
@@ -63,6 +69,10 @@ class PFedMe(LocalStepSettings, AggregationSettings, ClientStorageSettings):
     """η·λ: fraction of the distance to the client's own model that its copy of the server's model
     moves after each batch."""
 
+    search_from: Literal["copy", "last"] = field(default="copy", kw_only=True)
+    """Where a search starts: at the client's copy w_i, or at the result of the round's last search,
+    as in the authors' code."""
+
     def client_state(self, parameters: Tree) -> Tree:
         """Returns the initial θ_i, which client i keeps between rounds."""
         return parameters
@@ -75,18 +85,23 @@ class PFedMe(LocalStepSettings, AggregationSettings, ClientStorageSettings):
         """Trains client i of S. It sends `delta`, which is averaged over S, and keeps `state`.
         `result` has its training metrics."""
 
-        def search(i: jax.Array, w_i: Tree, buffers: Tree) -> LocalResult:  # θ_i for batch i
+        def search(i: jax.Array, w_i: Tree, last: LocalResult) -> LocalResult:  # θ_i for batch i
             def proximal(gradient: Tree, theta: Tree) -> Tree:  # ∇ℓ(θ; batch) + λ·(θ - w_i)
                 return jax.tree.map(
                     lambda g, t, w: g + self.proximal_weight * (t - w), gradient, theta, w_i
                 )
 
-            searching = client._replace(buffers=buffers, key=jax.random.fold_in(client.key, i))
-            return searching.train(w_i, proximal, steps=self.search_steps, batch_index=lambda _: i)
+            start = w_i
+            if self.search_from == "last":  # a round starts at the server's model
+                start = jax.tree.map(lambda w, t: jnp.where(i == 0, w, t), w_i, last.parameters)
+            key = jax.random.fold_in(client.key, i)
+            return client._replace(buffers=last.buffers, key=key).train(
+                start, proximal, steps=self.search_steps, batch_index=lambda _: i
+            )
 
         def step(i: jax.Array, state: Any) -> Any:
             w_i, previous = state
-            found = search(i, w_i, previous.buffers)
+            found = search(i, w_i, previous)
             w_i = jax.tree.map(lambda w, t: w - self.step_share * (w - t), w_i, found.parameters)
             metrics = jax.tree.map(jnp.add, previous.metrics, found.metrics)
             return w_i, found._replace(metrics=metrics)

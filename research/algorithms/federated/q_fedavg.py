@@ -15,6 +15,11 @@ The server updates
 With q = 0 this is FedAvg with equal weights. The paper samples clients by their number of examples,
 and then gives them equal weights: --algorithm.sampling weighted --algorithm.weighting uniform.
 
+Checked against these equations in NumPy, with unequal clients and partial participation, and
+against SciPy's minimum of the objective. The authors' code (litian96/fair_flearn) has the same Δ_k
+and h_k. Departures: it computes F_k(w)^q in float64. In float32, the power must stay between 1e-38
+and 1e38, which limits q for very small or large losses.
+
 Options:
 
     |S|   --algorithm.clients-per-round
@@ -60,7 +65,7 @@ class QFedAvg(LocalEpochSettings, PoissonSamplingSettings):
         w, q = client.parameters, self.q
         result = client.train(w)  # w_k
         loss = jnp.maximum(client.loss(w), MIN_LOSS)  # F_k(w)
-        lipschitz = 1 / client.learning_rate  # L
+        lipschitz = 1 / jnp.where(client.learning_rate > 0, client.learning_rate, 1)  # L
         gradient = jax.tree.map(lambda d: lipschitz * d, difference(w, result.parameters))  # Δw_k
         squared_norm = optax.tree.norm(gradient, squared=True)
         h_k = q * loss ** (q - 1) * squared_norm + lipschitz * loss**q
@@ -68,8 +73,9 @@ class QFedAvg(LocalEpochSettings, PoissonSamplingSettings):
         return ClientUpdate(result, delta, extra=h_k)
 
     def server_update(self, server: Server, mean: MeanUpdate) -> Server:
-        """Updates w."""
-        return server.step(jax.tree.map(lambda d: d / mean.extra, mean.delta))
+        """Updates w. It stays unchanged if all powers of the losses are too small for float32."""
+        h = jnp.where(mean.extra > 0, mean.extra, 1)
+        return server.step(jax.tree.map(lambda d: d / h, mean.delta))
 
     def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
         super().check(mesh, optimizer, batch_size)

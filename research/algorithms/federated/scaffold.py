@@ -19,7 +19,8 @@ has. So c stays the weighted mean of all c_i. The paper has equal weights, and a
 clip or a robust rule in --algorithm.aggregate, c is no longer that mean.
 
 Checked against these equations in NumPy, and against the least-squares optimum with unequal clients
-and partial participation.
+and partial participation. The authors' code was not compared. Departures: weights by examples are
+the default, and option I is not implemented. With η_l = 0, c_i stays unchanged.
 
 Options:
 
@@ -36,6 +37,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import jax
+import jax.numpy as jnp
 
 from research.algorithms.federated.client import Client, ClientUpdate
 from research.algorithms.federated.server import MeanUpdate, Server, difference, zeros_like
@@ -74,8 +76,11 @@ class Scaffold(LocalStepSettings, AggregationSettings, ClientStorageSettings):
 
         result = client.train(x, corrected)  # K steps: y_i ← y_i - η_l·corrected(g_i(y_i), y_i)
         delta = difference(x, result.parameters)  # x - y_i
-        scale = 1 / (client.num_steps * client.learning_rate)  # 1 / (K·η_l)
-        c_i_new = jax.tree.map(lambda c_i, c, d: c_i - c + scale * d, c_i, c, delta)  # c_i⁺
+        length = client.num_steps * client.learning_rate  # K·η_l
+        scale = 1 / jnp.where(length > 0, length, 1)
+        c_i_new = jax.tree.map(  # c_i⁺; steps of length zero say nothing about the gradient
+            lambda c_i, c, d: jnp.where(length > 0, c_i - c + scale * d, c_i), c_i, c, delta
+        )
         return ClientUpdate(result, delta, extra=difference(c_i_new, c_i), state=c_i_new)
 
     def server_update(self, server: Server, mean: MeanUpdate) -> Server:

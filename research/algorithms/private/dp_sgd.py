@@ -9,6 +9,10 @@ probability q:
     g̃ = 1/(q·N) · (Σ_{i ∈ B} ḡ_i + N(0, (z·C)²·I))
     w_{t+1} = w_t + optimizer(g̃)            SGD: w_t - η·g̃
 
+Checked against Alg. 1 and the adaptive clip in NumPy, and against the standard deviation of the
+noise. The authors' code was not compared. Departures: ε comes from the accountants of
+`dp-accounting`, which are tighter than the paper's. There is no private PCA.
+
 Options:
 
     q·N   --data.batch

@@ -5,17 +5,22 @@ arXiv:1705.09056 (D-PSGD), Alg. 1, with any inner optimizer. After the update of
 
     x_r ← Σ_s W_rs·x_s                  over the neighbors s of replica r and r itself
 
-The paper mixes parameters before the update: x ← W·x - γ·g. Here they are mixed after the update:
-x ← W·(x - γ·g). With B bytes of parameters and k neighbors, a replica sends k·B bytes per step.
+With B bytes of parameters and k neighbors, a replica sends k·B bytes per step.
+
+Checked against the mixing matrix of a ring in NumPy, in both orders. The authors' code was not
+compared. Departures: by default, parameters are mixed after the update, x ← W·(x - γ·g).
+--algorithm.mixes before gives the paper's x ← W·x - γ·g.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
+
+import jax
 
 from research.algorithms.algorithm import Setup
 from research.algorithms.replicated.replicated import ReplicatedAlgorithm
-from research.algorithms.replicated.rule import Rule, ScheduledMessages, always, unchanged
-from research.communication import Replicas, mix
+from research.algorithms.replicated.rule import Rule, ScheduledMessages, Tree, always, unchanged
+from research.communication import Replicas, StepContext, mix
 from research.communication.topology import offsets, spectral_gap
 
 
@@ -26,13 +31,24 @@ class DecentralizedSGD(ReplicatedAlgorithm):
     graph: Literal["ring", "torus", "exponential", "complete"] = "ring"
     """Communication graph of the replicas."""
 
+    mixes: Literal["after", "before"] = field(default="after", kw_only=True)
+    """Whether parameters are mixed after the update, or before it, as in the paper. The latter
+    keeps a second copy of them."""
+
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
         neighbors = offsets(self.graph, replicas.count)
         mixing = mix(neighbors, replicas.count)
+
+        def mix_before(updated: Tree, last: Tree, context: StepContext) -> tuple[Tree, Tree]:
+            mixed, _ = mixing.apply(last, (), context)
+            x = jax.tree.map(lambda mixed, new, old: mixed + (new - old), mixed, updated, last)
+            return x, x
+
+        is_after = self.mixes == "after"
         return Rule(
-            init=mixing.init,
+            init=mixing.init if is_after else lambda parameters: parameters,
             on_gradients=unchanged,
-            on_parameters=mixing.apply,
+            on_parameters=mixing.apply if is_after else mix_before,
             scheduled_messages=lambda shapes, replicas: [
                 ScheduledMessages(always, mixing.messages(shapes, replicas))
             ],

@@ -11,6 +11,10 @@ The inner optimizer is that of the experiment (in the paper AdamW), and keeps it
 starts from a pretrained model. Here, the first steps can average gradients instead
 (`first_local_step`). With B bytes of parameters, a replica sends 2·(n-1)/n·B bytes every H-th step,
 and less with compression.
+
+Checked against PyTorch's Adam inside and its Nesterov SGD outside, and against optax. The authors'
+code was not compared. Departures: replicas have equal weights, and training starts from a new model
+by default.
 """
 
 from dataclasses import dataclass

@@ -9,6 +9,9 @@ eq. 5 and 6 (synchronous version). Every τ-th step:
 
 With B bytes of parameters, a replica sends 2·(n-1)/n·B bytes every τ-th step. Every replica has a
 copy of the center.
+
+Checked against these equations in NumPy. The authors' code was not compared. Departures: e_r is
+computed after the step's update. The paper computes it from the parameters before the update.
 """
 
 from dataclasses import dataclass

@@ -12,8 +12,11 @@ With `combines` steps, each replica runs its own optimizer, and the exchange fol
     w_r ← w_r + average of update_r(g_r)
 
 Error feedback then includes momentum and learning rate, as in EF-signSGD (Karimireddy et al. 2019,
-arXiv:1901.09847, Alg. 1), and Adam sees uncompressed gradients. Checked against that algorithm, and
-against deep gradient compression with local clipping and warm-up, both in NumPy.
+arXiv:1901.09847, Alg. 1), and Adam sees uncompressed gradients.
+
+Checked against the mean of gradients, EF-signSGD, and deep gradient compression with local clipping
+and warm-up, all in NumPy. Departures: the local bound of the clip does not depend on the number of
+replicas. Each exchange states its own departures.
 """
 
 from dataclasses import dataclass, field, replace

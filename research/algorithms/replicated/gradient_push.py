@@ -10,6 +10,10 @@ Alg. 1, on the exponential graph with one peer per step (§3). In step t, after 
 
 With n = 2^k replicas, k steps without updates give the exact mean. With B bytes of parameters, a
 replica sends B bytes and a scalar per step.
+
+Checked against Alg. 1 in NumPy, also if the number of replicas is no power of two. The authors'
+code was not compared. Departures: messages do not overlap with the next step, and there is only
+this graph.
 """
 
 from dataclasses import dataclass

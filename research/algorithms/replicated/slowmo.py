@@ -10,6 +10,10 @@ is the learning rate of the optimizer. Then:
 An exchange keeps the momentum of the optimizer, or resets it to zero. With β = 0 and α = 1, the
 algorithm is local SGD. With B bytes of parameters, a replica sends 2·(n-1)/n·B bytes every τ-th
 step.
+
+Checked against Alg. 1 in NumPy, with a falling learning rate. FairScale's SlowMo has the same outer
+step. Departures: the base algorithm is local SGD and never gossip, and the optimizers' momenta are
+never averaged.
 """
 
 from dataclasses import dataclass

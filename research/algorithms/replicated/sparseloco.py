@@ -14,8 +14,12 @@ replica sends 0.56·ρ·(n-1)·B every H-th step.
 
 The published rule divides by all replicas. The authors' training system (tplr-ai/templar) divides
 each position by the number of its senders, and cuts matrices into tiles: --algorithm.mean-over
-senders --algorithm.tiles True. Both forms are checked against NumPy. That system rounds to four
-bins around the mean instead of two magnitudes, and packs a position into 12 bits instead of 16.
+senders --algorithm.tiles True.
+
+Checked against these equations in NumPy, in both forms. Departures: that system rounds to four bins
+around the mean instead of two magnitudes, and packs a position into 12 bits instead of 16. A public
+copy of the optimizer CCLoco, which has the same rule, also uses tiles and senders. The repository
+of the paper could not be read, so it is not known which form produced the paper's results.
 """
 
 from dataclasses import dataclass, field

@@ -10,6 +10,9 @@ turn once in P = 1/p steps. An array is cut along one dimension into parts that 
 that cannot be cut into P parts have fewer, larger ones.
 
 With B bytes of parameters, a replica sends 2·(n-1)/n·B in P steps.
+
+Checked against the mean of each part in NumPy. The authors' code was not compared. Departures:
+indexes take turns instead of being random.
 """
 
 import math

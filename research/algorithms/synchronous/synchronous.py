@@ -2,6 +2,8 @@
 
 g_t = 1/n · Σ_i ∇ℓ(w_t; x_i)        over the n targets of the global batch
 w_{t+1} = w_t + update(g_t)          by any optimizer
+
+Checked against SGD on a linear regression in NumPy. No departure is known.
 """
 
 from dataclasses import dataclass

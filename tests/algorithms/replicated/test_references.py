@@ -1,23 +1,36 @@
-"""Compares whole training steps of compressed methods with their sources, in NumPy and PyTorch."""
+"""Compares whole training steps with their sources, in NumPy and PyTorch."""
 
 import jax
 import numpy as np
 import pytest
 
 from research import Experiment, RunConfig
-from research.algorithms import Adasum, DeMo, GradientAveraging
+from research.algorithms import (
+    Adasum,
+    BackupWorkers,
+    ConstantDurations,
+    DecentralizedSGD,
+    DeepEnsemble,
+    DeMo,
+    DiLoCo,
+    GradientAveraging,
+    Hogwild,
+    SlowMo,
+    Synchronous,
+)
 from research.algorithms.replicated.rule import bytes_at
 from research.communication import Int8, PowerSGD, Replicas, Sign, TopK
 from research.errors import UserError
 from research.experiment import SGD, Adam, ArraysConfig, LinearConfig, MeshConfig
 from research.runs.prepare import prepare
+from tests.algorithms.replicated import one_device
 from tests.algorithms.replicated.one_device import CLOSE, rule_of, shapes
 
 X, Y = np.random.default_rng(0).normal(size=(2, 10, 2, 3, 8)).astype(np.float32)
 """[steps, replicas, examples, features] of a linear regression, which starts at zero."""
 
 
-def train(algorithm, optimizer, x=X, y=Y):
+def train(algorithm, optimizer, x=X, y=Y, shape=(6, 8)):
     """Returns the bias and the kernel of all replicas."""
     arrays = X.reshape(-1, 8), Y.reshape(-1, 8)
     experiment = Experiment(
@@ -31,9 +44,9 @@ def train(algorithm, optimizer, x=X, y=Y):
     functions = run.training.functions
     with jax.set_mesh(run.mesh):
         state = functions.init()
-        for inputs, targets in zip(x, y, strict=True):
-            batch = {"inputs": inputs.reshape(6, 8), "targets": targets.reshape(6, 8)}
-            state, _ = functions.step(state, batch)
+        for step, (inputs, targets) in enumerate(zip(x, y, strict=True)):
+            batch = {"inputs": inputs.reshape(shape), "targets": targets.reshape(shape)}
+            state, _ = functions.step(state, batch | functions.extra_inputs(step))
     return jax.device_get(jax.tree.leaves(state.parameters))
 
 
@@ -135,3 +148,76 @@ def test_adasum_combines_the_steps_of_adam_and_moves_a_dropped_replica_too():
 def test_settings_without_an_effect_are_refused(settings, message):
     with pytest.raises(UserError, match=message):
         rule_of(GradientAveraging(**settings), 2)
+
+
+def of_replicas(w, step):
+    """Returns the gradients [replicas, ...] of the replicas' own parameters and examples."""
+    found = [gradients([leaf[r] for leaf in w], X[step, r], Y[step, r]) for r in range(2)]
+    return [np.array(leaves) for leaves in zip(*found, strict=True)]
+
+
+@pytest.mark.parametrize("mixes", ["before", "after"])
+def test_decentralized_sgd_mixes_before_or_after_the_update(mixes):
+    start, *changes = np.random.default_rng(1).normal(size=(5, 5, 3)).astype(np.float32)
+    ring = sum(np.roll(np.eye(5), offset, 0) for offset in (-1, 0, 1)) / 3
+    history = one_device.train(DecentralizedSGD(mixes=mixes), start, changes)
+    for change, (found, _) in zip(changes, history, strict=True):
+        start = ring @ start + change if mixes == "before" else ring @ (start + change)
+        np.testing.assert_allclose(found, start, **CLOSE)
+
+
+def test_slowmo_keeps_its_momentum_in_units_of_a_falling_learning_rate():
+    w, start, u = zeros(2), zeros(), zeros()
+    for step in range(10):
+        rate = 0.1 * (1 - step / 10)
+        w = [leaf - rate * g for leaf, g in zip(w, of_replicas(w, step), strict=True)]
+        for i in range(2) if step % 2 else ():
+            u[i] = 0.6 * u[i] + (start[i] - w[i].mean(0)) / rate
+            w[i][:] = start[i] = start[i] - 0.8 * rate * u[i]
+    found = train(SlowMo(2, period=2, slow_learning_rate=0.8), SGD(0.1, "linear", clip=None))
+    assert_all_replicas_have(found, w)
+
+
+def test_diloco_is_adam_inside_and_nesterov_outside_in_pytorch():
+    torch = pytest.importorskip("torch")
+    w, center = ([torch.tensor(leaf) for leaf in zeros(*leading)] for leading in ((2,), ()))
+    inner = torch.optim.Adam(w, lr=0.05)  # elementwise, so one serves both replicas
+    outer = torch.optim.SGD(center, lr=0.7, momentum=0.9, nesterov=True)
+    for step in range(10):
+        for leaf, g in zip(w, of_replicas([leaf.numpy() for leaf in w], step), strict=True):
+            leaf.grad = torch.tensor(g)
+        inner.step()
+        if step % 3 == 2:  # the run ends between two exchanges
+            for start, leaf in zip(center, w, strict=True):
+                start.grad = start - leaf.mean(0)
+            outer.step()
+            for start, leaf in zip(center, w, strict=True):
+                leaf.copy_(start)
+    found = train(DiLoCo(2, period=3), Adam(0.05, "constant", clip=None))
+    assert_all_replicas_have(found, [leaf.numpy() for leaf in w])
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "rows", "delay"),
+    [
+        (Synchronous(), np.s_[:], 0),
+        (BackupWorkers(3, backup=1, durations=ConstantDurations(slow_factor=9)), np.s_[:4], 0),
+        (Hogwild(workers=3, share=1.0), np.s_[:], 2),
+    ],
+    ids=["synchronous", "backup-workers", "hogwild"],
+)
+def test_one_model_takes_the_steps_of_sgd_with_the_gradients_that_arrive(algorithm, rows, delay):
+    x, history = X * (X > 0.8), [zeros()]  # sparse examples
+    for step in range(10):
+        inputs, targets = (each[step].reshape(6, 8)[rows] for each in (x, Y))
+        arrived = gradients(history[max(step - delay, 0)], inputs, targets)
+        history.append([w - 0.3 * g for w, g in zip(history[-1], arrived, strict=True)])
+    assert_all_replicas_have(train(algorithm, SGD(0.3, "constant", clip=None), x), history[-1])
+
+
+def test_members_of_a_deep_ensemble_take_the_steps_of_sgd_on_their_own_batches():
+    w = zeros(2)
+    for step in range(10):
+        w = [leaf - 0.3 * g for leaf, g in zip(w, of_replicas(w, step), strict=True)]
+    found = train(DeepEnsemble(2), SGD(0.3, "constant", clip=None), shape=(2, 3, 8))
+    assert_all_replicas_have(found, w)

@@ -1,0 +1,28 @@
+"""Writes the pages that show published results again, from their result files. Trains nothing.
+
+python scripts/write_result_pages.py
+"""
+
+from pathlib import Path
+
+from research.comparison.page import read_results, write_page
+from research.comparison.records import load_comparison
+from research.plots.ledger import read_rows, write_table
+from research.reproduction.summary import with_summary
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+def main() -> None:
+    for results in ROOT.glob("experiments/*/results.json"):
+        write_table(results.with_name("README.md"), read_rows(results))
+    page = ROOT / "docs/reproductions.md"
+    text = with_summary(page.read_text(encoding="utf-8"), ROOT / "experiments")
+    page.write_text(text, encoding="utf-8")
+    folder = ROOT / "docs/results/low_communication"
+    comparison = load_comparison(ROOT / "configs/bench/low_communication.py")
+    write_page(comparison, read_results(folder), folder)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,39 @@
+"""Compares Shampoo with its rule in SciPy, and Muon with PyTorch, on gradients with zeros."""
+
+import numpy as np
+import pytest
+from scipy.linalg import fractional_matrix_power
+
+from research.optimizers import Muon, Shampoo
+from tests.optimizers.test_references import DENSE, PLAIN, RATE, ROUNDING, START, trained
+
+GRADIENTS = DENSE * [0, 0.3, 1, 1, 1, 3] * (np.arange(12) % 5 > 0)[:, None, None]
+
+
+def test_shampoo_takes_the_direction_of_its_paper_with_the_length_of_adam():
+    w, m, v, sides = START, 0, 0, [0, 0]
+    for t, g in enumerate(GRADIENTS, 1):
+        m, v = 0.9 * m + 0.1 * g, 0.99 * v + 0.01 * g**2
+        sides = [0.99 * sides[0] + 0.01 * g @ g.T, 0.99 * sides[1] + 0.01 * g.T @ g]
+        step = m / (1 - 0.9**t) / (np.sqrt(v / (1 - 0.99**t)) + 1e-8)
+        if t % 4 == 0:
+            shifted = [side / (1 - 0.99**t) + 1e-3 * np.eye(6) for side in sides]
+            left, right = (fractional_matrix_power(side, -0.25) for side in shifted)
+        if t >= 4:
+            step = np.linalg.norm(step) * left @ m @ right / np.linalg.norm(left @ m @ right)
+        w = w - RATE * step
+    found = trained(Shampoo(**PLAIN, period=4, epsilon=1e-3), GRADIENTS)
+    np.testing.assert_allclose(found, w, atol=ROUNDING)
+
+
+def test_muon_is_that_of_pytorch_once_the_correction_of_its_bias_has_decayed():
+    torch = pytest.importorskip("torch")
+    gradients, w = [*np.zeros((30, 6, 6)), *GRADIENTS], torch.tensor(START)
+    settings = {"momentum": 0.8, "weight_decay": 0.01}
+    optimizer = torch.optim.Muon([w], RATE, adjust_lr_fn="match_rms_adamw", **settings)
+    for g in gradients:
+        w.grad = torch.tensor(g)
+        optimizer.step()
+    found, expected = trained(Muon(**PLAIN, **settings), gradients), w.numpy()
+    # PyTorch orthogonalizes in bfloat16.
+    assert np.linalg.norm(found - expected) < 0.03 * np.linalg.norm(expected - 0.999**42 * START)

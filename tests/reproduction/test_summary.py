@@ -1,0 +1,41 @@
+"""The summary of the reproductions follows from the result files, and shows every miss."""
+
+import json
+from pathlib import Path
+
+from research.plots.ledger import Measurement, Number, Provenance, compare, write_rows
+from research.reproduction.summary import summary, with_summary
+
+ROOT = Path(__file__).parents[2]
+
+
+def experiment(folder, measurements, **paper):
+    folder.mkdir()
+    (folder / "experiment.py").write_text('"""An experiment."""')
+    (folder / "paper.json").write_text(json.dumps(paper))
+    numbers = [Number(m.name, 95, "%", "table 1") for m in measurements if m.name != "unreported"]
+    rows = compare(numbers, measurements, [0, 1], Provenance("", "", {}, ""))
+    write_rows(folder / "results.json", rows)
+
+
+def test_settings_are_separate_and_a_missed_bound_is_a_miss_within_any_tolerance(tmp_path):
+    same = [Measurement("far", [31, 33], "%", 1), Measurement("skipped", [], "%")]
+    experiment(tmp_path / "a", same, same_setting=True, our_setup="The paper's CNN.")
+    smaller = [
+        Measurement("below", [94, 94], "%", 2, "at least"),
+        Measurement("near", [94, 94], "%", 2),
+        Measurement("formula", 95, "%"),
+    ]
+    experiment(tmp_path / "b", smaller)
+    experiment(tmp_path / "c", [Measurement("unreported", [1, 2], "%")])
+    counts, same, smaller, computed = summary(tmp_path).split("### ")
+    assert "| Same setting | 2 | 0 | 1 | 1 |\n| Scaled down | 2 | 1 | 1 | 0 |" in counts
+    assert "1 of 3 experiments have no number from their paper: `c`." in counts
+    assert "`a`: The paper's CNN." in same and "| far | 95 | 32.0 ± 1.4 | % | 2 | differs |" in same
+    assert "| misses by 1 |" in smaller and "| agrees within 2 |" in smaller
+    assert "| formula | 95 | 95 | % |  | agrees |" in computed
+
+
+def test_the_published_summary_follows_from_the_result_files():
+    page = (ROOT / "docs/reproductions.md").read_text()
+    assert page == with_summary(page, ROOT / "experiments"), "run scripts/write_result_pages.py"
