@@ -1,4 +1,4 @@
-"""The file of every method says what it was checked against, and where it departs from its paper."""
+"""The file of every method says what it was checked against, and where it departs."""
 
 import inspect
 
@@ -6,8 +6,9 @@ import pytest
 
 from research.aggregation import EXCHANGES, STAGES
 from research.algorithms import ALGORITHMS
+from research.optimizers import OPTIMIZERS
 
-METHODS = ALGORITHMS | EXCHANGES | STAGES
+METHODS = ALGORITHMS | EXCHANGES | STAGES | OPTIMIZERS
 
 
 @pytest.mark.parametrize("name", METHODS)

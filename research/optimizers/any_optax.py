@@ -1,4 +1,8 @@
-"""Every optimizer of optax and optax.contrib, by its name there."""
+"""Every optimizer of optax and optax.contrib, by its name there.
+
+Checked against nothing else, because these optimizers are optax's own code. Departures: only
+matrices decay, if the optimizer has a mask for that.
+"""
 
 import inspect
 from collections.abc import Callable

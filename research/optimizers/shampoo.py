@@ -19,6 +19,10 @@ and computes the roots every k-th step only, from eigenvalues λ as (λ + ε)^(-
 
 Adam trains all other parameters. Each matrix has one owner, which keeps the whole state. With B
 bytes of a matrix on a device, gradient and update cost what the momentum costs in Muon.
+
+Checked against these equations in SciPy, with zero gradients, and against the orthogonal factor of
+a constant gradient. The authors' code was not compared. Departures: the four replacements above.
+Large matrices are not divided into blocks.
 """
 
 from dataclasses import dataclass

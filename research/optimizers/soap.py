@@ -12,7 +12,7 @@ matrix W [m, n] of a hidden layer with gradient G:
 
 The first step only initializes L, R and their eigenvectors Q. Before each `qr`, the columns of Q
 are sorted by their eigenvalues. Both follow the authors' program,
-https://github.com/nikhilvyas/SOAP. A test compares this file with its rule in NumPy. Departures:
+https://github.com/nikhilvyas/SOAP. Checked against that rule in NumPy. Departures:
 
 - After few gradients, many eigenvalues are 0, and their eigenvectors depend on rounding. Every mesh
   would then train another model. Here, such columns of Q start as fixed vectors, and a refresh only

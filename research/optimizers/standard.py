@@ -1,8 +1,9 @@
 """SGD, Adam and their relatives, with the settings that most runs need.
 
-SGD, Adam, AdamW and Adagrad are checked against PyTorch, and Lion, LAMB and Yogi against their
-rules in NumPy. Adagrad divides by √v + ε, whereas `optax.adagrad` divides by √(v + ε). Yogi is that
-of optax: unlike the paper, it starts both moments at 1e-6, and corrects their bias.
+Checked against PyTorch (SGD, Adam, AdamW, Adagrad), or against their rules in NumPy (Lion, LAMB,
+Yogi), with gradients of many sizes and zeros. Departures: only matrices decay. Adagrad divides by
+√v + ε, whereas `optax.adagrad` divides by √(v + ε). Yogi is that of optax: unlike the paper, it
+starts both moments at 1e-6, and corrects their bias.
 """
 
 from dataclasses import dataclass

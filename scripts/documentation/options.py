@@ -9,6 +9,7 @@ from research.cli.config_help import documentation
 from research.configuration import choices_of, field_types
 from research.experiment import Experiment
 from scripts.documentation.algorithms import contents
+from scripts.documentation.equations import with_equations
 from scripts.documentation.settings import describe_settings
 
 TITLES = {
@@ -130,7 +131,21 @@ def _choice_page(option: str, table: dict[str, type], choices: Choices) -> str:
     if common:
         lines += ["## Settings of all", ""]
         lines += describe_settings(next(iter(table.values())), option, common, choices.page_of)
-    return "\n".join(lines)
+    return "\n".join([*lines, *_sources(table)])
+
+
+def _sources(table: dict[str, type]) -> list[str]:
+    """Returns the equations, checks and departures in the files of these records."""
+    names: dict[str, list[str]] = {}
+    for name, kind in table.items():
+        text = getattr(inspect.getmodule(kind), "__doc__", None) or ""
+        has_own_page = kind.__module__.startswith("research.algorithms.")
+        if "Checked against" in " ".join(text.split()) and not has_own_page:
+            names.setdefault(text, []).append(f"`{name}`")
+    lines = ["", "## Equations and checks"] if names else []
+    for text, described in names.items():
+        lines += ["", f"### About {', '.join(described)}", "", with_equations(text)]
+    return lines
 
 
 def _common_settings(kinds: list[type]) -> set[str]:
