@@ -113,7 +113,11 @@ def find(folder: str, files: Sequence[PublishedFile]) -> list[bytes]:
     return [_find_one(folder, file) for file in files]
 
 
-def _find_one(folder: str, file: PublishedFile) -> bytes:
+def find_on_disk(folder: str, file: PublishedFile) -> bytes | None:
+    """Returns the verified content of a file in `$RESEARCH_DATA` or the cache, if it is there.
+
+    Never downloads. Raises UserError if the digest is wrong.
+    """
     configured = os.environ.get("RESEARCH_DATA")
     if configured:
         root = Path(configured).expanduser()
@@ -127,8 +131,13 @@ def _find_one(folder: str, file: PublishedFile) -> bytes:
             return _read_verified(path, file)
 
     path = cache_folder() / "data" / folder / file.name
-    if path.is_file():
-        return _read_verified(path, file)
+    return _read_verified(path, file) if path.is_file() else None
+
+
+def _find_one(folder: str, file: PublishedFile) -> bytes:
+    if (content := find_on_disk(folder, file)) is not None:
+        return content
+    path = cache_folder() / "data" / folder / file.name
     _download(path, file)
     return _read_verified(path, file)
 

@@ -60,11 +60,7 @@ def banks(folder: Path, limit: int | None) -> None:
 
 def vehicles(folder: Path, limit: int | None) -> None:
     """Divides images of CIFAR-10 among fleets, each of which sees them through its own camera."""
-    images: Any
-    try:
-        images = ImagesConfig("cifar10_5k").load().train
-    except UserError:  # the whole data set can be downloaded
-        images = ImagesConfig("cifar10").load().train
+    images: Any = ImagesConfig("cifar10_5k").load().train
     chosen = np.flatnonzero(np.isin(images.targets[:4500], list(CLASSES)))
     for number, (name, camera) in enumerate(CAMERAS.items()):
         for index in chosen[number :: len(CAMERAS)][:limit]:

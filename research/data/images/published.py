@@ -15,7 +15,7 @@ import numpy as np
 
 from research.configuration import PositiveInt
 from research.data.dataset import Dataset, LabeledArrays, split_by_permutation
-from research.data.download import PublishedFile, find, packaged
+from research.data.download import PublishedFile, find, find_on_disk, packaged
 from research.data.schema import Classes, ImageInputs, Schema
 from research.errors import UserError
 
@@ -64,7 +64,8 @@ CIFAR10 = PublishedFile(
     "c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd",
     "https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz",
 )
-CIFAR10_5K = PublishedFile(
+# The images of cifar10_5k alone, for machines that lack the 162 MB of the original.
+CIFAR10_EXCERPT = PublishedFile(
     "cifar10_train5k_test1k.npz",
     "06a1d7319c3409f09cf76cbbda7c5bede82c079c63b2a6cd73e2398c1e9b4eb2",
 )
@@ -85,7 +86,7 @@ class ImagesConfig:
 
     name: Literal["digits", "mnist", "cifar10", "cifar10_5k"] = "digits"
     """Name of the data set. digits needs no download. cifar10_5k has the first 5,000 training
-    images and the first 1,000 test images of CIFAR-10, and must be in $RESEARCH_DATA."""
+    images and the first 1,000 test images of CIFAR-10."""
     batch: PositiveInt = 64
     """Number of images per step, over all devices."""
     hold_out: bool = True
@@ -177,10 +178,16 @@ def _cifar10() -> tuple[Split, Split, Split, int]:
 
 
 def _cifar10_5k() -> tuple[Split, Split, Split, int]:
-    [archive] = find("cifar10", [CIFAR10_5K])
-    with np.load(io.BytesIO(archive), allow_pickle=False) as arrays:
-        train, validation = _split_off_last((arrays["x_train"], arrays["y_train"]), 500)
-        return train, validation, (arrays["x_test"], arrays["y_test"]), 255
+    if excerpt := find_on_disk("cifar10", CIFAR10_EXCERPT):
+        with np.load(io.BytesIO(excerpt), allow_pickle=False) as arrays:
+            images, labels = arrays["x_train"], arrays["y_train"]
+            test_images, test_labels = arrays["x_test"], arrays["y_test"]
+    else:
+        [archive] = find("cifar10", [CIFAR10])
+        images, labels = read_cifar(archive, "data_batch_1.bin")
+        test_images, test_labels = read_cifar(archive, "test_batch.bin")
+    train, validation = _split_off_last((images[:5_000], labels[:5_000]), 500)
+    return train, validation, (test_images[:1_000], test_labels[:1_000]), 255
 
 
 def _split_off_last(split: Split, count: int) -> tuple[Split, Split]:
