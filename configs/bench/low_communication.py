@@ -30,8 +30,7 @@ from research.algorithms import (
     StreamingDiLoCo,
 )
 from research.communication import Int8, PowerSGD, Sign, TopK
-from research.comparison import Claim, Comparison, Failures, Method, Network, Scaling, Size
-from research.cost.goodput import Assumptions
+from research.comparison import Claim, Comparison, Method, Scaling, Size
 from research.experiment import (
     SGD,
     AdamW,
@@ -166,9 +165,6 @@ def size(name: str, layers: int, width: int, steps: int, batch: int) -> Size:
     return Size(name, model, steps, batch, rate=32 / width)
 
 
-# 128 hosts, each of which is taken away for 10 minutes after 6 hours on average.
-PREEMPTIONS = Failures(1024, Assumptions(between_failures=8 * 6 * 3600, repair_seconds=600))
-
 comparison = Comparison(
     title="Low-communication training, compared",
     introduction=INTRODUCTION,
@@ -192,13 +188,6 @@ comparison = Comparison(
     quick=Size("quick", LSTMConfig(layers=1, width=16), steps=30, batch=8),
     values=(0.008, 0.016, 0.032),
     seeds=(1, 2, 3),
-    networks=(
-        Network("NVLink", bandwidth=3.6e12, latency=5e-6),
-        Network("100 Gbit/s", bandwidth=100e9, latency=20e-6),
-        Network("1 Gbit/s between regions", bandwidth=1e9, latency=50e-3),
-        Network("100 Mbit/s at home", bandwidth=100e6, latency=20e-3),
-        Network("1 Gbit/s with failures", bandwidth=1e9, latency=50e-3, failures=PREEMPTIONS),
-    ),
     claims=CLAIMS,
     scaling=(
         *(Scaling(name, (name,)) for name in (BASELINE, "synchronous Muon")),

@@ -19,6 +19,37 @@ MARKERS = "os^Dx+v"
 
 
 @matplotlib.rc_context(STYLE)
+def draw_tradeoff(rows: Sequence[Row]) -> Picture:
+    """Draws the final loss of each method against its bytes.
+
+    Points have the ranks of their losses, which a list beside them explains. A line joins the
+    methods that no other method beats in both loss and bytes.
+    """
+    ranked = enumerate(sorted(rows, key=lambda row: row.loss), 1)
+    drawn = [(rank, row) for rank, row in ranked if row.losses and row.bytes_sent > 0]
+    picture = Picture(9.0, max(3.5, 0.8 + 0.19 * len(drawn)))
+    axes: Any = picture.subplots()
+    frontier: list[Row] = []
+    for rank, row in drawn:
+        is_best = not frontier or row.bytes_sent < frontier[-1].bytes_sent
+        frontier += [row] if is_best else []
+        point, label = (row.bytes_sent, row.loss), f"{rank}  {figure_text(row.method.name)}"
+        axes.plot(*point, "o", color=SERIES[0] if is_best else "gray", markersize=4, label=label)
+        side = 1 if rank % 2 else -1  # neighbors in loss get different sides
+        alignment = {"ha": "left" if side > 0 else "right", "va": "center"}
+        axes.annotate(str(rank), point, (5 * side, 0), textcoords="offset points", **alignment)
+    points = [row.bytes_sent for row in frontier], [row.loss for row in frontier]
+    axes.plot(*points, color=SERIES[0], linewidth=0.8, drawstyle="steps-pre")
+    axes.set(xlabel="sent by a replica", ylabel="validation loss", xscale="log")
+    axes.set_title(f"{rows[0].runs[0].parameters:,} parameters")
+    axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
+    axes.grid()
+    if drawn:
+        picture.legend(loc="outside right center", handlelength=0.5)
+    return picture
+
+
+@matplotlib.rc_context(STYLE)
 def draw_results(rows: Sequence[Row], networks: Sequence[Network]) -> Picture:
     """Draws a line for each method, the best first: its losses, its bytes and its seconds."""
     rows = sorted(rows, key=lambda row: row.loss)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from research import formats
-from research.comparison.figures import draw_curves, draw_results, draw_scaling
+from research.comparison.figures import draw_curves, draw_results, draw_scaling, draw_tradeoff
 from research.comparison.records import Comparison, Network
 from research.comparison.runs import Finished, RunResult, needed_runs
 from research.comparison.scaling import PowerLaw, power_laws
@@ -21,6 +21,8 @@ from research.training.folder import write_atomically
 
 RESULTS, PAGE = "results.json", "README.md"
 Table = list[Sequence[str]]
+VERDICTS = {"shown": "shown", "denied": "not seen at this size", "open": "open"}
+"""The words for each `Effect.verdict`. A small model cannot refute a paper."""
 
 
 def read_results(folder: Path) -> dict[str, RunResult]:
@@ -46,6 +48,7 @@ def write_page(comparison: Comparison, finished: Finished, folder: Path) -> None
     by_size = [rows for size in comparison.sizes if (rows := rows_of(comparison, size, finished))]
     laws = power_laws(comparison, [row for rows in by_size for row in rows])
     if by_size:
+        draw_tradeoff(most_complete(by_size)).save(folder / "bytes.svg")
         draw_results(most_complete(by_size), comparison.networks).save(folder / "figure.svg")
         draw_curves(most_complete(by_size), comparison.networks).save(folder / "curves.svg")
     if laws:
@@ -73,6 +76,7 @@ def page(
     num_values, seeds = len(comparison.values), len(comparison.seeds)
     parts = [
         f"# {comparison.title}",
+        "![Validation loss against the bytes that a replica sends](bytes.svg)" if by_size else "",
         comparison.introduction.strip(),
         f"All methods train the same model on as many tokens. Each one tries {num_values} values "
         f"of one setting with seed {comparison.tuning_seed}, and keeps the value with the lowest "
@@ -84,8 +88,8 @@ def page(
         tokens = size.steps * run.tokens_per_step
         parts.append(f"## {run.parameters:,} parameters, {tokens:,} tokens")
         if rows is most_complete(by_size):
-            parts.append("![Loss, bytes and seconds of each method](figure.svg)")
-            parts.append("![Loss over tokens, bytes and seconds](curves.svg)")
+            parts.append("![The results of each method](figure.svg)")
+            parts.append("![The loss during training](curves.svg)")
         parts.append(markdown(table(comparison, rows)))
         if found := effects(comparison, rows):
             parts.append("What the papers report, and whether it showed here:")
@@ -127,8 +131,8 @@ def notes(comparison: Comparison) -> str:
         "value that was tried: others may be better.",
         "- **difference**: how far the loss lies above the one that the claim compares it with, "
         "and the interval with 95 % confidence over seeds. An effect is *shown* if the whole "
-        "interval agrees with the claim, *denied* if none of it does, and otherwise *open*. This "
-        "is a result for these sizes and settings, and no verdict on the paper.",
+        "interval agrees with the claim, *not seen at this size* if none of it does, and otherwise "
+        "*open*. This is a result for these sizes and settings, and no verdict on the paper.",
     ]
     if comparison.networks:
         lines.append(
@@ -186,7 +190,7 @@ def claims_table(found: Iterable[Effect], links: bool = True) -> Table:
     for claim, difference, verdict in found:
         text = interval_text(difference, 2, " %")
         limit = f" (at most {claim.margin:g} %)" if claim.margin else ""
-        cells.append((claim.text + limit, claim.source, text, verdict))
+        cells.append((claim.text + limit, claim.source, text, VERDICTS[verdict]))
     return cells if links else [(claim, *results) for claim, _, *results in cells]
 
 

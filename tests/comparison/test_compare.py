@@ -15,7 +15,7 @@ import pytest
 from research.algorithms import DecoupledDiLoCo, DiLoCo
 from research.cli.main import main
 from research.comparison import Claim, Comparison, Failures, Method, runs
-from research.comparison.page import RESULTS, read_results, write_page
+from research.comparison.page import RESULTS, claims_table, read_results, write_page
 from research.comparison.records import load_comparison, settings
 from research.comparison.runs import RunResult, needed_runs, plan, train_missing
 from research.comparison.summary import effects, interval, rows_of
@@ -107,7 +107,8 @@ def test_methods_are_tuned_and_compared_and_a_new_one_is_added_in_one_line(
     assert "| [local SGD](https://example.org) | " in text and " | 9.1 kB | 0.1* | " in text
     assert "| it is as good (at most 1000 %) | table 1 | " in text and "| shown |" in text
     assert "research compare" in text and "8 runs" in text
-    assert (page / "figure.svg").read_text().startswith("<?xml")
+    for figure in ("figure.svg", "bytes.svg"):
+        assert (page / figure).read_text().startswith("<?xml")
     assert "it is as good" in capfd.readouterr().out
 
     # Another machine has only the page, and trains only the new method.
@@ -270,9 +271,10 @@ def test_an_effect_is_shown_or_denied_only_by_its_whole_interval(tiny: Path) -> 
         finished = results(with_claim, losses)  # type: ignore[arg-type]
         [effect] = effects(with_claim, rows_of(with_claim, comparison.sizes[0], finished))
         assert effect.difference.mean == pytest.approx(2)
-        return effect.verdict
+        return claims_table([effect])[1][-1]
 
-    assert [verdict(margin) for margin in (-1, 0, 4, 5)] == ["denied", "open", "open", "shown"]
+    expected = ["not seen at this size", "open", "open", "shown"]
+    assert [verdict(margin) for margin in (-1, 0, 4, 5)] == expected
 
 
 def test_the_settings_of_a_run_are_the_same_text_in_every_process() -> None:
