@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 
 def main() -> None:
+    """Writes the tables of the reproductions, their summary, and the page of the comparison."""
     for results in ROOT.glob("experiments/*/results.json"):
         write_table(results.with_name("README.md"), read_rows(results))
     page = ROOT / "docs/reproductions.md"

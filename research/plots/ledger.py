@@ -110,6 +110,17 @@ class Row:
         not_below = -difference <= self.tolerance or self.holds == "at most"
         return not_above and not_below
 
+    @property
+    def misses(self) -> bool:
+        """Whether our number differs from the paper's, or lies on the wrong side of its bound.
+
+        The tolerance does not excuse the latter.
+        """
+        if self.paper is None or self.ours is None or not self.agrees:
+            return self.agrees is False
+        wrong_side = {"at least": self.ours < self.paper, "at most": self.ours > self.paper}
+        return wrong_side.get(self.holds, False)
+
 
 def read_paper(path: Path) -> list[Number]:
     """Returns the numbers in a `paper.json`.
@@ -123,7 +134,8 @@ def read_paper(path: Path) -> list[Number]:
         raise UserError(f"{path} does not exist: create it with the paper's numbers") from None
     except ValueError as error:
         raise UserError(f"{path} is not valid JSON ({error})") from None
-    _check_keys(content, ("title", "authors", "year", "url", "numbers"), ("claims",), str(path))
+    optional = ("claims", "same_setting", "our_setup")
+    _check_keys(content, ("title", "authors", "year", "url", "numbers"), optional, str(path))
     for entry in content["numbers"]:
         _check_keys(entry, Number._fields, (), f"{path}, a number")
     return [Number(**entry) for entry in content["numbers"]]
@@ -211,7 +223,7 @@ def print_rows(rows: Sequence[Row], title: str, console: Console | None = None) 
     for heading in HEADINGS:
         table.add_column(heading, justify="right" if heading in ("paper", "ours") else "left")
     for row in rows:
-        table.add_row(*_cells(row), style="yellow" if row.agrees is False else None)
+        table.add_row(*cells(row), style="yellow" if row.misses else None)
     console.print(table, highlight=False)
     for line in statement(rows):
         console.print(line, highlight=False, soft_wrap=True)
@@ -220,18 +232,29 @@ def print_rows(rows: Sequence[Row], title: str, console: Console | None = None) 
 HEADINGS = ("result", "paper", "ours", "unit", "seeds", "comparison")
 
 
-def _cells(row: Row) -> tuple[str, ...]:
+def cells(row: Row) -> tuple[str, ...]:
+    """Returns the texts of a row under `HEADINGS`."""
     sign = {"equal": "", "at most": "≤ ", "at least": "≥ "}[row.holds]
-    not_compared = "no number to compare" if row.was_run else ""
-    verdict = {None: not_compared, True: "agrees", False: "differs"}[row.agrees]
     return (
         row.name,
         "" if row.paper is None else sign + rounded(row.paper),
         _mean(row),
         row.unit,
         str(len(row.seeds) or ""),
-        verdict,
+        _verdict(row),
     )
+
+
+def _verdict(row: Row) -> str:
+    if row.agrees is None:
+        return "no number to compare" if row.was_run else ""
+    if not row.agrees:
+        return "differs"
+    assert row.ours is not None and row.paper is not None
+    if row.misses:
+        return f"misses by {abs(row.ours - row.paper):.2g}"
+    is_exact = row.holds != "equal" or row.ours == row.paper
+    return "agrees" if is_exact else f"agrees within {rounded(row.tolerance)}"
 
 
 def _mean(row: Row, unit: str = "") -> str:
@@ -280,7 +303,7 @@ def statement(rows: Sequence[Row]) -> list[str]:
         notes.append(f"{not_run} of {len(rows)} rows were not run here.")
     if not compared:
         return ["The paper has no comparable number.", *notes]
-    differ = [row for row in compared if not row.agrees]
+    differ = [row for row in compared if row.misses]
     lines = [f"{len(compared) - len(differ)} of {len(compared)} numbers agree with the paper's."]
     for row in differ:
         assert row.paper is not None
@@ -295,7 +318,7 @@ def statement(rows: Sequence[Row]) -> list[str]:
 
 def markdown(rows: Sequence[Row]) -> str:
     """Returns the table and the sentences in Markdown."""
-    lines = [HEADINGS, ("---",) * len(HEADINGS), *map(_cells, rows)]
+    lines = [HEADINGS, ("---",) * len(HEADINGS), *map(cells, rows)]
     table = ["| " + " | ".join(line) + " |" for line in lines]
     return "\n".join([*table, "", *statement(rows)])
 

@@ -82,7 +82,9 @@ def test_a_failed_download_names_address_and_folder_and_keeps_nothing(
     fault, publish, monkeypatch, tmp_path
 ):
     play = publish("play.html", PLAY.encode())
-    play = replace(play, **({"url": play.url + "x"} if fault == "missing" else {"sha256": 64 * "0"}))
+    play = replace(
+        play, **({"url": play.url + "x"} if fault == "missing" else {"sha256": 64 * "0"})
+    )
     monkeypatch.setattr(roles, "PLAYS", [play])
     with pytest.raises(UserError, match=f"{play.url} .* shakespeare-by-role/play.html"):
         roles.read_speeches()
