@@ -6,8 +6,9 @@ from typing import Any, Literal, Self, get_args
 
 from jax.sharding import Mesh
 
-from research.algorithms.algorithm import Algorithm, Setup, State, Training
+from research.algorithms.algorithm import Algorithm, Setup, Training
 from research.algorithms.ensembles.ensemble_functions import EnsembleFunctions
+from research.algorithms.functions import State
 from research.configuration import PositiveInt
 from research.data import MemberBatches, Source, evaluated_examples, ood_examples
 from research.data.members import MemberData
