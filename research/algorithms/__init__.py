@@ -33,6 +33,7 @@ from research.algorithms.federated.agnostic import AgnosticFedAvg
 from research.algorithms.federated.client_privacy import ClientPrivacy
 from research.algorithms.federated.ditto import Ditto
 from research.algorithms.federated.fedavg import FedAvg
+from research.algorithms.federated.fedavg_dp_sgd import FedAvgDPSGD
 from research.algorithms.federated.fedbuff import FedBuff
 from research.algorithms.federated.fedcm import FedCM
 from research.algorithms.federated.feddyn import FedDyn
@@ -46,6 +47,7 @@ from research.algorithms.federated.mimelite import MimeLite
 from research.algorithms.federated.pfedme import PFedMe
 from research.algorithms.federated.q_fedavg import QFedAvg
 from research.algorithms.federated.scaffold import Scaffold
+from research.algorithms.federated.secure_dp_sgd import SecureDPSGD
 from research.algorithms.functions import Functions
 from research.algorithms.private.dp_ftrl import DPFTRL
 from research.algorithms.private.dp_sgd import DPSGD, AdaptiveClip
@@ -109,6 +111,8 @@ ALGORITHMS: dict[str, type[Algorithm]] = {
     "q-fedavg": QFedAvg,
     "agnostic": AgnosticFedAvg,
     "fedbuff": FedBuff,
+    "fedavg-dp-sgd": FedAvgDPSGD,
+    "secure-dp-sgd": SecureDPSGD,
     # private
     "dp-sgd": DPSGD,
     "dp-ftrl": DPFTRL,
@@ -148,6 +152,7 @@ __all__ = [
     "Ditto",
     "ExponentialDurations",
     "FedAvg",
+    "FedAvgDPSGD",
     "FedBuff",
     "FedCM",
     "FedDyn",
@@ -168,6 +173,7 @@ __all__ = [
     "PostLocalSGD",
     "QFedAvg",
     "Scaffold",
+    "SecureDPSGD",
     "Setup",
     "SlowMo",
     "SnapshotEnsemble",

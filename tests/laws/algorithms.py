@@ -37,6 +37,7 @@ from research.algorithms import (
     Ditto,
     ExponentialDurations,
     FedAvg,
+    FedAvgDPSGD,
     FedBuff,
     FedCM,
     FedDyn,
@@ -56,6 +57,7 @@ from research.algorithms import (
     PostLocalSGD,
     QFedAvg,
     Scaffold,
+    SecureDPSGD,
     SlowMo,
     SnapshotEnsemble,
     SparseLoCo,
@@ -221,6 +223,7 @@ ENSEMBLES = {
 
 ROUNDS: dict[str, Any] = {"partition": Quantity(num_clients=16), "clients_per_round": 8}
 EPOCHS: dict[str, Any] = {**ROUNDS, "local_epochs": 2, "stragglers": 0.5}
+OWN_NOISE: dict[str, Any] = {"noise_multiplier": 1.0, "sampling_probability": 0.5, "seed": 5}
 
 FEDERATED = of_one_model(
     {
@@ -249,6 +252,8 @@ FEDERATED = of_one_model(
             "q-fedavg": QFedAvg(**EPOCHS),
             "agnostic": AgnosticFedAvg(**EPOCHS),
             "fedbuff": FedBuff(**EPOCHS, concurrent_clients=16),
+            "fedavg-dp-sgd": FedAvgDPSGD(**ROUNDS, **OWN_NOISE, local_steps=2),
+            "secure-dp-sgd": SecureDPSGD(**ROUNDS, **OWN_NOISE, min_survivors=5),
         }.items()
     }
 )

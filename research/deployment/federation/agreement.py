@@ -6,6 +6,7 @@ the clipping or the secure sums. What only the server does, it has to state in e
 
 from typing import Any
 
+from research.algorithms.federated.example_privacy import ExamplePrivacy
 from research.deployment.federation.deployable import federated
 from research.deployment.federation.messages import Message
 from research.errors import UserError
@@ -17,9 +18,17 @@ TOLERANCE = 1.001
 """Factor by which two computations of the same ε may differ."""
 
 
+def privacy_of(experiment: Experiment) -> Any:
+    """Returns the settings with `epsilon`, `delta` and `seed`, or None if there is no privacy."""
+    algorithm = experiment.algorithm
+    return (
+        algorithm if isinstance(algorithm, ExamplePrivacy) else getattr(algorithm, "privacy", None)
+    )
+
+
 def has_public_seed(experiment: Experiment) -> bool:
     """Returns whether everybody who has the experiment can compute its noise."""
-    privacy = getattr(experiment.algorithm, "privacy", None)
+    privacy = privacy_of(experiment)
     return privacy is not None and privacy.seed is not None
 
 

@@ -26,6 +26,8 @@ NOT_FINITE = "its update is not finite, so it does not count"
 
 def read_update(like: ClientResults, site: int, answer: Message) -> Message:
     """Returns the `answer`, or raises ValueError if it does not have the results of one client."""
+    if "declined" in answer.facts:
+        raise ValueError(f"it declines this round: {answer.facts['declined']!r:.200}")
     for _ in checked(answer.arrays, like):
         pass
     numbers = [answer.arrays[name] for name in (ANSWERED, "sums/weight", "separate/weight")]

@@ -24,7 +24,9 @@ def send(size: int, parts: Iterable[bytes]) -> Iterator[bytes]:
         yield bytes(chunk)
 
 
-def receive(chunks: Iterator[bytes], max_bytes: int, folder: Path | None = None) -> Content:
+def receive(
+    chunks: Iterator[bytes], max_bytes: int, folder: Path | None = None, hashed: bool = True
+) -> Content:
     """Returns the next message of a stream. A large one is in a file without a name in `folder`.
 
     Raises ValueError if it has more than `max_bytes`, and EOFError if the stream ends before it.
@@ -48,4 +50,4 @@ def receive(chunks: Iterator[bytes], max_bytes: int, folder: Path | None = None)
             part = next(chunks, None)
         raise EOFError("the stream has ended within a message")
 
-    return Content.of(parts(), folder)
+    return Content.of(parts(), folder, hashed)

@@ -220,7 +220,7 @@ def take_part(
 
 def _read_question(chunks: Iterator[bytes], spool: Path | None) -> Message:
     try:
-        return decode(receive(chunks, MAX_QUESTION, spool))
+        return decode(receive(chunks, MAX_QUESTION, spool, hashed=False))
     except (ValueError, EOFError) as error:
         raise UserError(
             f"the server sends what this site cannot read ({error}): use the server's version of "

@@ -7,6 +7,7 @@ from research.algorithms.federated.federated import FederatedAlgorithm
 from research.configuration import option_name
 from research.data import Natural
 from research.data.one_site import OwnFiles, site_specification
+from research.data.schema.stated import with_split_by_record
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig, PipelineConfig
 
@@ -60,6 +61,8 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
     data = experiment.data
     if isinstance(data, OwnFiles):
         data = data.of_client("")  # every site has its own file
+    if getattr(algorithm, "protects_examples", False):
+        data = with_split_by_record(data)
     settings: dict[str, Any] = {"schedule": "scan", "width": None}
     if hasattr(algorithm, "client_storage"):
         settings["client_storage"] = "device"

@@ -16,6 +16,7 @@ from research.data import Dataset
 from research.data.schema import Schema
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.messages import Message, encode, read_file, to_tree
+from research.deployment.federation.policy import Policy
 from research.deployment.federation.server_setup import setup_of_server
 from research.deployment.federation.start import MODEL
 from research.errors import UserError
@@ -42,6 +43,7 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
     if not file.exists():
         condition = ", if the algorithm has personal models" if personal else ""
         raise UserError(f"there is no {file}: it is written at the end of the run{condition}")
+    Policy.read(folder.path).check_code(folder)
     with own_source(folder.run):
         experiment = saved_experiment(folder.run)
         setup = setup_of_server(experiment, folder.sites)

@@ -31,7 +31,7 @@ from research.deployment.federation.keys import (
     read_signer,
 )
 from research.deployment.federation.members import check_names
-from research.deployment.federation.server_setup import rehearse, without_start
+from research.deployment.federation.server_setup import rehearse, with_noise, without_start
 from research.deployment.federation.start import START, write_start
 from research.errors import UserError
 from research.experiment import Experiment
@@ -196,8 +196,8 @@ def prepare(
         save_experiment(experiment, folder)
         with own_source(folder):  # the owners get only what the folder has
             training = rehearse(saved_experiment(folder), tuple(sites))
-            if training.account is not None:  # with the noise, so that all agree to one number
-                save_experiment(replace(experiment, algorithm=training.algorithm), folder)
+            if training.account is not None:
+                save_experiment(with_noise(experiment, training.algorithm), folder)
             if place is not None:
                 with jax.set_mesh(training.setup.mesh):
                     write_start(folder.path, place, training.functions)

@@ -4,18 +4,15 @@ The examples stay in this process. Everything that leaves it is recorded in `sen
 is sent.
 """
 
-import hashlib
-import json
-import os
 import secrets
-from datetime import datetime
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from research.data import Dataset, read_rows
+from research.algorithms.federated.example_privacy import ExamplePrivacy
 from research.data.dataset import SPLITS
 from research.data.one_site import read_site
 from research.deployment.federation.agreement import Agreement, broken, has_public_seed
@@ -24,21 +21,27 @@ from research.deployment.federation.certificates import Identity
 from research.deployment.federation.connection import take_part
 from research.deployment.federation.deployable import federated
 from research.deployment.federation.final_model import PERSONAL, write_model, write_schema
+from research.deployment.federation.fingerprint import fingerprint_of
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.gate import introduction
-from research.deployment.federation.keys import SIGNING
 from research.deployment.federation.members import install
-from research.deployment.federation.messages import Message, digest_of_arrays, encode, to_arrays
+from research.deployment.federation.messages import Message, digest_of_arrays
 from research.deployment.federation.policy import Policy, describe_code
 from research.deployment.federation.receipt import RECEIPT, read_receipt, write_receipt
-from research.deployment.federation.secure_sums import Declined, SecureSite
+from research.deployment.federation.secure_site import Declined, SecureSite
+from research.deployment.federation.secure_sums import secure_stage
+from research.deployment.federation.sent import SENT, count_updates, record
+from research.deployment.federation.site_ledger import SiteLedger
 from research.deployment.federation.site_model import SiteModel
+from research.deployment.federation.site_privacy import PrivateSiteModel
 from research.deployment.federation.start import MODEL
 from research.deployment.federation.trainer import Trainer, TrainerModel, check_trainer
-from research.deployment.federation.verification import SENT, check_model
+from research.deployment.federation.verification import check_model
 from research.errors import RunError, UserError
+from research.evaluation.totals import means
 from research.parallel.saying import errors_as_warnings, log
-from research.privacy.keys import derive
+from research.privacy.ledger import does_not_hold
+from research.runs.evaluate import metrics_text
 from research.runs.saved import own_source, saved_experiment
 from research.runs.setup import tune_process
 from research.runs.stored_schema import SCHEMA
@@ -46,8 +49,6 @@ from research.user_code.modules import find
 
 UPDATES = ("sums/updates/", "separate/updates/")
 """Beginnings of the names of arrays that have a site's update."""
-ROWS = 256
-"""Number of examples that a fingerprint reads at once."""
 
 
 def join(
@@ -69,6 +70,7 @@ def join(
             f"{folder.path}` checks the receipt"
         )
         if not (folder.path / SCHEMA).exists() and data.exists():  # an earlier version took part
+            Policy.read(folder.path, policy).check_code(folder)
             with errors_as_warnings(f"{SCHEMA} was not rebuilt"), own_source(folder.run):
                 write_schema(folder, read_site(saved_experiment(folder.run).data, data))
                 log(f"rebuilt {folder.path / SCHEMA} from {data}")
@@ -113,7 +115,15 @@ class Site:
             ) from None
         write_schema(folder, self._data)
         self._model: SiteModel | None = None
-        self._secure = SecureSite(folder, self._policy.min_sites)
+        algorithm = federated(self._experiment)
+        self._secure = SecureSite(folder, self._policy.min_sites, secure_stage(algorithm))
+        self._ledger: SiteLedger | None = None
+        self._last_update = "", b""  # with the digest of the model that it began with
+        self._violations = self._data.privacy_violations("example")
+        if isinstance(algorithm, ExamplePrivacy):
+            algorithm.check_delta(len(self._data.train))
+            self._policy.check_data(self._violations)
+            self._ledger = SiteLedger(folder.path, algorithm, count_updates(folder.path))
         tune_process(self._experiment)
 
     @property
@@ -125,12 +135,16 @@ class Site:
         """Answers the server until the run is over."""
         folder = self._folder
         facts = introduction(folder, self.examples) | {"process": secrets.token_hex(16)}
-        facts["data"] = fingerprint_of(self._data, (folder.path / SIGNING).read_bytes())
+        facts["data"] = fingerprint_of(self._data, folder.path, self._ledger is not None)
         log(f"{folder.owner} has {self.examples['train']} training examples, and they stay here")
         if has_public_seed(self._experiment):
             log("warning: the seed of the noise is in config.json, so this run protects nobody")
         elif getattr(self._experiment.algorithm, "privacy", None) is not None:
             log("ε covers the models; the updates and metrics that the server gets are not private")
+        elif self._ledger is not None and self._violations:
+            log(f"warning: {does_not_hold(self._violations)}")
+        elif self._ledger is not None:
+            log("ε covers each example in everything that leaves this site, but not their number")
         what = "numbers of examples, a keyed digest of them, and versions"
         first = self._record(Message("join", facts, {}), what)
         take_part(
@@ -170,6 +184,9 @@ class Site:
             arrays = self._model_for(question).evaluate(question)
             if question.facts["split"] == "test":  # after the last round
                 self._keep_personal_model(question)
+            if self._ledger is not None:
+                self._keep_results(str(question.facts["split"]), arrays)
+                return self._record(Message("sums", {}, {}), "nothing: the results stay here")
             return self._record(Message("sums", {}, arrays), "sums of losses and metrics")
         if question.kind == "members":
             self._take_members(question.arrays["text"].tobytes().decode(errors="replace"))
@@ -187,19 +204,36 @@ class Site:
 
     def _train(self, question: Message) -> bytes:
         self._agreement.check(question)
+        if self._ledger is None:
+            return self._update(question, question.facts.get("epsilon"))  # by the server's word
+        facts, model = {"round": question.facts["round"]}, digest_of_arrays(question.arrays)
+        if self._last_update[0] == model:  # after a failure: the same bytes reveal nothing new
+            what = "the last update again"
+            record(self._folder.path, Message("repetition", facts, {}), what, self._last_update[1])
+        elif (epsilon := self._ledger.spend(self._violations)) is None:
+            log(f"warning: round {facts['round'] + 1} would exceed the budget: this site declines")
+            refusal = facts | {"declined": "its privacy budget is spent"}
+            return self._record(Message("refusal", refusal, {}), "nothing: declined")
+        else:
+            self._last_update = model, self._update(question, epsilon)
+        return self._last_update[1]
+
+    def _update(self, question: Message, epsilon: Any) -> bytes:
+        """Returns the answer to a round, after which `epsilon` is spent."""
         arrays = self._model_for(question).train(question)
         number, every = int(question.facts["round"]) + 1, self._experiment.run.log_every
         if number in (1, self._experiment.run.steps) or number % every == 0:
             log(f"round {number} of {self._experiment.run.steps}")
         has_update = any(name.startswith(UPDATES) for name in arrays)
         what = "the change of the model" if has_update else "the loss, without the update"
+        if self._ledger is not None:
+            what = "the change of the model, with noise" if has_update else "nothing but the round"
         if not arrays[ANSWERED]:
             what = "zeros, because the update is not finite"
             log(
                 f"warning: the update of round {number} is not finite, and does not count: look "
                 "for extreme values in --data, or for a fault in --trainer"
             )
-        epsilon = question.facts.get("epsilon")  # of the run after this round, by the server
         spent = {"epsilon": epsilon} if isinstance(epsilon, float) else {}
         return self._record(Message("update", {"round": number - 1}, arrays), what, **spent)
 
@@ -216,6 +250,13 @@ class Site:
         self._policy.check_members(folder)
         self._folder = self._secure.folder = folder
 
+    def _keep_results(self, split: str, sums: Mapping[str, np.ndarray]) -> None:
+        """Prints the results of the server's model on this site's examples, and stores them."""
+        own = {name.removeprefix("server/"): sums[name] for name in sums if "server/" in name}
+        metrics = means({name: np.atleast_1d(value) for name, value in own.items()}, False)
+        log(f"{split} split of this site: {metrics_text(metrics)}")
+        self._folder.run.write("evaluation", {"split": split, **metrics})
+
     def _keep_personal_model(self, question: Message) -> None:
         if (arrays := self._model_for(question).personal_model(question)) is not None:
             write_model(self._folder.path / PERSONAL, arrays)
@@ -226,6 +267,8 @@ class Site:
         if self._model is None or self._model.largest != largest:
             folder, names = self._folder, self._folder.sites
             model = SiteModel if self._trainer is None else partial(TrainerModel, self._trainer)
+            if self._ledger is not None:
+                model = PrivateSiteModel
             self._model = model(
                 self._experiment,
                 self._data,
@@ -238,36 +281,7 @@ class Site:
         return self._model
 
     def _record(self, message: Message, what: str, **spent: float) -> bytes:
-        """Returns the encoded message, and adds a line about it to the record."""
-        content = encode(message)
-        line = {
-            "time": datetime.now().astimezone().isoformat(timespec="seconds"),
-            "kind": message.kind,
-            **({"round": message.facts["round"] + 1} if "round" in message.facts else {}),
-            "content": what,
-            "bytes": len(content),
-            "sha256": hashlib.sha256(content).hexdigest(),
-            **spent,
-        }
-        with (self._folder.path / SENT).open("a+b") as file:
-            end = file.seek(0, os.SEEK_END)
-            is_cut = end > 0 and os.pread(file.fileno(), 1, end - 1) != b"\n"  # by a crash
-            file.write(is_cut * b"\n" + json.dumps(line).encode() + b"\n")
-            file.flush()
-            if message.kind == "update":  # the receipt may have it
-                os.fsync(file.fileno())
-        return content
-
-
-def fingerprint_of(data: Dataset, secret: bytes) -> str:
-    """Returns a digest that changes with any example. Without the site's `secret`, nobody can test
-    a guess of the examples against it."""
-    digest = hashlib.sha256()
-    for source in (getattr(data, split) for split in SPLITS):
-        for start in range(0, len(source), ROWS):
-            rows = read_rows(source, np.arange(start, min(start + ROWS, len(source))))
-            digest.update(digest_of_arrays(to_arrays(rows)).encode())
-    return derive(secret, b"fingerprint of data", digest.digest()).hex()
+        return record(self._folder.path, message, what, b"", **spent)
 
 
 def _has_model(folder: FederationFolder) -> bool:

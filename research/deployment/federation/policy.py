@@ -7,13 +7,14 @@ import hashlib
 import math
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
+from research.algorithms.federated.example_privacy import ExamplePrivacy
 from research.configuration import nearest
-from research.deployment.federation.agreement import has_public_seed
+from research.deployment.federation.agreement import has_public_seed, privacy_of
 from research.deployment.federation.deployable import federated
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.members import fingerprint
@@ -21,6 +22,7 @@ from research.deployment.federation.secure_sums import secure_stage
 from research.errors import UserError
 from research.experiment import Experiment
 from research.json_settings import IMPORT
+from research.privacy.ledger import does_not_hold
 from research.user_code.source import read_source
 
 POLICY = "policy.toml"
@@ -42,6 +44,8 @@ class Policy:
     """SHA-256 of each file with the coordinator's code that may run (None: any)."""
     approved_sites: list[str] | None = None
     """Fingerprints of the keys of the other sites (None: those that the authority signs)."""
+    example_privacy: bool = False
+    """Whether ε must be that of each example, with noise that the sites add."""
 
     @classmethod
     def read(cls, folder: Path, path: Path | None = None) -> "Policy":
@@ -88,7 +92,11 @@ class Policy:
     def check_experiment(self, experiment: Experiment) -> None:
         """Raises UserError if the experiment protects the site less than it demands."""
         algorithm = federated(experiment)
-        stage, privacy = secure_stage(algorithm), getattr(algorithm, "privacy", None)
+        stage, privacy = secure_stage(algorithm), privacy_of(experiment)
+        if self.example_privacy and not isinstance(algorithm, ExamplePrivacy):
+            raise _refused("example_privacy is true, and the sites would add no noise themselves")
+        if self.example_privacy and has_public_seed(experiment):
+            raise _refused("example_privacy is true, and the seed of the noise is public")
         if self.secure_aggregation and stage is None:
             raise _refused("secure_aggregation is true, and the server would see each update")
         together = algorithm.clients_per_round // (1 if stage is None else stage.groups)
@@ -104,6 +112,11 @@ class Policy:
                 raise _refused(f"{demand}, and the seed of the noise is public, in config.json")
             if getattr(privacy, name) > limit:
                 raise _refused(f"{demand}, and the experiment has {getattr(privacy, name):g}")
+
+    def check_data(self, violations: Sequence[str]) -> None:
+        """Raises UserError if it demands an ε, and there are reasons why that does not hold."""
+        if violations and (self.example_privacy or self.max_epsilon or self.max_delta):
+            raise _refused(does_not_hold(violations), "ask the coordinator for a stated schema")
 
 
 def code_in(folder: FederationFolder) -> dict[str, str]:
@@ -149,7 +162,7 @@ def _misfit(name: str, value: Any) -> str:
     """Returns what a demand must be if it is something else, or an empty text."""
     if name.startswith("max_"):
         return "" if type(value) in (int, float) and 0 < value < math.inf else "a number above 0"
-    if name == "secure_aggregation":
+    if name in ("secure_aggregation", "example_privacy"):
         return "" if type(value) is bool else "true or false"
     if name == "min_sites":
         return "" if type(value) is int and value >= 0 else "a whole number"

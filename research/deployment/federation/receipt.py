@@ -12,8 +12,9 @@ from research import formats
 from research.deployment.federation.certificates import SERVER
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.messages import digest_of_arrays, to_arrays
+from research.deployment.federation.policy import Policy
 from research.deployment.federation.rounds import read_rounds
-from research.deployment.federation.verification import SENT as SENT
+from research.deployment.federation.sent import SENT as SENT
 from research.deployment.federation.verification import check_statements, on_the_servers_word
 from research.errors import UserError
 from research.experiment import Experiment
@@ -100,6 +101,7 @@ def read_receipt(folder: FederationFolder, text: str | None = None) -> dict[str,
 
 def print_receipt(folder: FederationFolder) -> None:
     """Verifies the receipt in `folder`, and prints what it proves."""
+    Policy.read(folder.path).check_code(folder)
     with own_source(folder.run):
         lines = verify(folder, saved_experiment(folder.run))
     log("\n".join(lines))

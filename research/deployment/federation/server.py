@@ -28,7 +28,8 @@ from research.deployment.federation.receipt import (
     spent_budget,
     write_receipt,
 )
-from research.deployment.federation.secure_sums import SecureServer, secure_stage
+from research.deployment.federation.secure_server import SecureServer
+from research.deployment.federation.secure_sums import secure_stage
 from research.deployment.federation.server_setup import results_of_site, setup_of_server
 from research.deployment.federation.sites import Sites
 from research.deployment.federation.start import MODEL
@@ -185,6 +186,9 @@ def _evaluate(training: DeployedTraining, run: RunFolder) -> Any:
     loaded = LoadedRun(run)
     with jax.set_mesh(loaded.mesh):
         metrics: dict[str, Any] = training.evaluate(loaded.state, "test")
+        if not metrics:
+            log("each site has its own test results, in evaluation.json of its folder")
+            return loaded.state
         final_metrics, lines = training.final_evaluation(loaded.state, metrics)
     log(f"step {loaded.step}, test split of all sites: {metrics_text(metrics)}")
     for line in lines:

@@ -1,10 +1,12 @@
 """The server's side of an experiment, which knows only the numbers of the sites' examples."""
 
 from dataclasses import replace
+from typing import Any
 
 import jax
 import numpy as np
 
+from research.algorithms.federated.example_privacy import ExamplePrivacy
 from research.algorithms.federated.federated_functions import split_client_info
 from research.algorithms.federated.federated_training import FederatedTraining
 from research.algorithms.federated.round import ClientResults
@@ -14,6 +16,7 @@ from research.data.one_site import data_of_server, site_schema, site_specificati
 from research.deployment.federation.deployable import federated
 from research.errors import UserError
 from research.experiment import Experiment
+from research.privacy.keys import KEY_BYTES
 from research.runs.setup import RunSetup, tune_process
 
 
@@ -39,6 +42,9 @@ def results_of_site(training: FederatedTraining, site: int = 0) -> ClientResults
     client_states = jax.tree.map(
         lambda table: jax.ShapeDtypeStruct((1, *table.shape[1:]), table.dtype), state.clients
     )
+    if isinstance(training.algorithm, ExamplePrivacy):  # its state is a secret
+        size = sum(leaf.size for leaf in jax.tree.leaves(state.parameters))
+        client_states = training.algorithm.secret_of(bytes(KEY_BYTES), site, size)[None]
     return jax.eval_shape(functions.run_clients, state, info, client_states, data)[0]
 
 
@@ -55,7 +61,12 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
     with jax.set_mesh(setup.mesh):
         results_of_site(training)
         if training.account is not None:
-            training.account.last_step(training.functions.init(), 0, 1)
+            steps = experiment.run.steps if isinstance(training.algorithm, ExamplePrivacy) else 1
+            if (last := training.account.last_step(training.functions.init(), 0, steps)) < steps:
+                raise UserError(
+                    f"the budget of the sites ends after round {last} of {steps}: use --run.steps "
+                    f"{last}, or --algorithm.noise-multiplier None"
+                )
     return training
 
 
@@ -74,6 +85,14 @@ def check_can_grow(experiment: Experiment, names: tuple[str, ...], new: str) -> 
             f"the server of --algorithm {option_name(algorithm)} keeps a state about exactly these "
             f"sites, so none can be added: {fix}"
         )
+
+
+def with_noise(experiment: Experiment, resolved: Any) -> Experiment:
+    """Returns the experiment with the noise of its `resolved` algorithm, so that all agree to one
+    number. Other resolved settings may depend on the sites' data."""
+    name = "noise_multiplier" if isinstance(resolved, ExamplePrivacy) else "privacy"
+    algorithm = replace(experiment.algorithm, **{name: getattr(resolved, name)})
+    return replace(experiment, algorithm=algorithm)
 
 
 def without_start(experiment: Experiment) -> Experiment:

@@ -12,7 +12,7 @@ from typing import IO, NamedTuple
 
 import numpy as np
 
-CHUNK = 2**18
+CHUNK = 2**20
 """Number of bytes that are read, written or sent at once."""
 ALIGNMENT = 64
 """JAX uses the memory of an array without a copy if its address is a multiple of this."""
@@ -27,15 +27,17 @@ class Content:
         weakref.finalize(self, file.close)
 
     @classmethod
-    def of(cls, chunks: Iterable[bytes], folder: Path | None = None) -> "Content":
-        """Returns the `chunks` with their SHA-256. More than one chunk's bytes are kept in a file
-        in `folder`. It has no name, and disappears with this object or its process."""
+    def of(
+        cls, chunks: Iterable[bytes], folder: Path | None = None, hashed: bool = False
+    ) -> "Content":
+        """Returns the `chunks`, with their SHA-256 if `hashed`. More than one chunk is kept
+        in a file in `folder`. It has no name, and disappears with this object or its process."""
         file, digest = tempfile.SpooledTemporaryFile(CHUNK, dir=folder), hashlib.sha256()  # noqa: SIM115
         try:
             for chunk in chunks:
                 file.write(chunk)
-                digest.update(chunk)
-            return cls(file, digest.hexdigest())
+                digest.update(chunk if hashed else b"")
+            return cls(file, digest.hexdigest() if hashed else "")
         except BaseException:
             file.close()
             raise

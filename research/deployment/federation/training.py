@@ -18,6 +18,7 @@ import numpy as np
 from research.aggregation.groups import assign_groups
 from research.aggregation.stages import AggregationContext
 from research.algorithms.federated.aggregation import num_client_stages
+from research.algorithms.federated.example_privacy import ExamplePrivacy
 from research.algorithms.federated.federated import FederatedAlgorithm
 from research.algorithms.federated.federated_functions import FederatedFunctions
 from research.algorithms.federated.federated_training import ClientSums, FederatedTraining
@@ -30,7 +31,8 @@ from research.deployment.federation.answers import combine, read_sums, read_upda
 from research.deployment.federation.journal import Journal
 from research.deployment.federation.messages import Message, to_arrays, to_tree
 from research.deployment.federation.rounds import Rounds
-from research.deployment.federation.secure_sums import SecureServer, from_integers, secure_stage
+from research.deployment.federation.secure_server import SecureServer
+from research.deployment.federation.secure_sums import from_integers, secure_stage
 from research.deployment.federation.server_setup import results_of_site
 from research.deployment.federation.sites import Sites
 from research.deployment.federation.start import START, started
@@ -39,10 +41,9 @@ from research.errors import RunError
 from research.parallel.compilation import compiler_options
 from research.parallel.saying import log
 from research.privacy.noise import KEY
-from research.secure_aggregation import MIN_CLIENTS
 
 MAX_FAILED = 10
-"""Number of rounds in a row whose secure sums may fail, before the server gives up."""
+"""Number of rounds in a row that may have no effect, before the server gives up."""
 
 
 def sent_to_sites(functions: FederatedFunctions, state: FederatedState) -> FederatedState:
@@ -85,8 +86,11 @@ class DeployedTraining(FederatedTraining):
         self._secure, self._secure_stage = secure, secure_stage(simulated.algorithm)
         self._rounds: Rounds | None = None
         self._journal, self._failed = Journal(folder), 0
-        self._no_effect = self.functions.stop_reason
-        if self._secure_stage is not None:  # a sum that fails is one round less, and not the end
+        self._sites_add_noise = isinstance(self.algorithm, ExamplePrivacy)
+        if self._sites_add_noise:  # and keep their own ledgers
+            self.account = None
+        self._repeats_rounds = self._secure_stage is None and not self._sites_add_noise
+        if not self._repeats_rounds:  # a round that fails is one round less, and not the end
             self.functions.stop_reason = lambda metrics: None  # type: ignore[method-assign]
 
     def feed(self, start: int) -> Iterator[dict[str, Any]]:
@@ -94,7 +98,7 @@ class DeployedTraining(FederatedTraining):
         self._rounds = Rounds(self._folder, start, is_private=self.account is not None)
         for step in range(start, self.setup.steps):
             clients = self.batches.sampled_clients(step).astype(np.int32)
-            inputs = self.functions.extra_inputs(step)  # the key of the noise, if there is any
+            inputs = self.functions.extra_inputs(step) if self.account else {}  # the noise's key
             yield {"step": np.int32(step), "client": self._without_revoked(clients, step)} | inputs
 
     def _without_revoked(self, clients: np.ndarray, step: int) -> np.ndarray:
@@ -129,8 +133,8 @@ class DeployedTraining(FederatedTraining):
         if step == 0 and (self._folder.parent / START).exists():
             first = started(self.functions, self._folder.parent)
             state = first._replace(stages=state.stages)  # the ledger has begun
-        if self._secure_stage is not None:
-            return self._secure_step(state, step, clients, rounds)
+        if not self._repeats_rounds:
+            return self._step_once(state, step, clients, rounds)
         answers = self._ask_for_updates(state, step, clients, self.functions.population.min_clients)
         results = self._combine(clients, answers)
         rounds.add({site: answer.digest for site, answer in answers.items()})
@@ -175,33 +179,36 @@ class DeployedTraining(FederatedTraining):
     ) -> tuple[State, Any]:
         return self._run_server(state, {"client": clients, "drawn": clients != EMPTY}, results, key)
 
-    # Secure sums ----------------------------------------------------------------------------------
+    # Rounds that sites do not repeat --------------------------------------------------------------
 
-    def _secure_step(
+    def _step_once(
         self, state: State, step: int, clients: np.ndarray, rounds: Rounds
     ) -> tuple[State, Any]:
-        """Runs a round with secure sums, or repeats it from the journal."""
+        """Runs a round with secure sums or the sites' noise, or takes it from the journal."""
         entry = self._journal.read(step)
         if is_new := entry is None:
-            entry = self._add_up_securely(state, step, clients)
+            entry = self._new_entry(state, step, clients)
         assert entry is not None
         clients, arrays = np.array(entry.facts["clients"], np.int32), dict(entry.arrays)
-        rows = np.zeros((len(clients), self._size), np.uint32)
+        rows = np.zeros((len(clients), self._size if self._secure_stage else 0), np.uint32)
         for row in entry.facts["rows"]:  # the sum of each group is in one of its rows
             rows[row] = arrays.pop(f"sum/{row}")
         results = to_tree(arrays, self._combine(clients, {}))
-        separate = results.separate._replace(updates=from_integers(rows, self._update))
-        state, metrics = self._apply(state, clients, results._replace(separate=separate))
-        reason = self._no_effect({name: float(value) for name, value in metrics.items()})
+        if self._secure_stage is not None:
+            separate = results.separate._replace(updates=from_integers(rows, self._update))
+            results = results._replace(separate=separate)
+        state, metrics = self._apply(state, clients, results)
+        values = {name: float(value) for name, value in metrics.items()}
+        reason = FederatedFunctions.stop_reason(self.functions, values)
         digests = {int(site): digest for site, digest in entry.facts["digests"].items()}
         rounds.add({} if reason else digests)
         self._failed = self._failed + is_new if reason else 0
         if reason:
-            log(f"warning: round {step + 1} has no effect: too few sites are in its secure sums")
+            log(f"warning: round {step + 1} has no effect: too few sites have stayed to its end")
         if self._failed == MAX_FAILED:
             raise RunError(
-                f"the secure sums of {MAX_FAILED} rounds in a row had too few sites, which were "
-                "late, have left or declined: start the server again, with a larger --round-seconds"
+                f"{MAX_FAILED} rounds in a row had too few sites, which were late, have left or "
+                "declined: start the server again, with a larger --round-seconds"
             )
         return state, metrics
 
@@ -209,27 +216,17 @@ class DeployedTraining(FederatedTraining):
     def _size(self) -> int:
         return sum(leaf.size for leaf in jax.tree.leaves(self._update))
 
-    def _add_up_securely(self, state: State, step: int, clients: np.ndarray) -> Message:
+    def _new_entry(self, state: State, step: int, clients: np.ndarray) -> Message:
         """Asks the sites for a round, and returns its entry after the journal has it."""
-        stage, secure = self._secure_stage, self._secure
-        assert stage is not None and secure is not None
-        needed = max(self.functions.population.min_clients, MIN_CLIENTS)
+        stage = self._secure_stage
+        needed = max(self.functions.population.min_clients, stage.minimum if stage else 1)
         if (count := len(self._sites.names) - len(self._sites.revoked)) < needed:
             raise RunError(
-                f"a secure sum needs {needed} sites, and only {count} are not revoked: use "
+                f"a round needs {needed} sites, and only {count} are not revoked: use "
                 "`research federate add`, and start the server again"
             )
         answers = self._ask_for_updates(state, step, clients, needed)
-        key = self.functions.aggregation.key(step, stage.number)
-        context = AggregationContext(jnp.int32(step), key, clients=jnp.asarray(clients))
-        groups = np.asarray(assign_groups(context, stage.groups))
-        totals, summed = {}, {}
-        for group in range(stage.groups):
-            members = [site for site in map(int, clients[groups == group]) if site in answers]
-            total, survivors = secure.add_up(step, members, self._size)
-            if survivors:
-                totals[clients.tolist().index(survivors[0])] = total
-            summed |= {site: answers[site] for site in survivors}
+        totals, summed = self._add_up_securely(step, clients, answers) if stage else ({}, answers)
         results = self._combine(clients, summed)
         if not summed:  # the round has no effect, but its loss is known
             metrics = self._combine(clients, answers).sums.metrics
@@ -242,11 +239,50 @@ class DeployedTraining(FederatedTraining):
             self._journal.write(step, entry)
         return entry
 
+    def _add_up_securely(
+        self, step: int, clients: np.ndarray, answers: dict[int, Message]
+    ) -> tuple[dict[int, np.ndarray], dict[int, Message]]:
+        """Returns the sum of each group by one of its rows, and the answers that are in them."""
+        stage, secure = self._secure_stage, self._secure
+        assert stage is not None and secure is not None
+        key = self.functions.aggregation.key(step, stage.number)
+        context = AggregationContext(jnp.int32(step), key, clients=jnp.asarray(clients))
+        groups = np.asarray(assign_groups(context, stage.groups))
+        totals, summed = {}, {}
+        for group in range(stage.groups):
+            members = [site for site in map(int, clients[groups == group]) if site in answers]
+            total, survivors = secure.add_up(
+                step, members, self._size, stage.minimum, stage.colluding
+            )
+            if survivors:
+                totals[clients.tolist().index(survivors[0])] = total
+            summed |= {site: answers[site] for site in survivors}
+        return totals, summed
+
     # Evaluation -----------------------------------------------------------------------------------
 
-    def client_sums(self, state: State, source: Source, split: str, limit: int) -> ClientSums:
+    def summary(self) -> str:
+        withheld = " The sites send no losses and no metrics, so these are logged as 0."
+        return super().summary() + (withheld if self._sites_add_noise else "")
+
+    def evaluate(self, state: State, split: str, limit: int = 0) -> dict[str, float]:
+        """Returns the metrics of all sites, or none if each site keeps its own."""
+        if not self._sites_add_noise:
+            return super().evaluate(state, split, limit)
+        self._sites.ask(
+            self._evaluations(state, split, limit),
+            lambda site, answer: None,
+            0,
+            self._round_seconds,
+        )
+        return {}
+
+    def _evaluations(self, state: State, split: str, limit: int) -> dict[int, Message]:
         everybody = np.arange(len(self._sites.names))
-        questions = self._questions("evaluate", {"split": split, "limit": limit}, state, everybody)
+        return self._questions("evaluate", {"split": split, "limit": limit}, state, everybody)
+
+    def client_sums(self, state: State, source: Source, split: str, limit: int) -> ClientSums:
+        questions = self._evaluations(state, split, limit)
         answers = self._sites.ask(questions, read_sums, 1, self._round_seconds)
 
         def by_client(prefix: str) -> dict[str, np.ndarray]:

@@ -4,20 +4,23 @@ A site knows the experiment, the code, its model, the members of its secure sums
 sent. It cannot know what the server has done with the updates. A receipt says this, too.
 """
 
-import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from research.algorithms.federated.example_privacy import ExamplePrivacy
 from research.deployment.federation.agreement import TOLERANCE, agreed_release, has_public_seed
 from research.deployment.federation.certificates import SERVER
 from research.deployment.federation.deployable import federated
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.messages import digest_of_arrays, read_file
 from research.deployment.federation.released_code import release_with
-from research.deployment.federation.secure_sums import read_sums, secure_stage
+from research.deployment.federation.secure_site import read_sums
+from research.deployment.federation.secure_sums import secure_stage
+from research.deployment.federation.sent import SENT, count_updates, read_sent
+from research.deployment.federation.site_ledger import SiteLedger
 from research.deployment.federation.start import BUFFERS, MODEL, PARAMETERS, STEP
 from research.errors import UserError
 from research.experiment import Experiment
@@ -26,8 +29,11 @@ from research.privacy.accounting import epsilon_of
 from research.runs.setup import digest_of_code
 from research.secure_aggregation import MIN_CLIENTS
 
-SENT = "sent.jsonl"
 Json = dict[str, Any]
+NOBODY = (
+    "This run protects nobody, and has no ε: the seed of its noise is in config.json, so every "
+    "owner can subtract the noise."
+)
 
 
 def check_statements(
@@ -52,7 +58,7 @@ def check_statements(
         f"The server has signed this receipt, for this experiment and {code}.",
         f"{len(rounds)} rounds: {counts if privacy is None else 'who took part is secret'}",
         "The server saw " + ("only sums." if receipt["secure_sums"] else "each site's updates."),
-        _check_privacy(experiment, receipt, sent),
+        _check_privacy(folder, experiment, receipt, sent),
         f"SHA-256 of the parameters: {receipt['parameters']}",
     ]
     if privacy is None and len(rounds) < experiment.run.steps:
@@ -89,13 +95,6 @@ def check_model(arrays: Mapping[str, np.ndarray], receipt: Json) -> None:
         raise ValueError("it is of another round")
 
 
-def read_sent(path: Path) -> list[Json]:
-    """Returns the lines of the record in a site's folder. A line that a crash has cut is left out:
-    its message was never sent."""
-    lines = (path / SENT).read_text().splitlines() if (path / SENT).exists() else []
-    return [json.loads(line) for line in lines if line.endswith("}")]
-
-
 def _check_file_of_model(path: Path, receipt: Json) -> None:
     try:
         check_model(read_file(path).arrays, receipt)
@@ -118,11 +117,15 @@ def _check_code(digest: str, experiment: Experiment, path: Path) -> str:
     )
 
 
-def _check_privacy(experiment: Experiment, receipt: Json, sent: list[Json]) -> str:
+def _check_privacy(
+    folder: FederationFolder, experiment: Experiment, receipt: Json, sent: list[Json]
+) -> str:
     """Computes the privacy of a run again from its releases, and compares it with the agreed."""
     privacy, agreed = receipt["privacy"], agreed_release(experiment, len(receipt["sites"]))
     if (privacy is None) != (agreed is None):
         raise _false("differs from the experiment in whether there is differential privacy")
+    if isinstance(experiment.algorithm, ExamplePrivacy):
+        return NOBODY if has_public_seed(experiment) else _own_privacy(folder, experiment.algorithm)
     if agreed is None:
         return "There is no differential privacy."
     budget, release = agreed
@@ -147,14 +150,21 @@ def _check_privacy(experiment: Experiment, receipt: Json, sent: list[Json]) -> s
             f"{epsilon:.3f} in {max(len(receipt['rounds']), seen)} rounds"
         )
     if has_public_seed(experiment):
-        return (
-            "This run protects nobody, and has no ε: the seed of its noise is in config.json, so "
-            "every owner can subtract the noise."
-        )
+        return NOBODY
     return (
         f"{count} releases have spent ε = {epsilon:.3f} at δ = {privacy['delta']:g} for each site "
         "(add or remove one, Poisson sampling, PLD accountant)."
     )
+
+
+def _own_privacy(folder: FederationFolder, algorithm: ExamplePrivacy) -> str:
+    """Returns the privacy of examples, which no statement of the server has a part in."""
+    if folder.owner == SERVER:
+        return f"Each site keeps its own ledger, for ε = {algorithm.epsilon:g} for each example."
+    summary = SiteLedger(folder.path, algorithm, count_updates(folder.path)).summary()
+    if (stage := secure_stage(algorithm)) is None or not stage.shares_noise:
+        return summary
+    return f"{summary} It needs the noise of the other sites, of which {stage.colluding} may cheat."
 
 
 def _compare_with_sent(folder: FederationFolder, receipt: Json, sent: list[Json]) -> str:

@@ -182,6 +182,7 @@ def test_code_does_not_run_before_it_is_approved(tables, tmp_path, mistake, monk
     for approved, missing in (([], 0), (digests[:1], 1)):
         (site / "policy.toml").write_text(f"approved_code = {approved}")
         assert digests[missing] in mistake("federate", "join", site, "--data", tables.files[0])
+        assert digests[missing] in mistake("federate", "verify", site)
     assert not trace.exists()
     (site / "policy.toml").write_text(f"approved_code = {digests}")
     assert "does not exist" in mistake("federate", "join", site, "--data", tmp_path / "none.csv")

@@ -1,5 +1,6 @@
 """Law 3 for owners: sites that compute alone give the parameters of the simulation, bit for bit."""
 
+import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +13,7 @@ import optax
 import pytest
 
 from research.aggregation import Clip, SecureSum
-from research.algorithms import FedAvg
+from research.algorithms import FedAvg, FedAvgDPSGD, SecureDPSGD
 from research.algorithms.federated.client_privacy import ClientPrivacy
 from research.algorithms.federated.federated_training import FederatedTraining
 from research.cli.main import main
@@ -31,7 +32,7 @@ from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.folders import prepare as prepare_folders
 from research.deployment.federation.join import UPDATES, Site
 from research.deployment.federation.messages import Message, decode, encode
-from research.deployment.federation.secure_sums import SecureServer
+from research.deployment.federation.secure_server import SecureServer
 from research.deployment.federation.server_setup import setup_of_server
 from research.deployment.federation.training import DeployedTraining
 
@@ -61,7 +62,12 @@ ALGORITHMS: dict[str, Any] = {
     # parameters, several models, single updates.
     name: of_sites(FEDERATED[name].algorithm)
     for name in ("scaffold", "fedavg-robust", "fedper", "ifca")
-} | {"secure-sum": SECURE, "private": PRIVATE}
+} | {
+    "secure-sum": SECURE,
+    "private": PRIVATE,
+    "fedavg-dp-sgd": FedAvgDPSGD(**OWN, epsilon=50.0, noise_multiplier=1.0, seed=1),
+    "secure-dp-sgd": SecureDPSGD(**OWN, epsilon=50.0, noise_multiplier=1.0, seed=1),
+}
 
 
 class SitesInThisProcess:
@@ -91,7 +97,8 @@ class SitesInThisProcess:
             if self._questions < self._absent.get(site, 10**9):
                 answer = decode(self._sites[site].answer(decode(encode(question))))
                 self.received.append(answer)
-                answers[site] = read(site, answer)
+                with contextlib.suppress(ValueError):  # the server refuses it
+                    answers[site] = read(site, answer)
         return answers
 
 
@@ -150,11 +157,14 @@ def test_sites_give_the_bits_of_the_simulation(name: str, tables: Any, tmp_path:
     training, sites, mesh = deploy(experiment, tables, clients.names, tmp_path)
     result, its_metrics, its_evaluation = run(training, mesh)
     updates = [name for m in sites.received for name in m.arrays if name.startswith(UPDATES)]
-    assert bool(updates) == (name != "secure-sum")  # with secure sums, none crosses the network
+    assert bool(updates) == ("secure" not in name)  # with secure sums, none crosses the network
 
     for part in ("parameters", "server", "optimizer", "buffers", "stages"):
         wanted, found = getattr(state, part), getattr(result, part)
         jax.tree.map(np.testing.assert_array_equal, found, wanted)
+    if "dp-sgd" in name:  # these sites send no metrics
+        assert its_evaluation == {} and all(record["loss"] == 0 for record in its_metrics)
+        return
     assert its_metrics == metrics
     assert its_evaluation.keys() == evaluation.keys()
     assert its_evaluation == pytest.approx(evaluation, rel=1e-6)  # sums in another order

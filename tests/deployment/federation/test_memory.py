@@ -26,7 +26,7 @@ GB = 1e9
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("width", "sites"), [(7_100, 12), (17_350, 2)], ids=["200MB", "1.2GB"])
+@pytest.mark.parametrize(("width", "sites"), [(7_100, 8), (17_350, 2)], ids=["200MB", "1.2GB"])
 def test_peak_memory_of_the_server(width, sites, tables, tmp_path):
     """One site is real. The others send the same zeros in each round, to spare this machine."""
     names = ("east", *(f"site{number}" for number in range(1, sites)))

@@ -79,7 +79,11 @@ def test_nan_other_data_and_absence_at_the_end(tables, tmp_path, capsys):
     federation.check_one_model(*NAMES)
 
 
-@pytest.mark.parametrize("lost", [False, True], ids=["between-rounds", "within-a-sum"])
+@pytest.mark.parametrize(
+    "lost",
+    [pytest.param(False, marks=pytest.mark.exhaustive), True],
+    ids=["between-rounds", "within-a-sum"],
+)
 def test_secure_sums_go_on_after_a_crash(lost, tables, tmp_path, monkeypatch):
     """West misses the second round, and is back after the crash. North is gone from the crash on.
     If the server has `lost` the sum of the third round, which had north, it cannot repeat it."""

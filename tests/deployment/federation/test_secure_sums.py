@@ -9,7 +9,8 @@ import pytest
 
 from research.deployment.federation.folders import FederationFolder, prepare
 from research.deployment.federation.messages import Message, decode, encode
-from research.deployment.federation.secure_sums import Declined, SecureServer, SecureSite
+from research.deployment.federation.secure_server import SecureServer
+from research.deployment.federation.secure_site import Declined, SecureSite
 from research.errors import UserError
 from research.experiment import Experiment
 
@@ -103,6 +104,15 @@ def test_a_site_that_is_back_stays_out_of_a_round_that_was_summed(folder: Path) 
     again = SecureSites(folder).server.add_up(0, [0, 1, 2, 3], 3)
     assert again[1] == [0, 1, 2]
     np.testing.assert_array_equal(first[0], again[0])
+
+
+def test_a_sum_has_as_many_sites_as_any_policy_demands(folder: Path) -> None:
+    """The others would otherwise complete a sum of three, with the masked update of this site."""
+    for absent, members in (({3: 2}, []), ({}, [0, 1, 2, 3])):
+        sites = SecureSites(folder, absent)
+        sites.sites[0] = SecureSite(sites.sites[0].folder, min_sites=4)
+        sites.sites[0].keep(0, VALUES[0])
+        assert sites.server.add_up(0, [0, 1, 2, 3], 3)[1] == members
 
 
 def test_another_number_of_the_round_does_not_get_past_the_record(folder: Path) -> None:

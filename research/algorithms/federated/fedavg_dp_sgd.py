@@ -1,0 +1,68 @@
+"""FedAvg whose clients train by DP-SGD, so that the server need not be trusted.
+
+Abadi et al. 2016, *Deep Learning with Differential Privacy*, arXiv:1607.00133, Alg. 1, as the local
+steps of McMahan et al. 2017, arXiv:1602.05629. Client k has n_k examples, and takes K steps:
+
+    g̃ = 1/(q·n_k) · (s_k + N(0, (z·C)²·I))         s_k: see `example_privacy`
+    w_k ← w_k + optimizer(g̃)
+
+Everything that it sends follows from these K releases. So its ε holds whatever the server and the
+other clients do, and with any --algorithm.aggregate.
+
+Communication: a client receives w, and sends w - w_k.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from research.algorithms.federated.client import Client, ClientUpdate, LocalResult
+from research.algorithms.federated.example_privacy import ExamplePrivacy, subkey
+from research.algorithms.federated.server import difference
+from research.algorithms.federated.settings import AggregationSettings
+from research.configuration import PositiveInt
+from research.learner import apply_gradients
+from research.privacy import gaussian
+
+
+@dataclass(frozen=True)
+class FedAvgDPSGD(AggregationSettings, ExamplePrivacy):
+    """Averages the parameters of clients that each add all the noise for their own examples."""
+
+    local_steps: PositiveInt = 5
+    """K: number of steps of a client in a round."""
+
+    @property
+    def steps_per_round(self) -> int:
+        return self.local_steps
+
+    def client_update(self, client: Client) -> ClientUpdate:
+        """Trains client k by DP-SGD. It sends `delta`, which is averaged over the clients."""
+        (z, q, _), training = self.event(), client.training
+
+        def step(i: jax.Array, state: Any) -> Any:
+            w, optimizer_state, metrics = state
+            key = subkey(client.state, i)
+            s = self.clipped_sum(client, w, key)
+
+            def noisy(total: jax.Array, noise: jax.Array, old: jax.Array, fixed: bool) -> jax.Array:
+                g = (total + z * self.clip_norm * noise) / (q * client.num_examples)
+                return jnp.zeros_like(old) if fixed else g.astype(old.dtype)
+
+            g = jax.tree.map(noisy, s.gradients, gaussian(w, key), w, training.model.fixed)
+            w, optimizer_state = apply_gradients(
+                training.optimizer,
+                g,
+                w,
+                optimizer_state,
+                change=lambda u: jax.tree.map(lambda u: training.learning_rate_factor * u, u),
+            )
+            return w, optimizer_state, jax.tree.map(jnp.add, metrics, s.metrics)
+
+        w = client.parameters
+        start = w, training.optimizer.init(w), client.zero_metrics(w)
+        w_k, _, metrics = jax.lax.fori_loop(0, self.local_steps, step, start)
+        result = LocalResult(w_k, client.buffers, metrics)
+        return ClientUpdate(result, delta=difference(w, w_k), state=client.state)

@@ -1,0 +1,281 @@
+"""Sites that protect each example themselves: what they send, what they count, who may drop out."""
+
+import json
+import math
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+
+pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
+
+from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent
+from dp_accounting.pld import PLDAccountant
+
+from research.algorithms import FedAvgDPSGD, SecureDPSGD
+from research.algorithms.federated.secure_dp_sgd import STEPS
+from research.data import Natural, read_rows
+from research.data.schema import Category, Classes, Number, Schema, TableInputs
+from research.deployment.federation import connection, delivery, sites
+from research.deployment.federation.join import Site
+from research.deployment.federation.messages import Message, decode, to_arrays
+from research.deployment.federation.policy import Policy
+from research.deployment.federation.secure_site import Declined
+from research.deployment.federation.sent import read_sent
+from research.deployment.federation.training import sent_to_sites
+from research.errors import UserError
+from research.experiment import SGD, CSVConfig, MLPConfig
+from research.runs.prepare import prepare
+from research.secure_aggregation.distributed_noise import distance_from_gaussian
+from tests.deployment.federation.conftest import COLUMNS
+from tests.deployment.federation.running import NAMES, Federation, at, experiment_of, power_cut
+from tests.deployment.federation.test_equality import deploy, run
+
+ALL = {"partition": Natural(), "clients_per_round": 4}
+RATE = 0.1  # of the experiment's SGD
+
+
+def private(tables, algorithm, steps=3, **changes):
+    return replace(experiment_of(tables, 4, steps), algorithm=algorithm, **changes)
+
+
+def simulated(experiment):
+    return prepare(experiment, experiment.mesh.build(jax.devices()[:1]))
+
+
+def question_of(training, mesh, step=0):
+    with jax.set_mesh(mesh):
+        state = training.functions.init()._replace(step=np.int32(step))
+    facts = {"round": step, "largest": 64, "state": -1, "oldest": -1}
+    return Message("train", facts, to_arrays(sent_to_sites(training.functions, state)))
+
+
+def update_in(content):
+    arrays = decode(content).arrays
+    return np.concatenate([arrays[name].ravel() for name in sorted(arrays) if "updates" in name])
+
+
+@pytest.mark.parametrize("kind", [FedAvgDPSGD, SecureDPSGD])
+def test_a_round_is_a_step_on_the_clipped_gradients_of_all_examples(kind, tables):
+    """With q = 1 and nearly no noise, against the gradients of softmax regression in NumPy."""
+    clip, steps = 1.2, {"local_steps": 1} if kind is FedAvgDPSGD else {}
+    algorithm = kind(**ALL, **steps, sampling_probability=1, noise_multiplier=1e-3, clip_norm=clip)
+    setup = simulated(private(tables, algorithm))
+    with jax.set_mesh(setup.mesh):
+        before = jax.device_get(setup.training.functions.init().parameters["output"])
+    after = run(setup.training, setup.mesh, 1)[0].parameters["output"]
+    rows = read_rows(setup.data.train, np.arange(len(setup.data.train)))
+    inputs = np.c_[rows["inputs"], np.ones(len(rows["inputs"]))]
+    weights = np.vstack([before["kernel"], before["bias"]])
+    errors = np.exp(inputs @ weights)
+    errors = errors / errors.sum(1, keepdims=True) - np.eye(2)[rows["targets"]]
+    gradients = inputs[:, :, None] * errors[:, None, :]
+    norms = np.linalg.norm(gradients, axis=(1, 2))
+    assert 0.2 < np.mean(norms > clip) < 1
+    wanted = weights - RATE * np.mean(gradients * np.minimum(1, clip / norms)[:, None, None], 0)
+    found = np.vstack([after["kernel"], after["bias"]])
+    np.testing.assert_allclose(found, wanted, atol=1e-5)  # 5 deviations of the noise
+
+
+def test_examples_are_drawn_with_their_probability_and_every_step_is_counted(tables):
+    algorithm = FedAvgDPSGD(**ALL, sampling_probability=0.2, local_steps=5, noise_multiplier=4.0)
+    setup = simulated(private(tables, algorithm))
+    training = setup.training
+    with jax.set_mesh(setup.mesh):
+        state, batch = training.functions.init(), next(training.feed(0))
+        secrets, names = batch.pop("privacy_key"), ("inputs", "targets")
+        info = {name: leaf for name, leaf in batch.items() if name not in names}
+        clients = jax.jit(training.functions.run_clients)
+        keys = [training.functions.extra_inputs(step)["privacy_key"] for step in range(200)]
+        examples = {name: batch[name] for name in names}
+        counts = [
+            clients(state, info, key, examples)[0].sums.metrics.totals.targets for key in keys
+        ]
+    assert len(np.unique(secrets, axis=0)) == 4
+    trials = 5 * len(setup.data.train)  # independent ones, so their sum is binomial
+    assert np.mean(counts) == pytest.approx(0.2 * trials, abs=5 * math.sqrt(0.16 * trials / 200))
+    assert np.var(counts) == pytest.approx(0.16 * trials, rel=0.5)  # 5 standard errors
+
+    state, accountant = run(training, setup.mesh, 3)[0], PLDAccountant()
+    accountant.compose(PoissonSampledDpEvent(0.2, GaussianDpEvent(4.0)), 15)
+    epsilon = training.account.observe(state)["epsilon"]
+    assert 1 <= epsilon / accountant.get_epsilon(1e-5) < 1.02  # a coarser grid
+
+
+def test_what_a_site_sends_has_its_noise_and_no_metric(tables, tmp_path):
+    """With q = 1, two updates from the same parameters differ by their noise alone."""
+    z, clip = 3.0, 0.5
+    settings = {"noise_multiplier": z, "clip_norm": clip, "sampling_probability": 1}
+    algorithm = FedAvgDPSGD(**ALL, **settings, local_steps=1, epsilon=2.0)
+    experiment = private(tables, algorithm, 2, model=MLPConfig(widths=(512,)))
+    training, others, mesh = deploy(experiment, tables, NAMES, tmp_path)
+    site = others._sites[0]
+    first, second = (question_of(training, mesh, step) for step in (0, 1))
+    answers = [site.answer(question) for question in (first, second)]
+    deviation = np.std(update_in(answers[0]) - update_in(answers[1])) / math.sqrt(2)
+    wanted = RATE * z * clip / site.examples["train"]
+    assert deviation == pytest.approx(wanted, rel=0.07)  # 5 standard errors of 3,074 numbers
+    metrics = [array for name, array in decode(answers[0]).arrays.items() if "metrics" in name]
+    assert metrics and not np.any(metrics)
+    evaluate = second._replace(kind="evaluate", facts=second.facts | {"split": "test", "limit": 0})
+    assert not decode(site.answer(evaluate)).arrays
+    folder = site._folder
+    assert json.loads((folder.path / "evaluation.json").read_text())["loss"] > 0
+
+    # The same question costs nothing. Further ones get nothing, also after a restart.
+    assert site.answer(second) == answers[1]
+    for asked in (site, Site(folder, tables.files[0])):
+        refusal = decode(asked.answer(first))
+        assert not refusal.arrays and "budget is spent" in refusal.facts["declined"]
+    (folder.path / "ledger.json").unlink()
+    with pytest.raises(UserError, match="nobody knows what this site has spent"):
+        Site(folder, tables.files[0])
+    with pytest.raises(UserError, match="ε does not hold, because values are scaled"):
+        Site(others._sites[1]._folder, tables.files[1], policy=Policy(max_epsilon=5))
+
+
+@pytest.mark.parametrize("kind", [FedAvgDPSGD, SecureDPSGD])
+def test_one_row_of_a_file_moves_what_a_site_computes_by_one_clipping_norm(kind, tables, tmp_path):
+    """With a stated schema, and the same noise. The row is an outlier, and comes first."""
+    columns = tuple(Number(name, 1.0, 2.0) for name in COLUMNS)
+    Schema(TableInputs(columns), Classes("ill", ("no", "yes"))).write(tmp_path / "schema.json")
+    steps = {"local_steps": 1} if kind is FedAvgDPSGD else {}
+    settings = {"sampling_probability": 1, "noise_multiplier": 1.0, "epsilon": 50, "seed": 1}
+    experiment = private(tables, kind(**ALL, **steps, **settings))
+    data = replace(experiment.data, scaling="all", schema=str(tmp_path / "schema.json"))
+    training, others, mesh = deploy(replace(experiment, data=data), tables, NAMES, tmp_path)
+    header, rows = tables.files[0].read_text().split("\n", 1)
+    (tmp_path / "more.csv").write_text(f"{header}\n1e6,-3e6,2e6,yes\n{rows}")
+    sums, counts, question = [], [], question_of(training, mesh)
+    for file in (tables.files[0], tmp_path / "more.csv"):
+        site = Site(others._sites[0]._folder, file)
+        assert not site._violations
+        answer = site.answer(question)
+        counts.append(site.examples["train"])
+        if kind is FedAvgDPSGD:
+            sums.append(update_in(answer) * counts[-1] / RATE)
+        else:
+            sums.append(site._secure._kept[1].view(np.int32) / STEPS)
+    assert counts[1] == counts[0] + 1
+    assert np.linalg.norm(sums[1] - sums[0]) == pytest.approx(1, abs=1e-3)  # float32, and the grid
+
+
+def test_the_fewest_sites_of_a_sum_have_all_the_noise(tables, tmp_path):
+    z, size = 3.0, 3074
+    settings = {"noise_multiplier": z, "sampling_probability": 1, "epsilon": 50}
+    algorithm = SecureDPSGD(**ALL, **settings, min_survivors=3, colluding=1)
+    experiment = private(tables, algorithm, model=MLPConfig(widths=(512,)))
+    training, others, mesh = deploy(experiment, tables, NAMES, tmp_path)
+    sums = []
+    for step in (0, 1):
+        for site in others._sites[:3]:
+            site.answer(question_of(training, mesh, step))
+        total, members = training._secure.add_up(step, [0, 1, 2], size, 3, 1)
+        assert members == [0, 1, 2]
+        sums.append(total.view(np.int32).astype(float))
+        # An update enters one sum only, even with the same sites.
+        assert training._secure.add_up(step, [0, 1, 2], size, 3, 1)[1] == []
+    of_one_site = np.var(sums[0] - sums[1]) / 2 / 3
+    assert math.sqrt(2 * of_one_site) == pytest.approx(z * STEPS, rel=0.07)  # without the third
+    assert distance_from_gaussian(64, 1000) == 0
+
+    site = others._sites[3]
+    site.answer(question_of(training, mesh))
+    facts = {"round": 0, "size": size, "nonce": "00" * 16, "created": 2**31, "stage": 0}
+    facts |= {"members": [*NAMES], "threshold": 3, "minimum": 3}
+    site._secure._minimum = 4  # as with --algorithm.min-survivors 4
+    with pytest.raises(Declined, match="fewer than 4 sites"):
+        site._secure.answer(Message("sum", facts, {}))
+
+
+@pytest.mark.exhaustive
+def test_a_federation_with_shared_noise_survives_dropouts(tables, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(connection, "PAUSES", (0.1,))
+    for module in (sites, delivery):
+        monkeypatch.setattr(module, "RETURN_SECONDS", 1.0)
+    algorithm = SecureDPSGD(**ALL, noise_multiplier=2.0)
+    federation = Federation(tables, tmp_path / "f", private(tables, algorithm), NAMES)
+
+    def leave_within_the_second_sum(question):
+        if question.kind == "sum" and question.facts["round"] == 1 and question.facts["stage"] == 2:
+            power_cut()
+
+    def west_returns():
+        federation.wait("west")
+        federation.start("west")
+
+    federation.start("east", at("train", 2, west_returns))
+    federation.start("north")
+    federation.start("south", leave_within_the_second_sum)
+    federation.start("west", at("train", 1, power_cut))
+    federation.serve(absent_seconds=5)
+    federation.wait()
+    assert federation.rounds == [[*NAMES], [], ["east", "north", "west"]]
+    capsys.readouterr()
+    federation.check_one_model("east", "north", "west")
+    said = capsys.readouterr().out
+    assert said.count("own ledger, 3 steps have spent") == 2
+    assert said.count("own ledger, 2 steps have spent") == 1
+    spent = [line["epsilon"] for line in read_sent(federation.places["east"]) if "epsilon" in line]
+    assert len(spent) == 3 and spent == sorted(spent)
+
+
+HEART = (
+    *(Number("age", 55, 10), Number("sex", 0.5, 0.5), Category("pain", ("1", "2", "3", "4"))),
+    *(Number("rate", 140, 25), Number("angina", 0.5, 0.5), Number("depression", 1, 1)),
+)
+"""Columns 0, 1, 2, 7, 8 and 9 of UCI's files, with round numbers as their scales."""
+
+
+@pytest.mark.exhaustive
+def test_four_hospitals_learn_with_private_patients(tables, tmp_path):
+    folder = Path(os.environ.get("RESEARCH_DATA", ""), "heart-4-hospitals")
+    if not folder.is_dir():
+        pytest.skip("$RESEARCH_DATA has no heart-4-hospitals")
+    lines = [",".join([*(column.name for column in HEART), "ill", "hospital"])]
+    for file in sorted(folder.glob("processed.*.data")):
+        for row in (line.replace("?", "").split(",") for line in file.read_text().split()):
+            values = [row[column].removesuffix(".0") for column in (0, 1, 2, 7, 8, 9)]
+            lines.append(",".join([*values, "no" if row[13] == "0" else "yes", file.stem]))
+    (tmp_path / "heart.csv").write_text("\n".join(lines))
+    schema = Schema(TableInputs(HEART, missing="fill"), Classes("ill", ("no", "yes")))
+    schema.write(tmp_path / "schema.json")
+    data = CSVConfig(
+        str(tmp_path / "heart.csv"),
+        "ill",
+        client="hospital",
+        validation=0.25,
+        schema=str(tmp_path / "schema.json"),
+    )
+    optimizer, results = SGD(learning_rate=0.5, schedule="constant", clip=None), {}
+    settings = ALL | {"sampling_probability": 0.2, "epsilon": 1.0}
+    for name, algorithm, rounds in (
+        ("no noise", SecureDPSGD(**settings, noise_multiplier=1e-3), 50),
+        ("own noise", FedAvgDPSGD(**settings, local_steps=5), 10),
+        ("shared noise", SecureDPSGD(**settings, min_survivors=3), 50),
+    ):
+        setup = simulated(private(tables, algorithm, rounds, data=data, optimizer=optimizer))
+        assert not setup.training.account.violations
+        accuracies = []
+        for repetition in range(20):
+            setup.keys.history = bytes([repetition])  # other secret keys
+            accuracies.append(100 * run(setup.training, setup.mesh, rounds)[2]["accuracy"])
+        results[name], patients = np.mean(accuracies), len(setup.data.validation)
+        print(f"\n{name}: {results[name]:.1f} ± {np.std(accuracies):.1f} % of {patients}")
+    assert min(results.values()) > 70  # 55 % of the patients are ill
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "reason"),
+    [
+        (SecureDPSGD(**ALL, min_survivors=2), "min-survivors must be 3 to 4"),
+        (SecureDPSGD(**ALL, colluding=2), "min-survivors must be 4 to 4"),
+        (FedAvgDPSGD(**ALL, noise_multiplier=2.0, epsilon=0.8), "budget of the sites ends after"),
+    ],
+)
+def test_prepare_refuses(algorithm, reason, tables, tmp_path):
+    with pytest.raises(UserError, match=reason):
+        Federation(tables, tmp_path / "f", private(tables, algorithm), NAMES)
