@@ -4,7 +4,7 @@
 
 Each side runs in its own process, and computes in float32. Loading is the time from the model's
 name to a model with adapters, with cached files and without imports. Memory is the peak of the
-process after the steps. The times of a step and of a generated token are the shortest of 3.
+process after the steps. The times of a step and of a generated token are the shortest of 2.
 """
 
 import argparse
@@ -17,14 +17,14 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-BATCH, CONTEXT, RANK, TOKENS = 4, 128, 8, 32
+BATCH, CONTEXT, RANK, TOKENS = 1, 128, 8, 32
 PROMPT = list(range(100, 116))
 
 
 def seconds(action: Callable[[], object]) -> float:
-    """Returns the shortest time of three calls after a first one."""
+    """Returns the shortest time of two calls after a first one."""
     times = []
-    for _ in range(4):
+    for _ in range(3):
         start = time.perf_counter()
         action()
         times.append(time.perf_counter() - start)
@@ -107,11 +107,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=list(SIDES))
+    parser.add_argument("--quick", action="store_true", help="use distilgpt2")
     parser.add_argument("--child", choices=SIDES, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.quick:
+        options.model = "distilbert/distilgpt2"
     if options.child:
         print(json.dumps(SIDES[options.child](options.model)))
         return
+    print(f"{options.model}, {BATCH} × {CONTEXT} tokens per step, rank {RANK}", flush=True)
     results = []
     for side in options.sides:
         command = [sys.executable, __file__, "--model", options.model, "--child", side]

@@ -71,10 +71,10 @@ def load_and_export(folder: Path) -> None:
     functions = setup.training.functions
     with jax.set_mesh(setup.mesh):
         jax.block_until_ready(functions.single.frozen.values)
-        loaded = peak()
+        print(f"process {processes.index()}: {peak():.2f} GB after loading", flush=True)
         parameters = unmerged(functions.model(functions.init()))
     huggingface.export(model.config(), setup.data.specification, parameters, folder / "export")
-    print(json.dumps([loaded, peak()]))
+    print(f"process {processes.index()}: {peak():.2f} GB after the export", flush=True)
 
 
 def main() -> None:
@@ -90,6 +90,7 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory() as folder:
         size = write_model(Path(folder), 1 if options.quick else options.layers) / 1e9
+        print(f"{size:.2f} GB of weights, a share of {size / options.processes:.2f} GB", flush=True)
         with socket.create_server(("127.0.0.1", 0)) as probe:
             address = f"127.0.0.1:{probe.getsockname()[1]}"
         shared = {"RESEARCH_COORDINATOR": address, "RESEARCH_PROCESSES": str(options.processes)}
@@ -97,15 +98,10 @@ def main() -> None:
             subprocess.Popen(
                 [sys.executable, __file__, "--child", folder],
                 env=os.environ | shared | {"RESEARCH_PROCESS": str(rank), "JAX_PLATFORMS": "cpu"},
-                stdout=subprocess.PIPE,
             )
             for rank in range(options.processes)
         ]
-        outputs = [child.communicate()[0] for child in children]
-    print(f"{size:.2f} GB of weights, a share of {size / options.processes:.2f} GB")
-    for rank, output in enumerate(outputs):
-        loaded, exported = json.loads(output.splitlines()[-1])
-        print(f"process {rank}: {loaded:.2f} GB after loading, {exported:.2f} GB after the export")
+        sys.exit(any([child.wait() for child in children]))  # noqa: C419 (waits for all)
 
 
 if __name__ == "__main__":

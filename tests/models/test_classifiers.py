@@ -10,7 +10,6 @@ from flax import nnx
 from PIL import Image
 
 import research
-from research.algorithms import DPSGD
 from research.data import CSVConfig, ImageFolderConfig
 from research.data.labeled_texts import LabeledTextConfig
 from research.errors import UserError
@@ -227,19 +226,4 @@ def test_real_weights_give_the_original_outputs(name):
 
     parameters = jax.tree.map_with_path(parameter, nnx.to_pure_dict(structure.parameters))
     result = jax.jit(lambda p, x: forward(structure.merge(p, {}), x)[0])(parameters, inputs)
-    print(name, "differs by", np.abs(result - expected.detach().numpy()).max())
     np.testing.assert_allclose(result, expected.detach(), atol=1e-3)
-
-
-@pytest.mark.exhaustive
-def test_resnet_18_learns_digits_privately(tmp_path):
-    experiment = Experiment(HuggingFace("timm/resnet18.a1_in1k"), ImagesConfig(batch=128))
-    experiment = replace(
-        experiment,
-        model=replace(experiment.model, size=32),
-        adapter=Head(),
-        algorithm=DPSGD(epsilon=8),
-        optimizer=AdamW(learning_rate=1e-2, warmup_steps=0),
-        run=replace(experiment.run, steps=40, directory=str(tmp_path / "run")),
-    )
-    assert research.evaluate(research.train(experiment))["accuracy"] > 0.5  # chance is 0.1

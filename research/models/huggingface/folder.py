@@ -62,7 +62,8 @@ def export(
     names = ["model.safetensors"]
     if len(shards) > 1:
         names = [f"model-{i + 1:05}-of-{len(shards):05}.safetensors" for i in range(len(shards))]
-    contents = (tensor.from_parameters(parameters) for tensor in tensors)
+    remaining = iter(tensors)
+    contents = (tensor.from_parameters(parameters) for tensor in remaining)
     failure = None
     if is_first() or not is_shared:
         try:
@@ -72,8 +73,8 @@ def export(
             failure = f"{folder} cannot be written ({error.strerror}): export to another folder"
             for name in names:
                 (folder / name).unlink(missing_ok=True)
-    for _ in contents if is_shared else ():  # every process takes part in gathering each tensor
-        pass
+    for tensor in remaining if is_shared else ():  # every process takes part in each gather
+        tensor.gather(parameters)
     if failure := once(lambda: failure):
         raise UserError(failure)
 

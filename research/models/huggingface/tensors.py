@@ -58,34 +58,50 @@ class Tensor:
         """Size in the file, in float32."""
         return 4 * math.prod(self.shape)
 
+    def gather(self, parameters: dict[str, Any]) -> list[Any]:
+        """Returns this tensor's layer of each of its parameters on the host (None: a missing bias).
+
+        If they are sharded over hosts, all processes must call this.
+        """
+        return [_on_host(lookup(parameters, path), self.index) for path in self.paths]
+
     def from_parameters(self, parameters: dict[str, Any]) -> np.ndarray:
         """Returns the tensor for the file, in float32. Missing parameters (biases) are zero."""
         parts = []
-        for path, shape in zip(self.paths, self.shapes, strict=True):
-            leaf = lookup(parameters, path)
-            if leaf is None:
-                part = np.zeros(shape, np.float32)
-            else:
-                part = _on_host(leaf, self.index)
-                part = part - np.float32(self.offset) if self.offset else part
+        for part, shape in zip(self.gather(parameters), self.shapes, strict=True):
+            if isinstance(part, LowRankSum):
+                part = part.kernel + np.tensordot(part.down, np.float32(part.scale) * part.up, 1)
+            part = np.zeros(shape, np.float32) if part is None else np.asarray(part, np.float32)
+            part = part - np.float32(self.offset) if self.offset else part
             parts.append(part.reshape(-1) if self.rows is None else part.reshape(self.rows, -1))
         tensor = np.concatenate(parts, axis=-1) if len(parts) > 1 else parts[0]
-        return np.ascontiguousarray(tensor.T if self.transposed else tensor)
+        if not self.transposed:
+            return tensor
+        transposed = np.empty(self.shape, np.float32)
+        copy_in_tiles(transposed.T, tensor)
+        return transposed
 
 
-def _on_host(leaf: Any, index: tuple[int, ...]) -> np.ndarray:
-    """Returns one layer of a parameter in float32. Its devices gather nothing else."""
+def copy_in_tiles(target: np.ndarray, source: np.ndarray) -> None:
+    """Copies a matrix. If `target` is transposed, a few rows at a time stay in the cache."""
+    for row in range(0, len(source), 128):
+        target[row : row + 128] = source[row : row + 128]
+
+
+def _on_host(leaf: Any, index: tuple[int, ...]) -> Any:
+    """Returns one layer of a parameter. Its devices gather nothing else."""
     if isinstance(leaf, LowRankSum):
-        kernel, down, up = (_on_host(each, index) for each in (leaf.kernel, leaf.down, leaf.up))
-        return kernel + np.float32(leaf.scale) * np.tensordot(down, up, 1)
-    if isinstance(leaf, jax.Array) and index:
-        leaf, index = _take(leaf, index), ()
-    return np.asarray(to_host(leaf)[index], np.float32)
+        arrays = (_on_host(each, index) for each in (leaf.kernel, leaf.down, leaf.up))
+        return LowRankSum(*arrays, leaf.scale)  # type: ignore[call-arg]
+    if isinstance(leaf, jax.Array):
+        return to_host(_bits_at(leaf, index)).view(leaf.dtype)
+    return None if leaf is None else leaf[index]
 
 
 @jax.jit
-def _take(leaf: jax.Array, index: tuple[int, ...]) -> jax.Array:
-    return leaf[index]
+def _bits_at(leaf: jax.Array, index: tuple[int, ...]) -> jax.Array:
+    # To select from bfloat16 numbers, XLA for CPUs would convert all layers to float32.
+    return jax.lax.bitcast_convert_type(leaf, f"uint{8 * leaf.dtype.itemsize}")[index]
 
 
 def lookup(parameters: dict[str, Any], path: Path) -> Any:

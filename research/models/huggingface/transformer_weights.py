@@ -10,7 +10,7 @@ import numpy as np
 from research.errors import UserError
 from research.models.huggingface.families import read_config
 from research.models.huggingface.settings import Settings
-from research.models.huggingface.tensors import Tensor
+from research.models.huggingface.tensors import Tensor, copy_in_tiles
 from research.models.huggingface.weight_files import WeightFiles, read_json
 from research.models.specification import Specification
 
@@ -22,9 +22,6 @@ PREFIXES = ("model.", "transformer.", "lm_head.")
 
 PIECE = 2**23
 """Largest number of values that are read from a file at a time."""
-
-TILE = 128
-"""Rows that are transposed together, so that they stay in the processor's cache."""
 
 Name = tuple[str, ...]
 
@@ -107,8 +104,7 @@ class TransformerWeights:
             target = matrix[first : first + step]
             if piece.dtype == target.dtype:  # NumPy copies its own types fastest
                 piece, target = (each.view(f"u{each.itemsize}") for each in (piece, target))
-            for row in range(0, len(piece), TILE):
-                target[row : row + TILE] = piece[row : row + TILE]
+            copy_in_tiles(target, piece)
 
     def _read_matrix(self, name: str, rows: np.ndarray, columns: np.ndarray) -> np.ndarray:
         """Returns these increasing `rows` and `columns` of a tensor."""
