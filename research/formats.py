@@ -97,7 +97,7 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-RUN = Format("run folders", (_config_of_format_2,))
+RUN = Format("run folders", (_config_of_format_2, _unchanged))  # 4 only adds settings and files
 """`format.json` has the number of all files without their own. Migrations get `config.json`."""
 DATA = Format("descriptions of data", (_classes_to_outputs,))
 TOKENIZER = Format("tokenizers", (_bpe_to_subword,))

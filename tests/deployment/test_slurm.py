@@ -39,7 +39,8 @@ def submit(slurm, run, *changes):
 
 def finish(slurm, run, job):
     run.hurry()
-    slurm.machines.wait(lambda: slurm.job(job)["JobState"] in ("COMPLETED", "FAILED", "TIMEOUT"))
+    ends = ("COMPLETED", "FAILED", "TIMEOUT")
+    slurm.machines.wait(lambda: slurm.job(job)["JobState"] in ends, seconds=600)
     fields = slurm.job(job)
     assert fields["JobState"] == "COMPLETED" and int(fields["Restarts"]) >= 1, slurm.machines.logs()
     run.check_losses()
@@ -71,6 +72,9 @@ def test_a_job_loses_a_node_is_stopped_and_continues(slurm):
     ids=["own_model", "shakespeare_cpu"],
 )
 def test_a_job_loses_a_node_reaches_its_time_limit_and_continues(slurm, config, options):
+    # Without XLA's optimizations, a step of the transformer takes seconds.
+    for name in ("JAX_DISABLE_MOST_OPTIMIZATIONS", "XLA_FLAGS"):
+        slurm.machines.environment.pop(name, None)
     run = PacedRun(slurm.machines, config, options=options)
     job = submit(slurm, run, "--time=5")  # SIGTERM comes after 90 to 120 s
     run.trains_on("n1", "n2", "n3")
