@@ -35,9 +35,6 @@ def draw_tradeoff(rows: Sequence[Row]) -> Picture:
         frontier += [row] if is_best else []
         point, label = (row.bytes_sent, row.loss), f"{rank}  {figure_text(row.method.name)}"
         axes.plot(*point, "o", color=SERIES[0] if is_best else "gray", markersize=4, label=label)
-        side = 1 if rank % 2 else -1  # neighbors in loss get different sides
-        alignment = {"ha": "left" if side > 0 else "right", "va": "center"}
-        axes.annotate(str(rank), point, (5 * side, 0), textcoords="offset points", **alignment)
     points = [row.bytes_sent for row in frontier], [row.loss for row in frontier]
     axes.plot(*points, color=SERIES[0], linewidth=0.8, drawstyle="steps-pre")
     axes.set(xlabel="sent by a replica", ylabel="validation loss", xscale="log")
@@ -46,7 +43,23 @@ def draw_tradeoff(rows: Sequence[Row]) -> Picture:
     axes.grid()
     if drawn:
         picture.legend(loc="outside right center", handlelength=0.5)
+        picture.draw_without_rendering()  # fixes the positions of the points
+        _label_points(axes, {str(rank): (row.bytes_sent, row.loss) for rank, row in drawn})
     return picture
+
+
+def _label_points(axes: Any, points: dict[str, tuple[float, float]]) -> None:
+    """Writes each short label on the side of its point that is farthest from everything else."""
+    sides = np.array([(9, 0), (-9, 0), (0, 8), (0, -8)])  # in 1/72 inch
+    places = axes.transData.transform(list(points.values())) * 72 / axes.figure.dpi
+    labels = np.zeros((0, 2))
+    for number, (text, point) in enumerate(points.items()):
+        taken = np.concatenate([np.delete(places, number, axis=0), labels])
+        distances = np.linalg.norm((places[number] + sides)[:, None] - taken, axis=2)
+        side = sides[distances.min(axis=1, initial=20).argmax()]
+        labels = np.concatenate([labels, [places[number] + side]])
+        style = {"ha": "center", "va": "center", "fontsize": 7}
+        axes.annotate(text, point, tuple(side), textcoords="offset points", **style)
 
 
 @matplotlib.rc_context(STYLE)

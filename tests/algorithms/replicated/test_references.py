@@ -221,3 +221,11 @@ def test_members_of_a_deep_ensemble_take_the_steps_of_sgd_on_their_own_batches()
         w = [leaf - 0.3 * g for leaf, g in zip(w, of_replicas(w, step), strict=True)]
     found = train(DeepEnsemble(2), SGD(0.3, "constant", clip=None), shape=(2, 3, 8))
     assert_all_replicas_have(found, w)
+
+
+def test_a_run_that_mixes_before_the_update_follows_d_psgd():
+    w = zeros(2)
+    for step in range(10):
+        w = [leaf.mean(0) - 0.3 * g for leaf, g in zip(w, of_replicas(w, step), strict=True)]
+    algorithm = DecentralizedSGD(2, graph="complete", mixes="before")
+    assert_all_replicas_have(train(algorithm, SGD(0.3, "constant", clip=None)), w)
