@@ -20,6 +20,7 @@ from flax import nnx
 
 from research.errors import UserError
 from research.models.attention_kernel import Kernel, check_kernel, choose_kernel
+from research.models.blockwise_attention import LONGEST_WHOLE, blockwise_attention
 from research.models.fusion import for_three_products
 from research.models.products import dot_general_of
 from research.models.transformer_config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerConfig
@@ -176,7 +177,7 @@ class Attention(nnx.Module):
             return ring_attention(query, key, value, parts)
         if parts > 1:  # queries stay split over the sequence
             key, value = gather_sequence(key), gather_sequence(value)
-        hidden = self._hidden(query.shape[1], layer, documents)
+        hidden, given = self._hidden(query.shape[1], layer, documents), mask
         if (near := hidden.pop("mask", None)) is not None:
             mask = near if mask is None else mask & near
         implementation = self._implementation(query, mask is not None)
@@ -186,11 +187,27 @@ class Attention(nnx.Module):
             implementation=implementation,
             **hidden,
         )
+        if implementation == "xla" and query.shape[1] > LONGEST_WHOLE:
+            visible = partial(self._visible, query.shape[1])
+            return blockwise_attention(
+                query, key, value, visible, (jnp.asarray(layer), documents, given)
+            )
         if implementation == "cudnn":
             attend = partial(attend_locally, attend)
         if self.config.remat == "attention":
             attend = jax.checkpoint(attend)
         return attend(query, key, value, mask=mask)
+
+    def _visible(self, length: int, rows: jax.Array, facts: Any) -> jax.Array:
+        """Returns which of `length` keys the queries at `rows` see, [batch or 1, 1, rows, keys]."""
+        layer, documents, mask = facts
+        distance = (rows[:, None] - jnp.arange(length))[None, None]
+        visible = (distance >= 0) | (not self.is_causal)
+        if self.config.window is not None:
+            visible &= (distance < self.config.window) | sees_all(self.config, layer)
+        if documents is not None:
+            visible &= documents[:, None, rows, None] == documents[:, None, None]
+        return visible if mask is None else visible & mask[:, :, rows]
 
     def _hidden(
         self, length: int, layer: int | jax.Array, documents: jax.Array | None
