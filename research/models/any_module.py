@@ -118,7 +118,8 @@ class Predictor:
         self.module = module
 
     def __call__(self, inputs: Any) -> Any:
-        return forward(self.module, inputs)[0]
+        # A call sets the module's generators, which a caller's loop may do only in a copy.
+        return forward(nnx.merge(*nnx.split(self.module), copy=True), inputs)[0]
 
 
 def arrange(module: nnx.Module, targets: Any) -> Any:

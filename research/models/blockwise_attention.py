@@ -16,7 +16,7 @@ from research.parallel.layout import is_split, partition_spec
 from research.parallel.local_attention import AXES, heads_for_all_devices
 from research.parallel.sums import summable
 
-BLOCK = 256
+BLOCK = 128
 """Rows of scores that are in memory at once, per head."""
 LONGEST_WHOLE = 1024
 """Longest sequence whose scores are computed at once, and saved for the backward pass."""
