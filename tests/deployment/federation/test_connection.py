@@ -21,6 +21,7 @@ from research.deployment.federation.connection import METHOD, Listener, take_par
 from research.deployment.federation.messages import Message, decode, encode, to_tree
 from research.deployment.federation.sites import RefusedSite, Sites
 from research.errors import RunError, UserError
+from tests.deployment.federation.slow_link import Link
 
 NAMES = ("a", "b", "c")
 IDENTITIES = issue(NAMES, days=2)
@@ -257,3 +258,53 @@ def test_a_site_stays_connected_if_its_old_connection_ends_later() -> None:
     assert sites.next_question(old) is None
     sites.leave(new)
     assert sites.connected == []
+
+
+def test_a_site_reads_that_the_certificate_of_the_server_has_expired() -> None:
+    server, sites = issue(NAMES, 1, datetime.datetime.now(datetime.UTC) - datetime.timedelta(9))
+    listener = Listener(Sites(NAMES), "localhost:0", server, MAX_BYTES, check)
+    with pytest.raises(RunError, match="the certificate of the server has expired"):
+        take_part(f"localhost:{listener.port}", sites["a"], b"", double, 0.0, print)
+    listener.close()
+
+
+def test_a_model_is_handed_out_for_as_long_as_its_transfer_goes_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Site a is slow, b has stalled, and c is away."""
+    monkeypatch.setattr("research.deployment.federation.sites.RETURN_SECONDS", 0.0)
+    sites, arrived = Sites(NAMES), []
+    slow, _ = (sites.join(name, name, EXAMPLES) for name in "ab")
+
+    def receive() -> None:
+        question = sites.next_question(slow)
+        assert question is not None
+        for _ in range(30):
+            time.sleep(0.05)
+            sites.progress(0)
+        sites.answer(0, question.number, double(QUESTION))
+
+    threading.Thread(target=receive, daemon=True).start()
+    sites.hand_out(QUESTION, lambda site, _: arrived.append(site), dict.fromkeys(range(3), 0), 0.6)
+    assert arrived == [0]
+
+
+@pytest.mark.exhaustive
+def test_transfers_outlast_the_checks_for_dead_connections() -> None:
+    """A question to a and an answer of b take 75 s each. The checks wait behind their bytes."""
+    sites, (server, identities), large = Sites(NAMES), IDENTITIES, {"w": np.zeros(375_000)}
+    listener = Listener(sites, "127.0.0.1:0", server, 10**7, check)
+    link, lines = Link(listener.port), []
+    link.bytes_per_second = 40_000
+    for name, arrays in (("a", {}), ("b", large)):
+        first = encode(Message("join", {"experiment": "ours", "examples": EXAMPLES}, {}))
+        answer = encode(Message("update", {}, arrays))
+        arguments = (identities[name], first, lambda _, answer=answer: answer, 5, lines.append)
+        address = f"127.0.0.1:{link.port}"
+        threading.Thread(target=take_part, args=(address, *arguments), daemon=True).start()
+    questions = {0: Message("train", {}, large), 1: QUESTION}
+    answers = sites.ask(questions, lambda site, answer: None, 0, 110)
+    sites.close()
+    link.close()
+    listener.close()
+    assert list(answers) == [0, 1] and len(lines) == 2, lines  # each has connected once
