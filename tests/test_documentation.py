@@ -1,5 +1,6 @@
 """The documentation is correct: its commands are valid, its Python code runs, its links exist."""
 
+import contextlib
 import json
 import os
 import re
@@ -175,8 +176,16 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
     if "federate" in words:
         pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
         place = "research.deployment.federation"
-        folder = SimpleNamespace(at=lambda address: None)
+        folder = SimpleNamespace(at=lambda address: None, path="", version=1, active=())
+        request = SimpleNamespace(name="a", signing_key=b"")
+        changes = {"add": lambda *_: Path(), "revoke": stubs.look, "renew": stubs.look}
+        authority = contextlib.nullcontext(SimpleNamespace(path=Path(), **changes))
         functions |= {
+            f"{place}.accept.accept": lambda *_: stubs.look() or folder,
+            f"{place}.status.print_agreement": stubs.look,
+            f"{place}.keys.read_request": lambda *_: request,
+            f"{place}.keys.write_request": lambda *_: stubs.look() or request,
+            f"{place}.authority.coordinator": lambda *_: stubs.look() or authority,
             f"{place}.folders.FederationFolder": SimpleNamespace(read=lambda *_, **__: folder),
             f"{place}.folders.prepare": stubs.prepare,
             f"{place}.server.serve": stubs.look,

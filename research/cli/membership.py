@@ -40,20 +40,10 @@ def show(parser: Parser, rest: list[str]) -> int:
     """Shows the members and the code of a federation, without running any of it."""
     parser.add_argument("folder", type=path, metavar="FOLDER", help="of a site or of the server")
     options = parser.parse_args(rest)
-    from research.deployment.federation.certificates import days_left
     from research.deployment.federation.folders import FederationFolder
-    from research.deployment.federation.members import fingerprint
-    from research.deployment.federation.policy import describe_code
+    from research.deployment.federation.status import print_agreement
 
-    folder = FederationFolder.read(options.folder, connects=False)
-    days = days_left(folder.identity.certificate)
-    state = f"is valid for {days:.0f} more days" if days > 0 else "has expired"
-    print(f"the certificate of {folder.owner} {state}")
-    print(f"the experiment is {folder.path / 'config.json'}")
-    print("\n".join(describe_code(folder)))
-    print("the keys of the members have these fingerprints:")
-    for name, key in folder.public_keys.items():
-        print(f"  {fingerprint(key)}  {name}{' (revoked)' if name in folder.revoked else ''}")
+    print_agreement(FederationFolder.read(options.folder, connects=False))
     return 0
 
 

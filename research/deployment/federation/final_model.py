@@ -8,6 +8,7 @@ predictions = model.predict("new_patients.csv")
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import jax
 import numpy as np
@@ -47,7 +48,7 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
     with own_source(folder.run):
         experiment = saved_experiment(folder.run)
         setup = setup_of_server(experiment, folder.sites)
-    functions = setup.training.functions
+    functions: Any = setup.training.functions
     if personal:  # a single model, also if the server has several
         functions = functions.single
     with jax.set_mesh(setup.mesh):

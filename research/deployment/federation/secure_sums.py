@@ -15,7 +15,7 @@ import jax
 import numpy as np
 
 from research.aggregation import SecureSum
-from research.algorithms.federated.federated import FederatedAlgorithm
+from research.algorithms.federated.method import FederatedMethod
 from research.algorithms.federated.secure_dp_sgd import INTEGERS, SecureDPSGD
 from research.deployment.federation.messages import Message
 from research.secure_aggregation import (
@@ -41,7 +41,7 @@ class SecureStage(NamedTuple):
     """Whether an update has only a part of the noise. It then enters a single sum."""
 
 
-def secure_stage(algorithm: FederatedAlgorithm) -> SecureStage | None:
+def secure_stage(algorithm: FederatedMethod) -> SecureStage | None:
     """Returns the secure sum of an algorithm, or None if the server sees single updates."""
     if isinstance(algorithm, SecureDPSGD):
         return SecureStage(0, 1, INTEGERS, algorithm.min_survivors, algorithm.colluding, True)

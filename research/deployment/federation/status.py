@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from research.deployment.federation.certificates import WARNING_DAYS, days_left
 from research.deployment.federation.delivery import read_delivered
 from research.deployment.federation.folders import FederationFolder
-from research.deployment.federation.members import Members
+from research.deployment.federation.members import Members, fingerprint
+from research.deployment.federation.policy import describe_code
 from research.deployment.federation.receipt import RECEIPT
 from research.deployment.federation.rounds import read_rounds
 from research.parallel.saying import errors_as_warnings
@@ -52,3 +53,15 @@ def print_status(folder: FederationFolder) -> None:
         if counted := [step for step, sites in enumerate(rounds, 1) if number in sites]:
             text += f"; took part in {len(counted)} rounds, the last was {counted[-1]}"
         print_facts(**{name: text})
+
+
+def print_agreement(folder: FederationFolder) -> None:
+    """Prints the code and the members to which an owner agrees by taking part."""
+    days = days_left(folder.identity.certificate)
+    state = f"is valid for {days:.0f} more days" if days > 0 else "has expired"
+    print(f"the certificate of {folder.owner} {state}")
+    print(f"the experiment is {folder.path / 'config.json'}")
+    print("\n".join(describe_code(folder)))
+    print("the keys of the members have these fingerprints:")
+    for name, key in folder.public_keys.items():
+        print(f"  {fingerprint(key)}  {name}{' (revoked)' if name in folder.revoked else ''}")

@@ -32,7 +32,8 @@ class Content:
     ) -> "Content":
         """Returns the `chunks`, with their SHA-256 if `hashed`. More than one chunk is kept
         in a file in `folder`. It has no name, and disappears with this object or its process."""
-        file, digest = tempfile.SpooledTemporaryFile(CHUNK, dir=folder), hashlib.sha256()  # noqa: SIM115
+        place, digest = None if folder is None else str(folder), hashlib.sha256()
+        file = tempfile.SpooledTemporaryFile(CHUNK, dir=place)  # noqa: SIM115
         try:
             for chunk in chunks:
                 file.write(chunk)

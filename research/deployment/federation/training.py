@@ -19,9 +19,9 @@ from research.aggregation.groups import assign_groups
 from research.aggregation.stages import AggregationContext
 from research.algorithms.federated.aggregation import num_client_stages
 from research.algorithms.federated.example_privacy import ExamplePrivacy
-from research.algorithms.federated.federated import FederatedAlgorithm
 from research.algorithms.federated.federated_functions import FederatedFunctions
 from research.algorithms.federated.federated_training import ClientSums, FederatedTraining
+from research.algorithms.federated.method import FederatedMethod
 from research.algorithms.federated.round import ClientResults
 from research.algorithms.federated.state import FederatedState
 from research.algorithms.functions import State
@@ -58,7 +58,7 @@ def sent_to_sites(functions: FederatedFunctions, state: FederatedState) -> Feder
     )
 
 
-def sent_results(algorithm: FederatedAlgorithm, results: ClientResults) -> ClientResults:
+def sent_results(algorithm: FederatedMethod, results: ClientResults) -> ClientResults:
     """Returns the part of a site's results that the server sees: no update, if there is a secure
     sum."""
     if secure_stage(algorithm) is None:
@@ -248,7 +248,8 @@ class DeployedTraining(FederatedTraining):
         key = self.functions.aggregation.key(step, stage.number)
         context = AggregationContext(jnp.int32(step), key, clients=jnp.asarray(clients))
         groups = np.asarray(assign_groups(context, stage.groups))
-        totals, summed = {}, {}
+        totals: dict[int, np.ndarray] = {}
+        summed: dict[int, Message] = {}
         for group in range(stage.groups):
             members = [site for site in map(int, clients[groups == group]) if site in answers]
             total, survivors = secure.add_up(
