@@ -55,8 +55,8 @@ def build_annotated(
 
 def _annotate(module: nnx.Module, sharding: ShardingConfig) -> None:
     table, rules = sharding.parsed_axes(), sharding.parsed_rules()
-    for name, axes in table.items():
-        _check_names((axes,), f"--sharding.axes {name}", {})
+    for name, mesh_axes in table.items():
+        _check_names((mesh_axes,), f"--sharding.axes {name}", {})
     containers = list(find_blocks(module))
     used_rules: set[str] = set()
     used_names: set[str] = set()

@@ -181,7 +181,8 @@ def run_blocks(
     """
     settings = blocks._settings
     stacked = stacked_block(blocks)
-    graph, parameters, others = nnx.split(stacked, nnx.Param, ...)
+    graph, *states = nnx.split(stacked, nnx.Param, ...)
+    parameters, others = states
     count = count or next(map(len, jax.tree.leaves(parameters)), settings.layers)
 
     def part(leaf: jax.Array) -> jax.Array:

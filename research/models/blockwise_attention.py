@@ -44,8 +44,11 @@ def blockwise_attention(
     of_facts = jax.tree.map(lambda f: jax.P(spec[0]) if f.ndim and len(f) > 1 else jax.P(), facts)
     key, value = (summable(heads_for_all_devices(x)) for x in (key, value))
 
-    def local(query: jax.Array, key: jax.Array, value: jax.Array, *rest: Any) -> jax.Array:
-        return _attend(query, key.astype(query.dtype), value.astype(query.dtype), *rest, visible)
+    def local(
+        query: jax.Array, key: jax.Array, value: jax.Array, rows: jax.Array, facts: Any
+    ) -> jax.Array:
+        key, value = key.astype(query.dtype), value.astype(query.dtype)
+        return _attend(query, key, value, rows, facts, visible)
 
     return jax.shard_map(
         local,

@@ -124,7 +124,9 @@ def _map_at(function: Any, tree: Tree, path: Path) -> Tree:
 
 def _named_blocks(module: nnx.Module, name: str) -> Blocks:
     """Returns the `Blocks` at the path `name`. They replace a list that is there."""
-    nodes = {path_text(path): (path, node) for path, node in nnx.iter_graph(module) if path}
+    nodes: dict[str, tuple[Path, Any]] = {
+        path_text(path): (path, node) for path, node in nnx.iter_graph(module) if path
+    }
     lists = [
         text
         for text, (_, node) in nodes.items()
