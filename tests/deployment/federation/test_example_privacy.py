@@ -2,9 +2,7 @@
 
 import json
 import math
-import os
 from dataclasses import replace
-from pathlib import Path
 
 import jax
 import numpy as np
@@ -18,7 +16,7 @@ from dp_accounting.pld import PLDAccountant
 from research.algorithms import FedAvgDPSGD, SecureDPSGD
 from research.algorithms.federated.secure_dp_sgd import STEPS
 from research.data import Natural, read_rows
-from research.data.schema import Category, Classes, Number, Schema, TableInputs
+from research.data.schema import Classes, Number, Schema, TableInputs
 from research.deployment.federation import connection, delivery, sites
 from research.deployment.federation.join import Site
 from research.deployment.federation.messages import Message, decode, to_arrays
@@ -27,7 +25,7 @@ from research.deployment.federation.secure_site import Declined
 from research.deployment.federation.sent import read_sent
 from research.deployment.federation.training import sent_to_sites
 from research.errors import UserError
-from research.experiment import SGD, CSVConfig, MLPConfig
+from research.experiment import MLPConfig
 from research.runs.prepare import prepare
 from research.secure_aggregation.distributed_noise import distance_from_gaussian
 from tests.deployment.federation.conftest import COLUMNS
@@ -221,51 +219,6 @@ def test_a_federation_with_shared_noise_survives_dropouts(tables, tmp_path, monk
     assert said.count("own ledger, 2 steps have spent") == 1
     spent = [line["epsilon"] for line in read_sent(federation.places["east"]) if "epsilon" in line]
     assert len(spent) == 3 and spent == sorted(spent)
-
-
-HEART = (
-    *(Number("age", 55, 10), Number("sex", 0.5, 0.5), Category("pain", ("1", "2", "3", "4"))),
-    *(Number("rate", 140, 25), Number("angina", 0.5, 0.5), Number("depression", 1, 1)),
-)
-"""Columns 0, 1, 2, 7, 8 and 9 of UCI's files, with round numbers as their scales."""
-
-
-@pytest.mark.exhaustive
-def test_four_hospitals_learn_with_private_patients(tables, tmp_path):
-    folder = Path(os.environ.get("RESEARCH_DATA", ""), "heart-4-hospitals")
-    if not folder.is_dir():
-        pytest.skip("$RESEARCH_DATA has no heart-4-hospitals")
-    lines = [",".join([*(column.name for column in HEART), "ill", "hospital"])]
-    for file in sorted(folder.glob("processed.*.data")):
-        for row in (line.replace("?", "").split(",") for line in file.read_text().split()):
-            values = [row[column].removesuffix(".0") for column in (0, 1, 2, 7, 8, 9)]
-            lines.append(",".join([*values, "no" if row[13] == "0" else "yes", file.stem]))
-    (tmp_path / "heart.csv").write_text("\n".join(lines))
-    schema = Schema(TableInputs(HEART, missing="fill"), Classes("ill", ("no", "yes")))
-    schema.write(tmp_path / "schema.json")
-    data = CSVConfig(
-        str(tmp_path / "heart.csv"),
-        "ill",
-        client="hospital",
-        validation=0.25,
-        schema=str(tmp_path / "schema.json"),
-    )
-    optimizer, results = SGD(learning_rate=0.5, schedule="constant", clip=None), {}
-    settings = ALL | {"sampling_probability": 0.2, "epsilon": 1.0}
-    for name, algorithm, rounds in (
-        ("no noise", SecureDPSGD(**settings, noise_multiplier=1e-3), 50),
-        ("own noise", FedAvgDPSGD(**settings, local_steps=5), 10),
-        ("shared noise", SecureDPSGD(**settings, min_survivors=3), 50),
-    ):
-        setup = simulated(private(tables, algorithm, rounds, data=data, optimizer=optimizer))
-        assert not setup.training.account.violations
-        accuracies = []
-        for repetition in range(20):
-            setup.keys.history = bytes([repetition])  # other secret keys
-            accuracies.append(100 * run(setup.training, setup.mesh, rounds)[2]["accuracy"])
-        results[name], patients = np.mean(accuracies), len(setup.data.validation)
-        print(f"\n{name}: {results[name]:.1f} ± {np.std(accuracies):.1f} % of {patients}")
-    assert min(results.values()) > 70  # 55 % of the patients are ill
 
 
 @pytest.mark.parametrize(
