@@ -110,23 +110,19 @@ def test_an_odd_cell_changes_no_other(tmp_path, seed):
 def test_arrow_and_python_agree_on_any_text(tmp_path, monkeypatch, seed):
     def outcome():
         try:
-            table = read_table(path, ReadOptions(separator=",", texts=("a", "b")))
+            table = read_table(path, ReadOptions(separator=";"))
         except UserError as error:
             return str(error)
-        return (
-            [c.values.tolist() for c in table.columns.values()],
-            table.lines.tolist(),
-            table.notes,
-        )
+        return str([c.values.tolist() for c in table.columns.values()]), [*table.lines], table.notes
 
     path = tmp_path / "t.csv"
+    parts = [*PARTS, *';;" \r\0', "a;b", *"10.,-+", "0x", "NA", "nan", "e3", "1.200"]
     for draw in cases(seed):
-        lines = ["a,b", *["x,y"] * 300]
-        for _ in range(draw.randint(1, 3)):
-            parts = draw.choices(
-                [*PARTS, ",", ",", '"', " ", "\r", "\0", "a,b"], k=draw.randint(0, 4)
-            )
-            lines[draw.randrange(260, 301)] = "".join(parts)
+        usual = draw.choice(["x", "1", "0.5", "0,5"])
+        lines = ["a;b", *[f"{usual};{usual}"] * 300]
+        for _ in range(draw.randint(1, 2)):
+            odd = "".join(draw.choices(parts, k=draw.randint(0, 3)))
+            lines[draw.randrange(260, 301)] = draw.choice([odd, f"{odd};{usual}", f"{odd};{odd}"])
         path.write_text("\n".join(lines), "utf-8")
         with_arrow = outcome()
         with monkeypatch.context() as patch:

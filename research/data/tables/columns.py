@@ -76,6 +76,9 @@ class ColumnReader:
         values = cells.values
         if not pa.types.is_string(values.type):
             self._add_stored(values, lines)
+            if not cells.is_typed:  # converted by the parser
+                for kind in ("number", "bare", "unit"):
+                    self.seen[kind, ""].count += len(values) - values.null_count
         elif self._is_text or (cells.is_typed and self.format is None):
             self._is_text = True
             self._add_texts(values, lines, cells.is_typed)
@@ -86,8 +89,11 @@ class ColumnReader:
                     self._see(kind, "", is_stored, values, lines)
                 values = pc.if_else(pa.array(is_stored), None, values)
             numbers = self._cast(values, lines)
+            self._reading.plain.pop(self.name, None)
             if numbers is None:
                 numbers = self._parse(values, lines)
+            elif not self._is_label and (mark := self._plain_mark()) is not None:
+                self._reading.plain[self.name] = mark
             if cells.numbers is not None:
                 numbers = np.where(is_stored, cells.numbers, numbers)
             self._add_numbers(numbers, lines)
@@ -193,6 +199,15 @@ class ColumnReader:
                 self._see("last zero", "", zero, values, lines)
         self._see("whole", "", is_number & ~has_mark, values, lines)
         return numbers
+
+    def _plain_mark(self) -> str | None:
+        """Returns the entry for `Reading.plain`, or None if further cells may show something."""
+        if not self.count("bare") or not self.count("unit"):
+            return None
+        for mark in ".,":
+            if self.count("shows", mark) >= 2 and self._expects(mark):
+                return mark
+        return "" if not self.marks("shows") and not self.marks("doubt") else None
 
     def _expects(self, mark: str) -> bool:
         """Returns whether the options allow this decimal separator."""

@@ -20,6 +20,7 @@ import pyarrow.csv
 
 from research.data.file_contents import MAX_LINE
 from research.data.tables.header import EXAMINED_ROWS, Header, Row, filled, find_header, note_total
+from research.data.tables.numbers import parse_number
 from research.data.tables.reading import Batch, Cells, Reading
 from research.data.tables.text_file import TextFile
 from research.errors import UserError
@@ -46,8 +47,7 @@ def csv_batches(text: TextFile, reading: Reading) -> Iterator[Batch]:
     header = find_header([row for row in rows if any(row[1])], reading)
     parser = _Parser(header, reading)
     yield parser.of_rows(row for row in rows if row[0] > header.line - header.is_row)
-    while block := text.block(BLOCK):
-        line = text.line - block.count("\n")
+    while (line := text.line) and (block := text.block(BLOCK)):
         yield parser.of_block(block, line) or parser.of_rows(_rows(block, line, text, reading))
     parser.finish()
 
@@ -130,7 +130,11 @@ class _Parser:
         self._width = len(header.cells)
         self._values = self._width
         """Number of values in a line, with empty ones at its end."""
-        self._drops_headers = not header.is_row and not reading.options.legacy
+        self._drops_headers = not (header.is_row or reading.options.legacy) and not all(
+            parse_number(cell) for cell in header.cells if cell
+        )
+        markers = filter(None, map(parse_number, reading.options.missing_values))
+        self._may_convert = not any(np.isfinite(marker.value) for marker in markers)
         self._left_out: Counter[str] = Counter()
         self._last: Row = (0, [])
 
@@ -167,19 +171,9 @@ class _Parser:
             return None
         if b'"' in content and not self._has_plain_quotes(content):
             return None
-        names = [str(i) for i in range(self._values)]
-        try:
-            table = pyarrow.csv.read_csv(
-                pa.BufferReader(content),
-                pyarrow.csv.ReadOptions(
-                    column_names=names, use_threads=False, block_size=len(content) + 1
-                ),
-                pyarrow.csv.ParseOptions(delimiter=self._separator, ignore_empty_lines=False),
-                pyarrow.csv.ConvertOptions(
-                    column_types=dict.fromkeys(names, pa.string()), check_utf8=False
-                ),
-            )
-        except pa.ArrowInvalid:
+        plain = self._reading.plain if self._may_convert else {}
+        table = (plain and self._parse(content, plain)) or self._parse(content, {})
+        if not table:
             return None
         columns = [column.combine_chunks() for column in table.columns]
         if (
@@ -188,7 +182,7 @@ class _Parser:
             or (self._drops_headers and _has_row(columns, self._header.cells))
         ):
             return None
-        self._last = first + len(table) - 1, [c[-1].as_py().strip() for c in columns[:3]]
+        self._last = first + len(table) - 1, [str(c[-1].as_py() or "").strip() for c in columns[:3]]
         chosen = {name: Cells(columns[place]) for name, place in self._header.places.items()}
         return Batch(chosen, np.arange(first, first + len(table)))
 
@@ -198,6 +192,31 @@ class _Parser:
             if count:
                 self._reading.note(f"{count:,} lines are left out, because they {reason}")
         note_total(self._last[1], self._last[0], self._reading)
+
+    def _parse(self, content: bytes, plain: dict[str, str]) -> Any:
+        """Returns an Arrow table with numbers in the columns `plain`, or None if Arrow fails."""
+        decimal = "," if "," in plain.values() else "."
+        types = {str(place): pa.string() for place in range(self._values)}
+        has_hex = "" in plain.values() and (b"0x" in content or b"0X" in content)
+        for name, mark in plain.items():
+            if mark == decimal or (not mark and not has_hex):
+                types[str(self._header.places[name])] = pa.float64() if mark else pa.int64()
+        try:
+            return pyarrow.csv.read_csv(
+                pa.BufferReader(content),
+                pyarrow.csv.ReadOptions(
+                    column_names=list(types), use_threads=False, block_size=len(content) + 1
+                ),
+                pyarrow.csv.ParseOptions(delimiter=self._separator, ignore_empty_lines=False),
+                pyarrow.csv.ConvertOptions(
+                    column_types=types,
+                    null_values=list(self._reading.options.missing_values),
+                    decimal_point=decimal,
+                    check_utf8=False,
+                ),
+            )
+        except pa.ArrowInvalid:
+            return None
 
     def _has_plain_quotes(self, content: bytes) -> bool:
         """Returns whether all quotes enclose whole values without line breaks."""
@@ -212,6 +231,9 @@ def _count(column: Any, text: str) -> int:
 
 
 def _equal(column: Any, text: str) -> Any:
+    """Returns which cells are this text. Among converted numbers: which cells may have been."""
+    if not pa.types.is_string(column.type):
+        return column.is_valid() if parse_number(text) else column.is_null()
     return pc.equal(pc.utf8_trim_whitespace(column), text)
 
 

@@ -45,6 +45,9 @@ class Reading:
         self.place = "row"
         """What `Batch.lines` counts."""
         self.separator: str | None = None
+        self.plain: dict[str, str] = {}
+        """Columns whose cells have shown all that they can, so that the parser may convert them.
+        They have bare numbers with this decimal separator, or "" for whole numbers."""
         self.notes: list[str] = []
         self._choose = choose
         self._problems: dict[Any, tuple[int | None, str]] = {}

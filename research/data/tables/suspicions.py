@@ -55,6 +55,9 @@ def suspicions(name: str, column: Column, lines: np.ndarray, reading: Reading) -
             f"sorted table: leave it out with --data.ignore {name}"
         )
     elif len(values) >= MIN_ROWS:
+        first = [value for value in values[:MIN_ROWS] if low < value < high]
+        if first and OUTLIER * np.ptp(first) >= high - low:
+            return  # a few rows are already far enough apart
         for extreme in (low, high):
             others = values[values != extreme]
             if len(others) < 0.99 * len(values) - 1:

@@ -18,8 +18,8 @@ class TextFile:
         self._encoding = reading.options.encoding or marked_encoding(start) or "utf-8"
         if self._encoding == "utf-8" and b"\0" in start:
             raise UserError(
-                f"{reading.name} is no text in UTF-8: save the table as CSV in UTF-8, or add "
-                "--data.encoding, such as utf-16-le"
+                f"{reading.name} has NUL bytes, so it is no text in UTF-8: save the table as CSV "
+                "in UTF-8, or add --data.encoding, such as utf-16-le"
             )
         try:
             self._encoding = codecs.lookup(self._encoding).name
