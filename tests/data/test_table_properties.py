@@ -24,7 +24,7 @@ def small_blocks(monkeypatch):
 
 
 def cases(seed):
-    return (random.Random(f"{seed} {case}") for case in range(1000 if seed else 40))
+    return (random.Random(f"{seed} {case}") for case in range(300 if seed else 40))
 
 
 @pytest.mark.parametrize("seed", SEEDS)

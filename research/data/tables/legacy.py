@@ -61,15 +61,13 @@ def _numbers(cells: list[str | None], decimal: Decimal) -> Column | None:
     units = [sign for sign in "$€£¥%" if any(sign in text for text in different)]
     unit = units[0] if len(units) == 1 else ""
     plain = str.maketrans(f"{decimal}\u2212", ".-", _SPACES + ("," if decimal == "." else "."))
-    values: dict[str | None, float] = {None: np.nan}
-    for text in different:
-        digits = text.replace(unit, "", 1).strip()
-        if _PATTERNS[decimal].fullmatch(digits):
-            digits = digits.translate(plain)
-        elif decimal == ",":
-            return None
-        try:
-            values[text] = float(digits)
-        except ValueError:
-            return None
+    bare = {text: text.replace(unit, "", 1).strip() for text in different}
+    if all(map(_PATTERNS[decimal].fullmatch, bare.values())):
+        bare = {text: digits.translate(plain) for text, digits in bare.items()}
+    elif decimal == ",":
+        return None
+    try:
+        values = {None: np.nan} | {text: float(digits) for text, digits in bare.items()}
+    except ValueError:
+        return None
     return Column(np.array([values[text] for text in cells]), NumberFormat(decimal, unit))
