@@ -20,6 +20,9 @@ MAX_CELL = 2**20
 """Maximum number of characters in a cell of a column that is read."""
 MAX_NUMBER = float(np.finfo(np.float32).max)
 
+Different = tuple[list[str], np.ndarray]
+"""The different texts of some cells, and each cell's number among them."""
+
 _TRUTH = {"true": Number(1.0), "false": Number(0.0)}
 
 
@@ -81,7 +84,7 @@ class ColumnReader:
                     self.seen[kind, ""].count += len(values) - values.null_count
         elif self._is_text or (cells.is_typed and self.format is None):
             self._is_text = True
-            self._add_texts(values, lines, cells.is_typed)
+            self._add_texts(_different(values), lines, cells.is_typed)
         else:
             if cells.numbers is not None:
                 is_stored = ~np.isnan(cells.numbers)
@@ -90,15 +93,19 @@ class ColumnReader:
                 values = pc.if_else(pa.array(is_stored), None, values)
             numbers = self._cast(values, lines)
             self._reading.plain.pop(self.name, None)
+            different = None
             if numbers is None:
-                numbers = self._parse(values, lines)
+                different = _different(values)
+                numbers = self._parse(values, different, lines)
             elif not self._is_label and (mark := self._plain_mark()) is not None:
                 self._reading.plain[self.name] = mark
             if cells.numbers is not None:
                 numbers = np.where(is_stored, cells.numbers, numbers)
             self._add_numbers(numbers, lines)
             if self._is_label or (self.format is None and not self.count("bare")):
-                self._add_texts(cells.values, lines, False)  # the column may have texts
+                if different is None or cells.numbers is not None:
+                    different = _different(cells.values)
+                self._add_texts(different, lines, False)  # the column may have texts
         self._rows += len(lines)
 
     def take(self, decimal: Any) -> Column:
@@ -147,11 +154,11 @@ class ColumnReader:
         self._numbers.append(numbers)
         self._see("huge", "", np.abs(numbers) > MAX_NUMBER, pa.array(numbers), lines)
 
-    def _add_texts(self, values: Any, lines: np.ndarray, is_typed: bool) -> None:
+    def _add_texts(self, different: Different, lines: np.ndarray, is_typed: bool) -> None:
         missing = self._missing_texts
         if is_typed:
             missing = missing & {""} if missing is not self._missing else frozenset()
-        texts, numbers = _different(values)
+        texts, numbers = different
         if max(map(len, texts), default=0) > MAX_CELL:
             row = int(np.array([len(text) > MAX_CELL for text in texts] + [0])[numbers].argmax())
             self._reading.problem(
@@ -214,9 +221,9 @@ class ColumnReader:
         stated = self._reading.options.decimal or (self.format and self.format.decimal)
         return stated in (None, mark)
 
-    def _parse(self, values: Any, lines: np.ndarray) -> np.ndarray:
+    def _parse(self, values: Any, different: Different, lines: np.ndarray) -> np.ndarray:
         """Returns the numbers in any cells, with NaN for texts and missing values."""
-        texts, numbers = _different(values)
+        texts, numbers = different
         parsed = np.full(len(texts) + 1, np.nan)
         kinds: dict[tuple[str, str], list[int]] = {}
         for i, text in enumerate(texts):
@@ -251,11 +258,8 @@ def _kinds(number: Number, text: str) -> list[tuple[str, str]]:
     return kinds
 
 
-def _different(values: Any) -> tuple[list[str], np.ndarray]:
-    """Returns the different texts without spaces around them, and each cell's number among them.
-
-    A null has the number after the last text.
-    """
+def _different(values: Any) -> Different:
+    """Returns the texts without spaces around them. A null has the number after the last one."""
     encoded = values.dictionary_encode()
     texts = [text.replace("\u00a0", " ").strip() for text in encoded.dictionary.to_pylist()]
     return texts, encoded.indices.fill_null(len(texts)).to_numpy()

@@ -1,7 +1,7 @@
 """Reads CSV files as programs and spreadsheets save them, in blocks of lines.
 
-Arrow parses a block in which each line is a complete row. Python's `csv` parses the others, since
-it tells the line of each row and refuses a quote that does not end.
+Arrow parses a block whose rows are all complete and regular. Python's `csv` parses the others,
+since it tells the line of each mistake and refuses a quote that does not end.
 """
 
 import contextlib
@@ -47,9 +47,19 @@ def csv_batches(text: TextFile, reading: Reading) -> Iterator[Batch]:
     header = find_header([row for row in rows if any(row[1])], reading)
     parser = _Parser(header, reading)
     yield parser.of_rows(row for row in rows if row[0] > header.line - header.is_row)
-    while (line := text.line) and (block := text.block(BLOCK)):
+    while (line := text.line) and (block := _block(text)):
         yield parser.of_block(block, line) or parser.of_rows(_rows(block, line, text, reading))
     parser.finish()
+
+
+def _block(text: TextFile) -> str:
+    """Returns the next lines, and a few more if they seem to end inside of quotes."""
+    parts = [text.block(BLOCK)]
+    is_open = '"' in parts[0] and parts[0].count('"') % 2 == 1
+    while is_open and parts[-1] and len(parts) < EXAMINED_ROWS:
+        parts.append(text.block(0))
+        is_open ^= parts[-1].count('"') % 2 == 1
+    return "".join(parts)
 
 
 def find_separator(text: str) -> str:
@@ -165,11 +175,12 @@ class _Parser:
         return Batch(columns, np.array([line for line, _ in kept], np.int64))
 
     def of_block(self, block: str, first: int) -> Batch | None:
-        """Returns the batch of a block, or None unless each line is a row like the last one."""
+        """Returns the batch of a block, or None unless all its rows are like the last one."""
         content = block.encode()
         if not self._separator.isascii() or block[0] == "\ufeff":
             return None
-        if b'"' in content and not self._has_plain_quotes(content):
+        has_quotes = b'"' in content
+        if has_quotes and not self._has_plain_quotes(content):
             return None
         plain = self._reading.plain if self._may_convert else {}
         table = (plain and self._parse(content, plain)) or self._parse(content, {})
@@ -177,14 +188,20 @@ class _Parser:
             return None
         columns = [column.combine_chunks() for column in table.columns]
         if (
-            any(_count(column, "") < len(table) for column in columns[self._width :])
+            any(_equal(column, "").true_count < len(table) for column in columns[self._width :])
             or _has_row(columns, [""] * self._width)
             or (self._drops_headers and _has_row(columns, self._header.cells))
         ):
             return None
-        self._last = first + len(table) - 1, [str(c[-1].as_py() or "").strip() for c in columns[:3]]
+        lines = np.arange(first, first + len(table))
+        if has_quotes and content.count(b"\n") > len(table):
+            breaks, separators = (_occurrences(columns, mark) for mark in ("\n", self._separator))
+            if (breaks * (self._values - 1) == separators)[breaks > 0].any():
+                return None  # a value may have taken whole rows
+            lines += np.cumsum(breaks) - breaks
+        self._last = int(lines[-1]), [str(c[-1].as_py() or "").strip() for c in columns[:3]]
         chosen = {name: Cells(columns[place]) for name, place in self._header.places.items()}
-        return Batch(chosen, np.arange(first, first + len(table)))
+        return Batch(chosen, lines)
 
     def finish(self) -> None:
         """Notes what was left out."""
@@ -207,7 +224,9 @@ class _Parser:
                 pyarrow.csv.ReadOptions(
                     column_names=list(types), use_threads=False, block_size=len(content) + 1
                 ),
-                pyarrow.csv.ParseOptions(delimiter=self._separator, ignore_empty_lines=False),
+                pyarrow.csv.ParseOptions(
+                    delimiter=self._separator, ignore_empty_lines=False, newlines_in_values=True
+                ),
                 pyarrow.csv.ConvertOptions(
                     column_types=types,
                     null_values=list(self._reading.options.missing_values),
@@ -219,15 +238,17 @@ class _Parser:
             return None
 
     def _has_plain_quotes(self, content: bytes) -> bool:
-        """Returns whether all quotes enclose whole values without line breaks."""
+        """Returns whether all quotes enclose whole values."""
         separator = rf"\x{ord(self._separator):02x}"
-        value = rf'"(?:[^"\n]|"")*"|[^"\n{separator}]*'
+        value = rf'"(?:[^"]|"")*"|[^"\n{separator}]*'
         pattern = rf"\A(?:(?:{value})[\n{separator}])*\z"
         return pc.match_substring_regex(pa.scalar(content), pattern).as_py()
 
 
-def _count(column: Any, text: str) -> int:
-    return _equal(column, text).true_count
+def _occurrences(columns: list[Any], mark: str) -> np.ndarray:
+    """Returns how often the texts of each row have a character."""
+    texts = (column for column in columns if pa.types.is_string(column.type))
+    return np.sum([pc.count_substring(column, mark).to_numpy() for column in texts], axis=0)
 
 
 def _equal(column: Any, text: str) -> Any:
