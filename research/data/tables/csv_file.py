@@ -28,6 +28,8 @@ from research.errors import UserError
 SEPARATORS = ",;\t|"
 BLOCK = 2**22
 """Number of characters that are parsed at once."""
+ARROW_BLOCK = 2**19
+"""Number of bytes that Arrow converts at once, which fit the cache. Python parses longer rows."""
 
 
 def csv_batches(text: TextFile, reading: Reading) -> Iterator[Batch]:
@@ -222,10 +224,12 @@ class _Parser:
             return pyarrow.csv.read_csv(
                 pa.BufferReader(content),
                 pyarrow.csv.ReadOptions(
-                    column_names=list(types), use_threads=False, block_size=len(content) + 1
+                    column_names=list(types), use_threads=False, block_size=ARROW_BLOCK
                 ),
                 pyarrow.csv.ParseOptions(
-                    delimiter=self._separator, ignore_empty_lines=False, newlines_in_values=True
+                    delimiter=self._separator,
+                    ignore_empty_lines=False,
+                    newlines_in_values=b'"' in content,
                 ),
                 pyarrow.csv.ConvertOptions(
                     column_types=types,

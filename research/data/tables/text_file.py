@@ -5,6 +5,8 @@ import io
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
+
 from research.data.file_contents import MAX_LINE, marked_encoding
 from research.data.tables.reading import Reading
 from research.errors import UserError
@@ -49,15 +51,14 @@ class TextFile:
                 f"the line has {MAX_LINE:,} characters or more: shorten it",
             )
             raise self._reading.error()
-        if not text.isascii():
-            try:
-                text.encode()
-            except UnicodeEncodeError as error:
-                cause = f"the byte 0x{ord(text[error.start]) % 256:02x} is not {self._encoding}"
-                raise self._refuse(self.line + text.count("\n", 0, error.start), cause) from None
         if text and not text.endswith("\n"):
             text = text.removesuffix("\x1a") + "\n"  # MS-DOS marks the end of a file
-        self.line += text.count("\n")
+        try:
+            content = np.frombuffer(text.encode(), np.uint8)
+        except UnicodeEncodeError as error:
+            cause = f"the byte 0x{ord(text[error.start]) % 256:02x} is not {self._encoding}"
+            raise self._refuse(self.line + text.count("\n", 0, error.start), cause) from None
+        self.line += int(np.count_nonzero(content == ord("\n")))  # faster than str.count
         return text
 
     def lines(self) -> Iterator[str]:
