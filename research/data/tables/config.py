@@ -318,7 +318,7 @@ class CSVConfig(TableFile):
     column_1, column_2 and so on."""
 
     sheet: str | None = None
-    """Sheet of a workbook (None: the only one with a table)."""
+    """Sheet of a workbook (None: the first visible one that has the columns)."""
 
     def read_options(self, stated: Schema) -> ReadOptions:
         options = super().read_options(stated)
