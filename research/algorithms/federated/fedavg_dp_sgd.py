@@ -10,6 +10,10 @@ Everything that it sends follows from these K releases. So its ε holds whatever
 other clients do, and with any --algorithm.aggregate.
 
 Communication: a client receives w, and sends w - w_k.
+
+Checked against a step on the clipped gradients in NumPy, and against the standard deviation of the
+noise. The authors' code was not compared. Departures: it combines two papers, and neither describes
+the combination.
 """
 
 from dataclasses import dataclass

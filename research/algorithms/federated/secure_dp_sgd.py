@@ -14,6 +14,10 @@ pooled examples. A sum of discrete Gaussians is not exactly one, but for σ ≥ 
 (see `distributed_noise`) is below the smallest float.
 
 Communication: a client receives w, and sends x_k through the secure sum.
+
+Checked against a step on the clipped gradients in NumPy, and against the standard deviation of the
+noise. The authors' code was not compared. Departures: the unit of privacy is an example, whereas
+Kairouz et al. protect whole clients.
 """
 
 import math
