@@ -34,7 +34,10 @@ class WeightedByClass:
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns the examples with `weights`, float32 `[rows]`."""
         examples = read_rows(self._source, indexes)
-        weights = self._weights[examples["targets"]] * examples.get("weights", np.float32(1))
+        weights = self._weights.take(
+            examples["targets"], mode="clip"
+        )  # ignored labels have no class
+        weights = weights * examples.get("weights", np.float32(1))
         return examples | {"weights": weights}
 
 
@@ -54,7 +57,8 @@ def with_class_weights(data: Dataset, choice: ClassWeights) -> Dataset:
         )
     names, weights = classes.names or (), classes.weights
     if choice == "balanced" and weights is None:
-        counts = np.bincount(data.train.targets, minlength=len(names))  # type: ignore[attr-defined]
+        labels = data.train.targets  # type: ignore[attr-defined]
+        counts = np.bincount(labels[(labels >= 0) & (labels < len(names))], minlength=len(names))
         balanced = counts.sum() / (np.count_nonzero(counts) * np.maximum(counts, 1))
         weights = tuple(np.where(counts > 0, balanced, 1.0).tolist())
     elif not isinstance(choice, str):

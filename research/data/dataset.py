@@ -88,7 +88,7 @@ class LabeledArrays:
         inputs *= self._scale
         examples = {"inputs": inputs, "targets": self.targets[indexes]}
         if self.class_weights is not None:
-            examples["weights"] = self.class_weights[examples["targets"]]
+            examples["weights"] = self.class_weights.take(examples["targets"], mode="clip")
         return examples
 
 

@@ -8,6 +8,7 @@ The function returns a dict: `probabilities`, or `values` in their own units, or
 of the model. An ensemble adds its uncertainty.
 """
 
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,6 @@ from research.data.schema.outputs import decoded, uncertainty
 from research.errors import UserError
 from research.models.any_module import forward
 from research.parallel.process_0 import on_process_0
-from research.parallel.saying import warn
 from research.runs.load import TrainedModel
 from research.runs.stored_schema import SCHEMA
 
@@ -86,31 +86,35 @@ def _names(path: Any) -> list[str]:
 
 
 def _serialized(function: Any, weights: Weights, inputs: Any) -> bytes:
-    """Returns the function for any number of records, or for one if the model needs a fixed one."""
+    """Returns the function for any number of records."""
     shapes = {name: jax.ShapeDtypeStruct(a.shape, a.dtype) for name, a in weights.items()}
     platforms = PLATFORMS
     if jax.default_backend() != "cpu":  # models choose kernels for the device that they are on
         platforms = None  # type: ignore[assignment]
 
-    def exported(records: Any) -> bytes:
+    def exported(function: Any) -> bytes:
+        [records] = jax.export.symbolic_shape("records")
         batch = jax.tree.map(lambda t: jax.ShapeDtypeStruct((records, *t.shape), t.dtype), inputs)
         return bytes(
             jax.export.export(jax.jit(function), platforms=platforms)(shapes, batch).serialize()
         )
 
+    def one_by_one(weights: Weights, inputs: Any) -> Any:
+        def of_record(record: Any) -> Any:
+            results = function(weights, jax.tree.map(lambda array: array[None], record))
+            return jax.tree.map(lambda x: x[0] if x.shape[:1] == (1,) else x, results)
+
+        return jax.vmap(of_record)(inputs)
+
+    with contextlib.suppress(Exception):  # a module that needs the size of its batch, as in len(x)
+        return exported(function)
     try:
-        return exported(jax.export.symbolic_shape("records")[0])
-    except Exception as error:  # any code of the user's module may need the number
-        reason = _first_line(error)
-    try:
-        serialized = exported(1)
+        return exported(one_by_one)
     except Exception as error:
         raise UserError(
             f"jax.export cannot serialize this model ({_first_line(error)}): use "
             "research.load(RUN).predict, or remove callbacks from the model"
         ) from error
-    warn(f"the exported function takes one record at a time: its batch must be fixed ({reason})")
-    return serialized
 
 
 def _first_line(error: Exception) -> str:

@@ -27,7 +27,7 @@ from research.data.shapes import Zeros
 from research.data.tables.table import ReadOptions
 from research.errors import UserError
 from research.experiment import Experiment
-from research.losses import BinaryCrossEntropy, Loss
+from research.losses import BinaryCrossEntropy, Loss, Totals
 from research.models.modes import in_mode
 from research.models.packing import inputs_of
 from research.parallel.layout import num_parts
@@ -185,6 +185,11 @@ class TrainedModel:
                 return self._apply(self._call_packed, batch)
             inputs = inputs["inputs"]
         return self._apply(self._call, inputs)
+
+    def totals(self, batch: dict[str, Any]) -> Totals:
+        """Returns the sums of the loss and of its metrics over a `batch` of encoded examples."""
+        with jax.set_mesh(self._mesh):
+            return jax.device_get(self._functions.evaluate(self._state, batch))
 
     def _apply(self, function: Any, inputs: Any) -> Any:
         count = len(jax.tree.leaves(inputs)[0])

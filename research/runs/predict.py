@@ -13,7 +13,8 @@ import numpy as np
 
 from research.data.array_examples import count
 from research.data.schema import Classes, Labels, Values
-from research.data.schema.new_records import Chunk, NewRecords
+from research.data.schema.chunk import Chunk
+from research.data.schema.new_records import NewRecords
 from research.data.schema.outputs import decoded, uncertainty
 from research.data.source import map_arrays
 from research.errors import UserError
@@ -81,22 +82,36 @@ def predict_chunks(
 
 
 def in_batches(function: Any, inputs: Any) -> Any:
-    """Returns `function(inputs)`, computed in batches. Their sizes are powers of 2, so that few
-    programs are compiled."""
+    """Returns `function(inputs)`, computed in batches. An output without a row for each record,
+    such as a penalty, becomes None."""
+    parts = []
+    for rows, used in batch_rows(inputs):
+        outputs = function(map_arrays(lambda array, rows=rows: array[rows], inputs))
+        shape = rows.shape
+        parts.append(
+            jax.tree.map(lambda x, n=used, s=shape: x[:n] if x.shape[:1] == s else None, outputs)
+        )
+    return jax.tree.map(lambda *arrays: np.concatenate(arrays), *parts)
+
+
+def batch_rows(inputs: Any) -> Iterator[tuple[np.ndarray, int]]:
+    """Yields the rows of each batch of `inputs`, and how many of them are no padding.
+
+    The size of the batches is a power of 2, so that few programs are compiled.
+    """
     records = count({"inputs": inputs})
     values = sum(array[:1].size for array in jax.tree.leaves(inputs))
     most = np.clip(BATCH_VALUES // max(values, 1), 8, MAX_BATCH)
     size = min(2 ** int(np.log2(most)), max(2 ** (records - 1).bit_length(), 8))
-    parts = []
     for start in range(0, records, size):
-        rows = np.minimum(np.arange(start, start + size), records - 1)
-        parts.append(function(map_arrays(lambda array, rows=rows: array[rows], inputs)))
-    return jax.tree.map(lambda *arrays: np.concatenate(arrays)[:records], *parts)
+        yield np.minimum(np.arange(start, start + size), records - 1), min(size, records - start)
 
 
 def _columns(results: dict[str, Any], targets: Any, chunk: Chunk) -> Predictions:
     columns, classes = {}, ()
     if "outputs" in results:
+        if not jax.tree.leaves(results["outputs"]):
+            raise UserError("this model has no output for each record: return one from its call")
         for path, array in jax.tree_util.tree_leaves_with_path(results["outputs"]):
             columns[
                 "_".join(["output", *(jax.tree_util.keystr((k,), simple=True) for k in path)])

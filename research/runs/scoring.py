@@ -1,20 +1,20 @@
 """Scores the predictions of a trained model for a split, or for new labeled records."""
 
-from collections.abc import Iterable
 from typing import Any
 
-import jax
 import numpy as np
 
 from research.data import Source, read_rows
 from research.data.schema import Classes, Labels, Values
-from research.data.schema.new_records import Chunk, NewRecords
+from research.data.schema.chunk import Chunk
+from research.data.schema.new_records import NewRecords
 from research.data.schema.outputs import decoded, in_units
+from research.data.source import map_arrays
 from research.errors import UserError
 from research.evaluation.scores import classification_scores, label_scores, regression_scores
 from research.evaluation.totals import joined, means
 from research.runs.load import TrainedModel
-from research.runs.predict import in_batches
+from research.runs.predict import batch_rows, in_batches
 
 CHUNK = 256
 """Number of examples of a split that are read together."""
@@ -24,11 +24,13 @@ def scores_of_split(model: TrainedModel, source: Source, indexes: np.ndarray) ->
     """Returns the scores for the examples at `indexes`. Text and unnamed outputs have none."""
     if model.schema.targets is None:
         return {}
-    parts = (read_rows(source, indexes[i : i + CHUNK]) for i in range(0, len(indexes), CHUNK))
-    outputs, targets = _outputs(model, (Chunk(part["inputs"], part["targets"]) for part in parts))
-    if (ignored := getattr(model.loss, "ignore", None)) is not None:
-        outputs, targets = outputs[targets != ignored], targets[targets != ignored]
-    return _scores(model, outputs, targets)
+    parts = []
+    for start in range(0, len(indexes), CHUNK):
+        rows = read_rows(source, indexes[start : start + CHUNK])
+        if (part := _results(model, Chunk(rows["inputs"], rows["targets"]))) is None:
+            return {}
+        parts.append(part)
+    return _scores(model, parts)
 
 
 def evaluate_records(model: TrainedModel, records: NewRecords, source: Any) -> dict[str, Any]:
@@ -38,27 +40,40 @@ def evaluate_records(model: TrainedModel, records: NewRecords, source: Any) -> d
             "a new file can be evaluated if each example has a class, labels or values, and this "
             "model has other targets: leave the file out"
         )
-    outputs, targets = _outputs(model, records.chunks(source))
-    totals = jax.jit(model.loss.totals)(outputs, {"targets": targets})
-    metrics = means(joined([totals]), perplexity=False)
-    return {"examples": len(targets), **metrics, **_scores(model, outputs, targets)}
-
-
-def _outputs(model: TrainedModel, chunks: Iterable[Chunk]) -> tuple[Any, np.ndarray]:
-    parts = [
-        (in_batches(model, chunk.inputs), chunk.targets)
-        for chunk in chunks
-        if chunk.targets is not None and len(chunk.targets)
-    ]
-    if not parts:
+    examples, totals, parts = 0, [], []
+    for chunk in records.chunks(source):
+        if chunk.targets is None or not len(chunk.targets):
+            continue
+        examples += len(chunk.targets)
+        arrays = {"inputs": chunk.inputs, "targets": chunk.targets}
+        for rows, used in batch_rows(chunk.inputs):
+            batch = map_arrays(lambda array, rows=rows: array[rows], arrays)
+            totals.append(
+                model.totals(batch | {"weights": np.float32(np.arange(len(rows)) < used)})
+            )
+        parts.append(_results(model, chunk))
+    if not examples:
         raise UserError("there is no complete record with a target: give at least one")
-    return jax.tree.map(lambda *arrays: np.concatenate(arrays), *parts)
+    scores = {} if parts[0] is None else _scores(model, parts)
+    metrics = means(joined(totals), perplexity=False)
+    return {"examples": examples, **scores, **metrics}
 
 
-def _scores(model: TrainedModel, outputs: Any, targets: np.ndarray) -> dict[str, Any]:
+def _results(model: TrainedModel, chunk: Chunk) -> tuple[np.ndarray, Any] | None:
+    """Returns the probabilities or values, and the targets. None if the outputs are others."""
+    outputs = in_batches(model, chunk.inputs)
+    [(name, results)] = decoded(outputs, model.schema.targets, model.has_logits).items()
+    return None if name == "outputs" else (results, chunk.targets)
+
+
+def _scores(model: TrainedModel, parts: list[Any]) -> dict[str, Any]:
     kind = model.schema.targets
-    [(name, results)] = decoded(outputs, kind, model.has_logits).items()
-    if name == "outputs" or not np.isfinite(results).all():  # the loss shows such a model
+    results, targets = map(np.concatenate, zip(*parts, strict=True))
+    if isinstance(kind, Classes):
+        counts = (targets >= 0) & (targets < results.shape[1])
+        counts &= targets != getattr(model.loss, "ignore", None)
+        results, targets = results[counts], targets[counts]
+    if not len(targets) or not np.isfinite(results).all():  # the loss shows such a model
         return {}
     if isinstance(kind, Classes):
         return classification_scores(results, targets, kind.names or ())

@@ -4,10 +4,13 @@ import io
 import json
 import subprocess
 import sys
+from dataclasses import dataclass
 
 import numpy as np
+import optax
 import pandas as pd
 import pytest
+from flax import nnx
 from PIL import Image
 from scipy import special, stats
 from sklearn import metrics
@@ -257,3 +260,35 @@ def test_the_command_data_writes_a_schema_that_a_run_keeps(tmp_path, new, capsys
     assert "classes     2 of `kind`: =fraud (" in capsys.readouterr().out
     schema.unlink()
     assert "auroc" in research.evaluate(tmp_path / "run")
+
+
+class WithPenalty(nnx.Module):
+    """Needs the size of its batch as a number, and returns a scalar beside its logits."""
+
+    def __init__(self, rngs):
+        self.linear, self.norm = nnx.Linear(3, 2, rngs=rngs), nnx.BatchNorm(2, rngs=rngs)
+
+    def __call__(self, x):
+        return {"logits": self.norm(self.linear(x.reshape(len(x), -1))), "penalty": x.sum() * 0}
+
+
+@dataclass(frozen=True)
+class WithPenaltyConfig:
+    def build(self, specification, rngs):
+        return WithPenalty(rngs)
+
+
+def penalized(outputs, batch):
+    losses = optax.softmax_cross_entropy_with_integer_labels(outputs["logits"], batch["targets"])
+    return losses + outputs["penalty"] + 0 * batch["inputs"][:, 0]
+
+
+def test_other_outputs_of_an_own_model_stay_as_they_are(tmp_path, new):
+    run = trained(tmp_path, 3, WithPenaltyConfig(), loss=penalized)
+    predictions = research.load(run).predict(new)
+    assert list(predictions) == ["output_logits"]
+    logits, is_honest = predictions["output_logits"], payments(300, 1).kind == "honest"
+    expected = metrics.log_loss(is_honest, special.softmax(logits, axis=1))
+    assert research.evaluate(run, file=new)["loss"] == pytest.approx(expected, rel=1e-4)
+    results = exported_results(run, tmp_path / "model", new)
+    np.testing.assert_allclose(results["outputs"]["logits"], logits, atol=1e-5)

@@ -117,9 +117,9 @@ def _class_counts(source: Any, classes: Classes) -> np.ndarray | None:
     """Returns None for a source that would have to read all examples to know their classes."""
     targets = vars(source).get("targets") if hasattr(source, "__dict__") else None
     targets = getattr(source, "arrays", {}).get("targets", targets)
-    if not isinstance(targets, np.ndarray) or targets.ndim != 1 or targets.min() < 0:
+    if not isinstance(targets, np.ndarray) or targets.ndim != 1:
         return None
-    return np.bincount(targets, minlength=len(classes.names or ()))
+    return np.bincount(targets[targets >= 0], minlength=len(classes.names or ()))
 
 
 def _columns(data: Dataset) -> Iterator[Fact]:
