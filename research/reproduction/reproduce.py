@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 import jax
 
 from research.data import shapes_of_run
+from research.data.schema import Schema
+from research.data.schema.stated import LEGACY, stated_schema, takes_schema, without_schema_file
 from research.errors import Diverged, Preempted, RunError, UserError
 from research.experiment import Experiment
 from research.parallel.processes import count
@@ -244,8 +246,11 @@ def _check_same(experiment: Experiment, path: Path) -> None:
     """Raises UserError if the run in `path` has other settings than `experiment`."""
     folder = RunFolder(path)
     experiment = with_absolute_paths(experiment)
+    experiment = replace(experiment, data=without_schema_file(experiment.data))
     resolved = _resolved(experiment, folder).to_json()
     recorded = with_new_settings(folder.read("config"))
+    if takes_schema(experiment.data) and stated_schema(experiment.data) in (Schema(), LEGACY):
+        recorded["data"]["schema_text"] = resolved["data"]["schema_text"]  # the run made its own
     if changed := _difference(experiment.to_json(), resolved, recorded):
         raise UserError(
             f"{path} contains a run with other settings ({changed}): remove it, or use another "

@@ -20,6 +20,7 @@ from research.errors import UserError
 from research.plots.ledger import read_rows, write_rows
 from research.reproduction.reproduce import finish
 from research.runs.saved import saved_experiment
+from research.runs.stored_schema import stored_schema
 from research.runs.sweep import record_settings
 from research.secure_aggregation import FileRecord
 from research.training import digests, snapshots
@@ -134,7 +135,14 @@ def answered_rounds(root):
     return record._read, record._write
 
 
+def schema(folder):
+    """Releases stored none: it is rebuilt from their data."""
+    run = RunFolder(folder / "runs/csv")
+    return lambda: stored_schema(run), lambda content: content.write(run.path / "schema.json")
+
+
 STORED = {
+    "SCHEMA": schema,
     "RUN": file_of_run("csv", "config"),
     "DATA": file_of_run("csv", "data"),
     "TOKENIZER": file_of_run("text", "tokenizer"),
