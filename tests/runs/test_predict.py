@@ -280,8 +280,8 @@ class WithPenaltyConfig:
 
 def penalized(outputs, batch):
     losses = optax.softmax_cross_entropy_with_integer_labels(outputs["logits"], batch["targets"])
-    total = (batch["weights"] * (losses + 0 * batch["inputs"][:, 0])).sum()
-    return total + outputs["penalty"], batch["weights"].sum(), {}
+    total = (losses + 0 * batch["inputs"][:, 0]).sum()
+    return total + outputs["penalty"], len(losses), {}
 
 
 def test_other_outputs_of_an_own_model_stay_as_they_are(tmp_path, new):
