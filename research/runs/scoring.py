@@ -47,10 +47,9 @@ def evaluate_records(model: TrainedModel, records: NewRecords, source: Any) -> d
         examples += len(chunk.targets)
         arrays = {"inputs": chunk.inputs, "targets": chunk.targets}
         for rows, used in batch_rows(chunk.inputs):
-            batch = map_arrays(lambda array, rows=rows: array[rows], arrays)
-            totals.append(
-                model.totals(batch | {"weights": np.float32(np.arange(len(rows)) < used)})
-            )
+            # Without padding, which a loss of the whole batch could not leave out.
+            batch = map_arrays(lambda array, rows=rows[:used]: array[rows], arrays)
+            totals.append(model.totals(batch))
         parts.append(_results(model, chunk))
     if not examples:
         raise UserError("there is no complete record with a target: give at least one")
