@@ -32,7 +32,7 @@ __all__ = [
 class ModelFunctions(Learner, SynchronousFunctions):  # type: ignore[misc]
     """Takes the arguments of `Learner`."""
 
-    @wraps(Learner.__init__)
+    @wraps(Learner.__init__)  # type: ignore[misc]
     def __init__(self, *arguments: Any, **options: Any):
         Learner.__init__(self, *arguments, **options)
         init = self.init  # the step's own one would call itself

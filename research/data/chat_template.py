@@ -177,7 +177,7 @@ class ChatTemplate:
 
         source = self._source(conversation)
         try:
-            texts, spans = render_jinja_template(
+            rendered: Any = render_jinja_template(
                 [messages],
                 chat_template=source,
                 add_generation_prompt=prompt,
@@ -193,6 +193,7 @@ class ChatTemplate:
                 f"the chat template refuses {conversation.place}: {error}; change the "
                 "conversation, or give another template with --data.template"
             ) from error
+        texts, spans = rendered
         return texts[0], spans[0] if spans else []
 
 

@@ -3,7 +3,7 @@
 import hashlib
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
@@ -72,7 +72,8 @@ class LabeledTextConfig:
         tokenizer = published_tokenizer(self.tokenizer or "")
         inputs = TextInputs(columns, self.context, tokenizer.to_json(), self.missing)
         tokens, lengths = encode_texts(table, inputs)
-        names, owners = (), None
+        names: Any = ()
+        owners = None
         if self.client:
             names, owners = np.unique(table.columns[self.client].values, return_inverse=True)
         splits = draw_splits(len(table), owners, self.validation, self.test)

@@ -342,7 +342,8 @@ def _pieces(text: str, characters: int = 2**16, longest: int | None = None) -> l
     tokens of the whole text have a boundary, too. If there is none within `longest` characters, a
     piece ends before a space between two letters.
     """
-    pieces, start = [], 0
+    pieces: list[Any] = []
+    start = 0
     while True:
         limit = len(text) if longest is None else start + longest
         cut = _LINE_BREAK.search(text, start + characters, limit)

@@ -41,7 +41,7 @@ def traits_of(
 
     Dropout whose masks come from the keys of the examples counts only `with_dropout`.
     """
-    changes = []
+    changes: list[Tree] = []
 
     def call(weights: Tree, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
         with frozen.replaced(weights):

@@ -101,7 +101,8 @@ class FunctionLoss(Loss):
             return super().totals_of_each(outputs, batch)  # raises UserError
 
         def of_one(row: jax.Array, outputs: Any, example: Batch) -> Totals:
-            totals = self._call(*jax.tree.map(lambda leaf: leaf[None], (outputs, example)), row)
+            outputs, alone = jax.tree.map(lambda leaf: leaf[None], (outputs, example))
+            totals = self._call(outputs, alone, row)
             if self.takes_weights or "weights" not in example:
                 return totals
             return jax.tree.map(partial(_scaled, example["weights"]), totals)

@@ -22,7 +22,7 @@ from research.models.extras import add_extras, collect_extras
 from research.models.frozen import FrozenWeights, is_frozen
 from research.models.layers import with_mean_statistics
 from research.models.model import Extras, Model
-from research.models.modes import LinenWithModes, call_arguments, in_mode, wrapped_linen
+from research.models.modes import LinenWithModes, call_arguments, in_mode, with_modes, wrapped_linen
 from research.models.specification import Specification
 
 
@@ -36,10 +36,10 @@ def plain_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> n
 
     Raises UserError if `build` returns no module.
     """
-    module = config.build(specification, rngs)
+    module: Any = config.build(specification, rngs)
     if isinstance(module, LinenWithModes):
-        module, modes = nnx.bridge.ToNNX(module.module, rngs), module.modes
-        module.stated_modes = modes
+        training, evaluation = map(dict, (module.modes.training, module.modes.evaluation))
+        module = with_modes(nnx.bridge.ToNNX(module.module, rngs), training, evaluation)
     elif isinstance(module, linen.Module):
         module = nnx.bridge.ToNNX(module, rngs)
     elif isinstance(module, nnx.Module):

@@ -37,14 +37,16 @@ def aware_of_rows(module: nnx.Module, rows: Rows) -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(_rows.reset, _rows.set(rows))
         for _, layer in nnx.iter_graph(module):
+            call: Any
             if rows.keys is not None and drops_by_example(layer):
                 call = _dropout
             elif rows.present is not None and isinstance(layer, nnx.BatchNorm):
                 call = _batch_norm
             else:
                 continue
-            stack.callback(object.__setattr__, layer, "__class__", type(layer))
-            object.__setattr__(layer, "__class__", _subclass(type(layer), call))
+            own: Any = type(layer)
+            stack.callback(object.__setattr__, layer, "__class__", own)
+            object.__setattr__(layer, "__class__", _subclass(own, call))
         if rows.present is not None:
             stack.enter_context(linen.intercept_methods(_linen_batch_norm))
         yield

@@ -102,7 +102,8 @@ def call_arguments(module: nnx.Module, inputs: Any, train: bool, key: jax.Array)
 
     Raises UserError for a parameter that would get no value.
     """
-    parameters, arguments = further_parameters(module, inputs), {}
+    parameters = further_parameters(module, inputs)
+    arguments: dict[str, Any] = {}
     if "rngs" in parameters and wrapped_linen(module) is None:
         arguments["rngs"] = nnx.Rngs(key)
     for number, name in enumerate(KEYS):
@@ -166,5 +167,6 @@ def in_mode(module: nnx.Module, train: bool) -> Iterator[None]:
 
 def _linen_in_mode(module: linen.Module, train: bool) -> linen.Module:
     """Returns a Linen module with its flags set, if they are fields."""
-    flags = {name: FLAGS[name] == train for name in FLAGS if name in module.__dataclass_fields__}
+    fields = module.__dataclass_fields__
+    flags: dict[str, Any] = {name: FLAGS[name] == train for name in FLAGS if name in fields}
     return module.clone(**flags) if flags else module

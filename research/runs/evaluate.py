@@ -121,7 +121,7 @@ def _evaluate_file(
     name = Path(file).absolute().name if is_file else "new records"
     for note in records.notes:
         warn(printable(note))
-    shown = {key: metrics[key] for key in ("loss", "accuracy") if key in metrics}
+    shown: dict[str, Any] = {key: metrics[key] for key in ("loss", "accuracy") if key in metrics}
     examples = f"{metrics['examples']:,} examples of {printable(name)}"
     for line in [
         f"step {loaded.step}, {examples}: {metrics_text(shown)}",

@@ -57,7 +57,8 @@ def _pure_function(model: TrainedModel) -> tuple[Weights, Callable[[Weights, Any
     members = []
     modules = model.modules
     for number, module in enumerate(modules):
-        graph, keys, state = nnx.split(module, nnx.RngState, ...)
+        graph, *parts = nnx.split(module, nnx.RngState, ...)
+        keys, state = parts
         arrays, tree = jax.tree_util.tree_flatten_with_path(state)
         prefix = [f"member_{number}"] if model.is_ensemble else []
         names = [".".join([*prefix, *_names(path)]) for path, _ in arrays]

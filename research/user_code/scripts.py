@@ -192,7 +192,8 @@ class _Slice:
             names |= self._functions.get(callee, set())
             if re.match(r"((np|numpy)\.)?random\.[a-z]", callee) and "default_rng" not in callee:
                 names.add(RANDOM)
-        if isinstance(node, ast.Expr) and isinstance(call := node.value, ast.Call):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+            call = node.value
             callee = _callee(call)  # a call without a result is there for its effect
             names |= {callee.partition(".")[0]} if "." in callee else set()
             if callee.endswith(("shuffle", "update", "fill_diagonal")) or callee in self._functions:

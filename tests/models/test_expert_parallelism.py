@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 import pytest
 
-from research.algorithms.synchronous.model_functions import ModelFunctions
+from research.compatibility.model_functions import ModelFunctions
 from research.models import Specification, TransformerConfig
 from research.models.dispatch import capacity_of
 from research.parallel.layout import batch_sharding

@@ -11,7 +11,7 @@ import optax
 import pytest
 from flax import nnx
 
-from research.algorithms.synchronous.model_functions import ModelFunctions, TrainState
+from research.compatibility.model_functions import ModelFunctions, TrainState
 from research.models import Specification, TransformerConfig
 from research.models.mixture import Mixture
 from research.parallel.layout import batch_sharding, place_batch

@@ -153,3 +153,19 @@ def test_values_of_options(release):
     assert not {f"choice {line}" for line in lines(release, "choice")} - today
     values = pairs(line.removeprefix("values ") for line in today)
     assert not pairs(lines(release, "values")) - values
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        "synchronous.model_functions:ModelFunctions",
+        "synchronous.model_functions:TrainState",
+        "synchronous.gradients:accumulated_gradient",
+        "synchronous.pipelined:Pipelined",
+        "replicas_on_a_device:map_models",
+        "replicated.state:stacked_sharding",
+        "federated.server_round:ClientResults",
+    ],
+)
+def test_a_name_that_has_moved_into_the_learner_keeps_its_import_path(place):
+    assert listing.find(f"research.algorithms.{place}").__name__ == place.partition(":")[2]

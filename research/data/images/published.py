@@ -130,7 +130,8 @@ class ImagesConfig:
             digest.update(np.ascontiguousarray(labels).data)
         size, _, channels = self.specification().shape
         color: Any = "gray" if channels == 1 else "color"
-        inputs = ImageInputs(size, color, *map(tuple, statistics), white=float(max_value))  # type: ignore[arg-type]
+        means, deviations = map(tuple, statistics)
+        inputs = ImageInputs(size, color, means, deviations, white=float(max_value))
         classes = CIFAR10_CLASSES if self.name.startswith("cifar10") else tuple("0123456789")
         return Dataset(
             name=self.name,

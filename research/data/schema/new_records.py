@@ -90,7 +90,9 @@ class NewRecords:
     @property
     def chunk_size(self) -> int:
         """Number of records in a chunk."""
-        return int(np.clip(CHUNK_VALUES // max(np.prod(self.specification.shape), 1), 1, MAX_ROWS))
+        return int(
+            np.clip(CHUNK_VALUES // max(int(np.prod(self.specification.shape)), 1), 1, MAX_ROWS)
+        )
 
     def _rows(self, source: Any, inputs: TableInputs) -> Iterator[Chunk]:
         names = [column.name for column in inputs.columns]

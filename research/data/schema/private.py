@@ -68,9 +68,8 @@ def private_scale(values: np.ndarray, number: Number, noise: Noise) -> tuple[Num
         radius, is_found = _radius(values - center, noise.part(f"{name} radius", share))
         is_reliable &= is_found
         terms = np.clip((values - center) / radius, -1, 1)
-        center += radius * np.clip(
-            noise.part(f"{name} mean", share).added(terms.sum()) / count, -1, 1
-        )
+        shift = float(noise.part(f"{name} mean", share).added(terms.sum())) / count
+        center += radius * min(max(shift, -1), 1)
     last = noise.part("variance", share)
     squares = np.minimum(np.abs(values - center) / (2 * radius), 1) ** 2
     deviation = (

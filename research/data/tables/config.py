@@ -105,7 +105,8 @@ class TableFile:
 
     def read(self) -> Table:
         """Returns the table in the file."""
-        config, unread = self._completed(), []
+        config = self._completed()
+        unread: list[Any] = []
 
         def choose(names: list[str]) -> list[str]:
             chosen = config._choose_columns(names)

@@ -32,7 +32,8 @@ def private_schema(
 
     Targets stay open if too few rows have each class.
     """
-    schema, notes = replace(stated, split="record"), []
+    schema = replace(stated, split="record")
+    notes: list[str] = []
     train = split_rows(rows, clients_of(rows.table, config.client)[1], config, schema)[0][0]
     columns, targets = rows.table.columns, rows.targets
     # Whether numbers are classes must not be read off the rows, unless with noise.
@@ -86,7 +87,7 @@ def _targets(
         texts = np.array([without_zero_fraction(text) for text in texts], object)
     if is_guessed:
         texts = np.where(column.values % 1 == 0, texts, FRACTION)
-    classes, names = private_classes(Classes(name), texts, noise, queries)
+    classes, names = private_classes(Classes(name), texts.tolist(), noise, queries)
     if is_guessed and (FRACTION in names or len(names) > MAX_CLASSES):
         decimal, unit = column.format or (None, "")
         return Values((Number(name, decimal=decimal, unit=unit),))

@@ -11,7 +11,7 @@ import pytest
 
 from research.algorithms import DeepEnsemble, Setup
 from research.algorithms.ensembles.ensemble_functions import EnsembleFunctions
-from research.algorithms.synchronous.model_functions import ModelFunctions
+from research.compatibility.model_functions import ModelFunctions
 from research.data import shapes_only
 from research.errors import UserError
 from research.evaluation.combination import CombinationName, combination

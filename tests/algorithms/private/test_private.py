@@ -12,7 +12,7 @@ import pytest
 from research.algorithms import DPFTRL, DPSGD, AdaptiveClip, Setup, Synchronous
 from research.algorithms.private.private import PrivateAlgorithm
 from research.algorithms.private.private_functions import Mechanism, NormMethod, PrivateFunctions
-from research.algorithms.synchronous.model_functions import ModelFunctions
+from research.compatibility.model_functions import ModelFunctions
 from research.data import CyclicBatches, DistillationData, ImagesConfig, PoissonBatches
 from research.errors import UserError
 from research.experiment import Experiment
