@@ -166,6 +166,7 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         "research.deployment.elastic.launch_elastic": stubs.launch_elastic,
         "research.data.corpus.tokenize_files": stubs.tokenize,
         "research.cli.new.write_config": stubs.look,
+        "research.cli.new.write_template": stubs.look,
         "research.comparison.entry.check_laws": stubs.look,
         "research.comparison.compare.compare": stubs.look,
         "research.comparison.compare.compare_quickly": stubs.look,

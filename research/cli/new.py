@@ -27,9 +27,7 @@ def new(command: str, parser: Parser, rest: list[str]) -> int:
     )
     options = parser.parse_args(rest)
     if options.template is not None:
-        _write_new(options.file, (TEMPLATES / options.template).read_text(encoding="utf-8"))
-        if options.template.endswith(".sh"):
-            options.file.chmod(options.file.stat().st_mode | 0o100)
+        write_template(options.file, options.template)
         print(f"edit the settings in {options.file}, then start it as its first lines say")
         return 0
     write_config(options.file, options.like)
@@ -47,6 +45,13 @@ def write_config(file: Path, like: Path) -> None:
     source = find_config(like)
     text = source.read_text(encoding="utf-8").replace(f"configs/{source.name}", str(file))
     _write_new(file, text)
+
+
+def write_template(file: Path, name: str) -> None:
+    """Writes a copy of a template for a cluster. Raises UserError as `write_config` does."""
+    _write_new(file, (TEMPLATES / name).read_text(encoding="utf-8"))
+    if name.endswith(".sh"):
+        file.chmod(file.stat().st_mode | 0o100)
 
 
 def _write_new(file: Path, text: str) -> None:

@@ -165,7 +165,7 @@ def write_csv(parts: Iterable[Predictions], file: TextIO, kept: Iterable[str] = 
         return ["" if value != value else digits % value for value in values.astype(float).tolist()]
 
     for part in parts:
-        columns = {}
+        columns: dict[str, Any] = {}
         for name, values in part.items():
             flat = values.reshape(len(values), -1).T
             names = [name] if values.ndim == 1 else [f"{name}_{i}" for i in range(len(flat))]
