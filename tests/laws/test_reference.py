@@ -22,10 +22,14 @@ from research.errors import UserError
 from research.learner import learner
 from research.learner.state import without_shardings
 from research.models import any_module
+from research.models.generation import Sampling
 from research.runs.prepare import prepare
+from research.runs.sample import read_tokenizer, sample
+from research.training.folder import RunFolder
 from tests.flax_models import plain
 from tests.laws.flax_table import RATE, TABLE, experiment
 from tests.laws.run import largest_error
+from tests.releases.stored import use_one_device
 
 ROUNDING = 1e-4  # of float32 sums in another order, relative to an array's largest number
 BFLOAT16 = 2**-7  # the plain loop rounds each updated parameter, and we keep a float32 copy
@@ -109,7 +113,13 @@ def test_the_law_catches_a_planted_fault(name, owner, function, fault, monkeypat
         test_a_step_and_a_prediction_equal_those_of_plain_flax(name, fixed_noise)
 
 
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.exhaustive if name in ("vit", "scan-gpt") else [])
+        for name in TABLE
+    ],
+)
 def test_a_model_trains_resumes_evaluates_and_loads(name, tmp_path):
     def train(folder, steps):
         chosen = experiment(name, mesh=research.MeshConfig(data=4, fsdp=2))
@@ -128,6 +138,23 @@ def test_a_model_trains_resumes_evaluates_and_loads(name, tmp_path):
     if TABLE[name].loss is None:  # the others draw other noise in a prediction
         expected = plain.mean(plain.cross_entropy, outputs, {"targets": targets})
         assert loss == pytest.approx(float(expected), rel=ROUNDING)
+
+
+@pytest.mark.parametrize("name", ["list-gpt", "scan-gpt"])
+def test_a_sample_is_that_of_a_plain_loop(name, tmp_path, monkeypatch):
+    use_one_device(monkeypatch)
+    (tmp_path / "text.txt").write_text("abcacb" * 50)
+    data = research.TextConfig(
+        str(tmp_path / "text.txt"), tokenizer="character", context=6, batch=8
+    )
+    chosen = experiment(name, data=data)
+    run = replace(chosen.run, directory=str(tmp_path / "run"), sample_tokens=0)
+    folder = research.train(replace(chosen, run=run))
+    tokenizer, module = read_tokenizer(RunFolder(folder)), research.load(folder).module
+    tokens, call = tokenizer.encode("abcacb").tolist(), nnx.jit(lambda model, x: model(x))
+    for _ in range(5):
+        tokens.append(int(call(module, np.array([tokens[-6:]]))[0, -1].argmax()))
+    assert sample(folder, ["abcacb"], 5, Sampling(0)) == [tokenizer.decode(np.array(tokens))]
 
 
 FAMILIES = {

@@ -10,6 +10,7 @@ from jax.interpreters.partial_eval import dce_jaxpr
 
 from research import SGD, ArraysConfig, CrossEntropy, MeshConfig, MLPConfig, algorithms
 from research.data import IID, load_data
+from research.deployment.actors.worker import Worker
 from research.errors import UserError
 from research.learner import program
 from research.models.lora import AdaptedModel, LoRA
@@ -165,6 +166,18 @@ def test_the_documentation_has_this_table():
 def test_every_algorithm_starts_from_pretrained_weights(name):
     row = ALGORITHMS[name]
     pretrained_start(row.with_models(4), batch=16)
+
+
+def test_a_real_worker_gets_frozen_weights_as_arguments():
+    training = build(FAMILIES["servers of gradients"], AdaptedModel(MODEL, LoRA(rank=2)))
+    functions = training.functions
+    functions.single.frozen.read = lambda: pytest.fail("they would be constants of the program")
+    state, batch = functions.single.abstract_state, DATA.specification.batch(12)
+    with jax.set_mesh(MESH):
+        step = Worker(functions, lambda step: batch)._step
+        lowered = step.lower(state.parameters, state.buffers, (), batch, state.step)
+    weights = lowered.args_info[0][0]
+    assert jax.tree.structure(weights) == jax.tree.structure(functions.single.frozen.abstract)
 
 
 def test_a_program_gets_the_options_of_its_devices_unless_it_is_a_part_of_another(monkeypatch):
