@@ -1,8 +1,10 @@
 """The documentation is correct: its commands are valid, its Python code runs, its links exist."""
 
 import contextlib
+import importlib
 import json
 import os
+import pkgutil
 import re
 import shlex
 import shutil
@@ -177,6 +179,8 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
     if "federate" in words:
         pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
         place = "research.deployment.federation"
+        for module in pkgutil.iter_modules(importlib.import_module(place).__path__):
+            importlib.import_module(f"{place}.{module.name}")  # or it would keep a stub
         folder = SimpleNamespace(at=lambda address: None, path="", version=1, active=())
         request = SimpleNamespace(name="a", signing_key=b"")
         changes = {"add": lambda *_: Path(), "revoke": stubs.look, "renew": stubs.look}

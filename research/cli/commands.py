@@ -29,7 +29,7 @@ GROUPS = {
         "reproduce": ("NAME", "repeat a paper's experiment; without NAME, list them"),
     },
     "look": {
-        "data": ("CONFIG", "show how the data become arrays, and write their schema"),
+        "data": ("CONFIG", "show or write the schema of the data"),
         "check": ("CONFIG", "find mistakes that change results on several devices"),
         "doctor": ("[FOLDER]", "test hosts, devices, network and disk of a cluster"),
         "inspect": ("CONFIG", "show memory and communication of a step"),

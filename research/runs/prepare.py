@@ -39,13 +39,14 @@ def prepare(
     mesh = experiment.mesh.build() if mesh is None else mesh
     secret = secret or RunSecret.random()
     experiment = with_private_schema(experiment, secret)
-    data = label_data(load_data(experiment.data), experiment.distillation, secret.labels)
+    loaded = load_data(experiment.data)
+    data = label_data(loaded, experiment.distillation, secret.labels)
     experiment = with_model_for_data(experiment, data)
     prepared = experiment.algorithm.prepare_data(data, experiment.run.seed)
     run_setup = RunSetup(experiment, mesh, prepared, secret)
     loss = run_setup.training.setup.loss
     if isinstance(loss, CrossEntropy) and data.specification.predicts_classes:
-        check_splits(data, loss.ignore)
+        check_splits(loaded, loss.ignore)
     return run_setup
 
 
