@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 from research.checks.trial import Trial
 from research.errors import UserError
@@ -18,8 +19,13 @@ def step_sends_what_it_needs(trial: Trial) -> Iterator[str]:
     """Compares the compiled step for all devices with theory."""
     if trial.alone.training.setup.loss.compares_examples:
         return  # the examples of all devices have to meet
+    experiment = replace(trial.experiment, mesh=MeshConfig())
+    if not trial.alone.training.functions.single.separates_examples:
+        # Each microbatch of such a model sends its gradients, which is no mistake of the user.
+        optimizer: Any = experiment.optimizer
+        experiment = replace(experiment, optimizer=replace(optimizer, microbatches=1))
     try:
-        inspection = inspect_experiment(replace(trial.experiment, mesh=MeshConfig()))
+        inspection = inspect_experiment(experiment)
     except UserError:  # there is no theory, or the small batch does not divide
         return
     sent = sum(row.wire for row in inspection.traffic)
@@ -29,5 +35,5 @@ def step_sends_what_it_needs(trial: Trial) -> Iterator[str]:
         yield (
             f"on {inspection.mesh['data']} devices, each sends {sent / 1000:,.0f} kB in a step, "
             f"but needs to send only {expected / 1000:,.0f} kB: {trial.model_name} mixes the "
-            f"examples of all devices, mostly in {row.largest}"
+            f"examples of all devices, mostly in {row.largest:.200}"
         )

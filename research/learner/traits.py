@@ -48,7 +48,7 @@ def traits_of(
             module = module_of(parameters, buffers)
         for _, layer in nnx.iter_graph(module):
             if drops_by_example(layer) and not with_dropout:
-                layer.rate = 0.0
+                setattr(layer, "rate" if isinstance(layer, nnx.Dropout) else "dropout_rate", 0.0)
         keys = jax.random.split(jax.random.key(0), rows)
         outputs, _ = forward(module, inputs_of(module, batch), train=True, keys=keys)
         # A plain attribute is a constant, also if a transform of Flax has handed it on.

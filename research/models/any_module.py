@@ -8,11 +8,14 @@ A module may keep random number generators (`nnx.Rngs`). They are no part of the
 every step sets them from (seed, step), so that a resumed run has the same random numbers.
 """
 
+import math
+import zlib
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import linen, nnx
 
 from research.errors import UserError
@@ -201,11 +204,18 @@ def _unseeded(leaf: Any) -> jax.Array:
 def _reseed(module: nnx.Module, key: jax.Array) -> None:
     """Sets every random number generator of `module` from `key`. Those of Dropout layers only tell
     the layers apart, and are the same in all batches."""
-    nodes = [node for _, node in nnx.iter_graph(module)]
-    of_dropout = {id(node.rngs) for node in nodes if drops_by_example(node)}
-    streams = [node for node in nodes if isinstance(node, nnx.RngStream)]
-    for number, stream in enumerate(streams):
+    nodes = list(nnx.iter_graph(module))
+    of_dropout = {id(node.rngs) for _, node in nodes if drops_by_example(node)}
+    for path, stream in nodes:
+        if not isinstance(stream, nnx.RngStream):
+            continue
+        # Block i has the same numbers in a list and in a stack of blocks.
+        name = ".".join(part for part in path if isinstance(part, str))
         source = jax.random.key(0) if id(stream) in of_dropout else key
-        seed, shape = jax.random.fold_in(source, number), stream.key[...].shape
-        stream.key[...] = jax.random.split(seed, shape) if shape else seed
+        seeds = jax.random.fold_in(source, zlib.crc32(name.encode()))
+        shape = stream.key[...].shape
+        seeds = jnp.broadcast_to(seeds, (math.prod(shape),))
+        for index in [*np.indices(shape), *(part for part in path if isinstance(part, int))]:
+            seeds = jax.vmap(jax.random.fold_in)(seeds, np.broadcast_to(index, shape).reshape(-1))
+        stream.key[...] = seeds.reshape(shape)
         stream.count[...] = jnp.zeros_like(stream.count[...])

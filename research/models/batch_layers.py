@@ -1,7 +1,8 @@
 """Makes Flax's Dropout and BatchNorm independent of how a batch is padded and divided.
 
-Dropout draws the mask of each example from that example's key, so it is the same on every mesh and
-with any microbatches. BatchNorm leaves padding out of its statistics.
+Dropout, also that of MultiHeadAttention, draws the mask of each example from that example's key. So
+it is the same on every mesh and with any microbatches. BatchNorm leaves padding out of its
+statistics.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,8 +28,8 @@ _rows: ContextVar[Rows] = ContextVar("rows")
 
 
 def drops_by_example(layer: Any) -> bool:
-    """Returns whether `layer` is a Dropout whose masks come from the keys of the examples."""
-    return isinstance(layer, nnx.Dropout) and layer.rngs is not None
+    """Returns whether `layer` has dropout whose masks come from the keys of the examples."""
+    return isinstance(layer, nnx.Dropout | nnx.MultiHeadAttention) and layer.rngs is not None
 
 
 @contextmanager
@@ -39,7 +40,7 @@ def aware_of_rows(module: nnx.Module, rows: Rows) -> Iterator[None]:
         for _, layer in nnx.iter_graph(module):
             call: Any
             if rows.keys is not None and drops_by_example(layer):
-                call = _dropout
+                call = _dropout if isinstance(layer, nnx.Dropout) else _attention
             elif rows.present is not None and isinstance(layer, nnx.BatchNorm):
                 call = _batch_norm
             else:
@@ -69,14 +70,48 @@ def _dropout(call: Callable[..., Any], layer: nnx.Dropout, inputs: Any, **option
     if is_off or layer.rate in (0, 1) or (rngs is not None and rngs is not given):
         return call(inputs, **options)
     assert keys is not None and layer.rngs is not None
-    of_layer = jax.random.key_data(layer.rngs())[0]  # differs between layers and between calls
-    keys = jax.vmap(lambda key: jax.random.fold_in(key, of_layer))(keys)
+    keys = _keys_of_call(keys, layer.rngs())
     is_shared = any(axis % inputs.ndim == 0 for axis in layer.broadcast_dims)
     if is_shared or not inputs.ndim or len(inputs) % len(keys):
         return call(inputs, **options | {"rngs": keys[0]})
     by_example = inputs.reshape(len(keys), -1, *inputs.shape[1:])  # a model may flatten its tokens
     dropped = jax.vmap(lambda x, key: call(x, **options | {"rngs": key}))(by_example, keys)
     return dropped.reshape(inputs.shape)
+
+
+def _attention(call: Callable[..., Any], layer: Any, *inputs: Any, **options: Any) -> Any:
+    keys, _, given = _rows.get()
+    if given is not None and options.get("rngs") is given:
+        del options["rngs"]
+    attend = layer.attention_fn
+
+    def by_example(*arrays: jax.Array, dropout_rng: Any = None, **named: Any) -> jax.Array:
+        if dropout_rng is None or keys is None:
+            return attend(*arrays, dropout_rng=dropout_rng, **named)
+        query, own = arrays[0], _keys_of_call(keys, dropout_rng)
+        if query.ndim < 4 or len(query) % len(keys) or named.get("module") is not None:
+            return attend(*arrays, dropout_rng=own[0], **named)
+        mask = named.get("mask")
+        has_rows = mask is not None and mask.ndim == query.ndim and len(mask) == len(query)
+        parts = jax.tree.map(
+            lambda x: x.reshape(len(keys), -1, *x.shape[1:]),
+            (arrays, {"mask": mask} if has_rows else {}),
+        )
+        outputs = jax.vmap(lambda x, mask, key: attend(*x, dropout_rng=key, **named | mask))(
+            *parts, own
+        )
+        return outputs.reshape(len(query), *outputs.shape[2:])
+
+    vars(layer)["attention_fn"] = by_example
+    try:
+        return call(*inputs, **options)
+    finally:
+        vars(layer)["attention_fn"] = attend
+
+
+def _keys_of_call(keys: jax.Array, of_layer: jax.Array) -> jax.Array:
+    """Returns the `keys` of the examples for one call of one layer."""
+    return jax.vmap(lambda key: jax.random.fold_in(key, jax.random.key_data(of_layer)[0]))(keys)
 
 
 def _batch_norm(

@@ -163,3 +163,43 @@ def test_batch_norm_leaves_padding_out(build, microbatches, fit):
     else:  # the last microbatch with an example has set them, and the 3 others nothing
         assert np.isclose(mean, X[:5], atol=1e-6).all(axis=1).any()
         assert np.isfinite(jax.tree.leaves(run.parameters)).all()
+
+
+class Attending(nnx.Module):
+    """Dropout of attention weights and of activations, with a mask for each example."""
+
+    def __init__(self, rngs):
+        self.attention = nnx.MultiHeadAttention(2, 2, dropout_rate=0.5, decode=False, rngs=rngs)
+        self.dropout = nnx.Dropout(0.3, rngs=rngs)
+
+    def __call__(self, x):
+        return x + self.dropout(self.attention(x, mask=nnx.make_causal_mask(x[..., 0])))
+
+
+class Attentive(nnx.Module):
+    def __init__(self, rngs):
+        self.layers = nnx.List([Attending(rngs), Attending(rngs)])
+
+    def __call__(self, x):
+        for layer in self.layers:
+            x = layer(x)
+        return x
+
+
+def test_dropout_of_attention_is_the_same_in_a_pipeline(fit):
+    sequences = (X.reshape(16, 4, 2),) * 2
+    plain = fit(Attentive, sequences, optimizer=SGD())
+    staged = fit(
+        Attentive,
+        sequences,
+        optimizer=SGD(microbatches=2),
+        mesh=MeshConfig(data=2, stage=2),
+        pipeline=research.PipelineConfig(blocks="layers"),
+    )
+    assert staged.losses == pytest.approx(plain.losses, rel=1e-5)
+
+
+def test_dropout_of_attention_keeps_its_rate():
+    layer = nnx.MultiHeadAttention(1, 1, dropout_rate=0.25, decode=False, rngs=nnx.Rngs(0))
+    outputs, _ = forward(layer, jnp.ones((10_000, 1, 1)), train=True)  # one weight each
+    assert np.mean(outputs == 0) == pytest.approx(0.25, abs=0.02)  # 4 standard deviations
