@@ -185,6 +185,13 @@ def test_one_row_is_read_by_the_stated_format(tmp_path):
             read(tmp_path, f"x\n{content}\n", numbers=german)
 
 
+def test_a_unit_that_training_lacked_is_noted_or_refused(tmp_path):
+    plain = {"x": NumberFormat()}
+    assert "had no unit in training" in read(tmp_path, "x\n950 €\n", numbers=plain).notes[0]
+    with pytest.raises(UserError, match="without a unit in the training data, but here '4.800 €'"):
+        read(tmp_path, "x,y\n4.800 €,0.1\n", numbers=plain)
+
+
 def test_names_are_read_as_written(tmp_path):
     content = "site,y,code,x\nNA,NA,007,NA\n01,null,1.10,1\n1,EU,NA,2\n"
     table = read(tmp_path, content, names=("site",), labels=("y", "code"))

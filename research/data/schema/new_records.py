@@ -1,8 +1,10 @@
 """Reads new raw records for a trained model, in chunks, and encodes them by the run's schema."""
 
 import os
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -133,8 +135,7 @@ class NewRecords:
             legacy=self.schema.legacy,
         )
         replaced, lacking, unusable = Replaced(), dict.fromkeys([*names, *labels], 0), 0
-        for table in read_chunks(source, options, choose, self.chunk_size):
-            self.notes = list(table.notes)
+        for table in self._tables(source, options, choose):
             is_usable = self._usable(table, inputs, labels, lacking)
             unusable += int((~is_usable).sum())
             if targets:
@@ -151,6 +152,16 @@ class NewRecords:
             result = "are left out" if targets else "have no prediction"
             self.notes.append(f"{unusable:,} rows lack a value and {result}: {counts}")
         self.notes += replaced.sentences()
+
+    def _tables(self, source: Any, options: ReadOptions, choose: Any) -> Iterator[Table]:
+        """Yields the chunks of a table. Notes and errors name the options of `research predict`."""
+        renamed = partial(re.sub, r"--data\.(separator|decimal|encoding|sheet)\b", r"--\1")
+        try:
+            for table in read_chunks(source, options, choose, self.chunk_size):
+                self.notes = list(map(renamed, table.notes))
+                yield table
+        except UserError as error:
+            raise UserError(renamed(str(error))) from error
 
     def _usable(
         self, table: Table, inputs: TableInputs, labels: list[str], lacking: dict[str, int]
@@ -197,8 +208,8 @@ class NewRecords:
         names = tuple(name for name in needed if name not in numbers)
         options = replace(self.options, names=names, numbers=numbers)
         policy, lengths, unusable = self.missing or inputs.missing, [np.zeros(0, int)], 0
-        for table in read_chunks(source, options, choose, self.chunk_size):
-            self.notes, is_usable = list(table.notes), np.ones(len(table), bool)
+        for table in self._tables(source, options, choose):
+            is_usable = np.ones(len(table), bool)
             for name in [*labels, *(inputs.columns if policy != "fill" else ())]:
                 if (rows := table.columns[name].missing).any() and policy == "refuse":
                     raise UserError(

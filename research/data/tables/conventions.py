@@ -43,6 +43,12 @@ def check_cells(column: ColumnReader, reading: Reading) -> None:
     for unit in (unit for unit in named if unit != usual):
         what = f"numbers in {usual}" if usual else "numbers without a unit"
         report(f"unit {unit}", units[unit], f"{what}, but here", "convert it")
+    if column.format is not None and usual and not column.format.unit:
+        # Another currency may come with other separators.
+        for seen in () if reading.options.decimal else column.marks("doubt").values():
+            what = "numbers without a unit in the training data, but here"
+            report("unit", seen, what, "remove the unit, or add --data.decimal with , or .")
+        reading.note(f"column `{column.name}` has numbers in {usual}, and had no unit in training")
     if named and "" in units:
         rare = min(units[""], units[named[0]], key=lambda seen: seen.count)
         if usual in ("%", "‰") and column.format is None:  # 0.5 may be 0.5 % or 50 %

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from shlex import quote
 from typing import Any, Literal
 
 import numpy as np
@@ -131,8 +132,8 @@ def check_texts(table: Table, names: list[str], categories: tuple[str, ...]) -> 
         if len(texts) > MAX_CATEGORIES or (texts and all(map(_DATE.match, texts))):
             raise UserError(
                 f"{table.file}: column `{name}` has {len(texts)} different texts, such as "
-                f"{min(texts)!r}: leave it out with --data.ignore {name}, or treat each text as a "
-                f"category with --data.categories {name}"
+                f"{min(texts)!r}: leave it out with --data.ignore {quote(name)}, or treat each "
+                f"text as a category with --data.categories {quote(name)}"
             )
 
 
@@ -145,5 +146,6 @@ def check_size(table: Table, inputs: TableInputs) -> None:
         raise UserError(
             f"{table.file}: column `{name}` has {counts[name]:,} categories, and all categories "
             f"would take {size / 2**30:.1f} GiB, but the limits are {MAX_NAMED_CATEGORIES:,} and "
-            f"{MAX_CATEGORY_BYTES // 2**30} GiB: group rare ones, or add --data.ignore {name}"
+            f"{MAX_CATEGORY_BYTES // 2**30} GiB: group rare ones, or add "
+            f"--data.ignore {quote(name)}"
         )

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from shlex import quote
 
 import numpy as np
 
@@ -52,7 +53,7 @@ def suspicions(name: str, column: Column, lines: np.ndarray, reading: Reading) -
     elif len(values) >= MIN_ROWS and is_input and _numbers_rows(values, high - low):
         yield (
             f"column `{name}` seems only to number the rows, which can give away the target of a "
-            f"sorted table: leave it out with --data.ignore {name}"
+            f"sorted table: leave it out with --data.ignore {quote(name)}"
         )
     elif len(values) >= MIN_ROWS:
         first = [value for value in values[:MIN_ROWS] if low < value < high]
