@@ -37,6 +37,8 @@ class Algorithm:
     shares_data: ClassVar[bool] = True
     """Whether all examples are in one place. Only then can a teacher label them for
     distillation."""
+    estimates_schema: ClassVar[bool] = False
+    """Whether its privacy budget (`epsilon`, `delta`) pays for what the schema leaves open."""
 
     def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
         """Raises UserError for settings that contradict each other. Called before data is

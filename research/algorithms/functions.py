@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from flax import nnx
 from jax.sharding import NamedSharding, PartitionSpec
 
 from research.communication.expected import Expected
@@ -92,6 +93,14 @@ class Functions:
     def parameters(self, state: State) -> Tree:
         """Returns the parameters of the trained model for an export, in the layout of the model."""
         return self.single.parameters(state)
+
+    is_ensemble: bool = False
+    """Whether `model` combines the outputs of several `modules`."""
+
+    def modules(self, state: State) -> list[Any]:
+        """Returns the Flax modules of the trained model. All processes must call this."""
+        model = self.model(state)
+        return [model if isinstance(model, nnx.Module) else model.module]
 
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Converts parameters from the layout of the model to the layout of the state: the inverse

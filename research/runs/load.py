@@ -19,7 +19,6 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.algorithms import Functions
-from research.algorithms.ensembles.ensemble_functions import EnsembleFunctions
 from research.data.schema import Schema
 from research.data.schema.new_records import NewRecords
 from research.data.schema.parts import Missing
@@ -272,7 +271,7 @@ class TrainedModel:
     @property
     def is_ensemble(self) -> bool:
         """Whether the outputs combine those of several members."""
-        return isinstance(self._functions, EnsembleFunctions)
+        return self._functions.is_ensemble
 
     def members(self, inputs: Any) -> np.ndarray:
         """Returns the outputs of an ensemble's members, `[examples, members, ...]`:
@@ -291,10 +290,7 @@ class TrainedModel:
 
     def combine(self, outputs: jax.Array) -> jax.Array:
         """Returns the outputs of an ensemble from those of its `modules`, `[members, ...]`."""
-        functions = self._functions
-        return functions._combination.combine(
-            jax.nn.log_softmax(outputs) if functions.classifies else outputs
-        )
+        return self._functions.combine(outputs)
 
 
 def load(path: Path | str, step: Step = None) -> Run:

@@ -7,7 +7,6 @@ account of the run includes that release.
 from dataclasses import replace
 from typing import Any
 
-from research.algorithms.private.private import PrivateAlgorithm
 from research.data.object_stores import local_data
 from research.data.schema.private import Noise
 from research.data.schema.stated import stated_schema, with_schema, with_split_by_record
@@ -21,10 +20,11 @@ the noise of these by about 5 %."""
 
 def with_private_schema(experiment: Experiment, secret: RunSecret) -> Experiment:
     """Returns `experiment` with a stated schema, if it protects each example of a user's files."""
-    algorithm, data = experiment.algorithm, experiment.data
+    algorithm: Any = experiment.algorithm
+    data = experiment.data
     if getattr(algorithm, "protects_examples", False):  # of clients, who cannot estimate together
         return replace(experiment, data=with_split_by_record(data))
-    if not isinstance(algorithm, PrivateAlgorithm) or not hasattr(data, "private_schema"):
+    if not algorithm.estimates_schema or not hasattr(data, "private_schema"):
         return experiment
     stated = stated_schema(data)
     if stated.legacy or stated.split == "record":  # an earlier start of the run has made it

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from research.data import load_data, own_dataset
+from research.data.labels import check_splits
 from research.errors import UserError
 from research.models.specification import Specification
 
@@ -36,6 +37,6 @@ class Own:
 )
 def test_mistakes(data: Any, words: list[str]) -> None:
     with pytest.raises(UserError) as error:
-        load_data(Own(data))
+        check_splits(load_data(Own(data)), ignored=None)
     for word in words:
         assert word in str(error.value)

@@ -8,6 +8,7 @@ import pytest
 
 from research.data import IID, Dirichlet, Natural, federate, read_rows
 from research.data.dataset import Dataset, LabeledArrays
+from research.data.labels import check_splits
 from research.data.own_dataset import own_dataset
 from research.errors import UserError
 from research.models.specification import ArrayType
@@ -187,6 +188,7 @@ def test_mistakes(arguments: dict[str, Any], words: list[str]) -> None:
     with pytest.raises(UserError) as error:
         data = own_dataset(**arguments)
         read_rows(data.train, np.arange(len(data.train)))
+        check_splits(data, ignored=None)
     for word in words:
         assert word in str(error.value)
 

@@ -127,5 +127,6 @@ def test_the_image_copies_files_that_exist_and_are_not_ignored() -> None:
     allowed = {
         line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line[0] == "!"
     }
-    assert {path.split("/")[0] for path in copied} == allowed
+    assert {path.split("/")[0] for path in copied} == {path.split("/")[0] for path in allowed}
+    assert all(any(Path(path).is_relative_to(each) for each in allowed) for path in copied)
     assert all((ROOT / path).exists() for path in copied)

@@ -12,7 +12,7 @@ from research.cost.inspect_program import compiled_ticks
 from research.cost.step import Step
 from research.cost.traffic import SMALL, STATISTICS, TOLERANCE, Traffic, traffic
 from research.experiment import MeshConfig, PipelineConfig
-from research.models import transformer
+from research.models import blocks, transformer
 from research.parallel.layout import constrain
 from tests.laws.models import deep
 from tests.laws.run import Run
@@ -119,7 +119,7 @@ def stray_gather(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def stray_second_gather(monkeypatch: pytest.MonkeyPatch) -> None:
     """Left to the partitioner: once more where the forward pass is computed again."""
-    monkeypatch.setattr(transformer, "gather_module", lambda block, x, dtype: (block, x))
+    monkeypatch.setattr(blocks, "gather_module", lambda block, x, dtype: (block, x))
 
 
 @pytest.mark.parametrize("stray", [stray_gather, stray_second_gather])

@@ -27,6 +27,7 @@ from research.models.any_module import forward
 from research.models.convolution import convolutions_as_products
 from research.models.packing import inputs_of
 from research.parallel.layout import LAYOUT
+from research.parallel.process_0 import to_host
 
 ACTIVE = -1
 """Value of `frozen_at` for a member that is not frozen."""
@@ -50,6 +51,8 @@ class EnsembleFunctions(Functions):
     share, and in `_model_of` how to get the model of a member. Raises UserError for pipeline
     stages, which return losses but no predictions.
     """
+
+    is_ensemble = True
 
     def __init__(
         self,
@@ -91,6 +94,19 @@ class EnsembleFunctions(Functions):
         """Returns a function that maps inputs [batch, ...] to the combined log-probabilities
         [batch, ..., classes], or to the mean of the predicted numbers."""
         return lambda inputs: self._combine(state, {"inputs": inputs})
+
+    def modules(self, state: Any) -> list[Any]:
+        """Returns the Flax modules of the members that are not frozen."""
+        shared, members = self._split(state)
+        numbers = np.flatnonzero(to_host(members.frozen_at) == ACTIVE).tolist()
+        models = (self._model_of(shared, replica_at(members, number)) for number in numbers)
+        return [self.single.module(*model) for model in models]
+
+    def combine(self, outputs: jax.Array) -> jax.Array:
+        """Returns the outputs of `model` from those of its `modules`, [members, ...]."""
+        return self._combination.combine(
+            jax.nn.log_softmax(outputs) if self.classifies else outputs
+        )
 
     def define(self, shapes: Any, shardings: Any, of_metrics: Any = None) -> None:
         super().define(shapes, shardings, of_metrics)

@@ -69,6 +69,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
 
     uses_replicas: ClassVar[bool] = False
     varying_steps: ClassVar[bool] = True
+    estimates_schema: ClassVar[bool] = True
     smallest_audited_batch: ClassVar[int] = 1  # an empty batch is possible anyway
     uses_cycle: ClassVar[bool] = False
     """Whether batches are groups of examples in a fixed cycle, instead of Poisson samples."""
