@@ -12,6 +12,7 @@ from research.data.source import weighted
 from research.learner import Batch, Learner, Sums, Tree, apply_gradients
 from research.learner.state import divisor
 from research.losses import Totals
+from research.parallel.layout import constrain
 
 ChangeGradient = Callable[[Tree, Tree], Tree]
 """`change_gradient(gradient, parameters)`: the gradient that a local step uses instead."""
@@ -56,8 +57,11 @@ class LocalBatches(NamedTuple):
         """Returns batch i, [batch, ...]. Padding has `weights` of 0, and repeats the batch's own
         examples, so that a model never sees those of another client."""
         positions = jax.lax.dynamic_index_in_dim(self.order, i, 0, keepdims=False)
+        # XLA's partitioner ends the process at a gather from split positions.
+        positions = constrain(positions, None)
         is_present = positions > 0  # the examples come first
-        positions = positions[jnp.arange(len(positions)) % divisor(jnp.sum(is_present))]
+        own = constrain(jnp.arange(len(positions)) % divisor(jnp.sum(is_present)), None)
+        positions = constrain(positions[own], None)
         batch = jax.tree.map(
             lambda rows: rows.at[positions].get(mode="promise_in_bounds"), self.examples
         )
