@@ -93,12 +93,12 @@ def _attention(call: Callable[..., Any], layer: Any, *inputs: Any, **options: An
             return attend(*arrays, dropout_rng=own[0], **named)
         mask = named.get("mask")
         has_rows = mask is not None and mask.ndim == query.ndim and len(mask) == len(query)
-        parts = jax.tree.map(
+        split, masks = jax.tree.map(
             lambda x: x.reshape(len(keys), -1, *x.shape[1:]),
             (arrays, {"mask": mask} if has_rows else {}),
         )
         outputs = jax.vmap(lambda x, mask, key: attend(*x, dropout_rng=key, **named | mask))(
-            *parts, own
+            split, masks, own
         )
         return outputs.reshape(len(query), *outputs.shape[2:])
 

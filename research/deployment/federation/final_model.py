@@ -13,6 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.data import Dataset
 from research.data.schema import Schema
 from research.deployment.federation.folders import FederationFolder
@@ -50,7 +51,7 @@ def load_model(path: Path | str, personal: bool = False) -> TrainedModel:
         setup = setup_of_server(experiment, folder.sites)
     functions: Any = setup.training.functions
     if personal:  # a single model, also if the server has several
-        functions = functions.single
+        functions = SynchronousFunctions(functions.single)
     with jax.set_mesh(setup.mesh):
         state = functions.init()
         like = state.parameters, state.buffers, state.step
