@@ -20,15 +20,15 @@ LISTED = 3
 
 def findings(learner: Learner) -> dict[str, str]:
     """Returns a line for each kind of inferred fact, by its name. Built-in models have few."""
-    lines = {
-        "call": "" if learner.structure.is_model else _call(learner),
-        "eval mode": _listed(modes.layers_that_never_train(learner.shapes), "layers"),
+    lines = {}
+    if not learner.structure.is_model:  # a built-in model passes the mode to its layers
+        lines["call"] = _call(learner)
+        lines["eval mode"] = _listed(modes.layers_that_never_train(learner.shapes), "layers")
+    lines |= {
         "frozen": _parameters(learner, learner.fixed),
         "precision": _precision(learner),
         "loss": _loss(learner),
     }
-    if learner.structure.is_model:
-        del lines["eval mode"]  # it passes the mode to its layers
     return {name: line for name, line in lines.items() if line}
 
 

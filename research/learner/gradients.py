@@ -76,5 +76,17 @@ def accumulated_gradient(
     )(parameters, buffers, batch)
 
 
+def without_gradients(parameters: Tree, fixed: Tree) -> Tree:
+    """Returns `parameters`, of which the `fixed` ones have a gradient of 0."""
+    if not any(jax.tree.leaves(fixed)):
+        return parameters
+    return jax.tree.map(lambda w, stop: jax.lax.stop_gradient(w) if stop else w, parameters, fixed)
+
+
+def zeros_if_fixed(gradients: Tree, fixed: Tree) -> Tree:
+    """Returns `gradients` with zeros for the `fixed` parameters."""
+    return jax.tree.map(lambda g, stop: jnp.zeros_like(g) if stop else g, gradients, fixed)
+
+
 def _first(array: jax.Array) -> jax.Array:
     return array[0]

@@ -20,7 +20,12 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from research.errors import UserError
 from research.learner.evaluate import totals_of
-from research.learner.gradients import accumulated_gradient, batch_gradient
+from research.learner.gradients import (
+    accumulated_gradient,
+    batch_gradient,
+    without_gradients,
+    zeros_if_fixed,
+)
 from research.learner.pipelined import Pipelined
 from research.learner.placement import place
 from research.learner.program import Compiler
@@ -31,6 +36,7 @@ from research.learner.state import (
     TrainState,
     Tree,
     divisor,
+    mean_loss,
     num_rows,
     with_weights,
     without_shardings,
@@ -162,7 +168,7 @@ class Learner:
         """Returns the state after one update with the gradient of `batch`, and its metrics."""
         key = self.key(state.step)
         gradients, sums, buffers = self.gradients(state.parameters, state.buffers, batch, key)
-        loss = sums.totals.loss / divisor(sums.totals.targets)
+        loss = mean_loss(sums.totals)
         parameters, optimizer, norms = self.apply(gradients, state, loss)
         buffers = unless_skipped(gradients, loss, buffers, state.buffers)
         metrics = self.metrics(state.step, sums, *norms)
@@ -179,9 +185,7 @@ class Learner:
         arguments = (self.objective, parameters, buffers, batch)
         if self._pipeline is not None:
             total, sums = self._pipeline.gradients(parameters, buffers, batch)
-            total = jax.tree.map(
-                lambda g, stop: jnp.zeros_like(g) if stop else g, total, self.fixed
-            )
+            total = zeros_if_fixed(total, self.fixed)
         elif self.microbatches == 1:
             total, (sums, buffers) = batch_gradient(*arguments)
         else:
@@ -342,13 +346,6 @@ class Learner:
             buffers,
             *others,
         )
-
-
-def without_gradients(parameters: Tree, fixed: Tree) -> Tree:
-    """Returns `parameters`, of which the `fixed` ones have a gradient of 0."""
-    if not any(jax.tree.leaves(fixed)):
-        return parameters
-    return jax.tree.map(lambda w, stop: jax.lax.stop_gradient(w) if stop else w, parameters, fixed)
 
 
 def key_of_model(key: jax.Array, number: int | jax.Array) -> jax.Array:

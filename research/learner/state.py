@@ -48,6 +48,11 @@ def divisor(targets: jax.Array) -> jax.Array:
     return jnp.where(targets > 0, targets, 1)
 
 
+def mean_loss(totals: Totals) -> jax.Array:
+    """Returns the loss of an average target, or 0 if there is none."""
+    return totals.loss / divisor(totals.targets)
+
+
 def with_weights(drawn: tuple[Tree, Tree], weights: Tree) -> tuple[Tree, Tree]:
     """Returns `drawn` parameters and buffers, with the arrays that `weights` has in their place.
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from flax import nnx
 
 from research.algorithms import Functions
 from research.data import Dataset, SubwordTokenizer, cache_folder
@@ -172,12 +173,9 @@ def _check_form(
     place: str, weights: TransformerWeights, learner: Any, abstract: Any, is_part: bool
 ) -> None:
     """Raises UserError if the parameters in the files differ from those of `abstract`."""
-    tree: dict[str, Any] = {}
-    for name, shape in weights.shapes.items():
-        node = tree
-        for key in name[:-1]:
-            node = node.setdefault(key, {})
-        node[name[-1]] = jax.ShapeDtypeStruct(shape, np.float32)
+    tree = nnx.traversals.unflatten_mapping(
+        {name: jax.ShapeDtypeStruct(shape, np.float32) for name, shape in weights.shapes.items()}
+    )
     stored, expected = map(
         _shapes, (jax.eval_shape(lambda x: learner.to_pipeline_layout(x), tree), abstract)
     )

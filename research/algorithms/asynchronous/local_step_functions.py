@@ -27,7 +27,7 @@ from research.algorithms.asynchronous.virtual_time import staleness_metrics
 from research.communication.expected import Expected, expected_sum
 from research.learner import Batch, Learner, StepMetrics, Tree
 from research.learner.stack import stack_copies, stacked_sharding
-from research.learner.state import divisor
+from research.learner.state import mean_loss
 from research.parallel.layout import bytes_per_device
 
 
@@ -159,7 +159,7 @@ class LocalStepFunctions(ServerFunctions):
         parameters, optimizer, (norm, _) = self.single.apply(
             gradients,
             Worker(parameters, (), optimizer),
-            sums.totals.loss / divisor(sums.totals.targets),
+            mean_loss(sums.totals),
             change=partial(jax.tree.map, lambda u: rate.astype(u.dtype) * u),
         )
         metrics = self.single.metrics(step, sums, norm, jnp.float32(0))  # the server adds its norm

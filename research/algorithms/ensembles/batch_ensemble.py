@@ -54,7 +54,7 @@ from research.learner import (
     key_of_model,
 )
 from research.learner.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
-from research.learner.state import divisor
+from research.learner.state import mean_loss
 from research.models import CNNConfig, LinearConfig, MLPConfig, ResNetConfig
 from research.parallel.layout import abstract
 from research.parallel.state_layout import state_shardings
@@ -201,7 +201,7 @@ class BatchEnsembleFunctions(EnsembleFunctions):
             check_vma=False,
         )(state.step, shared, self._member_indexes(), members, batch)
         gradients = jax.tree.map(lambda leaf: leaf / self.count, {SHARED: of_shared, **of_members})
-        loss = sums.totals.loss / divisor(sums.totals.targets)
+        loss = mean_loss(sums.totals)
         parameters, optimizer, norms = self.single.apply(gradients, state, loss)
         metrics = self.single.metrics(state.step, sums, *norms)
         return BatchEnsembleState(state.step + 1, parameters, buffers, optimizer), metrics

@@ -53,7 +53,7 @@ from research.learner import (
     key_of_model,
 )
 from research.learner.stack import Schedule, map_models, replica_at, stacked_sharding
-from research.learner.state import divisor
+from research.learner.state import mean_loss
 from research.models.model import override_dropout
 from research.optimizers import Optimizer, with_learning_rate
 from research.parallel.layout import abstract
@@ -238,7 +238,7 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         """Returns a member after its update with the `result` of `_gradients`, and its metrics. The
         member is frozen if the loss or a norm is not finite."""
         gradients, sums, buffers = result
-        loss = sums.totals.loss / divisor(sums.totals.targets)
+        loss = mean_loss(sums.totals)
         parameters, optimizer, norms = self.single.apply(
             gradients, member, loss, self.hyperparameters.optimizer(values)
         )

@@ -10,7 +10,7 @@ import optax
 from research.algorithms.federated.parts import join, select_like
 from research.data.source import weighted
 from research.learner import Batch, Learner, Sums, Tree, apply_gradients
-from research.learner.state import divisor
+from research.learner.state import divisor, mean_loss
 from research.losses import Totals
 from research.parallel.layout import constrain
 
@@ -135,7 +135,7 @@ class Client(NamedTuple):
                 gradient,
                 parameters,
                 optimizer_state,
-                step_metrics.totals.loss / divisor(step_metrics.totals.targets),
+                mean_loss(step_metrics.totals),
                 lambda updates: jax.tree.map(lambda u: factor * u, updates),
             )
             metrics = jax.tree.map(jnp.add, metrics, step_metrics)
@@ -179,7 +179,7 @@ class Client(NamedTuple):
         """Returns the mean loss over all examples of the client at `parameters`, without
         dropout."""
         totals = self.totals(parameters, self.batches, self.steps_per_epoch)
-        return totals.loss / divisor(totals.targets)
+        return mean_loss(totals)
 
     def totals(self, parameters: Tree, batches: LocalBatches, count: jax.Array) -> Totals:
         """Returns the totals over the first `count` of `batches`."""

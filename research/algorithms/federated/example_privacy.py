@@ -31,7 +31,7 @@ from research.data import FederatedDataset
 from research.errors import UserError
 from research.learner import Batch, StepMetrics, Tree
 from research.privacy import Account, Budget, Event, Groups, SimulationSeed, StepKeys, ledger
-from research.privacy.accounting import COARSE, Spent, epsilon_of
+from research.privacy.accounting import Spent
 from research.privacy.chacha import KEY_WORDS, blocks, key_words
 from research.privacy.exact_noise import Grid
 from research.privacy.keys import derive
@@ -178,8 +178,7 @@ class RoundsAccount(Account):
         return [(event, self.steps_per_round * count) for event, count in super().releases(state)]
 
     def epsilon_after(self, state: Any, steps: int) -> float:
-        future = self.event, self.steps_per_round * steps
-        return epsilon_of([*self.releases(state), future], self.budget.delta, COARSE)
+        return super().epsilon_after(state, self.steps_per_round * steps)
 
 
 class PrivateClientFunctions(FederatedFunctions):

@@ -30,6 +30,7 @@ from research.algorithms.private.clipped_sum import (
 )
 from research.learner import Batch, Tree
 from research.learner.evaluate import arranged
+from research.learner.gradients import zeros_if_fixed
 from research.learner.state import divisor
 from research.losses import Loss, Totals
 from research.models.any_module import Structure
@@ -145,7 +146,7 @@ def ghost(structure: Structure, loss: Loss, groups: Groups, fixed: Tree) -> Clip
             if "bias" in numbers:
                 bias = jnp.sum(kernel.delta, axis=1)
                 layer["bias"] = scaled_sum(bias, factors[:, numbers["bias"]])
-        summed = jax.tree.map(lambda g, stop: jnp.zeros_like(g) if stop else g, summed, fixed)
+        summed = zeros_if_fixed(summed, fixed)
         return ClippedSum(summed, **statistics(clipping, weights, totals, Extras({}, {})))
 
     return clip

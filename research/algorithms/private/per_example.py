@@ -15,8 +15,7 @@ from research.algorithms.private.clipped_sum import (
     weights_of_examples,
 )
 from research.learner import Batch, Sums, Tree
-from research.learner.gradients import Objective
-from research.learner.learner import without_gradients
+from research.learner.gradients import Objective, without_gradients
 from research.learner.state import divisor
 from research.parallel.side_by_side import side_by_side
 from research.privacy import Groups, clip_factors, scaled_sum
