@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import re
 from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
@@ -12,12 +11,10 @@ import numpy as np
 
 from research.data.auto_tokenizer import GENERATION, TOKEN_IDS, read_tokenizer
 from research.data.download import cache_folder, read_cached, save_atomically
+from research.data.text_pieces import pieces_of
 from research.errors import UserError
 
 Tokens = np.ndarray | Sequence[int]
-
-_LINE_BREAK = re.compile(r"(?<=\S)\n(?=\S)")
-_BETWEEN_WORDS = re.compile(r"(?<=[^\W\d_])(?= [^\W\d_])")
 
 LONGEST_PIECE = 2**20
 """Number of characters after which a line is divided between words, to bound the memory."""
@@ -192,7 +189,7 @@ class SubwordTokenizer:
         """
         # Some tokenizers add a space at the beginning. So all pieces but the first get the last
         # character before them, whose tokens are removed again.
-        pieces = _pieces(text, longest=LONGEST_PIECE)
+        pieces = pieces_of(text, longest=LONGEST_PIECE)
         overlaps = ["", *(piece[-1] for piece in pieces[:-1])]
         dtype, tokens = smallest_unsigned(self.size), []
         group = PARALLEL_PIECES if max(map(len, pieces)) < LONGEST_PIECE else 2
@@ -331,24 +328,5 @@ def _learn_byte_pairs(text: str, size: int) -> Any:
         show_progress=False,
         initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()),
     )
-    tokenizer.train_from_iterator(_pieces(text), trainer)
+    tokenizer.train_from_iterator(pieces_of(text), trainer)
     return tokenizer
-
-
-def _pieces(text: str, characters: int = 2**16, longest: int | None = None) -> list[str]:
-    """Returns consecutive pieces with about `characters` characters, one or more.
-
-    All pieces but the last end with a single line break, with no other space around it. There, the
-    tokens of the whole text have a boundary, too. If there is none within `longest` characters, a
-    piece ends before a space between two letters.
-    """
-    pieces: list[Any] = []
-    start = 0
-    while True:
-        limit = len(text) if longest is None else start + longest
-        cut = _LINE_BREAK.search(text, start + characters, limit)
-        cut = cut or _BETWEEN_WORDS.search(text, limit) or _LINE_BREAK.search(text, limit)
-        if cut is None:
-            return [*pieces, text[start:]]
-        pieces.append(text[start : cut.end()])
-        start = cut.end()
