@@ -184,7 +184,7 @@ class Experiment:
     """Schedule of pipeline parallelism."""
 
     adapter: LoRA | Head | None = None
-    """What is trained while the pretrained weights stay frozen: low-rank matrices, or the head
+    """Part that is trained while the pretrained weights stay frozen: low-rank matrices, or the head
     (None: all weights)."""
 
     distillation: Distillation | None = None

@@ -1,4 +1,4 @@
-"""What an algorithm gets from a run, and the learner that it makes of it."""
+"""The settings and data that an algorithm gets from a run, and the learner made from them."""
 
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -1,4 +1,4 @@
-"""What an algorithm gives to the training loop: compiled steps, batches and evaluations."""
+"""The compiled steps, batches and evaluations that an algorithm gives to the training loop."""
 
 import time
 from collections.abc import Callable, Iterator

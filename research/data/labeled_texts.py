@@ -43,7 +43,7 @@ class LabeledTextConfig:
     client: str = ""
     """Column that says which client owns a row, for --algorithm.partition natural."""
     missing: Literal["refuse", "drop", "fill"] = "refuse"
-    """What to do with a row that lacks a value. fill: reads a missing text as an empty one."""
+    """Treatment of a row that lacks a value. fill: reads a missing text as an empty one."""
     tokenizer: PublishedModel | None = None
     """Tokenizer: a Hugging Face folder, or a name on its Hub (None: that of --model hf:NAME)."""
     context: PositiveInt = 128

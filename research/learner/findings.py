@@ -1,4 +1,4 @@
-"""What a learner has inferred about a user's module and loss, in words."""
+"""Describes the facts that a learner has inferred about a user's module and loss."""
 
 from collections.abc import Sequence
 from typing import Any

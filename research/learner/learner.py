@@ -319,7 +319,7 @@ class Learner:
 
     @cached_property
     def traits(self) -> Traits:
-        """What the model does in training."""
+        """Effects and size of the model's forward pass in training."""
         return traits_of(self.module, self.abstract_state, self.frozen, self.specification.batch(2))
 
     @property

@@ -20,7 +20,7 @@ from research.models.packing import inputs_of
 
 
 class Traits(NamedTuple):
-    """What a model does in a forward pass of training."""
+    """Effects and size of a model's forward pass in training."""
 
     changes: Tree
     """Whether it changes each buffer, like the buffers. The others are constants."""

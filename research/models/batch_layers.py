@@ -17,7 +17,7 @@ from flax import linen, nnx
 
 
 class Rows(NamedTuple):
-    """What the layers know about the rows of the current batch."""
+    """Keys and padding of the rows of the current batch."""
 
     keys: jax.Array | None  # [batch]
     present: jax.Array | None  # [batch] bool: false for padding (None: there is none)

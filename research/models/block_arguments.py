@@ -15,7 +15,7 @@ class LayerNumber:
 
 
 class Arguments(NamedTuple):
-    """What all blocks receive after `x`."""
+    """Arguments that all blocks receive after `x`."""
 
     positional: tuple[Any, ...]
     named: dict[str, Any]

@@ -31,7 +31,7 @@ Path = tuple[Any, ...]
 
 @dataclass(frozen=True)
 class Settings:
-    """What `Blocks` knows besides the variables of its blocks."""
+    """Settings of `Blocks`, besides the variables of its blocks."""
 
     block_class: type
     layers: int

@@ -25,7 +25,7 @@ PRODUCTS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 
 
 class _Value(NamedTuple):
-    """What is known about an array of the traced model."""
+    """Known facts about an array of the traced model."""
 
     views: tuple[tuple[str, Axes], ...] = ()
     """The parameters that it shows, each with its dimensions in every dimension of the array."""

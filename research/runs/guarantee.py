@@ -16,7 +16,7 @@ from research.training.folder import RunFolder
 from research.training.metrics import read
 
 RECORDS = {"table": " (a row)", "image": " (an image)"}
-"""What an example is, by the kind of inputs in the schema."""
+"""Description of an example, by the kind of inputs in the schema."""
 
 
 def report_guarantee(account: Account | None, folder: RunFolder) -> None:

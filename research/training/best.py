@@ -29,7 +29,7 @@ class Criterion(NamedTuple):
     """The metric by which evaluations are compared."""
 
     name: str
-    """Its name in a record, such as `validation_loss`."""
+    """Name of the metric in a record, such as `validation_loss`."""
     sign: int
     """1 if lower values are better, -1 if higher ones are."""
 

@@ -140,7 +140,7 @@ REFUSED = {
         if family.startswith(("servers", "backup", "batch", "snapshot"))
     },
 }
-"""What the documentation says in place of yes."""
+"""Entries of the documented table in place of yes."""
 
 
 @pytest.mark.parametrize("feature", FEATURES)

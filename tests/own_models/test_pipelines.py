@@ -104,7 +104,8 @@ class Encoder(nnx.Module):
 
 
 class Classifier(nnx.Module):
-    """Its blocks get a mask and a learned argument. Its head pools tokens, and reads the input."""
+    """A model whose blocks get a mask and a learned argument. The head pools the tokens, and reads
+    the input."""
 
     def __init__(self, rngs, container=nnx.List, run=None, make=lambda rngs, _: Mixer(rngs)):
         self.embed = nnx.Embed(VOCABULARY, WIDTH, rngs=rngs)

@@ -1,4 +1,4 @@
-"""What a trainer has: the best checkpoint, a moving average, skipped batches, and honest stops.
+"""Features of training: the best checkpoint, a moving average, skipped batches, and honest stops.
 
 The expected weights come from a plain loop with Flax and optax.
 """

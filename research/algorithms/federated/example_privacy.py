@@ -1,4 +1,4 @@
-"""What the algorithms share whose clients protect each of their examples by DP-SGD.
+"""The base of algorithms whose clients protect each of their examples by DP-SGD.
 
 In a step, a client draws each of its examples with probability q, by a secret key of its own, and
 adds up their clipped gradients (Abadi et al. 2016, arXiv:1607.00133, Alg. 1):

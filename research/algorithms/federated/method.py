@@ -1,4 +1,4 @@
-"""What a federated algorithm defines. In each round (`round.py`), some of the clients train:
+"""The parts of a federated algorithm. In each round (`round.py`), some of the clients train:
 
     delta_k, extra_k, state_k = client_update(client k)       for every client k of the round
     delta = Σ_k p_k·delta_k / Σ_k p_k                         p_k: number of examples, or 1

@@ -57,7 +57,7 @@ class NewRecords:
     client: str | None = None
     """Client whose scales apply, if each has its own (None: the one in the client column)."""
     missing: Missing | None = None
-    """What happens to a row that lacks a value (None: what the schema says)."""
+    """Treatment of a row that lacks a value (None: that of the schema)."""
     keep: tuple[str, ...] = ()
     """Columns of a table to copy into `Chunk.names`."""
     options: ReadOptions = field(default_factory=ReadOptions)

@@ -87,7 +87,7 @@ class TableInputs:
 
     columns: tuple[Number | Category, ...]
     missing: Missing = "refuse"
-    """What happens to a row that lacks a value."""
+    """Treatment of a row that lacks a value."""
     missing_values: tuple[str, ...] | None = None
     """Texts that stand for a missing value (None: the usual ones, such as `NA`)."""
 

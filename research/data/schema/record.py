@@ -30,9 +30,10 @@ class Schema:
     """How the raw records of a data set become inputs and targets."""
 
     inputs: Inputs | None = None
-    """None: the training data decide, or each client has its own in `by_client`."""
+    """Encoding of the inputs (None: the training data decide, or `by_client` has one for each
+    client)."""
     targets: Targets | None = None
-    """None: the training data decide, or the outputs of the model have no names."""
+    """Encoding of the targets (None: the training data decide, or the outputs have no names)."""
     client_column: str = ""
     """Column that names the client of a row."""
     by_client: dict[str, Inputs] | None = None
@@ -40,7 +41,7 @@ class Schema:
     legacy: bool = False
     """Whether files are read as versions up to 0.3 read them, for a run that one of them began."""
     split: Literal["shuffle", "record"] = "shuffle"
-    """What holds a record out: a fixed shuffle of all records, or its own content."""
+    """Rule that decides a record's split: a fixed shuffle of all records, or its own content."""
     releases: tuple[float, ...] = ()
     """Noise multipliers of the Gaussian releases behind the values of the origin `private`."""
 

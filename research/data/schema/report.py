@@ -33,7 +33,7 @@ ORIGINS = {
 }
 
 Fact = tuple[str, str]
-"""What a line is about, and its text."""
+"""Subject and text of a line."""
 
 
 def short_form(data: Dataset, most: int = SHORT) -> list[Fact]:

@@ -8,7 +8,7 @@ from research.data.schema.record import Schema
 from research.errors import UserError
 
 LEGACY = Schema(legacy=True)
-"""What a run states that a version up to 0.3 began."""
+"""Stated schema of a run that a version up to 0.3 began."""
 
 
 def takes_schema(config: Any) -> bool:

@@ -76,7 +76,7 @@ class TableFile:
     client. With client, no owner has to know the rows of others, and each one splits its own."""
 
     missing: Literal["refuse", "drop", "fill"] = "refuse"
-    """What to do with missing values. drop: leaves out these rows. fill: uses the mean of a column
+    """Treatment of missing values. drop: leaves out these rows. fill: uses the mean of a column
     of numbers, and no category for texts."""
 
     validation: InnerShare = 0.1

@@ -1,4 +1,4 @@
-"""What the reader of each format gets, and what it yields."""
+"""The input and the output of the reader of each format."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -43,7 +43,7 @@ class Reading:
         self.stated = {*options.texts, *options.names, *options.labels, *options.numbers}
         """Columns that the options name."""
         self.place = "row"
-        """What `Batch.lines` counts."""
+        """Unit that `Batch.lines` counts."""
         self.separator: str | None = None
         self.plain: dict[str, str] = {}
         """Columns whose cells have shown all that they can, so that the parser may convert them.

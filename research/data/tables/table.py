@@ -17,7 +17,7 @@ MISSING_VALUES = ("", "NA", "N/A", "n/a", "NaN", "nan", "NULL", "null", "#N/A", 
 
 @dataclass(frozen=True)
 class ReadOptions:
-    """What is known about a table before it is read. The reader finds the rest, or asks for it."""
+    """Facts about a table that are known before reading. The reader finds or asks for the rest."""
 
     separator: str | None = None
     decimal: Decimal | None = None

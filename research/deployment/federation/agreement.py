@@ -1,4 +1,4 @@
-"""What a site has agreed to, and its check of every round that the server asks for.
+"""The terms that a site has agreed to, and its check of every round that the server asks for.
 
 The site computes with its own copy of the experiment, so the server cannot change the local steps,
 the clipping or the secure sums. What only the server does, it has to state in each round.

@@ -13,7 +13,7 @@ from research.training.folder import complete_steps
 
 
 class Journal:
-    """What the sites have sent in each round, as far as the server may have to repeat it."""
+    """The sites' messages of each round, as far as the server may have to repeat it."""
 
     def __init__(self, run: Path):
         self._path, self._checkpoints = run / "journal", run / "checkpoints"

@@ -30,7 +30,7 @@ POLICY = "policy.toml"
 
 @dataclass(frozen=True)
 class Policy:
-    """What a site demands. Without a file, it demands nothing."""
+    """Demands of a site. A site without a policy file demands nothing."""
 
     max_epsilon: float | None = None
     """Largest ε. The experiment must have differential privacy, without a public seed."""

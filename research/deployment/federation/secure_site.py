@@ -44,7 +44,7 @@ class SecureSite:
     def __init__(
         self, folder: FederationFolder, min_sites: int = 0, stage: SecureStage | None = None
     ):
-        """It declines sums that could have fewer than `min_sites`, or than the `stage` allows."""
+        """Declines sums that could have fewer sites than `min_sites`, or than `stage` allows."""
         self.folder, self._stage = folder, stage or SecureStage(0, 1, INTEGERS)
         self._minimum = max(min_sites, self._stage.minimum)
         self._kept: tuple[int, np.ndarray] | None = None  # a round, and the site's update
