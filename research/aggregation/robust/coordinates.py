@@ -16,6 +16,7 @@ epfml/byzantine-robust-noniid-optimizer, `CM` and `TM` (run). No departure is kn
 """
 
 from dataclasses import dataclass
+from functools import reduce
 
 import jax
 import jax.numpy as jnp
@@ -23,6 +24,11 @@ import jax.numpy as jnp
 from research.aggregation.robust.rule import RobustRule
 from research.aggregation.updates import expand_weights
 from research.base import Tree
+from research.parallel.mesh import platform
+
+COUNTED_UPDATES, COUNTED_SIZE = 32, 2**16
+"""Most updates, and fewest numbers, whose median a CPU finds by counting. That compares many
+coordinates at once, and XLA's sort only one pair of numbers."""
 
 
 def median(x: Tree, alive: jax.Array) -> Tree:
@@ -31,8 +37,17 @@ def median(x: Tree, alive: jax.Array) -> Tree:
     low, high = (count - 1) // 2, count // 2
 
     def median_of_leaf(leaf: jax.Array) -> jax.Array:
-        ordered = sort_alive(leaf, alive)
-        return (ordered[low] + ordered[high]) / 2
+        is_worth_it = len(leaf) <= COUNTED_UPDATES and leaf.size >= COUNTED_SIZE
+        if platform() != "cpu" or jnp.iscomplexobj(leaf) or not is_worth_it:
+            ordered = sort_alive(leaf, alive)
+            return (ordered[low] + ordered[high]) / 2
+        # Sorted value number k (from 0) is the largest one with at most k smaller values.
+        rows = jnp.where(expand_weights(alive, leaf) & ~jnp.isnan(leaf), leaf, jnp.inf)
+        smaller = sum((row < rows).astype(jnp.int32) for row in rows)
+        lower = jnp.where(smaller <= low, rows, -jnp.inf).max(axis=0)
+        above = reduce(jnp.minimum, (jnp.where(row > lower, row, jnp.inf) for row in rows))
+        up_to_lower = sum((row <= lower).astype(jnp.int32) for row in rows)
+        return (lower + jnp.where(up_to_lower > high, lower, above)) / 2
 
     return jax.tree.map(median_of_leaf, x)
 

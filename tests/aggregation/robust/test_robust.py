@@ -32,6 +32,7 @@ from research.aggregation.robust import (
     TrimmedMean,
     combine_gathered,
 )
+from research.aggregation.robust.coordinates import COUNTED_SIZE, median
 from research.aggregation.robust.rule import mix_nearest_neighbors
 from research.aggregation.stages import AggregationContext, StackedUpdates
 from research.communication import Replicas, StepContext
@@ -348,3 +349,11 @@ def test_replicas_apply_the_rule_to_the_momentum_of_all_that_are_alive(
     expected = np.sort(sent, axis=0)[1:-1].mean(0)
     np.testing.assert_allclose(flat(result), np.tile(expected, (8, 1)), **CLOSE)
     np.testing.assert_allclose(flat(momentum), m, **CLOSE)
+
+
+@pytest.mark.parametrize("count", [1, 2, 5, 6])
+def test_the_median_of_large_updates_is_numpys_without_a_sort(count):
+    x = np.random.default_rng(0).integers(-4, 5, (6, COUNTED_SIZE // 4)).astype(np.float32)  # ties
+    x[0, ::7], alive = np.inf, np.roll(np.arange(6) < count, 2)
+    assert " sort" not in str(jax.make_jaxpr(median)(x, alive))
+    np.testing.assert_array_equal(jax.jit(median)(x, alive), np.median(x[alive], axis=0))
