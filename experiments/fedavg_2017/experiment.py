@@ -100,6 +100,16 @@ WAYS = {
         "large weights", EQUAL, 1, 0.1, 120, data=UnitPixels()
     ),
 }
+# Other choices of what the paper leaves open. Each gets a quarter more rounds than the paper's row.
+WAYS |= {
+    name: way._replace(hours=True, data=UnitPixels())
+    for name, way in {
+        "large weights, pixels 0 to 1, shards": Way("large weights", SHARDS, 1, 0.1, 830),
+        "large weights, pixels 0 to 1, FedSGD, IID": Way("large weights", EQUAL, 0, 0.464, 1845),
+        "large weights, pixels 0 to 1, FedSGD, shards": Way("large weights", SHARDS, 0, 0.2, 2245),
+        "CNN, pixels 0 to 1, rate 0.1": Way("CNN", EQUAL, 5, 0.1, 25),
+    }.items()
+}
 QUICK = {"2NN, E = 1, B = 10, IID": 20, "2NN, E = 1, B = 10, shards": 5}
 """Rounds of the quick form."""
 
