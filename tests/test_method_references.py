@@ -9,10 +9,12 @@ import pytest
 from research.aggregation import ATTACKS, EXCHANGES, STAGES
 from research.algorithms import ALGORITHMS
 from research.optimizers import OPTIMIZERS
+from research.runs.probe import LayerLog
 from tests.outside_code.stored import records
 
 ROOT = Path(__file__).parents[1]
 METHODS = ALGORITHMS | EXCHANGES | STAGES | OPTIMIZERS
+METRICS = {"gradient_noise_scale": LayerLog}
 
 
 def description(method):
@@ -28,7 +30,7 @@ def test_a_method_names_its_reference_and_its_departures(name):
 
 def test_a_method_says_that_the_code_was_run_whose_numbers_a_test_keeps():
     for name, record in records().items():
-        text = description((METHODS | ATTACKS)[record["method"]])
+        text = description((METHODS | ATTACKS | METRICS)[record["method"]])
         assert "(run" in text, name
 
 

@@ -4,6 +4,7 @@ Checked against PyTorch (SGD, Adam, AdamW, Adagrad), or against their rules in N
 Yogi), with gradients of many sizes and zeros. Departures: only matrices decay. Adagrad divides by
 √v + ε, whereas `optax.adagrad` divides by √(v + ε). Its sum starts at 0.1, and the paper's at 0.
 Yogi is that of optax: unlike the paper, it starts both moments at 1e-6, and corrects their bias.
+SGD gives the parameters of facebookresearch/pycls (run), if that is set not to decay biases.
 
 Adam and Yogi add ε after that correction. Keras, and FedAdam and FedYogi in
 google-research/federated (read), add it before, and start all sums at 0. So their rates and ε do

@@ -11,7 +11,8 @@ examples, give g₁ and g₂ at weights that have been trained on neither:
     |G|² = g₁ · g₂                       estimates the squared norm of the true gradient
     B_simple = S / |G|²                  of their moving averages, as in appendix A.1
 
-For n₁ = n₂, these are the paper's estimates with B_small = n₁ and B_big = 2·n₁.
+For n₁ = n₂, these are the paper's estimates with B_small = n₁ and B_big = 2·n₁. Checked against
+crowsonkb/k-diffusion (run), with our decay of the averages.
 """
 
 import html

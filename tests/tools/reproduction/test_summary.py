@@ -166,11 +166,6 @@ def test_a_page_admits_runs_with_uncommitted_changes():
     assert "uncommitted" in markdown([replace(row, commit="abc; abc+changes")])
 
 
-ONLY_CLAIMS = {
-    "goyal_2017": "its numbers are of ImageNet, and no outside code was run",
-    "mccandlish_2018": "its model and goals are ours, and no outside code was run",
-}
-"""Experiments without a result of the first two kinds, with the reason."""
 every_experiment = pytest.mark.parametrize("name", list(names(EXPERIMENTS)))
 
 
@@ -179,7 +174,7 @@ def test_an_experiment_has_a_claim_or_a_number_and_more_than_claims(name):
     findings = read_findings(EXPERIMENTS / name)
     kinds = {each.kind for each in findings if each.verdict in VERDICTS[each.kind]}
     assert kinds & {NUMBERS, CLAIM}
-    assert bool(kinds & {NUMBERS, PROGRAM}) == (name not in ONLY_CLAIMS)
+    assert kinds & {NUMBERS, PROGRAM}
 
 
 @every_experiment
