@@ -171,7 +171,7 @@ class Learner(PlacedModel):
             total, sums = self._pipeline.gradients(parameters, buffers, batch)
             total = zeros_if_fixed(total, self.fixed)
         elif self.zero < 3:
-            whole = gather_once(parameters, self.sent_shards)
+            whole = gather_once(parameters, self.abstract_model.parameters, self.sent_shards)
             if not self._takes_narrow_weights:  # the module sees the types that it has declared
                 whole = jax.tree.map(lambda w, shard: w.astype(shard.dtype), whole, self.shards)
             division = self.microbatches, self.accumulates_by_device, self.shards

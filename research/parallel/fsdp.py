@@ -35,6 +35,10 @@ DATA_MOVEMENT = {
 backward pass, which derives them from the inputs again. So no copy of a gathered parameter is
 saved."""
 
+LARGE_LAYER = 2**22
+"""Size of one layer's matrix from which `gather_once` sends a stack layer by layer. XLA gathers
+into a transposed array, and for whole stacks it needs room for both copies."""
+
 _are_whole: ContextVar[bool] = ContextVar("are_whole", default=False)
 
 
@@ -81,9 +85,9 @@ def placed_like(arrays: Tree, abstract: Tree) -> Tree:
     )
 
 
-def gather_once(parameters: Tree, shards: Tree) -> Tree:
-    """Returns `parameters`, gathered over `fsdp`. They travel in the types of the abstract
-    `shards`."""
+def gather_once(parameters: Tree, stored: Tree, shards: Tree) -> Tree:
+    """Returns `parameters`, which are placed like the abstract `stored` ones, gathered over `fsdp`.
+    They travel in the types of the abstract `shards`."""
 
     def converted(parameter: jax.Array, shard: Any) -> jax.Array:
         if parameter.dtype == shard.dtype:
@@ -91,7 +95,20 @@ def gather_once(parameters: Tree, shards: Tree) -> Tree:
         # Without a barrier, XLA for GPUs sends float32, and converts afterwards.
         return jax.lax.optimization_barrier(placed_like(parameter.astype(shard.dtype), shard))
 
-    return placed_like(jax.tree.map(converted, parameters, shards), without_fsdp(shards))
+    def gathered(array: jax.Array, before: Any, after: Any) -> jax.Array:
+        split, joined = tuple(before.sharding.spec), tuple(after.sharding.spec)
+        is_stack = array.ndim > 2 and "fsdp" in split and split[0] is None
+
+        def layer(part: jax.Array) -> jax.Array:
+            part = jax.lax.with_sharding_constraint(part, PartitionSpec(*split[1:]))
+            return jax.lax.with_sharding_constraint(part, PartitionSpec(*joined[1:]))
+
+        if is_stack and array.size >= LARGE_LAYER * len(array):
+            array = jax.lax.map(layer, array)
+        return placed_like(array, after)
+
+    sent = jax.tree.map(converted, parameters, shards)
+    return jax.tree.map(gathered, sent, stored, without_fsdp(shards))
 
 
 def gather_again_in_backward(function: Any) -> Any:

@@ -21,6 +21,7 @@ from research.runs.inspect import inspect_experiment
 from research.runs.preparation.summary import describe_zero
 from research.runs.storage.metrics import read
 from research.runs.storage.provenance import Identity
+from research.tools.reproduction.compiled import compile_step, gpt
 from tests.laws.models import IMAGES, MODELS, SMALL, Case
 from tests.laws.run import RELATIVE, Run, largest_error, on_one_device
 from tests.laws.test_layout_of_models import assert_equal_traces
@@ -118,6 +119,15 @@ def test_a_stage_keeps_the_laws_with_the_bytes_of_data_parallelism(name, mesh, z
         assert not [row for row in rows if "theory" in row.note or "no formula" in row.note]
 
 
+@pytest.mark.parametrize(("zero", "mesh"), [(2, THREE), rarely(1, FSDP)])
+def test_large_layers_are_gathered_one_by_one_with_the_same_result(zero, mesh, monkeypatch):
+    monkeypatch.setattr("research.parallel.fsdp.LARGE_LAYER", 1)
+    run, alone = Run(CASES["text"], mesh, zero=zero), on_one_device(CASES["text"])
+    assert_equal_traces(run.trace(alone.initial), alone.trace)
+    (gathered,) = (r for r in messages(run) if (r.kind, r.axes) == ("all-gather", ("fsdp",)))
+    assert gathered.ratio == pytest.approx(1, abs=0.01)
+
+
 def test_batch_statistics_are_those_of_whole_microbatches():
     case = CASES["own-batch"]
     alone, run = Run(case, microbatches=2), Run(case, FSDP, microbatches=2, zero=2)
@@ -191,6 +201,15 @@ def test_in_bfloat16_gpus_send_the_bytes_and_hold_the_memory_of_the_paper(name):
     state = memory.parameters + memory.gradients + memory.optimizer
     assert state / count == pytest.approx(2 + 14 / 8, rel=0.01)
     assert name == "own" or memory.total / count < 4 + 12 / 8
+
+
+@pytest.mark.long
+@pytest.mark.skipif(find_spec("jax_plugins") is None, reason="needs make setup EXTRA=cuda13")
+def test_stage_2_has_the_memory_of_the_papers_table():
+    """Table 1 has 16.6 GB for 7.5 B parameters on 64 GPUs."""
+    model = gpt(36, 4096, 32, bias=False, attention="xla")
+    step = compile_step(model, MeshConfig(data=1, fsdp=64), sequence=8, batch=64, zero=2)
+    assert step.memory == pytest.approx(16.6e9, rel=0.03)
 
 
 FRAGILE = """

@@ -47,7 +47,8 @@ def planned_memory(step: OwnStep) -> PlannedMemory:
         gradients *= 1 + share * (step.gathered_bytes or 4) / 4
     frozen = step.workload.frozen_bytes * step.stored * step.is_frozen
     frozen *= step.mesh.fsdp if step.zero < 3 else 1
-    parameters = (4 * (step.zero > 1) + step.gathered_bytes * step.mesh.fsdp) * step.trained
+    has_shards = step.zero > 1 or step.gathered_bytes < 4  # in float32
+    parameters = (4 * has_shards + step.gathered_bytes * step.mesh.fsdp) * step.trained
     return PlannedMemory(
         parameters=parameters + frozen,
         gradients=gradients,

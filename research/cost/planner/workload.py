@@ -394,7 +394,7 @@ class OwnStep:
     @property
     def gathered_bytes(self) -> int:
         """Bytes of a trained parameter that is gathered once in a step."""
-        return {1: 4, 2: 4 if self.is_frozen else 2, 3: 0}[self.zero]
+        return 0 if self.zero == 3 else 4 if self.is_frozen else 2
 
     @cached_property
     def layer_weights(self) -> float:

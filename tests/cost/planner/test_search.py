@@ -155,15 +155,15 @@ def test_a_compiled_program_replaces_the_figures_of_its_plan() -> None:
     assert found.time.idle == pytest.approx(100 * 3 / 11, rel=0.1)  # the head has no bubble
 
 
-@pytest.mark.parametrize(("zero", "whole", "sharded"), [(1, 8, 8), (2, 6, 12)])
-def test_stages_1_and_2_of_zero_send_no_more_than_data_parallelism(zero, whole, sharded) -> None:
-    """With microbatches, both hold whole gradients, and stage 2 gathers bfloat16."""
+@pytest.mark.parametrize("zero", [1, 2])
+def test_stages_1_and_2_of_zero_send_no_more_than_data_parallelism(zero) -> None:
+    """With microbatches, both hold whole gradients, and gather bfloat16."""
     model = replace(LLAMA, unroll=LLAMA.layers)
     setting = replace(SETTING, workload=replace(SETTING.workload, model=model), zero=zero)
     plan = estimate(setting, Division(fsdp=8, microbatches=16), "full")
     plain = estimate(setting, Division(data=8, microbatches=16), "full")
-    assert plan.counts.sent == pytest.approx(plain.counts.sent * (1 if zero == 1 else 6 / 8))
+    assert plan.counts.sent == pytest.approx(plain.counts.sent * 6 / 8)
     state = plan.memory.total - plan.memory.activations
-    assert state / setting.workload.parameters == pytest.approx(whole + sharded / 8)
+    assert state / setting.workload.parameters == pytest.approx(6 + 12 / 8)
     assert f"--sharding.zero {zero}" in plan.options
     assert all(mesh.stage == 1 or mesh.fsdp == 1 for mesh in divisions(setting, 16))
