@@ -244,9 +244,10 @@ def finish(experiment: Experiment, path: Path, may_diverge: bool) -> bool:
         print(f"diverged: {error}", flush=True)
         return True
     if state_at(path) != "finished":
+        saved = max(complete_steps(RunFolder(path).checkpoints), default=0)
         raise RunError(
-            f"{path} stopped at step {StoredRun(path).step} of {experiment.run.steps}: run the "
-            "same command again to continue"
+            f"{path} stopped at step {saved} of {experiment.run.steps}: run the same command again "
+            "to continue"
         )
     return False
 

@@ -305,7 +305,8 @@ def test_an_interrupted_run_is_resumed(tiny: Path, research: Any, until: Any, me
     until(lambda: any(p.name.isdigit() for p in second.glob("checkpoints/*")), process)
     process.terminate()
     error = research.end(process, status=1).stderr
-    assert re.search(r"error: .* stopped at step \d+ of 60: run the same command again", error)
+    saved = max(int(path.name) for path in second.glob("checkpoints/*") if path.name.isdigit())
+    assert f"stopped at step {saved} of 60: run the same command again" in error
     assert "Traceback" not in error
     assert not (tiny / "results.json").exists()
     done = research(*command)
