@@ -90,6 +90,7 @@ class LabeledArrays:
         self.mean, self.standard_deviation = mean, standard_deviation
         self._mean = np.broadcast_to(mean, shape).astype(np.float32)
         self._scale = (1.0 / np.broadcast_to(standard_deviation, shape)).astype(np.float32)
+        self._is_standard = not self._mean.any() and bool((self._scale == 1).all())
 
     def with_inputs(self, inputs: np.ndarray, targets: np.ndarray | None = None) -> "LabeledArrays":
         """Returns a copy with new `inputs` of the same shape and unit. New `targets` are
@@ -127,7 +128,7 @@ class LabeledArrays:
     def rows(self, indexes: np.ndarray) -> Example:
         """Returns `inputs`, float32 `[rows, ...]`, and `targets`."""
         inputs = self.inputs[indexes]
-        if self._is_scaled:
+        if self._is_scaled and not (self._is_standard and inputs.dtype == np.float32):
             inputs = np.subtract(inputs, self._mean, dtype=np.float32)
             inputs *= self._scale
         examples = {"inputs": inputs, "targets": self.targets[indexes]}

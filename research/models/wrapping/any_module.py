@@ -465,7 +465,7 @@ _known_shapes: ContextVar[list[tuple[Any, Specification, Any]]] = ContextVar("kn
 @contextmanager
 def reusing_shapes() -> Iterator[None]:
     """Lets `abstract_module` trace each model only once in this context."""
-    token = _known_shapes.set([])
+    token = _known_shapes.set(_known_shapes.get([]))
     try:
         yield
     finally:

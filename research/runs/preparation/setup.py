@@ -70,6 +70,7 @@ others only say what is logged and saved."""
 class RunSetup:
     """An experiment with its mesh and data. `training` has the compiled step and the batches."""
 
+    @reusing_shapes()
     def __init__(
         self,
         experiment: Experiment,
