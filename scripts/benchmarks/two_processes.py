@@ -9,11 +9,14 @@ start from the same weights and batches: their losses must agree to 1e-4 at step
 step 10. Then they train in turns. Memory is the peak of the larger process, on Linux.
 
 With DDP, one more side is a bound: two commands that each train 6 sequences and send nothing.
+Another one shards the update, with stage 1 of ZeRO. `--other-python` adds our side with its JAX.
 """
 
 import contextlib
 import re
 import statistics
+import subprocess
+import sys
 import tempfile
 from argparse import Namespace
 from collections.abc import Sequence
@@ -31,6 +34,7 @@ from research.experiment import Experiment
 
 MESHES = {"ddp": "--mesh.data 2", "fsdp": "--mesh.data 1 --mesh.fsdp 2"}
 OURS, APART = "reigen", "reigen, without messages"
+SHARDED_UPDATE = f"{MESHES['fsdp']} --sharding.zero 1"
 
 
 class Ranks:
@@ -111,27 +115,48 @@ def peak_megabytes(pids: Sequence[int]) -> float:
     return max(int(re.findall(r"VmHWM:\s*(\d+)", text)[0]) for text in texts) * 1024 / 1e6
 
 
+def jax_of(python: str) -> str:
+    """Returns the version of JAX in another interpreter, such as 0.12."""
+    code = "import jax; print(*jax.__version_info__[:2], sep='.')"
+    return subprocess.check_output([python, "-c", code], text=True).strip()
+
+
 def compare(
     experiment: Experiment, weights: Path, method: str, options: Namespace
 ) -> dict[str, Any]:
     """Returns the figures of each side for one method."""
     with contextlib.ExitStack() as running:
-        ours = Command(weights.with_name(method), 2, MESHES[method].split(), workers.choose_cpus(2))
-        running.callback(ours.close)
-        sides: dict[str, Command | Ranks | Apart] = {OURS: ours}
+        sides: dict[str, Command | Ranks | Apart] = {}
+
+        def start(name: str, mesh: str, python: str = sys.executable) -> None:
+            folder = weights.with_name(f"{method}-{len(sides)}")
+            sides[name] = Command(folder, 2, mesh.split(), workers.choose_cpus(2), python)
+            running.callback(sides[name].close)
+            contestants.check_parity(sides[OURS].losses, sides[name].losses, name, 1e-4, 1e-3)
+
+        start(OURS, MESHES[method])
+        if python := options.other_python:
+            start(f"{OURS}, JAX {jax_of(python)}", MESHES[method], str(Path(python).absolute()))
         if method == "ddp" and not options.quick:
+            start(f"{OURS}, sharded update", SHARDED_UPDATE)
             sides[APART] = Apart(experiment, weights.parent)
             running.callback(sides[APART].close)
         for form in options.forms:
             sides[form] = Ranks(experiment, weights, method, form)
             running.callback(sides[form].close)
-            contestants.check_parity(ours.losses, sides[form].losses, form, 1e-4, 1e-3)
+            contestants.check_parity(sides[OURS].losses, sides[form].losses, form, 1e-4, 1e-3)
         turns = {name: partial(side.run, 2) for name, side in sides.items()}
         timings = workers.interleave(turns, options.rounds)
         return {
             name: {
                 **results.summary(timings[name]),
                 "speed_of_ours": results.paired_ratio(timings[name].wall, timings[OURS].wall),
+                **{
+                    f"speed beside {form}": results.paired_ratio(
+                        timings[form].wall, timings[name].wall
+                    )
+                    for form in options.forms
+                },
                 "megabytes": peak_megabytes(side.pids()),
                 "losses": side.losses,
             }
@@ -146,6 +171,7 @@ def main() -> None:
     parser.add_argument("--methods", nargs="+", choices=MESHES, default=list(MESHES))
     parser.add_argument("--forms", nargs="*", choices=forms, default=forms, help="of PyTorch")
     parser.add_argument("--rounds", type=int, default=10, help="turns of each side (10)")
+    parser.add_argument("--other-python", help="Python interpreter with another version of JAX")
     options = parser.parse_args()
     if options.quick:
         options.forms, options.rounds = ["eager"], 1

@@ -28,7 +28,14 @@ class Command:
     Raises SystemExit, with the end of its output, if the command fails.
     """
 
-    def __init__(self, folder: Path, processes: int, options: Sequence[str], cpus: Sequence[int]):
+    def __init__(
+        self,
+        folder: Path,
+        processes: int,
+        options: Sequence[str],
+        cpus: Sequence[int],
+        python: str = sys.executable,
+    ):
         folder.mkdir()
         self._output = folder / "output"
         launch = f"launch --processes {processes} --hang-seconds 3600 --" if processes > 1 else ""
@@ -37,7 +44,7 @@ class Command:
             "--run.evaluate-every 0 --run.checkpoint-every 0"
         )
         command = [
-            *(sys.executable, "-m", "research", *launch.split(), "train"),
+            *(python, "-m", "research", *launch.split(), "train"),
             *(str(BENCHMARKS / "harness" / "turns_config.py"), *settings.split(), *options),
             *("--run.directory", str(folder / "run")),
         ]
