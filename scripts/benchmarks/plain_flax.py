@@ -4,8 +4,11 @@
 
 `step` trains an MLP (784-200-200-10, batch 64) with Adam, and logs every 100 steps. The step is so
 short that the work of the loop shows. `start` times a new process with an empty cache, until it has
-the first loss of a GPT with 4 layers of width 128 (12 × 64 tokens). Both sides have the same
+the first loss of a GPT with 4 layers of width 128 (12 × 64 tokens). All sides have the same
 weights and batches, and their losses must agree.
+
+`bound` is the plain script with two things that every run of ours needs: the initialization is one
+program, which could be sharded, and the loss and two norms of every step are checked.
 """
 
 import contextlib
@@ -20,7 +23,7 @@ from harness import results, workers
 
 from research.data import Batches
 
-SIDES = "reigen", "Flax"
+SIDES = "reigen", "Flax", "bound"
 STEPS, LOG_EVERY, EXAMPLES = 1000, 100, 10_000
 GOALS = {"step": 1.1, "start": 1.15}
 
@@ -87,11 +90,13 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as folder:
             measure = time_steps if part == "step" else time_starts
             timings = measure(Path(folder), 1 if options.quick else options.rounds, losses)
-        if not np.allclose(*losses.values(), rtol=1e-2, atol=0):  # Adam amplifies roundings
+        # Adam amplifies roundings.
+        if not np.allclose([*losses.values()], losses["Flax"], rtol=1e-2, atol=0):
             raise SystemExit(f"the sides compute different steps: the losses are {losses}")
         sides = {side: results.summary(timings[side]) for side in SIDES}
-        ratio = results.paired_ratio(*(timings[side].wall for side in SIDES))
-        parts[part] = {"sides": sides, "ratio": ratio, "losses": losses}
+        ours, plain, checked = (timings[side].wall for side in SIDES)
+        ratio, bound = results.paired_ratio(ours, plain), results.paired_ratio(checked, plain)
+        parts[part] = {"sides": sides, "ratio": ratio, "bound": bound, "losses": losses}
         rows = [
             [name, *(f"{1e3 * side[kind]['median']:.2f}" for kind in ("seconds", "cpu_seconds"))]
             for name, side in sides.items()

@@ -1,11 +1,12 @@
 """A worker of `plain_flax.py`: a user's script that trains a Flax module, with Reigen or without.
 
-python -m harness.user_script PROBLEM.npz reigen|Flax
+python -m harness.user_script PROBLEM.npz reigen|Flax|bound
 """
 
 import sys
 import tempfile
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -111,9 +112,12 @@ def report_loss(record: dict[str, Any]) -> None:
 
 
 def in_flax(model: Model, data: Data, steps: int, every: int, report: Report) -> None:
-    """Trains in Flax's fastest form: `jax.jit` of plain trees, which it donates."""
-    problem = dict(np.load(data.path))
-    graph, state = nnx.split(model.build())
+    """Trains in Flax's fastest form: `jax.jit` of plain trees, which it donates.
+
+    The side `bound` also compiles its initialization, and checks loss and norms of every step.
+    """
+    problem, is_bound = dict(np.load(data.path)), sys.argv[2] == "bound"
+    graph, state = nnx.split(nnx.jit(lambda: model.build())() if is_bound else model.build())
     parameters, structure = jax.tree.flatten(state)
     optimizer = optax.adam(RATE)
     moments = optimizer.init(parameters)
@@ -126,13 +130,19 @@ def in_flax(model: Model, data: Data, steps: int, every: int, report: Report) ->
 
         value, gradients = jax.value_and_grad(loss)(parameters)
         updates, moments = optimizer.update(gradients, moments)
-        return optax.apply_updates(parameters, updates), moments, value
+        parameters = optax.apply_updates(parameters, updates)
+        checked = jax.lax.optimization_barrier((gradients, parameters)) if is_bound else ()
+        return parameters, moments, (value, *map(optax.tree.norm, checked))
 
+    pending: deque[Any] = deque(maxlen=3)
     for step, rows in enumerate(problem["order"][:steps], 1):
         batch = problem["inputs"][rows], problem["targets"][rows]
-        parameters, moments, value = update(parameters, moments, *batch)
+        parameters, moments, metrics = update(parameters, moments, *batch)
+        pending.append(metrics)
+        if is_bound and not np.isfinite(pending[0]).all():
+            raise SystemExit(f"the metrics are not finite by step {step}")
         if step == 1 or step % every == 0:
-            report(float(value))
+            report(float(metrics[0]))
 
 
 def train(steps: int, every: int) -> list[tuple[float, float, float]]:
