@@ -92,7 +92,11 @@ def _save(group: "Group", options: argparse.Namespace) -> None:
 def _options(parser: Parser, rest: list[str]) -> argparse.Namespace:
     parser.add_argument("-h", "--help", action="help", help="show this message")
     parser.add_argument(
-        "folder", nargs="?", type=_folder, metavar="FOLDER", help="folder for your runs (runs)"
+        "folder",
+        nargs="?",
+        type=_folder,
+        metavar="FOLDER",
+        help="folder or bucket for your runs (runs)",
     )
     parser.add_argument(
         "--run.directory", dest="directory", type=_folder, metavar="FOLDER", help="same as FOLDER"
@@ -133,10 +137,9 @@ def _options(parser: Parser, rest: list[str]) -> argparse.Namespace:
     return options
 
 
-def _folder(text: str) -> Path:
-    if is_address(text):
-        raise argparse.ArgumentTypeError(
-            "is an address, but runs at addresses train in the cache: give the folder in "
-            "RESEARCH_CACHE, or ~/.cache/reigen"
-        )
-    return path(text)
+def _folder(text: str) -> Path | str:
+    if not is_address(text):
+        return path(text)
+    from research.data.files.download import Store  # imports JAX
+
+    return Store(text).address  # refuses a wrong address before the hosts wait for each other

@@ -3,6 +3,7 @@
 software   compares the versions and settings of all hosts
 network    every host connects to a free port of every other, as NCCL and Gloo do
 folder     all hosts read and write the same folder for runs, and a lock keeps the others out
+bucket     in place of a folder: every host writes a file at the address, and reads that of the next
 
 A test that needs another is left out if that one has failed.
 """
@@ -22,8 +23,9 @@ from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
+from research.base.paths import is_address
 from research.deployment.elastic.channel import Channel, Listener
-from research.errors import UserError
+from research.errors import RunError, UserError
 from research.hosts.group import consistency
 from research.hosts.group.consistency import differences, versions
 from research.hosts.group.locks import is_locked, try_lock
@@ -34,7 +36,11 @@ from research.tools.doctor.report import by_value, named
 
 
 def examine(
-    group: Group, folder: Path, cpu_devices: int | None, seconds: float, save: Callable[[], None]
+    group: Group,
+    folder: Path | str,
+    cpu_devices: int | None,
+    seconds: float,
+    save: Callable[[], None],
 ) -> None:
     """Runs all tests, and fills the group's report. A test of devices may take `seconds`.
 
@@ -46,7 +52,10 @@ def examine(
     check_network(group)
     can_connect = not report.problems
     save()
-    check_folder(group, folder)
+    if is_address(folder):
+        check_bucket(group, str(folder))
+    else:
+        check_folder(group, Path(folder))
     save()
     can_train = check_own_devices(group, cpu_devices, seconds)
     save()
@@ -176,7 +185,10 @@ def _connect(address: str, port: int) -> dict[str, Any]:
 DISK_SECONDS = 5.0
 """Time that the disk has for a few operations."""
 
-SHARE = "use a folder on a disk that all hosts mount at this path"
+BUCKET_SECONDS = 30.0
+"""Time that an object store has for a request, including the search for credentials."""
+
+SHARE = "use a folder on a disk that all hosts mount at this path, or an address such as s3://"
 
 
 def check_folder(group: Group, folder: Path) -> None:
@@ -197,20 +209,8 @@ def _check(group: Group, folder: Path, cleanup: contextlib.ExitStack) -> None:
     report.results["folder"] = result
 
     def passes(test: Callable[[], str | None]) -> bool:
-        """Runs a test on all processes. It returns a failure, or None."""
-        seconds = consistency.VISIBLE_SECONDS + DISK_SECONDS
-        try:
-            failure = within(seconds, test)
-        except UserError as error:
-            failure = str(error)
-        except OSError as error:
-            failure = (
-                f"{folder} cannot be used ({reason(error)}): check its mount, rights and free "
-                "space, or use another folder"
-            )
-        failures = group.gather(failure, seconds)
-        report.problem_of_hosts(group.by_host(failures))
-        return not any(failures.values())
+        fix = "check its mount, rights and free space, or use another folder"
+        return _passes(group, test, consistency.VISIBLE_SECONDS + DISK_SECONDS, folder, fix)
 
     def create() -> None:
         if group.is_leader:
@@ -257,3 +257,48 @@ def _check(group: Group, folder: Path, cleanup: contextlib.ExitStack) -> None:
         shared = "is shared" if len(group.members) > 1 else "can be written"
         free = f"{result['free_bytes'] / 1e9:,.0f} GB free"
         report.say("folder", f"{folder} {shared}, can be locked ({result['lock']}), has {free}")
+
+
+def check_bucket(group: Group, address: str) -> None:
+    """Reports whether all hosts can write, list, read and delete the same files at `address`."""
+    from research.data.files.download import Store  # imports JAX
+
+    store, trial = Store(address), f".doctor-{group.gather(secrets.randbits(48))[group.leader]:x}"
+    other = min((p for p in group.members if p > group.process), default=min(group.members))
+    writer, written = group.members[other].host, []
+
+    def write() -> None:
+        store.write(name := f"{trial}/{group.process}", b"written")
+        written.append(name)
+
+    def read() -> str | None:
+        if str(other) in store.children(trial) and store.read(f"{trial}/{other}"):
+            return None
+        return (
+            f"{store.address} does not show what host {writer} writes to it: give all hosts the "
+            "same address and endpoint"
+        )
+
+    def passes(test: Callable[[], str | None]) -> bool:
+        fix = "check the address, your credentials and the network"
+        return _passes(group, test, BUCKET_SECONDS, store.address, fix)
+
+    is_shared = passes(write) and passes(read)
+    group.report.results["folder"] = {"path": store.address, "shared": is_shared, "lock": None}
+    if passes(lambda: store.remove(written)) and is_shared:
+        group.report.say("bucket", f"every host can write, read and delete at {store.address}")
+
+
+def _passes(
+    group: Group, test: Callable[[], str | None], seconds: float, place: Path | str, fix: str
+) -> bool:
+    """Returns whether a `test` of `place` passes on all processes. It returns a failure or None."""
+    try:
+        failure = within(seconds, test)
+    except (UserError, RunError) as error:
+        failure = str(error)
+    except OSError as error:
+        failure = f"{place} cannot be used ({reason(error)}): {fix}"
+    failures = group.gather(failure, seconds)
+    group.report.problem_of_hosts(group.by_host(failures))
+    return not any(failures.values())

@@ -36,10 +36,12 @@ from research.runs.storage.remote_runs import (
 )
 from research.runs.train import resume, train
 from research.tools.cli.main import main
+from research.tools.doctor.examine import check_bucket
 from tests.laws.run_folders import assert_same_checkpoint
 from tests.ports import free_port
 from tests.releases.stored import unpack, use_one_device, with_run
 from tests.runs.test_history import experiment_in
+from tests.tools.doctor.test_findings import problems_of
 
 pytest.importorskip("s3fs", reason="s3fs is not installed: make setup EXTRA=remote")
 server = pytest.importorskip("moto.server", reason="moto is not installed: make setup EXTRA=remote")
@@ -485,6 +487,16 @@ def test_a_store_that_fails_in_a_restore_is_no_damage(trained, other_machine):
     with pytest.raises(UserError, match=f"cannot read {RUN}"):
         resume(RUN)
     assert Store(RUN).find() == before
+
+
+def test_the_doctor_names_a_host_that_cannot_use_the_bucket_and_leaves_nothing():
+    assert problems_of(lambda group: check_bucket(group, RUN)) == [[], []]
+    problems, _ = problems_of(lambda group: check_bucket(group, f"{RUN}/{group.process}"))
+    assert f"on host a, {RUN}/0 does not show what host b writes" in problems[0]
+    GATEWAY.refuses = lambda request: re.search("PUT .*/1$", request)
+    [problem], _ = problems_of(lambda group: check_bucket(group, RUN))
+    assert problem.startswith(f"on host b, cannot write to {RUN}")
+    assert not Store(RUN).find()
 
 
 def test_digests_cannot_name_a_file_outside_of_their_checkpoint(tmp_path):

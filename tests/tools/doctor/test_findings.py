@@ -242,7 +242,7 @@ def test_a_lookup_whose_gradient_is_summed_in_bfloat16_is_found(pair, monkeypatc
 
 @pytest.mark.parametrize(
     ("words", "message"),
-    [("--json .", "is a folder"), ("s3://a/b", "RESEARCH_CACHE"), ("--join-seconds 0", "must be")],
+    [("--json .", "is a folder"), ("s4://a/b", "unknown kind"), ("--join-seconds 0", "must be")],
 )
 def test_mistakes_get_one_sentence(words, message, mistake):
     assert message in mistake("doctor", *words.split())
