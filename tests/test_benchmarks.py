@@ -74,12 +74,19 @@ def test_the_quick_form_prints_its_measurement(name):
     assert found and all(float(figure) > 0 for figure in found)
 
 
-TWO_PROCESSES = (
-    "| {M/reigen/seconds/median:ms} ms, {M/reigen/megabytes:.0f} MB | "
-    "{M/compiled/seconds/median:ms} ms, {M/compiled/megabytes:.0f} MB | "
-    "{M/compiled/speed_of_ours/median:.2f} × ({M/compiled/speed_of_ours/quarter:.2f} "
-    "to {M/compiled/speed_of_ours/three_quarters:.2f}) |"
-)
+def ratio(path):
+    return f"{{{path}/median:.2f}} × ({{{path}/quarter:.2f}} to {{{path}/three_quarters:.2f}})"
+
+
+def of_two_processes(side):
+    cells = f"| {{methods/{side}/seconds/median:ms}} ms | {{methods/{side}/megabytes:.0f}} MB |"
+    return cells + f" {ratio(f'methods/{side}/speed beside compiled')} |" * ("reigen" in side)
+
+
+PLAIN_FLAX = [
+    f"| {{step/sides/Flax/seconds/median:.1ms}} ms | {ratio('step/ratio')} | {ratio('step/bound')}",
+    f"{{start/sides/Flax/seconds/median:.1f}} s | {ratio('start/ratio')} | {ratio('start/bound')}",
+]
 
 FIGURES = {
     "nanogpt_cpu_1_threads": [
@@ -100,16 +107,16 @@ FIGURES = {
         "{compiled, memory kept, fused AdamW/seconds/median:ms} ms tuned "
         "({compiled, memory kept, fused AdamW/speed_of_ours/median:.2f} ×) |",
     ],
-    "two_processes": [TWO_PROCESSES.replace("{M/", "{methods/fsdp/")],
-    "two_processes_ddp": [
-        TWO_PROCESSES.replace("{M/", "{methods/ddp/"),
-        "send nothing take {methods/ddp/reigen, without messages/seconds/median:ms} ms",
+    "two_processes": [
+        *map(of_two_processes, ("ddp/compiled", "ddp/reigen", "ddp/reigen, JAX 0.12")),
+        *map(of_two_processes, ("ddp/reigen, sharded update", "ddp/reigen, without messages")),
+        *map(of_two_processes, ("fsdp/compiled", "fsdp/reigen", "fsdp/reigen, JAX 0.12")),
     ],
-    "plain_flax_jax_0.10": [
-        "| {step/sides/reigen/seconds/median:.1ms} ms | {step/sides/Flax/seconds/median:.1ms} ms | "
-        "{step/ratio/median:.2f} ×",
-        "| {start/sides/reigen/seconds/median:.1f} s | {start/sides/Flax/seconds/median:.1f} s | "
-        "{start/ratio/median:.2f} ×",
+    "plain_flax_jax_0.10": PLAIN_FLAX,
+    "plain_flax_jax_0.12": PLAIN_FLAX,
+    "resnet_step_2_threads": [
+        " | ".join(ratio(f"{side}, JAX {jax}/over PyTorch") for jax in ("0.10", "0.12"))
+        for side in ("reigen", "Flax")
     ],
     "startup": [
         "comes {seconds_to/cold/first step/median:.0f} s after the start",
