@@ -6,7 +6,6 @@ The hospitals are real. Banks and vehicles are made by dividing a public data se
 """
 
 import argparse
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ from PIL import Image, ImageFilter
 
 from research.data import ImagesConfig
 from research.data.tables import CREDIT_COLUMNS
-from research.data.tables.published import HOSPITALS, hospital_files
+from research.data.tables.published import HOSPITALS, credit_table, hospital_files
 from research.errors import UserError
 
 BANKS = {"basic": 50_000, "classic": 140_000, "gold": 300_000, "platinum": np.inf}
@@ -40,15 +39,8 @@ def hospitals(folder: Path, limit: int | None) -> None:
 
 def banks(folder: Path, limit: int | None) -> None:
     """Divides card holders among banks by their credit limit. `all.csv` is for the simulation."""
-    path = Path(os.environ.get("RESEARCH_DATA", ""), "credit-default", "UCI_Credit_Card.csv")
-    lines = path.read_text(encoding="utf-8-sig").splitlines() if path.is_file() else []
-    customers = [line.split(",") for line in lines if line[:1].isdecimal()]  # without headings
-    if {len(customer) for customer in customers} != {len(CREDIT_COLUMNS) + 2}:
-        raise UserError(
-            f"{path} must have UCI's data set 350: save its spreadsheet there, with commas"
-        )
     rows: dict[str, list[str]] = {name: [] for name in BANKS}
-    for _, *values, default in customers:
+    for _, *values, default in credit_table().astype(int).astype(str).tolist():
         bank = next(name for name, highest in BANKS.items() if float(values[0]) <= highest)
         rows[bank].append(",".join([*values, "yes" if int(default) else "no"]))
     header = ",".join([*CREDIT_COLUMNS, "default"])

@@ -19,14 +19,18 @@ all patients of that hospital.
 
 import hashlib
 import io
+import os
+import re
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
 from research.base.configuration import PositiveInt
 from research.data.dataset import Dataset, LabeledArrays, NaturalClients, split_by_permutation
-from research.data.files.download import PublishedFile, find, packaged
+from research.data.files.download import PublishedFile, cache_folder, find, packaged
 from research.data.privacy_units import SCALING, SPLIT
 from research.data.schema import Category, Classes, Number, Schema, TableInputs
 from research.errors import UserError
@@ -242,15 +246,37 @@ _BREAST_CANCER_SHA256 = "fed3eb72d0575ef6192293f5093c6e801b1476b577d0386bf445550
 
 # Yeh and Lien 2009 (UCI 350; CC BY 4.0). UCI publishes a spreadsheet. This is the same table as
 # CSV.
-CREDIT_DEFAULT = PublishedFile(
+CREDIT_DEFAULT = PublishedFile(  # its digest names the data in run folders
     "UCI_Credit_Card.csv",
     "023eb2c3ad9efd15e7869616fa50a0143f25223105c7069ba632431530afdb61",
 )
+_CREDIT_NUMBERS_SHA256 = "ecc4d131322ae367283d5cdce8f77ede7d79e255a2f776d78a12e8f9fece04a5"
 _MONTHS = ("september", "august", "july", "june", "may", "april")
 CREDIT_COLUMNS = (
     *("limit", "sex", "education", "marriage", "age"),
     *(f"{what}_{month}" for what in ("delay", "bill", "paid") for month in _MONTHS),
 )
+
+
+def credit_table() -> np.ndarray:
+    """Returns UCI's credit card holders, with row number and label. Raises UserError without them.
+
+    Each program exports UCI's spreadsheet to other bytes, so the digest is that of the numbers.
+    """
+    name, problem = Path("credit-default", CREDIT_DEFAULT.name), "credit_default is missing"
+    roots = Path(os.environ.get("RESEARCH_DATA", "")).expanduser(), cache_folder() / "data"
+    if path := next((root / name for root in roots if (root / name).is_file()), None):
+        lines = path.read_text("utf-8-sig", "replace").replace('"', "").splitlines()
+        with suppress(ValueError):
+            rows = [re.split("[,;\t]", line) for line in lines if line[:1].isdecimal()]
+            table = np.array(rows, "<f8")
+            if hashlib.sha256(table.tobytes()).hexdigest() == _CREDIT_NUMBERS_SHA256:
+                return table
+        problem = f"{path} does not have the published 30,000 rows of 25 numbers"
+    raise UserError(
+        f"{problem}: save the spreadsheet of https://archive.ics.uci.edu/dataset/350 with commas "
+        f"as $RESEARCH_DATA/{name}"
+    )
 
 
 @dataclass(frozen=True)
@@ -290,12 +316,11 @@ class TableConfig:
         if self.name == "heart_disease":
             return load_hospitals(self.specification())
         if self.name == "credit_default":
-            [content] = find("credit-default", [CREDIT_DEFAULT])
-            table = np.loadtxt(io.BytesIO(content), delimiter=",", skiprows=1)
+            table, digest = credit_table(), CREDIT_DEFAULT.sha256
             features, columns = table[:, 1:-1], CREDIT_COLUMNS  # without the row number
             names = ("paid", "not paid")
         else:
-            content = packaged(*_BREAST_CANCER, _BREAST_CANCER_SHA256)
+            content = packaged(*_BREAST_CANCER, digest := _BREAST_CANCER_SHA256)
             # The first line has the numbers of rows and columns, and the names of the labels.
             table = np.loadtxt(io.BytesIO(content), delimiter=",", skiprows=1)
             features, columns = table[:, :-1], ()
@@ -318,7 +343,7 @@ class TableConfig:
             specification=self.specification(),
             unit="examples",
             tokenizer=None,
-            digest=hashlib.sha256(content).hexdigest(),
+            digest=digest,
             columns=columns,
             labels=names,
             couplings=(SCALING, SPLIT),

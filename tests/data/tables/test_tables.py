@@ -1,11 +1,13 @@
 """Tables: standardized with the training rows only, and split in a fixed way."""
 
 import os
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from research.data.tables import TableConfig
+from research.errors import UserError
 
 needs_data = pytest.mark.skipif(
     "RESEARCH_DATA" not in os.environ, reason="RESEARCH_DATA is not set"
@@ -26,6 +28,23 @@ def test_breast_cancer():
     assert np.abs(held_out.mean(axis=0)).max() > 0.01
     labels = np.concatenate([split.targets for split in splits])  # type: ignore[attr-defined]
     assert np.bincount(labels).tolist() == [212, 357]  # malignant and benign, as published
+
+
+@needs_data
+def test_credit_default_is_known_by_its_numbers(tmp_path, monkeypatch):
+    name, config = "credit-default/UCI_Credit_Card.csv", TableConfig("credit_default")
+    text, expected = Path(os.environ["RESEARCH_DATA"], name).read_text(), config.load()
+    monkeypatch.setenv("RESEARCH_DATA", str(tmp_path))
+    with pytest.raises(UserError, match=r"is missing: save the spreadsheet of https://"):
+        config.load()
+    (tmp_path / name).parent.mkdir()
+    (tmp_path / name).write_text("\ufeff,a second heading\n" + text.replace(",100000,", ",1e+05,"))
+    found = config.load()
+    assert found.digest == expected.digest
+    np.testing.assert_array_equal(found.train.inputs, expected.train.inputs)
+    (tmp_path / name).write_text(text.replace("20000", "20001", 1))
+    with pytest.raises(UserError, match="does not have the published 30,000 rows"):
+        config.load()
 
 
 @needs_data
