@@ -25,6 +25,7 @@ from research.cost.hlo import Array, Computation, Instruction, Program, parse
 from research.cost.step import Step, passes_of
 from research.cost.step_time import StepTime, step_time
 from research.models import TransformerConfig
+from research.parallel.compilation import lacks_bfloat16
 from research.parallel.fsdp import without_fsdp
 from research.parallel.layout import axes_of_dimension, axes_of_spec, bytes_per_device
 
@@ -221,7 +222,7 @@ def inspect(
     in which all updates are finite.
     """
     single = step.single
-    program = parse(str(compiled.as_text()))
+    program = parse(text := str(compiled.as_text()))
     found = collectives(program, step.mesh)
     placed = tuple(_placed(step))
     memory = _memory(compiled, step)
@@ -252,7 +253,7 @@ def inspect(
         model_flops=model_flops,
         time=time,
         utilization=utilization,
-        warnings=(*_warnings(step, placed), *_float32_gathers(found, step)),
+        warnings=(*_warnings(step, placed), *_float32_gathers(found, step), *slow_types(text)),
         lowering_seconds=seconds[0],
         compiling_seconds=seconds[1],
     )
@@ -314,6 +315,12 @@ def _warnings(step: Step, placed: tuple[ParameterSharding, ...]) -> Iterator[str
                 f"({each.bytes / 2**20:.1f} MiB): none of "
                 f"{', '.join(_splitting(step))} divides it"
             )
+
+
+def slow_types(program: str) -> Iterator[str]:
+    """Yields a warning if the text of a `program` has a type that its GPUs only emulate."""
+    if lacks_bfloat16() and "bf16[" in program:
+        yield "these GPUs have no tensor cores for bfloat16, so matmuls take as long as in float32"
 
 
 # Messages ----------------------------------------------------------------------------------------

@@ -78,7 +78,8 @@ def _inspect(experiment: Experiment, devices: list[Any]) -> Inspection:
     seconds = (lowering_ended - began, time.perf_counter() - lowering_ended)
     step = Step.of(functions, experiment.model, experiment.data.batch, experiment.pipeline)
     load = Load(training.batches.examples, training.mean_client_steps)
-    inspection = inspect(compiled, step, run.data.unit, load, seconds)
+    with jax.set_mesh(mesh):
+        inspection = inspect(compiled, step, run.data.unit, load, seconds)
     if run.experiment.algorithm.schedules(functions.models_per_device):
         return replace(inspection, warnings=(*inspection.warnings, NOT_MEASURED))
     return inspection
@@ -137,7 +138,7 @@ def traced_run(path: Path, has_devices: bool) -> Iterator[tuple[Experiment, dict
     with own_source(folder):
         experiment = saved_experiment(folder, callbacks=False)
         if not (profile := read_json(folder.path / "profile.json")):
-            warn(f"{path} has no measured times: train or resume it with --run.profile FIRST LAST")
+            warn("this run has no measured times: train or resume it with --run.profile FIRST LAST")
         sizes = (profile or read_json(folder.path / "step.json")).get("mesh")
         if sizes and not has_devices:
             experiment = replace(experiment, mesh=replace(experiment.mesh, **sizes))
@@ -245,7 +246,7 @@ class Tracer:
         if (hardware := hardware_of(device)) is not None:
             content["estimated"] = step_time(program, mesh.shape, hardware).parts()
         loop.folder.write("profile", content)
-        command = f"research inspect {loop.folder.path}"
+        command = f"research inspect {loop.folder.place}"
         loop.progress.line(f"traced steps {first} to {loop.step} into {self._folder}: `{command}`")
 
 

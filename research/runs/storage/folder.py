@@ -50,7 +50,7 @@ from research.hosts.group.locks import is_locked, remove_lock, wait_for_lock
 from research.hosts.group.log import log
 from research.hosts.group.processes import is_first
 from research.runs.storage import digests
-from research.runs.storage.remote_runs import fetch_run, read_file, working_folder
+from research.runs.storage.remote_runs import address_in, fetch_run, read_file, working_folder
 
 PEEK_SECONDS = 0.2
 """Time for which a lock is awaited at least, because `is_in_use` holds it for a moment."""
@@ -208,6 +208,11 @@ class RunFolder:
         return folder
 
     @property
+    def place(self) -> str:
+        """What commands call the run: its address if it has one, or else its path."""
+        return address_in(self.path) or str(self.path)
+
+    @property
     def format(self) -> int:
         """Number of the folder's format. Raises UserError if a newer version has written it."""
         if (self.path / "format.json").exists():
@@ -221,8 +226,8 @@ class RunFolder:
         """Creates the folder. Raises UserError if it holds a run already or cannot be created."""
         if (self.path / "config.json").exists():
             raise UserError(
-                f"{self.path} already holds a run: continue it with `research resume {self.path}`, "
-                "or choose another --run.directory"
+                f"{self.path} already holds a run: continue it with `research resume "
+                f"{self.place}`, or choose another --run.directory"
             )
         _create(self.path, exist_ok=True)
 

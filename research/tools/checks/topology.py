@@ -10,12 +10,13 @@ import jax
 
 from research.algorithms import Training
 from research.cost.hardware import hardware_of
+from research.cost.inspect_program import slow_types
 from research.cost.topology import compiling_for
 from research.data import evaluation_batches
 from research.data.user_examples import indexed
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log
+from research.hosts.group.log import log, warn_once
 from research.parallel.compilation import compile_program
 from research.runs.inspect import LESS_MEMORY, data_for_shapes
 from research.runs.preparation.setup import RunSetup
@@ -79,6 +80,8 @@ def _problem(run: RunSetup, lower: Callable[[], Any], must_fit: bool) -> str | N
             f"does not compile ({type(error).__name__}{_place(error)}: {reason}): replace this "
             "operation, or the setting that selects it"
         )
+    for warning in slow_types(str(compiled.as_text())):
+        warn_once(warning)
     gpu = hardware_of(run.mesh.devices.flat[0].device_kind)
     if gpu is None or not must_fit:  # the compiler for TPUs checks the memory itself
         return None

@@ -77,6 +77,7 @@ def test_bfloat16_compiles_for_gpus_without_nvlink(topology, options):
     inspection = inspect_experiment(override(BASE, options.split(), "test"), topology)
     assert (inspection.attention == "cudnn") == (topology != "t4:1")
     assert inspection.time.total > 0
+    assert ("no tensor cores" in "".join(inspection.warnings)) == (topology == "t4:1")
 
 
 def test_attention_on_a_t4_is_that_of_float32_rounded_once(monkeypatch):
