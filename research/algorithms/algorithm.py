@@ -608,7 +608,8 @@ class Algorithm:
             )
         microbatches = optimizer.microbatches
         if batch_size % microbatches:
-            multiple = max(batch_size - batch_size % microbatches, microbatches)
+            parts = microbatches * abs(mesh.replica * mesh.data * mesh.fsdp * mesh.expert)
+            multiple = max(batch_size - batch_size % parts, parts)
             raise UserError(
                 f"batch {batch_size} does not divide into {microbatches} microbatches: use "
                 f"--data.batch {multiple} or another --optimizer.microbatches"

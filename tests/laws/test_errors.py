@@ -36,6 +36,7 @@ GENERAL = [
     ("--run.steps -1", "--run.steps must be 0 or more, but is -1"),
     ("--run.log-every 0", "--run.log-every must be 1 or more, but is 0"),
     ("--optimizer.microbatches 3", "batch 8 does not divide into 3 microbatches: use"),
+    ("--optimizer.microbatches 3 --mesh.data 2 --mesh.fsdp 4", "use --data.batch 24 or"),
     ("--optimizer adamww", "there is no --optimizer `adamww`: did you mean `adamw`?"),
     ("--optimizer optax --optimizer.name adamww", "optax has no optimizer `adamww`: did you mean "),
     ("--optimizer sgd --optimizer.beta1 0.9", "`beta1` is a setting of --optimizer adamw, soap"),
