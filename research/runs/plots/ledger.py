@@ -348,6 +348,7 @@ class Finding(NamedTuple):
     source: str = ""
     note: str = ""  # how the tolerance or the test was chosen, or what the source leaves open
     cause: str = ""
+    basis: str = ""  # separates stronger from weaker evidence of one kind
 
     @property
     def is_negative(self) -> bool:
@@ -402,7 +403,8 @@ def _judge_number(
         expected += f" ± {rounded(row.tolerance)}" * (row.holds == "equal" and row.tolerance > 0)
     sign = {"equal": "", "at most": "≤ ", "at least": "≥ "}[row.holds]
     expected, cause = f"{sign}{expected} {row.unit}".strip(), number.cause or row.because
-    return Finding(NUMBERS, row.name, expected, ours, verdict, number.source, note, cause)
+    basis = "trained" if row.seeds else "computed or compiled"
+    return Finding(NUMBERS, row.name, expected, ours, verdict, number.source, note, cause, basis)
 
 
 def _range(choices: Sequence[Row]) -> str:
@@ -459,7 +461,10 @@ def _judge_claim(claim: Claim, rows: Mapping[str, Row]) -> Finding:
         verdict = "fails" if high <= start or end <= low else "undecided"
     note = AFTER_RUNS * claim.after_runs
     expected = f"[{claim.result}] {test}"
-    return Finding(CLAIM, claim.text, expected, ours, verdict, claim.source, note, claim.cause)
+    basis = f"test written {'after' if claim.after_runs else 'before'} the runs"
+    return Finding(
+        CLAIM, claim.text, expected, ours, verdict, claim.source, note, claim.cause, basis
+    )
 
 
 def difference_interval(left: Row, right: Row, factor: float = 1.0) -> tuple[float, float]:

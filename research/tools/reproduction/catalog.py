@@ -12,7 +12,6 @@ from typing import NamedTuple
 from research.base.configuration import nearest
 from research.errors import UserError
 from research.runs.plots.ledger import (
-    AFTER_RUNS,
     BEGIN,
     CLAIM,
     END,
@@ -156,14 +155,14 @@ def summary(experiments: Path) -> str:
         chosen = [(link, f) for link, f in found if f.kind == kind and f.verdict in verdicts]
         if not chosen:
             continue
-        tally = Counter(finding.verdict for _, finding in chosen)
-        counts.append((kind, str(len(chosen)), ", ".join(f"{v}: {tally[v]}" for v in verdicts)))
+        for basis in sorted({finding.basis for _, finding in chosen}, reverse=True):
+            tally = Counter(finding.verdict for _, finding in chosen if finding.basis == basis)
+            counted = ", ".join(f"{verdict}: {tally[verdict]}" for verdict in verdicts)
+            counts.append((kind + f", {basis}" * bool(basis), str(tally.total()), counted))
         lines = [("experiment", *HEADINGS[kind]), *((link, *f.cells) for link, f in chosen)]
         if kind == CLAIM:  # the tests are on the pages of the experiments
-            lines = [(*line[:2], *line[3:]) for line in lines]
+            lines = [(*line[:2], line[3] + _bound(line[2]), line[4]) for line in lines]
         sections += [f"### {kind}", markdown_table(lines[0], lines[1:])]
-        if late := sum(finding.note == AFTER_RUNS for _, finding in chosen):
-            sections.append(f"{late} of these {len(chosen)} tests were written after the runs.")
     text = [markdown_table(("evidence", "results", "verdicts"), counts), *sections]
     not_run = Counter(link for link, finding in found if finding.verdict == "not run")
     waiting = [f"{count} of {link}" for link, count in not_run.items()]
@@ -172,6 +171,12 @@ def summary(experiments: Path) -> str:
     if waiting:
         text += ["### Not run", f"These are defined, but have no result: {', '.join(waiting)}."]
     return "\n\n".join(text)
+
+
+def _bound(test: str) -> str:
+    """Returns the end of a claim's test, if it compares with a fixed number."""
+    end = test.partition("] ")[2]
+    return f"; claimed {end}" if end and "[" not in end else ""
 
 
 def with_summary(page: str, experiments: Path) -> str:

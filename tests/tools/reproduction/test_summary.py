@@ -139,12 +139,12 @@ def test_the_summary_keeps_the_kinds_apart_with_a_line_for_each_result(tmp_path)
     rows = rows_of(far=[31, 33], near=[94, 94], skipped=[])
     write_rows(tmp_path / "a/results.json", rows)
     counts, numbers, programs, claims, not_run = summary(tmp_path).split("### ")
-    assert "| Same numbers | 2 | agrees: 1, misses: 1, undetermined: 0 |" in counts
+    assert "| Same numbers, trained | 2 | agrees: 1, misses: 1, undetermined: 0 |" in counts
     assert "/a) | far | 95 ± 2 % | 32.0 ± 1.4 (2 seeds) | **misses** |" in numbers
     line = "| `m`: steps | [o/r](https://github.com/o/r/tree/c), the authors' | 2e-07 (allowed"
     assert line in programs and line in markdown(rows, load_paper(tmp_path / "a/paper.json"))
     assert "/a) | Far is less | 32.0 ± 1.4 against 94 ± 0 (2 seeds) | holds |" in claims
-    assert "1 of these 1 tests were written after the runs." in claims
+    assert "| Same claim, test written after the runs | 1 | holds: 1," in counts
     assert "1 of [a](../experiments/a), `a --full`." in not_run
 
 
