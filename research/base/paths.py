@@ -121,6 +121,8 @@ def find_config(path: Path) -> Path:
     `digits` or `configs/digits.py`. Raises UserError if there is neither."""
     if path.is_file():
         return path
+    if is_address(path):
+        raise UserError("a config cannot be an address: give a Python file on this machine")
     names = shipped_configs()
     is_name = path.parent in (Path(), Path("configs")) and path.suffix in ("", ".py")
     if is_name and path.stem in names:

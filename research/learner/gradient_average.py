@@ -111,7 +111,8 @@ def _accumulated(
     def accumulate(carry: Any, rows: Batch) -> tuple[Any, None]:
         total, buffers = carry
         gradients, (sums, buffers) = gradient(buffers, rows)
-        return (jax.tree.map(jnp.add, total, (gradients, sums)), buffers), None
+        with jax.named_scope("accumulation"):
+            return (jax.tree.map(jnp.add, total, (gradients, sums)), buffers), None
 
     ((gradients, sums), buffers), _ = jax.lax.scan(
         accumulate, ((gradients, sums), buffers), split_batch

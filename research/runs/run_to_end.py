@@ -182,8 +182,7 @@ def _finish(run: ActiveRun) -> Preempted | None:
         log(f"{reason}: saved at {position}; continue with `{command}`")
     is_finished = run.step == run.config.steps or run.stop.is_end
     report_phase("finished" if is_finished else "stopped", at=run.step, reason=reason)
-    place = address_in(run.folder.path) or str(run.folder.path)
-    advice = f"continue it with research.resume({place!r})"
+    advice = f"continue it with research.resume({run.folder.place!r})"
     kind = Interrupted if reason == "SIGINT" else Preempted
     message = f"{reason} stopped this run at {position}: {advice}"
     return None if is_finished else kind(message, run_at(run.folder.path))

@@ -42,6 +42,7 @@ from research.runs.branches import (
     with_parents_encoding,
     with_privacy_of_branch,
 )
+from research.runs.inspect import check_measurements
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.autotune import autotune
 from research.runs.preparation.prepare import prepare
@@ -560,6 +561,7 @@ def _prepare_or_clean_up(
             run_setup = prepare(with_fixed_start(experiment))
         Criterion.of(experiment.run.keep_best)  # raises UserError before the folder is a run
         check_trainable(run_setup.training)
+        check_measurements(run_setup)
         run_setup = _with_schedule(run_setup)
         _ = run_setup.training.batches  # raises UserError if the data is too small
         if (place := run_setup.experiment.run.initialize_from) is not None:

@@ -20,7 +20,7 @@ from research.tools.cli.main import main
 X = np.random.default_rng(0).normal(size=(64, 24)).astype(np.float32)
 EXPERIMENT = Experiment(
     model=MLPConfig(widths=(32,)),
-    data=ArraysConfig(train=(X, np.arange(64) % 4), batch=16),
+    data=ArraysConfig(train=(X, np.arange(64) % 4), batch=32),
     run=RunConfig(steps=6, log_every=2, tensorboard=False, compilation_cache=False),
 )
 
@@ -29,7 +29,7 @@ def test_a_run_traces_its_steps_and_logs_its_utilization(monkeypatch, tmp_path, 
     # CPUs have no known figures, so they get those of a GPU.
     monkeypatch.setitem(hardware.GPUS, "cpu", known := replace(hardware.GPUS["h100"], name="cpu"))
     monkeypatch.setitem(hardware.HARDWARE, "cpu", known)
-    run = research.train(EXPERIMENT, profile=(3, 5), directory=tmp_path / "run")
+    run = research.train(EXPERIMENT, profile=(3, 5), microbatches=2, directory=tmp_path / "run")
 
     # 2 FLOPs for a weight: forward, for its gradient, and after the first layer for its input.
     flops = 4 * 24 * 32 + 6 * 32 * 4
@@ -40,7 +40,8 @@ def test_a_run_traces_its_steps_and_logs_its_utilization(monkeypatch, tmp_path, 
     measured, parts = profile["measured"], ("compute", "communication", "waiting")
     assert profile["steps"] == [3, 5] and all(measured[part] > 0 for part in parts)
     assert sum(measured[part] for part in parts) == pytest.approx(measured["total"])
-    assert {"forward", "backward", "forward/loss", "optimizer"} <= measured["scopes"].keys()
+    scopes = {"forward", "backward", "forward/loss", "accumulation", "optimizer"}
+    assert scopes <= measured["scopes"].keys()
     events = json.loads(gzip.decompress((run / "profile" / "perfetto.json.gz").read_bytes()))
     arguments = [event.get("args", {}) for event in events["traceEvents"]]
     assert sorted(int(each["step_num"]) for each in arguments if "step_num" in each) == [3, 4, 5]
@@ -53,8 +54,12 @@ def test_a_run_traces_its_steps_and_logs_its_utilization(monkeypatch, tmp_path, 
     for part in parts:  # measured and estimated
         assert len(re.findall(r"\d m?s\b", next(row for row in rows if part in row))) == 2
     assert "mesh data 8" in report
+
+
+def test_a_wrong_range_of_steps_leaves_no_run(tmp_path):
     with pytest.raises(UserError, match="profile is 5 3, but must be a first and a last step"):
         research.train(EXPERIMENT, profile=(5, 3), directory=tmp_path / "other")
+    assert not (tmp_path / "other").exists()
 
 
 PROGRAM = """HloModule jit_step

@@ -253,7 +253,7 @@ class Loop:
             f"{metric.replace('_', ' ')} is {values[metric]} at step {step}, on the batch of "
             f"examples {examples} (all in {report}); {finding}{_saved(self.checkpoints)}: lower "
             "the learning rate or look at the examples, then continue with "
-            f"`research resume {folder}`"
+            f"`research resume {self.folder.place}`"
         )
 
 

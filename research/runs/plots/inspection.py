@@ -166,7 +166,7 @@ def _memory(inspection: Inspection) -> Table:
     with_frozen = ", and the frozen weights" if memory.parameters > memory.gradients else ""
     table = _table("memory per device", "kind", "size", "contents", numbers=1)
     for kind, size, text in (
-        ("parameters", memory.parameters, "float32" + with_frozen),
+        ("parameters", memory.parameters, "the trained weights" + with_frozen),
         ("optimizer", memory.optimizer, ""),
         ("batch", memory.batch, ""),
         ("gradients", memory.gradients, "float32, part of the temporaries"),
@@ -220,6 +220,8 @@ def _messages(inspection: Inspection, with_theory: bool) -> Table:
         table.caption += (
             f"\na terminal of {MIN_WIDTH_WITH_THEORY} columns also shows what each one is for"
         )
+    else:
+        table.caption += "\nhelp('research.cost.expected_communication') explains the symbols"
     table.caption_justify = "left"
     return table
 

@@ -59,7 +59,7 @@ from research.runs.preparation.private_schema import without_private_preparation
 from research.runs.storage.folder import RunFolder, read_json, write_atomically
 from research.runs.storage.metrics import keep_name_as_id
 from research.runs.storage.provenance import Identity, record_identity
-from research.runs.storage.remote_runs import address_in, is_fetched, working_folder
+from research.runs.storage.remote_runs import is_fetched, working_folder
 
 CONFIG_FILE = "config_file.json"
 """File in `source/` with the path of the config, if the data come from there again."""
@@ -403,10 +403,9 @@ def with_lost_data(experiment: Experiment, folder: RunFolder) -> Experiment:
 
 def resume_command(folder: RunFolder, experiment: Experiment) -> str:
     """Returns what continues a run: a command, or Python code if only a program has its data."""
-    place = address_in(folder.path) or str(folder.path)
     if lost_fields(experiment) and not (folder.source / CONFIG_FILE).exists():
-        return f"research.resume({place!r}, data=...)"
-    return f"research resume {place}"
+        return f"research.resume({folder.place!r}, data=...)"
+    return f"research resume {folder.place}"
 
 
 def _is_in_memory(data: InMemory) -> bool:

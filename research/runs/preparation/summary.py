@@ -83,7 +83,7 @@ def print_next(path: Path) -> None:
     """Prints what to do with a trained model, and where the page of its run is."""
     command = "sample" if (path / "tokenizer.json").exists() else "evaluate"
     print_summary(
-        next=f"research {command} {shlex.quote(str(path))}",
+        next=f"research {command} {shlex.quote(RunFolder(path).place)}",
         page=f"{path / 'index.html'} (for a browser)",
     )
 
@@ -121,7 +121,7 @@ def describe_zero(run_setup: RunSetup) -> str:
     elif not learner.structure.is_model:
         parts.append("XLA may sum an embedding's gradient whole, which `research inspect` shows")
     if any(leaf.dtype.itemsize == 2 for leaf in jax.tree.leaves(learner.sent_shards)):
-        parts.append("parameters travel with 16 bits, and their float32 copies are sharded")
+        parts.append("accelerators send parameters with 16 bits, and float32 copies are sharded")
     elif stage == 1 and learner.after_step.function is not None:
         parts.append("after_step needs whole parameters, so they travel in float32")
     if isinstance(experiment.optimizer, Muon | Shampoo | SOAP):

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from research.base.configuration import NonNegativeFloat, PositiveInt, PositiveShare, Range, Seed
-from research.base.paths import expand_home, shipped_configs
+from research.base.paths import expand_home, is_address, shipped_configs
 from research.errors import UserError
 from research.hosts.group.log import spinner
 from research.tools.cli.options import Parser, change, number, override, path, place
@@ -232,7 +232,7 @@ def inspect(command: str, parser: Parser, rest: list[str]) -> int:
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(trusting(options.trust))
-        if (target / "config.json").exists():
+        if is_address(target) or (target / "config.json").exists():
             has_devices = bool(options.topology or options.devices or options.cpu_devices)
             experiment, profile = stack.enter_context(traced_run(target, has_devices))
         else:

@@ -167,6 +167,19 @@ def test_two_processes_train_a_run_at_an_address(
     assert f"there is no run at {RUN}x" in missing.stderr
 
 
+def test_the_printed_commands_work_on_another_machine(config, other_machine, capsys):
+    options = f"--run.directory {RUN} --run.steps 2 --run.profile 2 2"
+    assert main(["train", str(config), *options.split()]) == 0
+    commands = dict(re.findall(r"research (\w+) ([^\s`]+)", capsys.readouterr().out))
+    assert commands == {"resume": RUN, "inspect": RUN, "sample": RUN}
+    other_machine()
+    assert main(["inspect", RUN]) == 0
+    assert "measured in steps 2 to 2" in capsys.readouterr().out
+    with pytest.raises(SystemExit, match="2"):
+        main(["check", RUN])
+    assert "cannot be an address" in capsys.readouterr().err
+
+
 class Killed(BaseException):
     """Ends a copy in the middle, as SIGKILL does."""
 
