@@ -663,10 +663,13 @@ def test_hosts_branch_to_another_algorithm_and_evaluate(hosts):
     assert "accuracy" in hosts.run("de", "evaluate", branch, "--trust")
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("snapshots", [0, 1])
-def test_an_elastic_launch_loses_a_host_in_a_save(snapshots, hosts, research, until, losses):
-    launch = "launch", "--processes", 1, "--elastic", "1:2", "--no-standby", "--rendezvous"
+def generations():
+    return [*map(json.loads, Store(RUN).read("generations.jsonl").splitlines())]
+
+
+def paused_launch(hosts, research, until, sizes, snapshots):
+    """Returns the hosts a and b after their first upload, and a function that starts another."""
+    launch = "launch", "--processes", 1, "--elastic", sizes, "--no-standby", "--rendezvous"
     launch += (f"127.0.0.1:{free_port()}", "--gather-seconds", 60)
     train = *hosts.train, "--resume", "--trust", "--cpu-devices", 1
     train += ("--run.snapshot-every", snapshots)
@@ -675,14 +678,34 @@ def test_an_elastic_launch_loses_a_host_in_a_save(snapshots, hosts, research, un
         variables = hosts.variables(host) | {"RESEARCH_SECRET": "0123456789abcdef" * 4}
         return research.start(*launch, "--host", host, "--", *train, **variables)
 
-    def generations():
-        return [*map(json.loads, Store(RUN).read("generations.jsonl").splitlines())]
-
     hosts.pause.touch()
     first = start("a")
     until(lambda: "has joined" in first.stderr.readline(), first)
     second = start("b")
     until(lambda: any("PUT /bucket/runs/first/.saved" in r for r in GATEWAY.requests), first)
+    return first, second, start
+
+
+@pytest.mark.exhaustive
+def test_an_elastic_launch_replaces_its_first_host(hosts, research, until, losses):
+    first, second, start = paused_launch(hosts, research, until, "2:2", snapshots=0)
+    until(lambda: len((hosts.folder("a") / "metrics.jsonl").read_text().splitlines()) >= 5, first)
+    for pid in (first.pid, generations()[0]["pids"]["0"]):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    first.wait()
+    hosts.pause.unlink()
+    research.end(start("c"))
+    research.end(second)
+    assert sorted(generations()[-1]["hosts"]) == ["b", "c"] and generations()[-1]["restored"] == 4
+    found = losses(RunFolder.existing(RUN).path)
+    assert len(found) == 8 and found[5] == losses(hosts.folder("a"))[5]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("snapshots", [0, 1])
+def test_an_elastic_launch_loses_a_host_in_a_save(snapshots, hosts, research, until, losses):
+    first, second, _ = paused_launch(hosts, research, until, "1:2", snapshots)
     doomed = [second.pid, generations()[0]["pids"]["1"]]
 
     def kill_in_upload(request):
@@ -699,7 +722,7 @@ def test_an_elastic_launch_loses_a_host_in_a_save(snapshots, hosts, research, un
     assert generations()[1]["source"] == ("snapshot" if snapshots else "checkpoint")
     assert steps_at(RUN) == {4, 8} and len(losses(RunFolder.existing(RUN).path)) == 8
     assert LoadedRun(RunFolder.existing(RUN)).step == 8
-    assert has_finished([*map(str, train)])
+    assert has_finished(first.args[first.args.index("--") + 1 :])
 
 
 @pytest.mark.exhaustive
