@@ -130,7 +130,10 @@ def start_peers(
     running: dict[str, workers.Worker], problem: str, cpus: list[int], options: argparse.Namespace
 ) -> dict[str, str]:
     """Starts the other sides. Returns the sides that are not installed, with the error."""
-    missing = {}
+    missing, home = {}, Path(problem).parent
+    # Without this file, Ray asks the clouds' metadata services where it runs.
+    (home / "ray_bootstrap_config.yaml").write_text("{}")
+    variables = {"JAX_PLATFORMS": "cpu", "RAY_DEDUP_LOGS": "0", "HOME": str(home)}
     for name in options.only:
         side = PEERS[name]
         # Handwritten JAX runs in the same environment as our side.
@@ -145,7 +148,7 @@ def start_peers(
             "harness.federated",
             [side, problem],
             cpus,
-            {"JAX_PLATFORMS": "cpu", "RAY_DEDUP_LOGS": "0", **KEEP, **NO_TELEMETRY},
+            variables | KEEP | NO_TELEMETRY,
             python,
         )
     return missing

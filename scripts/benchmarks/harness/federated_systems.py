@@ -250,7 +250,7 @@ _problem = lru_cache(Problem.load)
 def flower_client(message: Any, path: str, number: int) -> Any:
     """Trains one client, and returns its reply to the server."""
     import torch
-    from flwr.app import ArrayRecord, MetricRecord, RecordDict, SiteMessage
+    from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 
     torch.set_num_threads(1)
     problem = _problem(path)
@@ -264,4 +264,4 @@ def flower_client(message: Any, path: str, number: int) -> Any:
         optimizer.step()
     arrays = ArrayRecord([np.ascontiguousarray(a) for a in torch_arrays(model.parameters())])
     metrics = MetricRecord({"num-examples": EXAMPLES})
-    return SiteMessage(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+    return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
