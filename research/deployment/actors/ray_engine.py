@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from research.base.optional_packages import install_command
 from research.errors import RunError, UserError
@@ -189,9 +190,12 @@ class Engine:
         try:
             if address is not None:
                 _check_address(address)
+            # Without a dashboard, this server of a new cluster only collects usage statistics. It
+            # asks the clouds' metadata services even if they are off, and no option prevents that.
+            no_server = patch("ray._private.services.start_api_server", return_value=(None, None))
             # Ray puts the current folder first in the module search path of all actors. A file
             # `queue.py` there would replace Python's own module.
-            with contextlib.chdir(PROJECT):
+            with contextlib.chdir(PROJECT), no_server:
                 ray.init(address=address or "local", **settings)
         except (ConnectionError, OSError) as error:
             raise UserError(

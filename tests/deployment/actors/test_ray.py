@@ -61,7 +61,7 @@ def pushes(folder: Path) -> list[dict[str, Any]]:
 
 
 def actors(launcher: int, title: str) -> list[int]:
-    """Returns the descendants of the process `launcher` whose title begins with `title`."""
+    """Returns the descendants of the process `launcher` whose title contains `title`."""
     parents, titles = {}, {}
     for entry in Path("/proc").iterdir():
         try:
@@ -78,7 +78,7 @@ def actors(launcher: int, title: str) -> list[int]:
                 return True
         return False
 
-    return [p for p, name in titles.items() if name.startswith(title) and is_descendant(p)]
+    return [p for p, name in titles.items() if title in name and is_descendant(p)]
 
 
 def assert_all_steps_once(folder: Path, steps: int) -> None:
@@ -161,6 +161,7 @@ def test_killed_and_hung_workers_do_not_stop_the_others(
     words = ("--", "train", small, "--run.directory", folder)
     run = research.start("launch", "--engine", "ray", *QUICK, *words)
     until(lambda: len({line["worker"] for line in pushes(folder)}) == 3, run)
+    assert not actors(run.pid, "dashboard/dashboard.py")  # it would ask metadata services
     killed, stopped, _ = actors(run.pid, "ray::ActorProcess.work")
     os.kill(killed, signal.SIGKILL)
     os.kill(stopped, signal.SIGSTOP)
