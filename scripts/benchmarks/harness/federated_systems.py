@@ -191,8 +191,10 @@ class Flower:
     def __init__(self, problem: Problem):
         import sys
 
-        import ray  # noqa: F401 - the simulation needs it
+        import ray
 
+        # This server would ask the clouds' metadata services, as `ray_engine.py` explains.
+        ray._private.services.start_api_server = lambda *_, **__: (None, None)
         self._w, self._path = problem.start, sys.argv[2]
 
     def timed(self, once: Any, rounds: int) -> tuple[list[float], list[float]]:
