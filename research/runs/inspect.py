@@ -38,7 +38,8 @@ NOT_MEASURED = (
     "--algorithm.schedule auto chooses by measuring, but inspect runs nothing: scan is used here"
 )
 LESS_MEMORY = (
-    "use more devices, a smaller --data.batch, more --optimizer.microbatches or --model.remat"
+    "use more devices, a smaller --data.batch, more --optimizer.microbatches or --model.remat "
+    "(in your own model, Flax's `remat`)"
 )
 EXAMPLES = 2**16
 """Assumed number of training examples for each example of a batch, if the data is not loaded."""
