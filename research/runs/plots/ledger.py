@@ -653,13 +653,14 @@ def write_table(
     rows: Sequence[Row],
     markers: tuple[str, str] = (BEGIN, END),
     paper: Paper | None = None,
-) -> None:
-    """Replaces the text between two comments of a README. Does nothing if it lacks them."""
+) -> bool:
+    """Replaces the text between two comments of a README. Returns False if it lacks them."""
     text = readme.read_text(encoding="utf-8") if readme.exists() else ""
     before, begin, rest = text.partition(markers[0])
     _, end, after = rest.partition(markers[1])
     if begin and end:
         _replace(readme, f"{before}{begin}\n{markdown(rows, paper)}\n{end}{after}")
+    return bool(begin and end)
 
 
 def _replace(path: Path, text: str) -> None:

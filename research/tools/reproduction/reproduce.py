@@ -160,8 +160,10 @@ def reproduce(
             print(f"{folder / 'README.md'} says what differs from the paper's setting.")
         _draw(reproduction, results, None if keeps_figure else output / form.figure)
     write_rows(output / form.results, rows)
-    write_table(output / "README.md", rows, form.markers, paper)
-    print(f"written: {output / form.results}" + f", {output / form.figure}" * (not keeps_figure))
+    written = [form.results] if keeps_figure else [form.results, form.figure]
+    if write_table(output / "README.md", rows, form.markers, paper):
+        written.append("README.md")
+    print("written:", ", ".join(str(output / file) for file in written))
     return rows
 
 

@@ -264,6 +264,8 @@ def test_the_full_form_writes_rows_figure_and_table(
     assert re.search(r"bytes saved +2 times +2 +agrees", printed)
     assert "1 of 1 numbers agree with the paper's." in printed
     assert "says what differs" not in printed
+    written = (str(tiny / name) for name in ("results.json", "figure.svg", "README.md"))
+    assert printed.endswith(f"written: {', '.join(written)}\n")
 
     accuracy, saved = read_rows(tiny / "results.json")
     assert saved.ours == 2 and saved.paper == 2 and saved.seeds == []
