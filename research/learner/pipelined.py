@@ -56,7 +56,7 @@ from research.models.wrapping.pipeline_stages import (
     staged_path,
     user_class,
 )
-from research.parallel.fsdp import gather_again_in_backward, gather_module, without_complex
+from research.parallel.fsdp import gather_again_in_backward, gather_module
 from research.parallel.layout import path_text
 from research.parallel.mesh import platform
 from research.parallel.pipelines import interleaved, one_forward_one_backward, pipeline
@@ -306,8 +306,7 @@ class CutParts(StageParts):
             own, x = gather_module(own, x)
             return pipeline.as_activations(function(x, own, first, row[1])), None
 
-        dots = without_complex(REMAT_POLICIES["dots"])
-        remat = program.remat or ({} if platform() == "cpu" else {"policy": dots})
+        remat = program.remat or ({} if platform() == "cpu" else {"policy": REMAT_POLICIES["dots"]})
         if remat:
             layer = jax.checkpoint(layer, prevent_cse=False, **remat)
         else:

@@ -25,6 +25,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from research.base import Tree
 from research.errors import UserError
+from research.hosts.system import jax_internals
 from research.parallel.layout import Axes, axes_of_dimension, constrain, is_split, path_text
 
 DATA_MOVEMENT = {
@@ -122,18 +123,31 @@ def gather_again_in_backward(function: Any) -> Any:
     if not gathers and jax.sharding.get_abstract_mesh().shape.get("stage", 1) == 1:
         return function
 
-    return jax.checkpoint(function, policy=without_complex(_is_saved), prevent_cse=False)
+    return jax.checkpoint(function, policy=LayerPolicy(_is_saved), prevent_cse=False)
 
 
-def without_complex(policy: Any) -> Any:
-    """Returns a policy of `jax.checkpoint` that saves no complex array, which JAX fails to do."""
+class LayerPolicy:
+    """A policy of `jax.checkpoint` for a layer that has not asked for one.
 
-    def is_saved(primitive: Any, *inputs: Any, **parameters: Any) -> Any:
+    It saves what all `policies` save, and no more than a checkpoint inside the layer allows.
+    It saves no complex array, which JAX fails to do.
+    """
+
+    def __init__(self, *policies: Any):
+        jax_internals.nest_checkpoint_policies()
+        self._policies = policies
+
+    def __call__(self, primitive: Any, *inputs: Any, **parameters: Any) -> Any:
+        """Returns the last policy's answer, which may be to offload, unless another one refuses."""
         kinds = (getattr(getattr(each, "dtype", None), "kind", None) for each in inputs)
-        is_real = "c" not in kinds and primitive.name not in ("complex", "fft")
-        return is_real and policy(primitive, *inputs, **parameters)
+        answer = "c" not in kinds and primitive.name not in ("complex", "fft")
+        for policy in self._policies:
+            answer = answer and policy(primitive, *inputs, **parameters)
+        return answer
 
-    return is_saved
+    def within(self, inner: Any) -> "LayerPolicy":
+        """Returns the policy inside a checkpoint with the policy `inner`."""
+        return LayerPolicy(*self._policies, inner or jax.checkpoint_policies.nothing_saveable)
 
 
 def _is_saved(primitive: Any, *_: Any, **parameters: Any) -> bool:

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.models import Specification, TransformerConfig
 from research.models.decoder.attention import Attention
+from research.models.kernels import blockwise_attention
 from research.parallel import sharded_attention as ring
 from research.parallel.mesh import MeshConfig
 
@@ -248,15 +249,20 @@ def test_memory_decreases_with_the_number_of_devices() -> None:
     assert temporaries("ring", 4096, 4) == pytest.approx(ring_8, rel=0.1)
 
 
-@pytest.mark.parametrize("remat", ["none", "full"])
-def test_no_array_of_a_loop_over_layers_grows_with_the_square_of_the_length(remat: Any) -> None:
+@pytest.mark.parametrize(
+    ("method", "remat"), [("ring", "none"), ("ring", "full"), ("gather", "none")]
+)
+def test_no_array_of_a_loop_over_layers_grows_with_the_square_of_the_length(
+    method: Any, remat: Any
+) -> None:
     """JAX computes what is equal in all layers before their loop, such as masks."""
     length, parts = 2**16, 8
-    config = TransformerConfig(2, 2, 1, context_parallelism="ring", remat=remat)
+    config = TransformerConfig(2, 2, 1, context_parallelism=method, remat=remat)
     model = nnx.eval_shape(lambda: config.build(Specification((length,), outputs=2), nnx.Rngs(0)))
     graph, state = nnx.split(model)
     gradient = jax.grad(lambda state, tokens: nnx.merge(graph, state)(tokens).sum())
     with jax.set_mesh(MeshConfig(data=1, context=parts).build(jax.devices())):
         text = jax.jit(gradient).lower(state, np.zeros((1, length), int)).as_text()
     shapes = {*re.findall(r"tensor<([\dx]+)x[a-z]", text)}
-    assert max(math.prod(map(int, shape.split("x"))) for shape in shapes) <= ring.BLOCK * length
+    rows = ring.BLOCK if method == "ring" else parts * blockwise_attention.BLOCK  # on all devices
+    assert max(math.prod(map(int, shape.split("x"))) for shape in shapes) <= rows * length

@@ -142,3 +142,23 @@ def lower_pooling_gradient(context: Any, *operands: Any, **settings: Any) -> Any
 
     function = functools.partial(compute, expand_padding=True)
     return mlir.lower_fun(function, multiple_results=False)(context, *operands, **settings)
+
+
+@functools.cache
+def nest_checkpoint_policies() -> None:
+    """Patches nested checkpoints: if the outer policy has a method `within`, then
+    `within(inner policy)` decides in the inner checkpoint. Other policies stay as they are.
+
+    JAX ignores the inner policy, and does not tell the outer one where an operation is.
+    """
+    from jax._src.ad_checkpoint import remat_p
+    from jax._src.interpreters.partial_eval import partial_eval_jaxpr_custom_rules as rules
+
+    original = rules[remat_p]
+
+    def rule(policy: Any, unknown: Any, present: Any, equation: Any) -> Any:
+        if hasattr(policy, "within"):
+            policy = policy.within(equation.params["policy"])
+        return original(policy, unknown, present, equation)
+
+    rules[remat_p] = rule

@@ -25,6 +25,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
+from jax.ad_checkpoint import checkpoint_name
 
 from research.base.configuration import multiples_near
 from research.errors import UserError
@@ -32,6 +33,7 @@ from research.hosts.group.log import warn_once
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.blockwise_attention import (
+    ATTENDED,
     LONGEST_WHOLE,
     SMALLEST_BLOCK,
     blockwise_attention,
@@ -412,7 +414,7 @@ class Attention(nnx.Module):
 
         run = partial(attend_locally, masked) if implementation == "cudnn" else masked
         if self.config.remat == "attention":
-            run = jax.checkpoint(run)
+            return checkpoint_name(jax.checkpoint(run)(query, key, value, mask), ATTENDED)
         return run(query, key, value, mask)
 
     def _splash(

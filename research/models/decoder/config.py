@@ -133,7 +133,8 @@ class TransformerSettings:
 
     remat: Remat = "none"
     """Results that the backward pass recomputes to save memory. full: all; dots: all but matmuls;
-    dots_without_batch: all but matmuls with weights; attention: only the attention scores."""
+    dots_without_batch: all but matmuls with weights; attention: only the attention scores. Above
+    1,024 tokens, those are never saved."""
 
     max_logits: PositiveInt = 2**29
     """Number of logits that a device holds at most. With more, the head and the cross-entropy run

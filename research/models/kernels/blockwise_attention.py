@@ -17,6 +17,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.ad_checkpoint import checkpoint_name
 
 from research.models.kernels.custom_kernels import SAVED, stating_work
 from research.parallel.compilation import lacks_bfloat16
@@ -28,6 +29,9 @@ BLOCK = 128
 """Rows of scores that are in memory at once, per head."""
 LONGEST_WHOLE = 1024
 """Longest sequence whose scores are computed at once, and saved for the backward pass."""
+ATTENDED = "attended"
+"""Name of the result of attention under a checkpoint. A policy around the layer that does not save
+it computes the scores a third time."""
 
 Visible = Callable[[jax.Array, Any], jax.Array]
 """`visible(rows, mask_inputs)` says which keys the queries at the positions `rows` attend to,
@@ -94,6 +98,9 @@ def _attend(
     padding = -length % count
     query = jnp.pad(query, ((0, 0), (0, padding), (0, 0), (0, 0)))
     positions = jnp.pad(positions, (0, padding)).reshape(count, -1)
+    # Masks are equal in all layers, so JAX would compute those of all blocks before the loop over
+    # layers, in quadratic memory. This zero depends on the layer. XLA removes it, unlike a barrier.
+    positions += jnp.count_nonzero(query[..., :0])
 
     # The loop sums the gradients of keys and values in the type that they have outside of it.
     widened = key.astype(jnp.float32), value.astype(jnp.float32)
@@ -105,7 +112,7 @@ def _attend(
         return xla_attention(queries, keys, values, mask=visible(rows, mask_inputs))
 
     blocks = query.reshape(batch, count, -1, *rest).swapaxes(0, 1)  # [count, batch, rows, ...]
-    attended = jax.lax.map(of_block, (blocks, positions))
+    attended = checkpoint_name(jax.lax.map(of_block, (blocks, positions)), ATTENDED)
     return attended.swapaxes(0, 1).reshape(batch, -1, *rest)[:, :length]
 
 

@@ -22,8 +22,9 @@ import jax
 import jax.numpy as jnp
 
 from research.models.frozen import is_frozen
-from research.models.kernels.blockwise_attention import LONGEST_WHOLE
+from research.models.kernels.blockwise_attention import ATTENDED, LONGEST_WHOLE
 from research.models.kernels.custom_kernels import SAVED
+from research.parallel.fsdp import LayerPolicy
 from research.parallel.layout import num_parts
 from research.parallel.mesh import platform
 
@@ -64,11 +65,11 @@ ADAPTED_MATMUL = "adapted matmul"
 """Name of a layer's output with its adapter. Policies save this sum instead of both matmuls."""
 
 
-def _and_kernels(policy: Policy) -> Policy:
-    """Returns a policy that also saves the results of fused attention and of grouped matmuls, and
-    every `ADAPTED_MATMUL`."""
+def _and_kernels(policy: Policy, *names: str) -> Policy:
+    """Returns a policy that also saves the results of fused attention and of grouped matmuls,
+    every `ADAPTED_MATMUL`, and the arrays with these `names`."""
     policy = jax.checkpoint_policies.save_from_both_policies(
-        policy, jax.checkpoint_policies.save_only_these_names(ADAPTED_MATMUL, SAVED)
+        policy, jax.checkpoint_policies.save_only_these_names(ADAPTED_MATMUL, SAVED, *names)
     )
 
     def is_saved(primitive: Any, *arguments: Any, **parameters: Any) -> bool:
@@ -81,7 +82,7 @@ def _and_kernels(policy: Policy) -> Policy:
 # A policy selects the results that the forward pass saves. The backward pass recomputes the others.
 REMAT_POLICIES: dict[str, Policy] = {
     "full": jax.checkpoint_policies.nothing_saveable,
-    "dots": _and_kernels(jax.checkpoint_policies.dots_saveable),
+    "dots": LayerPolicy(_and_kernels(jax.checkpoint_policies.dots_saveable, ATTENDED)),
     "dots_without_batch": _and_kernels(jax.checkpoint_policies.dots_with_no_batch_dims_saveable),
 }
 
@@ -90,7 +91,7 @@ def compute_again_in_backward(function: Function, length: int = 0) -> Function:
     """Returns `function`. On accelerators, it saves only its arguments for the backward pass.
 
     On a CPU, it does so if the `length` of the sequences is above `LONGEST_WHOLE`.
-    `jax.checkpoint` would not do: the policy of a checkpoint around the layer overrides it.
+    `jax.checkpoint` would not do: the policy of a checkpoint around the layer can override it.
     """
     if platform() == "cpu" and length <= LONGEST_WHOLE:
         return function

@@ -172,10 +172,14 @@ class AdaptedConv(nnx.Conv):
 def _adapted(layer: Any, frozen: Callable[..., jax.Array], inputs: jax.Array) -> jax.Array:
     """Returns the output of an adapted layer, whose own matmul is `frozen`.
 
-    The backward pass keeps only the inputs. It would else keep a converted copy of every frozen
-    matrix. Only the thin matmul x·A is computed again.
+    The backward pass keeps only the inputs and the thin product x·A. It would else keep a converted
+    copy of every frozen matrix.
     """
-    adapted = jax.checkpoint(lambda x: frozen(x) + low_rank_matmul(layer, x), prevent_cse=False)
+    adapted = jax.checkpoint(
+        lambda x: frozen(x) + low_rank_matmul(layer, x),
+        policy=jax.checkpoint_policies.dots_saveable,
+        prevent_cse=False,
+    )
     return checkpoint_name(adapted(inputs), ADAPTED_MATMUL)
 
 

@@ -1,6 +1,6 @@
 """Each private interface of JAX does what we use it for, and only one file uses them.
 
-`test_tpu_hosts.py` tests `tpu_cluster`.
+`test_tpu_hosts.py` tests `tpu_cluster`, and `test_inner_checkpoints.py` `nest_checkpoint_policies`.
 """
 
 import os
