@@ -222,7 +222,7 @@ def inspect(
     in which all updates are finite.
     """
     single = step.single
-    program = parse(text := str(compiled.as_text()))
+    program = parse(str(compiled.as_text()))
     found = collectives(program, step.mesh)
     placed = tuple(_placed(step))
     memory = _memory(compiled, step)
@@ -253,7 +253,7 @@ def inspect(
         model_flops=model_flops,
         time=time,
         utilization=utilization,
-        warnings=(*_warnings(step, placed), *_float32_gathers(found, step), *slow_types(text)),
+        warnings=(*_warnings(step, placed), *_float32_gathers(found, step)),
         lowering_seconds=seconds[0],
         compiling_seconds=seconds[1],
     )

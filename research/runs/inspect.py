@@ -18,7 +18,7 @@ import jax
 from research.cost.flops import matrix_flops
 from research.cost.hardware import hardware_of, peak_flops
 from research.cost.hlo import Program, parse
-from research.cost.inspect_program import Inspection, Load, formula_flops, inspect
+from research.cost.inspect_program import Inspection, Load, formula_flops, inspect, slow_types
 from research.cost.step import Step
 from research.cost.step_time import TRACED, instructions_of, measured_time, scope_of, step_time
 from research.cost.topology import compiling_for
@@ -79,11 +79,12 @@ def _inspect(experiment: Experiment, devices: list[Any]) -> Inspection:
     seconds = (lowering_ended - began, time.perf_counter() - lowering_ended)
     step = Step.of(functions, experiment.model, experiment.data.batch, experiment.pipeline)
     load = Load(training.batches.examples, training.mean_client_steps)
-    with jax.set_mesh(mesh):
-        inspection = inspect(compiled, step, run.data.unit, load, seconds)
+    inspection = inspect(compiled, step, run.data.unit, load, seconds)
+    with jax.set_mesh(mesh):  # nothing may compute here: the devices need not exist
+        warnings = (*inspection.warnings, *slow_types(str(compiled.as_text())))
     if run.experiment.algorithm.schedules(functions.models_per_device):
-        return replace(inspection, warnings=(*inspection.warnings, NOT_MEASURED))
-    return inspection
+        warnings += (NOT_MEASURED,)
+    return replace(inspection, warnings=warnings)
 
 
 def data_for_shapes(experiment: Experiment) -> Dataset:

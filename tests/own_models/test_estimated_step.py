@@ -36,3 +36,14 @@ def test_the_estimate_for_h200_is_within_15_percent_of_our_transformer(unroll):
     assert own.attention == "cudnn"
     assert own.time.matmuls == pytest.approx(ours.time.matmuls)  # the same matmuls
     assert own.time.total <= 1.15 * ours.time.total
+
+
+@pytest.mark.skipif(find_spec("jax_plugins") is None, reason="needs make setup EXTRA=cuda13")
+def test_a_pipeline_with_random_state_is_inspected_without_its_gpus():
+    model = GPTConfig(layers=2, width=16, heads=2, dropout=0.0, dtype="bfloat16")
+    settings = {"optimizer": AdamW(microbatches=2), "mesh": MeshConfig(data=1, stage=2)}
+    found = inspect_experiment(
+        Experiment(model, TextConfig(context=8, batch=4), **settings), "t4:2"
+    )
+    assert found.pipeline.forward_passes == 1
+    assert any("no tensor cores for bfloat16" in warning for warning in found.warnings)
