@@ -232,6 +232,8 @@ def test_the_command_finds_a_step_that_does_not_fit(capsys):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("topology", ["h100:8", "v5e:2x4"])
 def test_the_fallbacks_compile(topology, config):
+    if topology.startswith("v") and find_spec("libtpu") is None:
+        pytest.skip("needs a compiler: make setup EXTRA=compilers")
     options = f"--model.dtype bfloat16 --model.experts 4 --model.separator 10 {PRIVATE}"
     assert main_status(["check", str(config), "--topology", topology, *options.split()]) == 0
 
