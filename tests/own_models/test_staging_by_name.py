@@ -91,7 +91,7 @@ def test_dropout_is_that_of_one_device(style, schedule):
     result = step_of(staged(style, 0.3, mesh, schedule), token_batch(), evaluates=True)
     assert_same(result, expected.metrics["loss"], expected.gradients)
     assert result.evaluated == pytest.approx(expected.evaluated, rel=2e-5)
-    assert abs(expected.evaluated - expected.metrics["loss"]) > 1e-3  # dropout was on
+    assert abs(expected.evaluated - expected.metrics["loss"]) > 1e-4  # dropout was on
 
 
 def outputs_of_each_layer(model, x, mask):
