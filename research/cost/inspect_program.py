@@ -317,9 +317,9 @@ def _warnings(step: Step, placed: tuple[ParameterSharding, ...]) -> Iterator[str
             )
 
 
-def slow_types(program: str) -> Iterator[str]:
-    """Yields a warning if the text of a `program` has a type that its GPUs only emulate."""
-    if lacks_bfloat16() and "bf16[" in program:
+def slow_types(compiled: jax.stages.Compiled) -> Iterator[str]:
+    """Yields a warning if a `compiled` program has a type that its GPUs only emulate."""
+    if lacks_bfloat16() and "bf16[" in str(compiled.as_text()):
         yield "these GPUs have no tensor cores for bfloat16, so matmuls take as long as in float32"
 
 

@@ -81,7 +81,7 @@ def _inspect(experiment: Experiment, devices: list[Any]) -> Inspection:
     load = Load(training.batches.examples, training.mean_client_steps)
     inspection = inspect(compiled, step, run.data.unit, load, seconds)
     with jax.set_mesh(mesh):  # nothing may compute here: the devices need not exist
-        warnings = (*inspection.warnings, *slow_types(str(compiled.as_text())))
+        warnings = (*inspection.warnings, *slow_types(compiled))
     if run.experiment.algorithm.schedules(functions.models_per_device):
         warnings += (NOT_MEASURED,)
     return replace(inspection, warnings=warnings)

@@ -80,7 +80,7 @@ def _problem(run: RunSetup, lower: Callable[[], Any], must_fit: bool) -> str | N
             f"does not compile ({type(error).__name__}{_place(error)}: {reason}): replace this "
             "operation, or the setting that selects it"
         )
-    for warning in slow_types(str(compiled.as_text())):
+    for warning in slow_types(compiled):
         warn_once(warning)
     gpu = hardware_of(run.mesh.devices.flat[0].device_kind)
     if gpu is None or not must_fit:  # the compiler for TPUs checks the memory itself
