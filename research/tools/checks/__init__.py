@@ -29,6 +29,7 @@ from research.tools.checks.training import (
     examples_have_bounded_influence,
     losses_are_equal_on_all_meshes,
     resuming_changes_nothing,
+    stages_change_nothing,
     step_sends_what_it_needs,
 )
 from research.tools.checks.trial import Trial
@@ -48,6 +49,7 @@ CHECKS: dict[str, Check] = {
     "examples are as independent as stated": independence_is_true,
     "one example has a bounded influence": examples_have_bounded_influence,
     "losses are equal on all meshes": losses_are_equal_on_all_meshes,
+    "losses are equal in a pipeline": stages_change_nothing,
     "a step sends no more than it needs": step_sends_what_it_needs,
     "resuming changes no bit": resuming_changes_nothing,
 }

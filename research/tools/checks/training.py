@@ -143,6 +143,22 @@ def losses_are_equal_on_all_meshes(trial: Trial) -> Iterator[str]:
         yield "no mesh was compared, because none divides the batch: use a --data.batch of 32"
 
 
+def stages_change_nothing(trial: Trial) -> Iterator[str]:
+    """Compares a pipeline with one device that has the same microbatches."""
+    if jax.device_count() == 1:
+        return  # the check of all meshes has reported it
+    try:
+        if trial.experiment.optimizer.microbatches == 1:
+            trial = trial.with_microbatches(2)
+        setup = trial.on(MeshConfig(data=1, stage=2))
+        staged = first_steps(setup, trial.steps)  # its state stacks the blocks
+    except UserError as error:
+        log(f"  not compared, because two stages would be refused: {error}")
+        return
+    if problem := compare(staged, trial.steps_alone, metrics=TOLERANCE)[0]:
+        yield f"on 2 stages, {problem}: train {trial.model_name} without --mesh.stage"
+
+
 def first_difference(trial: Trial, setup: RunSetup) -> str | None:
     """Describes the first metric of `setup` that differs from one device, or returns None."""
     alone = trial.steps_alone

@@ -1,6 +1,7 @@
 """Runs the first steps of an experiment with a small batch, on one device or on several."""
 
 import contextlib
+import copy
 import itertools
 from dataclasses import replace
 from functools import cached_property
@@ -70,6 +71,14 @@ class Trial:
         Raises UserError if it does not fit them.
         """
         return self._setup(mesh, jax.devices()[: mesh.named_devices])
+
+    def with_microbatches(self, count: int) -> "Trial":
+        """Returns this trial with another number of microbatches."""
+        other = copy.copy(self)
+        other.experiment = self.experiment.replace({"optimizer.microbatches": count})
+        for cached in ("alone", "steps_alone"):
+            vars(other).pop(cached, None)
+        return other
 
     @cached_property
     def alone(self) -> RunSetup:

@@ -273,6 +273,26 @@ def test_a_comparison_of_no_mesh_is_a_problem(experiment, monkeypatch, capfd):
     assert "compared with one device: data 4\n" in capfd.readouterr().out
 
 
+class Repeated(Layers):
+    def __init__(self, specification, rngs):
+        super().__init__(specification, rngs)
+        self.blocks = nnx.Sequential(*(nnx.Linear(16, 16, rngs=rngs) for _ in range(2)))
+
+    def change(self, x, deterministic):
+        return self.blocks(x)
+
+
+def test_a_pipeline_is_compared_if_the_model_has_blocks(experiment, monkeypatch, capfd):
+    check = CHECKS["losses are equal in a pipeline"]
+    assert not list(check(Trial(experiment)))
+    assert "needs repeated blocks" in capfd.readouterr().out
+    trial = Trial(replace(experiment, model=LayersConfig(Repeated)))
+    assert not list(check(trial)) and "not compared" not in capfd.readouterr().out
+    monkeypatch.setattr(jax.lax, "ppermute", lambda x, *_, **__: x)  # no message arrives
+    [problem] = check(trial)
+    assert problem.startswith("on 2 stages, the loss of step 1 is")
+
+
 OWN = Path(__file__).parents[2] / "own_models"
 SOUND: dict[str, Any] = {
     "diloco": {"algorithm": DiLoCo(period=2, replicas=4)},
