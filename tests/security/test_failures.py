@@ -131,6 +131,15 @@ def test_a_write_that_fails_on_one_process_ends_all_with_one_sentence(tmp_path: 
     assert f"continue with `research resume {folder}`" in second
 
 
+@pytest.mark.distributed
+def test_a_killed_process_leaves_the_command_to_resume_and_no_traceback(tmp_path, capfd):
+    folder, config = tmp_path / "a run", tmp_path / "config.py"
+    config.write_text(FAULTY_DISK.format(folder=str(folder), fault="os.kill(os.getpid(), 9)"))
+    assert launch(2, ["train", str(config), "--cpu-devices", "1"]) == 1
+    last = errors(capfd.readouterr().err)[-1]
+    assert "process 1 of 2" in last and last.endswith(f"`research resume '{folder}'`")
+
+
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
     """A disk of 3 MB, which is mounted at two places."""

@@ -10,6 +10,7 @@ the first process that fails or hangs with the reason, and stops the others. It 
 import itertools
 import os
 import re
+import shlex
 import signal
 import sys
 import time
@@ -235,10 +236,15 @@ class _Run:
         rank = self._watchdog.find_hang(time.monotonic(), self._write_stacks)
         if rank is None:
             return None
-        folder = next((c.reports["folder"] for c in self.children if "folder" in c.reports), "")
-        text = self._watchdog.describe_hang(rank, f"{folder}/stacks")
-        address = next(filter(None, (c.reports.get("address") for c in self.children)), None)
-        return f"{text}; continue with `research resume {address or folder}`"
+        text = self._watchdog.describe_hang(rank, f"{self._reported('folder')}/stacks")
+        return text + self._how_to_resume()
+
+    def _reported(self, key: str) -> str:
+        return next(filter(None, (child.reports.get(key) for child in self.children)), "")
+
+    def _how_to_resume(self) -> str:
+        place = self._reported("address") or self._reported("folder")
+        return f"; continue with `research resume {shlex.quote(place)}`" if place else ""
 
     def _write_stacks(self) -> None:
         self._watchdog.stopped += self._stopped()
@@ -311,12 +317,13 @@ class _Run:
             return  # the processes have agreed on a sentence, and process 0 has printed it
         if failed.index != 0 and status != 2:
             for line in failed.tail():
-                _print_error(f"[{failed.index}] {line}")
+                if not line.startswith("[Gloo] Rank"):  # it announces every connection
+                    _print_error(f"[{failed.index}] {line}")
         name = f"process {failed.index} of {len(self.children)} (pid {failed.pid})"
         if status < 0:
             _print_error(
                 f"error: {name} was killed by {signal.Signals(-status).name}; the others were "
-                "stopped"
+                f"stopped{self._how_to_resume()}"
             )
             return
         reason = "its error is above" if failed.index == 0 else last_error(failed.tail())
