@@ -219,7 +219,7 @@ def parameter_shardings(
         stacked = len(shape) - len(names)  # [layers, ...], or [rounds, layers per round, ...]
         if metadata.get("stated") or metadata.get("must_divide"):
             _check_division(path, names, shape[stacked:], mesh)
-        if split_unnamed and is_open:
+        if split_unnamed and is_open and not _is_depthwise(path, shape[stacked:]):
             names = _with_fsdp(names, shape[stacked:], mesh)
         leading: list[Name] = [None] * stacked
         axis = max(stacked - metadata.get("stacked", 1), 0)
@@ -260,6 +260,12 @@ def path_text(path: Sequence[Any]) -> str:
 
 def _mesh_axes(names: Axes) -> set[str]:
     return {axis for name in names for axis in rule_of(name).mesh_axes}
+
+
+def _is_depthwise(path: Sequence[Any], shape: Sequence[int]) -> bool:
+    """Returns whether this is the kernel of a convolution with one input channel for each output.
+    It is small. If `fsdp` split it, XLA would gather the batch rather than the kernel."""
+    return path[-1] == "kernel" and len(shape) > 2 and shape[-2] == 1 and max(shape[:-1]) < 32
 
 
 def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh) -> Axes:
@@ -463,24 +469,39 @@ def _axes_of_a_member(mesh: Mesh, batch: int, microbatches: int) -> tuple[tuple[
     return (tuple(axes),) if axes else ()
 
 
-def describe_sharding(parameters: Any) -> str | None:
-    """Returns the share of the weights that each mesh axis splits, and the largest parameter that
-    it leaves whole. Returns None if no axis splits a parameter.
+class AxisShare(NamedTuple):
+    """The parameters that a mesh axis splits."""
 
-    `parameters` is a nested dict of arrays, which may be abstract, with shardings.
+    arrays: int
+    share: float  # of all weights
+    largest_unsplit: str  # a path, or empty
+
+
+def shares_of_axes(*trees: Any) -> dict[str, AxisShare]:
+    """Returns the share of each mesh axis that splits an array of the `trees`.
+
+    They are nested dicts of arrays, which may be abstract, with shardings.
     """
-    leaves = {path_text(path): leaf for path, leaf in jax.tree.leaves_with_path(parameters)}
+    leaves = {path_text(path[1:]): leaf for path, leaf in jax.tree.leaves_with_path(trees)}
     sizes = {name: math.prod(leaf.shape) for name, leaf in leaves.items()}
     split: dict[str, set[str]] = {}
     for name, leaf in leaves.items():
         for axis in axes_of_spec(getattr(getattr(leaf, "sharding", None), "spec", jax.P())):
             split.setdefault(axis, set()).add(name)
-    parts = []
-    for axis, names in split.items():
-        share = sum(sizes[name] for name in names) / max(sum(sizes.values()), 1)
-        text = f"{axis} splits {len(names)} of {len(leaves)} parameters ({share:.0%} of the weights"
-        whole = max(
-            (name for name in leaves if name not in names), key=sizes.__getitem__, default=""
+    return {
+        axis: AxisShare(
+            len(names),
+            sum(sizes[name] for name in names) / max(sum(sizes.values()), 1),
+            max((name for name in leaves if name not in names), key=sizes.__getitem__, default=""),
         )
-        parts.append(f"{text}; the largest other is {whole})" if whole else f"{text})")
+        for axis, names in split.items()
+    }
+
+
+def describe_sharding(parameters: Any) -> str | None:
+    """Returns the `shares_of_axes` in a line, or None if no axis splits a parameter."""
+    parts, total = [], len(jax.tree.leaves(parameters))
+    for axis, (count, share, whole) in shares_of_axes(parameters).items():
+        text = f"{axis} splits {count} of {total} parameters ({share:.0%} of the weights"
+        parts.append(f"{text}; the largest unsplit is {whole})" if whole else f"{text})")
     return ", ".join(parts) or None

@@ -14,6 +14,7 @@ from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.parallel.derived_rules import as_rules, split_dimensions
 from research.runs.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
+from research.runs.preparation.summary import print_inferred
 from tests.own_models import gpt, parallel_gpt
 from tests.own_models.axes import VOCABULARY, Built, experiment_of, specs
 
@@ -92,6 +93,15 @@ def test_annotations_and_rules_stay_as_they_are():
     rules = research.ShardingConfig({"up.kernel": ("tensor", None)})
     setup = setup_of(gpt.GPTConfig(layers=1), {"tensor": 2}, sharding=rules)
     assert split(setup) == {"blocks.0.up": -2}
+
+
+def test_rules_that_leave_most_weights_whole_are_warned_of(capfd):
+    print_inferred(setup_of(gpt.GPTConfig(layers=1), {"tensor": 2}))
+    assert "splits only" not in "".join(capfd.readouterr())
+    rules = research.ShardingConfig({"up.bias": ("tensor",)})  # 128 of about 14,000 weights
+    print_inferred(setup_of(gpt.GPTConfig(layers=1), {"tensor": 2}, sharding=rules))
+    printed = "".join(capfd.readouterr())
+    assert "splits only 1%" in printed and "first for blocks.0.down.kernel" in printed
 
 
 def test_a_rule_takes_no_other_parameter_with_the_same_ending():

@@ -20,6 +20,7 @@ from tests.own_models.axes import (
     assert_same,
     experiment_of,
     learner_of,
+    specs,
     step_of,
     token_batch,
     trace,
@@ -205,3 +206,15 @@ def test_a_block_on_stages_may_compute_a_table_while_it_is_traced():
     plain = learner_of(network(lambda _, x: x / np.arange(1, 17, 2) / 3), blocks="layers")
     expected = step_of(plain, token_batch())
     assert_same(step_of(learner, token_batch()), expected.metrics["loss"], expected.gradients)
+
+
+def test_fsdp_leaves_the_kernel_of_a_depthwise_convolution_whole():
+    def layers(rngs):
+        depthwise = nnx.Conv(16, 16, 3, feature_group_count=16, rngs=rngs)
+        return nnx.Sequential(nnx.Embed(VOCABULARY, 16, rngs=rngs), depthwise, head(rngs))
+
+    def head(rngs):
+        return nnx.Conv(16, VOCABULARY, 1, rngs=rngs)
+
+    found = specs(learner_of(Built(layers), {"data": 2, "fsdp": 2}))
+    assert "fsdp" not in found["layers.1.kernel"] and "fsdp" in found["layers.2.kernel"]

@@ -18,11 +18,11 @@ from research.data.schema_report import short_form
 from research.data.source import size_of
 from research.data.texts.chat import ChatConfig
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import log, warn, warn_once
 from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
-from research.parallel.layout import describe_sharding
+from research.parallel.layout import describe_sharding, shares_of_axes
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee
@@ -105,6 +105,19 @@ def print_inferred(run_setup: RunSetup) -> None:
         is_chat = isinstance(run_setup.experiment.data, ChatConfig)
         lines["loss"] = "counts only the assistant's answers" if is_chat else ""
     print_summary(**{name: fact for name, fact in lines.items() if fact})
+    _warn_of_few_rules(run_setup)
+
+
+def _warn_of_few_rules(run_setup: RunSetup) -> None:
+    learner = run_setup.training.functions.single
+    split = shares_of_axes(learner.shards, learner.frozen.abstract).get("tensor")
+    if run_setup.experiment.sharding.rules and split and split.share < 0.25:
+        is_derived = "--sharding.rules" in run_setup.derived
+        other = "use --mesh.fsdp" if is_derived else "state no rule, so that all are derived"
+        warn_once(
+            f"--mesh.tensor splits only {split.share:.0%} of the weights, and repeats the work of "
+            f"the others: add --sharding.rules, first for {split.largest_unsplit}, or {other}"
+        )
 
 
 def describe_zero(run_setup: RunSetup) -> str:
@@ -113,8 +126,9 @@ def describe_zero(run_setup: RunSetup) -> str:
     if (stage := experiment.sharding.zero or 3) == 3:
         return ""
     if learner.zero == 3:
-        return f"stage {stage} shards nothing, because --mesh.fsdp is 1"
-    parts = [f"stage {stage} gathers the parameters once in a step"]
+        return f"ZeRO-{stage} shards nothing, because --mesh.fsdp is 1"
+    when = "after each update" if stage == 1 else "at the start of each step"
+    parts = [f"ZeRO-{stage} shards the optimizer's state, and gathers the parameters {when}"]
     if learner.accumulates_by_device:
         parts.append("each device adds up whole gradients, and sends them once")
     elif learner.microbatches > 1:
