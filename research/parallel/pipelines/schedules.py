@@ -186,7 +186,7 @@ class PipelineConfig:
     schedule: Literal["gpipe", "interleaved", "1f1b", "zb-h1", "zb-v"] | Order = "1f1b"
     """Order of the passes. gpipe: all forward, then all backward. 1f1b: alternates them, with the
     least memory. interleaved: several rounds, with less idle time. zb-h1 and zb-v: the gradients of
-    the weights fill the idle time. In Python, it can also be a function of your own."""
+    the weights fill the idle time. FILE.py:NAME selects a function of your own."""
 
     rounds: PositiveInt = 2
     """Number of times that a microbatch passes through all stages (interleaved only)."""
@@ -194,7 +194,7 @@ class PipelineConfig:
     blocks: str | None = None
     """Path of the repeated blocks in a model of your own, such as `encoder.layers`: a list, an
     `nnx.Sequential`, a `Blocks`, the stacked module of a scan, or `Block` for Linen's `Block_0`,
-    `Block_1` and so on. `layers[1:]` names a part of a list (None: the model's only `Blocks`)."""
+    `Block_1` and so on. `layers[1:]` names a part of a list (None: the only candidate)."""
 
     recompute: bool = False
     """Save only the input of a stage, and run its layers forward again before the backward pass.

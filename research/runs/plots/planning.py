@@ -32,10 +32,11 @@ def report(planning: Planning, top: int) -> RenderableType:
     parts += [Text(f"assumed: {sentence}") for sentence in planning.assumptions]
     parts += [Text(f"warning: {sentence}", style="yellow") for sentence in planning.warnings]
     if planning.left_out is not None:
-        parts.append(Text(f"\ncandidates left out: {len(planning.left_out)}"))
+        if planning.left_out:
+            parts.append(Text(f"\ncandidates left out: {len(planning.left_out)}"))
         parts += [Text(f"{options}\n    {why}") for options, why in planning.left_out.items()]
     elif planning.configured is None:
-        parts.append(Text("the mesh of the config does not divide these devices, batch or model"))
+        parts.append(Text("the config's own mesh has no row, because it is for other sizes"))
     elif planning.is_compiled:
         parts.append(Text("these figures are from compiled programs, except those of the config"))
     if planning.schedules:
@@ -92,7 +93,7 @@ def _cells(plan: Plan) -> tuple[str, ...]:
         time_text(plan.lower_bound),
         f"{plan.tokens_per_second:,.0f}",
         "-" if plan.utilization is None else f"{100 * plan.utilization:.0f} %",
-        plan.time.limit.replace("products", "matmuls"),
+        plan.time.limit.replace("products", "matmuls").replace("memory", "memory traffic"),
     )
 
 
@@ -115,9 +116,11 @@ def _length(planning: Planning) -> Text:
     length = planning.length
     shares = ", ".join(f"{name} {100 * share:.1f} %" for name, share in planning.goodput.items())
     tokens = f"{_count(length.tokens)} {planning.unit}"
-    duration = f"{length.days:,.1f} days" if length.days >= 1 else f"{24 * length.days:.2g} hours"
+    hours = 24 * length.days
+    duration = f"{length.days:,.1f} days" if length.days >= 1 else f"{hours:.2g} hours"
+    duration = duration if hours >= 0.1 else time_text(3600 * hours)
+    cost = f", {length.device_hours:,.0f} hours of device time" if length.device_hours >= 1 else ""
     return Text(
         f"\ngoodput with failures: {shares}\n"
-        f"length of the run: {tokens} in {length.steps:,} steps take {duration}, "
-        f"{length.device_hours:,.0f} hours of device time"
+        f"length of the run: {tokens} in {length.steps:,} steps take {duration}{cost}"
     )

@@ -38,6 +38,11 @@ def test_the_report_names_the_fastest_options(capsys: pytest.CaptureFixture[str]
     assert "15,000 B tokens" in report
 
 
+def test_a_short_run_takes_seconds(capsys):
+    assert main([*LLAMA, "--devices", "256", "--budget", "5M"]) == 0
+    assert capsys.readouterr().out.rstrip().endswith(" s")
+
+
 def test_the_options_replace_the_mesh_of_the_config(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", "mixtral_8x7b", "--hardware", "h100", "--json"]) == 0
     best = json.loads(capsys.readouterr().out)["plans"][0]
