@@ -638,12 +638,6 @@ PrivacyNeeds = Literal["none", "units", "units of clients", "clients", "votes"]
 clients, whole clients, or the records behind the votes of PATE."""
 
 
-MIXED_EXAMPLES = (
-    "BatchNorm mixes the examples of a batch, so that clipping does not bound the effect of a "
-    "single example: use --model.normalization group"
-)
-
-
 @dataclass(frozen=True)
 class Algorithm:
     """Base of all algorithms. The fields of a subclass are its settings."""

@@ -65,6 +65,11 @@ class ResNetConfig:
     augmentation: Augmentation = field(default="none", kw_only=True)
     """Random changes of training images. crop_and_flip: shifts by up to 4 pixels, and mirrors."""
 
+    @property
+    def has_batch_statistics(self) -> bool:
+        """Whether the model mixes the examples of a batch in training."""
+        return self.normalization == "batch"
+
     def build(self, specification: Specification, rngs: nnx.Rngs) -> "ResNet":
         """Returns the model, with parameters initialized from `rngs`.
 

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from research.algorithms.algorithm import MIXED_EXAMPLES
+from research.algorithms.private.engine.base import MIXED_EXAMPLES
 from research.base.paths import with_absolute_paths
 from research.data import DataConfig, SoftLabels, load_data
 from research.data.arrays import refuse_stream
@@ -28,7 +28,6 @@ from research.hosts.group.processes import barrier, count, gather_from_processes
 from research.hosts.launcher.supervision import report_phase
 from research.hosts.system.network import host_name
 from research.losses import CrossEntropy
-from research.models import ResNetConfig
 from research.parallel.mesh import AXES
 from research.privacy.keys import RunSecret
 from research.runs.preparation.distillation import label_data
@@ -101,7 +100,7 @@ def _check_pairs(experiment: Experiment) -> None:
     labels = experiment.distillation  # a student of PATE trains on the validation examples
     if isinstance(labels, SoftLabels) or (labels is None and not algorithm.allows_streams):
         refuse_stream(experiment.data)
-    has_statistics = type(model) is ResNetConfig and model.normalization == "batch"
+    has_statistics = getattr(model, "has_batch_statistics", False)
     if has_statistics and algorithm.privacy_needs() in ("units", "units of clients"):
         raise UserError(MIXED_EXAMPLES)
 

@@ -32,7 +32,7 @@ import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.algorithm import MIXED_EXAMPLES, Functions, Setup, Training
+from research.algorithms.algorithm import Functions, Setup, Training
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
 from research.algorithms.private.engine.clipping import (
     ClipMicrobatch,
@@ -305,6 +305,12 @@ class PrivateFunctions(Functions):
 
         jax.eval_shape(examine, single.frozen.abstract)
         return reasons[0]
+
+
+MIXED_EXAMPLES = (
+    "BatchNorm mixes the examples of a batch, so that clipping does not bound the effect of a "
+    "single example: use --model.normalization group"
+)
 
 
 def check_separable(single: Learner) -> None:
