@@ -1,5 +1,6 @@
 """`research inspect` reports memory, messages and schedule of a step, as tables and as JSON."""
 
+import itertools
 import json
 import os
 import subprocess
@@ -7,6 +8,7 @@ import sys
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -70,11 +72,12 @@ def test_a_step_is_described_in_json(config: Path, research: Any) -> None:
     assert 0.5 < content["flops"] / content["model_flops"] < 1.5
 
 
-def test_the_compilation_for_the_check_of_a_pipeline_is_timed(config: Path, research: Any) -> None:
-    words = ["--mesh.stage", 2, "--mesh.tensor", 2, "--data.batch", 8, "--json"]
-    content = json.loads(research("inspect", config, *words, "--optimizer.microbatches", 2).stdout)
-    # Even loading this program from the cache takes longer. Returning a compiled one does not.
-    assert content["compiling_seconds"] > 0.005
+def test_the_compilation_for_the_check_of_a_pipeline_is_timed(config, monkeypatch):
+    clock = SimpleNamespace(perf_counter=itertools.count(step=10**6).__next__)
+    monkeypatch.setattr("research.learner.placed_model.time", clock)
+    settings = {"mesh.stage": 2, "mesh.tensor": 2, "data.batch": 8, "optimizer.microbatches": 2}
+    inspection = inspect_experiment(Experiment.load(config).replace(settings))
+    assert inspection.compiling_seconds // 10**6 == 1
 
 
 def test_a_pipeline_is_drawn_with_its_ticks_and_bubble(config: Path, research: Any) -> None:
