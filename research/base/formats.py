@@ -126,6 +126,12 @@ def has_seeded_data(config: Mapping[str, Any], number: int) -> bool:
     return number < 6 and bool(algorithm.get("canaries") or algorithm.get("attack"))
 
 
+def needs_number(number: int) -> bool:
+    """Returns whether opening a run depends on its format, so that its config must stay as it is
+    until its state is restored."""
+    return number < 6
+
+
 def _classes_to_outputs(data: Json) -> Json:
     if "outputs" not in data and "classes" in data:
         data["outputs"] = data.pop("classes")
@@ -138,8 +144,10 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-# Formats 4 and 5 only add settings and files.
-RUN = Format("run folders", (_config_of_format_2, _unchanged, _unchanged, _config_of_format_5))
+# Formats 4, 5 and 7 only add settings and files.
+RUN = Format(
+    "run folders", (_config_of_format_2, _unchanged, _unchanged, _config_of_format_5, _unchanged)
+)
 """`format.json` has the number of all files without their own. Migrations get `config.json`."""
 DATA = Format("descriptions of data", (_classes_to_outputs,))
 TOKENIZER = Format("tokenizers", (_bpe_to_subword,))

@@ -165,7 +165,7 @@ class Opening:
         if parent is not None:
             self.saved = adopt(setup, folder, saved)
             # A branch that is killed from now on must not resume with the settings of its parent.
-            if is_first() and folder.format == formats.RUN.number:
+            if is_first() and not formats.needs_number(folder.format):
                 self._record_changes(experiment, Origin.read(folder.path).step or 0)
             barrier("run folder")
         return setup
