@@ -105,7 +105,7 @@ FIGURES = {
     "axes_mlp_tensor": of_axis("DTensor", "tensor"),
     "axes_mlp_stage": of_axis("ZBVZeroBubble", "1f1b", "zb-h1"),
     "axes_gpt_stage": of_axis("InterleavedZeroBubble", "zb-h1"),
-    "nanogpt_cpu_1_threads": [beside("eager"), beside("eager, memory kept")],
+    "nanogpt_cpu_1_threads": [beside("eager")],
     "nanogpt_cpu_2_threads": [
         *map(beside, ("eager", "compiled", "compiled, memory kept, fused AdamW")),
         "the Xeon's step takes {reigen, bfloat16 products/seconds/median:ms} ms",
@@ -124,11 +124,6 @@ FIGURES = {
         ),
         "Flax without Reigen takes {Flax, JAX 0.12/seconds/median:ms} ms",
     ],
-    "startup": [
-        "comes {seconds_to/cold/first step/median:.0f} s after the start",
-        "or after {seconds_to/warm/first step/median:.1f} s with compiled programs",
-    ],
-    "checkpointing": ["Each checkpoint blocks the loop for {seconds_in_save/median:ms} ms"],
     "rule_overhead_2_threads": [
         "The exchange `int8` adds {int8, two shots/ratio_to_step/cpu/median:%}",
         "`power-sgd` of rank 4 adds {PowerSGD, rank 4/ratio_to_step/cpu/median:%}",

@@ -25,7 +25,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from harness import results
-from harness.loops import NoCheckpoints
 
 from research.base.run_config import RunConfig
 from research.hosts.group.stopping import StopRequest
@@ -36,6 +35,19 @@ from research.runs.storage.folder import RunFolder
 from research.runs.storage.snapshot_files import memory_folder
 
 GOAL, STEP_SECONDS, ARRAYS = 0.02, 0.02, 50
+
+
+class NoCheckpoints:
+    """Replaces `Checkpoints` and saves nothing: the loop would save the last step."""
+
+    def save(self, step: int, state: Any) -> None:
+        """Does nothing."""
+
+    def wait(self) -> None:
+        """Does nothing."""
+
+    def latest(self) -> None:
+        """Returns None."""
 
 
 def main() -> None:
