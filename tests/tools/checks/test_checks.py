@@ -273,6 +273,11 @@ def test_a_comparison_of_no_mesh_is_a_problem(experiment, monkeypatch, capfd):
     assert "compared with one device: data 4\n" in capfd.readouterr().out
 
 
+def test_the_local_steps_of_clients_are_not_taken_for_needless_messages(experiment):
+    trial = Trial(replace(experiment, **SOUND["fedavg"]))
+    assert not list(CHECKS["a step sends no more than it needs"](trial))
+
+
 class Repeated(Layers):
     def __init__(self, specification, rngs):
         super().__init__(specification, rngs)
