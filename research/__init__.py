@@ -87,7 +87,7 @@ if TYPE_CHECKING:
     )
     from research.hosts.group.processes import join_processes
     from research.hosts.system.cpu import create_virtual_devices
-    from research.models.wrapping.any_module import with_modes
+    from research.models.wrapping.modes import with_modes
     from research.runs.preparation.prepare import prepare
     from research.runs.results.compare_runs import compare_runs
     from research.runs.results.evaluate import evaluate
@@ -210,7 +210,7 @@ _MODULES = {
     "resume": "research.runs.train",
     "sweep": "research.runs.sweep",
     "train": "research.runs.train",
-    "with_modes": "research.models.wrapping.any_module",
+    "with_modes": "research.models.wrapping.modes",
 }
 """Modules of the names that are not in `research.experiment`."""
 

@@ -16,7 +16,7 @@ from research.learner.traits import Traits, is_dropout, traits_of
 from research.losses import CrossEntropy, FunctionLoss
 from research.losses.objective import ROWS, function_name
 from research.models.model import inputs_of
-from research.models.wrapping import any_module
+from research.models.wrapping import any_module, modes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.effects import layers_of
 from research.models.wrapping.pipeline_stages import staged_layers
@@ -33,9 +33,7 @@ def findings(learner: Learner) -> dict[str, str]:
     lines = {}
     if not learner.structure.is_model:  # a built-in model passes the mode to its layers
         lines["call"] = _switched(learner) if learner.has_own_objective else _call(learner)
-        lines["eval mode"] = listed(
-            any_module.layers_that_never_train(learner.shapes), LISTED, "layers"
-        )
+        lines["eval mode"] = listed(modes.layers_that_never_train(learner.shapes), LISTED, "layers")
     lines |= {
         "frozen": _parameters(learner, learner.fixed),
         "precision": _precision(learner),
@@ -63,7 +61,7 @@ def check_module(learner: Learner) -> None:
         warn_once(sentence)
     if writes := learner.traits.writes:
         raise UserError(
-            f"a call of {any_module.name_of(learner.shapes)} assigns to {writes[0]}, but only the "
+            f"a call of {modes.name_of(learner.shapes)} assigns to {writes[0]}, but only the "
             "optimizer and `after_step` change an nnx.Param: move this assignment to `after_step`, "
             "or make it an nnx.Variable"
         )
@@ -119,9 +117,9 @@ def check_flags(learner: Learner) -> None:
         first, second = (_traits_with(learner, name, value) for value in (default, not default))
         if first and second and (first.draws, first.changes) != (second.draws, second.changes):
             raise UserError(
-                f"the flag `{name}` of {any_module.name_of(learner.shapes)}.__call__ switches "
+                f"the flag `{name}` of {modes.name_of(learner.shapes)}.__call__ switches "
                 "random numbers or statistics, and its meaning is not known: "
-                f"{any_module.how_to_state(name)}"
+                f"{modes.how_to_state(name)}"
             )
 
 
@@ -129,16 +127,16 @@ def doubts_about_modes(learner: Learner) -> Iterator[str]:
     """Yields a sentence if evaluation is random, or training leaves out dropout or statistics."""
     module, has_objective = learner.shapes, learner.has_own_objective
     # An objective gets no stated arguments, so they confirm nothing.
-    is_unused = has_objective and any_module.stated_modes(module) != any_module.Modes()
-    if learner.structure.is_model or (any_module.has_stated_modes(module) and not is_unused):
+    is_unused = has_objective and modes.stated_modes(module) != modes.Modes()
+    if learner.structure.is_model or (modes.has_stated_modes(module) and not is_unused):
         return
-    name, fix = any_module.name_of(module), "pass a flag `train` of `__call__` on to its layers"
+    name, fix = modes.name_of(module), "pass a flag `train` of `__call__` on to its layers"
     if has_objective:
         fix = "let the objective pass `context.training` on to its layers"
-    elif unknown := [f for f in any_module.hidden_flags(module) if f not in any_module.FLAGS]:
+    elif unknown := [f for f in modes.hidden_flags(module) if f not in modes.FLAGS]:
         yield (
             f"the flag `{unknown[0]}` behind the options of {name}.__call__ switches random "
-            f"numbers or statistics, but keeps its default: {any_module.how_to_state(unknown[0])}"
+            f"numbers or statistics, but keeps its default: {modes.how_to_state(unknown[0])}"
         )
         return
 
@@ -165,10 +163,10 @@ def doubts_about_modes(learner: Learner) -> Iterator[str]:
 
 
 def _switched(learner: Learner) -> str:
-    modes = {"training": True, "evaluation": False}
-    switched = " and ".join(mode for mode in modes if switches_fields(learner.loss, modes[mode]))
-    fields = ", ".join(any_module.flags_in_fields(learner.shapes)) or "the mode of its layers"
-    return switched and f"{any_module.name_of(learner.shapes)}: {fields} is set for {switched}"
+    trains = {"training": True, "evaluation": False}
+    switched = " and ".join(mode for mode in trains if switches_fields(learner.loss, trains[mode]))
+    fields = ", ".join(modes.flags_in_fields(learner.shapes)) or "the mode of its layers"
+    return switched and f"{modes.name_of(learner.shapes)}: {fields} is set for {switched}"
 
 
 def _traits_with(learner: Learner, name: str, value: bool) -> Traits | None:
@@ -176,9 +174,7 @@ def _traits_with(learner: Learner, name: str, value: bool) -> Traits | None:
 
     def module(parameters: Tree, buffers: Tree) -> Any:
         module = learner.module(parameters, buffers)
-        return any_module.with_modes(
-            module, {**dict(any_module.stated_modes(module).training), name: value}
-        )
+        return modes.with_modes(module, {**dict(modes.stated_modes(module).training), name: value})
 
     batch = learner.specification.batch(2)
     try:
@@ -194,10 +190,10 @@ def _inputs(learner: Learner) -> Any:
 def _unset(learner: Learner) -> dict[str, Any]:
     """Returns the defaults of the parameters of `__call__` that get no argument."""
     module, inputs = learner.shapes, _inputs(learner)
-    parameters = any_module.further_parameters(module, inputs)
-    given = {"rngs", *(name for name, each in parameters.items() if any_module.is_key(each))}
-    given.update(any_module.flags_in_fields(module))
-    given.update(*(any_module.mode_arguments(module, inputs, train) for train in (True, False)))
+    parameters = modes.further_parameters(module, inputs)
+    given = {"rngs", *(name for name, each in parameters.items() if modes.is_key(each))}
+    given.update(modes.flags_in_fields(module))
+    given.update(*(modes.mode_arguments(module, inputs, train) for train in (True, False)))
     return {name: each.default for name, each in parameters.items() if name not in given}
 
 
@@ -210,23 +206,21 @@ def _call(learner: Learner) -> str:
     parts = [
         f"{written(arguments)} in {mode}"
         for mode, train in (("training", True), ("evaluation", False))
-        if (arguments := any_module.mode_arguments(module, inputs, train))
+        if (arguments := modes.mode_arguments(module, inputs, train))
     ]
-    fields = any_module.flags_in_fields(module)
-    if not parts and not (fields and any_module.wrapped_linen(module)):
+    fields = modes.flags_in_fields(module)
+    if not parts and not (fields and modes.wrapped_linen(module)):
         parts.append("train() and eval() switch its layers")
     if fields:
         parts.append(f"the mode is in the field {', '.join(fields)}")
-    names = any_module.further_parameters(module, inputs)
-    if random := [
-        name for name, each in names.items() if name == "rngs" or any_module.is_key(each)
-    ]:
+    names = modes.further_parameters(module, inputs)
+    if random := [name for name, each in names.items() if name == "rngs" or modes.is_key(each)]:
         parts.append(f"random numbers in {', '.join(random)}")
     if streams := any_module.linen_streams(module, train=True):
         parts.append(f"the random streams {', '.join(streams)}")
     if unset := _unset(learner):
         parts.append(f"always {written(unset)}")
-    return f"{any_module.name_of(module)}: {'; '.join(parts)}"
+    return f"{modes.name_of(module)}: {'; '.join(parts)}"
 
 
 def _parameters(learner: Learner, chosen: Tree) -> str:

@@ -32,13 +32,8 @@ from research.models.kernels.convolution import own_forms
 from research.models.model import Model
 from research.models.parameters import Parameter, describe_parameters
 from research.models.specification import Specification
-from research.models.wrapping.any_module import (
-    Structure,
-    abstract_module,
-    concrete_module,
-    forward,
-    traced_module,
-)
+from research.models.wrapping.any_module import Structure, forward
+from research.models.wrapping.building import abstract_module, concrete_module, traced_module
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.compute import compute_of, with_wide_sums
 from research.models.wrapping.concrete_values import NeedsValues

@@ -24,13 +24,9 @@ from research.losses.objective import (
 )
 from research.losses.regression import SquaredError
 from research.models.specification import Specification
-from research.models.wrapping.any_module import (
-    ShardedModel,
-    Structure,
-    abstract_module,
-    forward,
-    name_of,
-)
+from research.models.wrapping.any_module import Structure, forward
+from research.models.wrapping.building import ShardedModel, abstract_module
+from research.models.wrapping.modes import name_of
 
 
 def usual_loss(specification: Specification) -> Loss:

@@ -39,17 +39,12 @@ from research.losses.loss import Batch, Objective, Totals, checked_totals, scale
 from research.models.decoder.mixture import Mixture
 from research.models.model import Extras, Model
 from research.models.specification import Specification, with_positions
-from research.models.wrapping.any_module import (
-    Structure,
-    buffers_of,
-    count_changes,
-    has_linen,
-    may_switch_fields,
-    ready_to_call,
-)
+from research.models.wrapping.any_module import Structure, buffers_of, count_changes, ready_to_call
 from research.models.wrapping.batch_invariance import Rows, find_streams
+from research.models.wrapping.building import has_linen
 from research.models.wrapping.effects import count_draws
 from research.models.wrapping.effects import equations_of as equations_of
+from research.models.wrapping.modes import may_switch_fields
 from research.models.wrapping.pipeline_stages import used_inputs
 from research.models.wrapping.sharding_annotations import call_sharded
 from research.parallel.side_by_side import side_by_side

@@ -26,7 +26,7 @@ from research.hosts.group.stopping import BY_CALLBACK, StopRequest
 from research.hosts.launcher.supervision import GROWTH
 from research.learner.objectives import switches_fields
 from research.losses.objective import Context, at_step, described, explaining
-from research.models.wrapping.any_module import in_mode
+from research.models.wrapping.modes import in_mode
 from research.models.wrapping.sharding_annotations import (
     call_sharded,
     stated_axes,

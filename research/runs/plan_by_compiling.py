@@ -25,7 +25,7 @@ from research.cost.topology import compiling_for
 from research.errors import UserError
 from research.experiment import Experiment
 from research.models.stacks.blocks import find_blocks
-from research.models.wrapping.any_module import abstract_module
+from research.models.wrapping.building import abstract_module
 from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.runs.inspect import data_for_shapes, inspect_on
 from research.runs.preparation.derived_settings import computing_model

@@ -42,7 +42,8 @@ from research.losses.loss import divisor
 from research.losses.objective import at_step
 from research.models.model import Extras, Model, inputs_of
 from research.models.stacks.blocks import change_settings, find_blocks, settings_of
-from research.models.wrapping.any_module import forward, wrapped_linen
+from research.models.wrapping.any_module import forward
+from research.models.wrapping.modes import wrapped_linen
 from research.optimizers.groups import first_match, name_of
 from research.parallel.compilation import compile_on_all_processes
 from research.parallel.layout import axes_of_dimension, bytes_per_device, path_text

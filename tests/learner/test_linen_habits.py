@@ -12,7 +12,9 @@ from flax import nnx
 from research.errors import UserError
 from research.learner.findings import findings
 from research.models import Specification
-from research.models.wrapping.any_module import build_module, forward, with_modes
+from research.models.wrapping.any_module import forward
+from research.models.wrapping.building import build_module
+from research.models.wrapping.modes import with_modes
 from tests.learner.conftest import Built
 
 X = np.random.default_rng(0).normal(size=(8, 4)).astype(np.float32)

@@ -12,7 +12,8 @@ from research.algorithms import FedAvg
 from research.data import Natural
 from research.errors import UserError
 from research.learner.findings import check_flags, findings
-from research.models.wrapping.any_module import forward, with_modes
+from research.models.wrapping.any_module import forward
+from research.models.wrapping.modes import with_modes
 from tests.learner.conftest import Built
 
 X = np.random.default_rng(0).normal(size=(32, 4)).astype(np.float32)

@@ -13,7 +13,7 @@ import research
 from research.learner.learner import Learner
 from research.models import Specification
 from research.models.specification import ArrayType
-from research.models.wrapping.any_module import with_sharding
+from research.models.wrapping.building import with_sharding
 from research.models.wrapping.pipeline_stages import out_of_rounds
 from research.parallel.mesh import MeshConfig
 from research.parallel.pipelines.schedules import PipelineConfig

@@ -52,7 +52,7 @@ from research.learner.evaluation.combination import Combination
 from research.learner.stack import Schedule, map_models, replica_at, stack_copies, stacked_sharding
 from research.losses.loss import mean_loss
 from research.models import CifarResNetConfig, CNNConfig, LinearConfig, MLPConfig, ResNetConfig
-from research.models.wrapping.any_module import ShardedModel
+from research.models.wrapping.building import ShardedModel
 from research.optimizers.optimizer import SKIPPED_IN_STEP, unless_skipped
 from research.parallel.layout import abstract
 from research.parallel.optimizer_sharding import state_shardings

@@ -25,7 +25,8 @@ from research.losses.objective import ROWS, at_step
 from research.models.model import Model
 from research.models.specification import Specification
 from research.models.stacks.blocks import find_blocks
-from research.models.wrapping.any_module import Structure, abstract_module, with_sharding
+from research.models.wrapping.any_module import Structure
+from research.models.wrapping.building import abstract_module, with_sharding
 from research.models.wrapping.pipeline_stages import repeated_blocks, user_class
 from research.parallel.derived_rules import as_rules, split_dimensions
 from research.parallel.layout import path_text

@@ -44,13 +44,8 @@ from research.losses.objective import ROWS, FunctionObjective, at_step
 from research.models.decoder.matmuls import with_chosen_matmuls
 from research.models.model import Model, inputs_of
 from research.models.specification import Specification
-from research.models.wrapping.any_module import (
-    Structure,
-    abstract_module,
-    forward,
-    reusing_shapes,
-    with_sharding,
-)
+from research.models.wrapping.any_module import Structure, forward
+from research.models.wrapping.building import abstract_module, reusing_shapes, with_sharding
 from research.models.wrapping.lora import AdaptedModel
 from research.models.wrapping.pipeline_stages import stack_of
 from research.optimizers import SOAP, Adagrad, Muon, Optimizer, Shampoo

@@ -44,7 +44,7 @@ from research.hosts.group.log import warn
 from research.hosts.group.processes import to_host
 from research.losses import BinaryCrossEntropy, Loss, Totals
 from research.models.model import inputs_of
-from research.models.wrapping.any_module import in_mode
+from research.models.wrapping.modes import in_mode
 from research.parallel.layout import num_parts
 from research.parallel.mesh import MeshConfig
 from research.parallel.stacked_layers import Layers

@@ -22,7 +22,7 @@ from research.base import formats
 from research.data import load_data, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
-from research.models.wrapping.any_module import abstract_module
+from research.models.wrapping.building import abstract_module
 from research.runs.plots.communication import read_run
 from research.runs.storage.folder import RunFolder, read_json, write_atomically
 from research.runs.storage.metrics import read_columns

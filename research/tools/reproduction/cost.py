@@ -18,7 +18,8 @@ from research.data import load_data
 from research.experiment import Experiment, LSTMConfig, TransformerConfig
 from research.learner.placed_model import Compiler
 from research.models.specification import Specification
-from research.models.wrapping.any_module import build_module, forward
+from research.models.wrapping.any_module import forward
+from research.models.wrapping.building import build_module
 
 TIMED_SECONDS = 0.1
 MAX_EXAMPLES = {"cpu": 32, "accelerator": 256}

@@ -19,7 +19,8 @@ from research.models.huggingface import find_model
 from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
 from research.models.huggingface.classifiers import read_classifier
 from research.models.specification import ArrayType, Specification
-from research.models.wrapping.any_module import Structure, abstract_module, forward
+from research.models.wrapping.any_module import Structure, forward
+from research.models.wrapping.building import abstract_module
 from research.runs.preparation.prepare import prepare
 from research.runs.results.export import export
 

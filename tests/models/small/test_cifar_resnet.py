@@ -8,7 +8,7 @@ from flax import nnx
 from research.errors import UserError
 from research.models import CifarResNetConfig, ResNetConfig, Specification
 from research.models.small.inputs import crop_and_flip
-from research.models.wrapping.any_module import abstract_module
+from research.models.wrapping.building import abstract_module
 
 CIFAR = Specification((32, 32, 3), 10)
 

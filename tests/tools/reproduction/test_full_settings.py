@@ -17,7 +17,7 @@ from research.data.dataset import NaturalClients
 from research.data.shapes import shapes_only
 from research.experiment import ImagesConfig, LinearConfig, MeshConfig, TransformerConfig
 from research.models import Specification
-from research.models.wrapping.any_module import abstract_module
+from research.models.wrapping.building import abstract_module
 from research.runs.plots.ledger import compare, load_paper, markdown, read_paper, read_rows
 from research.runs.preparation.setup import RunSetup
 from research.tools.reproduction.catalog import FULL
