@@ -7,6 +7,7 @@ To change a format, add a migration to its row. That also raises its number.
 """
 
 import os
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -115,6 +116,19 @@ def _config_of_format_5(config: Json) -> Json:
 _FROM_FOLDERS = ("CSVConfig", "ParquetConfig", "LabeledTextConfig", "TextConfig", "ChatConfig")
 
 
+def with_sampler(config: Json, number: int, environment: Callable[[], Json]) -> Json:
+    """Returns `config` with the sampler of its Dirichlet partition, which NumPy's version decided
+    up to format 6. In the run's `environment()`, only the later starts have a format number."""
+    algorithm = config.get("algorithm")
+    partition = algorithm.get("partition") if isinstance(algorithm, dict) else None
+    if number < 7 and isinstance(partition, dict) and partition.get("type") == "Dirichlet":
+        latest = environment()
+        starts = [each for each in (*latest.get("earlier", ()), latest) if KEY not in each] or [{}]
+        version = re.findall(r"\d+", str(starts[-1].get("versions", {}).get("numpy")))
+        partition["sampler"] = "numpy-2.5" if [*map(int, version)] >= [2, 5] else "auto"
+    return config
+
+
 def has_unchecked_groups(config: Mapping[str, Any], number: int) -> bool:
     """Returns whether a run of this format never checked how DP-FTRL groups its examples."""
     return number < 5 and config.get("algorithm", {}).get("type") == "DPFTRL"
@@ -144,7 +158,7 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-# Formats 4, 5 and 7 only add settings and files.
+# Formats 4, 5 and 7 only add settings and files. `with_sampler` finds one of these settings.
 RUN = Format(
     "run folders", (_config_of_format_2, _unchanged, _unchanged, _config_of_format_5, _unchanged)
 )

@@ -205,7 +205,8 @@ class Opening:
 
     def _environment(self, experiment: Experiment) -> dict[str, Any]:
         """Returns the environment. That of a new run has the repository of the user's code."""
-        found, config = environment(experiment.run.seed) | self.launch, self.config
+        found = formats.RUN.numbered(environment(experiment.run.seed) | self.launch)
+        config = self.config
         if self.saved is not None and self.parent is None:
             return found
         files = [Path(file.original) for file in source_of(experiment)]

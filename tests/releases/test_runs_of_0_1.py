@@ -64,6 +64,7 @@ def assert_same(actual, expected):
     clocks = ("seconds", "data_wait_seconds", "tokens_per_second", "examples_per_second")
     numbers = {k: v for k, v in expected.items() if isinstance(v, int | float) and k not in clocks}
     numbers = {k: v for k, v in numbers.items() if (k, v) != ("groups", np.inf)}  # for no rule
+    numbers.pop("consensus_distance", None)  # that version measured it after the exchange
     assert {key: actual.get(key) for key in numbers} == pytest.approx(numbers, **CLOSE)
 
 
@@ -85,6 +86,17 @@ def test_a_run_evaluates_and_continues_as_it_did(copy_of, name):
     records = list(zip(*evaluate_and_repeat(copy_of(name)), strict=True))
     for actual, expected in records[: COMPARED_STEPS.get(name)]:
         assert_same(actual, expected)
+
+
+def test_dirichlet_clients_stay_those_of_the_numpy_that_drew_them(copy_of):
+    run = copy_of("fedavg")  # drawn by NumPy 2.4
+    assert_same(research.evaluate(run), json.loads((run / "evaluation.json").read_text()))
+    environment = (run / "environment.json").read_text()
+    (run / "environment.json").write_text(environment.replace('"2.4.6"', '"2.5.5"'))
+    with pytest.raises(UserError, match="is now 0d7138327677"):  # as NumPy 2.5 draws them
+        research.evaluate(run)
+    RunFolder(run).add_environment({"format": 7, "versions": {"numpy": "2.4.6"}})
+    assert RunFolder(run).read("config")["algorithm"]["partition"]["sampler"] == "numpy-2.5"
 
 
 @pytest.mark.parametrize("name", cases(PRIVATE))

@@ -10,7 +10,8 @@ NumPy, because the output of `RandomState` never changes (NEP 19).
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Literal
 
 import numpy as np
 
@@ -375,6 +376,10 @@ class Dirichlet(LabelPartition):
     """Concentration. Near 0, a client has a single label. With large values, all clients have the
     same label distribution."""
 
+    sampler: Literal["auto", "numpy-2.5"] = field(default="auto", kw_only=True)
+    """auto draws the same clients with every NumPy. numpy-2.5 draws those that versions up to 0.6
+    of Reigen got with NumPy 2.5, so that such runs continue."""
+
     def owners(self, labels: np.ndarray, classes: int, random: np.random.RandomState) -> np.ndarray:
         totals = np.bincount(labels, minlength=classes)
         remaining = totals.copy()
@@ -386,10 +391,21 @@ class Dirichlet(LabelPartition):
                 # Uses logarithms, because with a small alpha all but one q underflow.
                 available = np.where(remaining > 0, logarithms, -np.inf)
                 q = np.exp(available - available.max())
-                drawn = np.minimum(random.multinomial(missing, q / q.sum()), remaining)
+                drawn = np.minimum(self._multinomial(random, missing, q / q.sum()), remaining)
                 counts[client] += drawn
                 remaining -= drawn
         return assign_by_counts(labels, counts, random)
+
+    def _multinomial(self, random: np.random.RandomState, left: int, q: np.ndarray) -> np.ndarray:
+        """Replaces `random.multinomial`, which spends a random number on a probability of 0 only
+        from NumPy 2.5 on."""
+        counts, rest = np.zeros(len(q), np.int64), 1.0
+        for label, share in enumerate(q[:-1].tolist()):
+            if left and (share or self.sampler == "numpy-2.5"):
+                counts[label] = random.binomial(left, min(share / rest, 1.0))
+                left, rest = left - counts[label], rest - share
+        counts[-1] = left
+        return counts
 
 
 @dataclass(frozen=True)

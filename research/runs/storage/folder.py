@@ -320,7 +320,7 @@ class RunFolder:
         number = formats.RUN.check(content[formats.KEY], path)
         try:
             return [
-                {"before": int(e["before"]), "config": formats.RUN.migrate(e["config"], number)}
+                {"before": int(e["before"]), "config": self._migrated(e["config"], number)}
                 for e in content["earlier"]
             ]
         except (TypeError, ValueError) as error:
@@ -390,7 +390,13 @@ class RunFolder:
             content = translate(self, name, content)
         if name in NUMBERED:
             return NUMBERED[name].read(content, self.path / f"{file}.json")
-        return formats.RUN.migrate(content, number) if name == "config" else content
+        return self._migrated(content, number) if name == "config" else content
+
+    def _migrated(self, config: dict[str, Any], number: int) -> dict[str, Any]:
+        config = formats.RUN.migrate(config, number)
+        return formats.with_sampler(
+            config, number, lambda: self.read("environment", missing_ok=True)
+        )
 
     def read_as_stored(self, name: str) -> dict[str, Any]:
         """Returns the content of `<name>.json`. Raises UserError if it is missing or damaged."""
