@@ -105,7 +105,7 @@ FIGURES = {
     "axes_mlp_tensor": of_axis("DTensor", "tensor"),
     "axes_mlp_stage": of_axis("ZBVZeroBubble", "1f1b", "zb-h1"),
     "axes_gpt_stage": of_axis("InterleavedZeroBubble", "zb-h1"),
-    "nanogpt_cpu_1_threads": [beside("eager")],
+    "nanogpt_cpu_1_threads": [beside("eager"), beside("eager, memory kept")],
     "nanogpt_cpu_2_threads": [
         *map(beside, ("eager", "compiled", "compiled, memory kept, fused AdamW")),
         "the Xeon's step takes {reigen, bfloat16 products/seconds/median:ms} ms",

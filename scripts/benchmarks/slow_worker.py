@@ -7,9 +7,6 @@ MLP with 0.46 M parameters on digits, with 256 examples for each gradient. One p
 repeatedly (SIGSTOP, SIGCONT), so that it runs a quarter of the time. The script counts gradients
 per second, after all four have started. Each round measures every algorithm, without and with a
 slow worker.
-
-On 2 cores of an AMD EPYC at a load of 22, the medians of 3 rounds are 40 and 12 gradients per
-second for synchronous steps, 56 and 61 for the server, and 163 and 135 for DiLoCo with H = 10.
 """
 
 import argparse
