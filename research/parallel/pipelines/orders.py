@@ -16,7 +16,7 @@ from itertools import product
 from numbers import Integral
 from typing import Any, NamedTuple
 
-from research.errors import UserError
+from research.errors import UserError, in_one_line, place_of_error
 
 Actions = Iterator[tuple[Any, ...]]
 Order = Callable[[int, int, int], Iterable[tuple[Any, ...]]]
@@ -98,9 +98,17 @@ def actions_of(order: Order, name: str, stages: int, microbatches: int) -> list[
     def refusal(stage: int, problem: str) -> UserError:
         return UserError(f"in the schedule {name}, stage {stage} {problem}")
 
+    def called(stage: int) -> Actions:
+        try:
+            yield from order(stage, stages, microbatches) or ()
+        except Exception as error:
+            fix = f"let it yield actions for (stage={stage}, {stages=}, {microbatches=})"
+            problem = f"fails with {in_one_line(error)}: {fix}"
+            raise refusal(stage, problem).at(place_of_error(error)) from error
+
     def read(stage: int) -> Iterator[Action]:
         seen: set[Action] = set()
-        for given in order(stage, stages, microbatches) or ():
+        for given in called(stage):
             parts: Any = (*given, stage)[:3] if isinstance(given, tuple | list) else ()
             is_action = len(parts) == 3 and len(given) <= 3 and parts[0] in ("F", "B", "W")
             are_numbers = all(isinstance(n, Integral) and int(n) >= 0 for n in parts[1:])

@@ -77,6 +77,8 @@ def test_a_tick_lasts_as_long_as_its_slowest_stage():
         (lambda own: [*own, ("W", 0)], "stage 0 misses W of microbatch 0"),
         (lambda own: own[::-1], "stage 1 would wait for ever at B of microbatch 0"),
         (lambda own: [*own, ("F", 2)], r"stage 1 has \('F', 2\): write"),
+        (lambda own: 3, "stage 1 fails with TypeError"),
+        (lambda own: own[9], r"stage 1 fails with IndexError.*stages=2, microbatches=2\)"),
         (lambda own: ["F0"], "stage 1 has 'F0': write"),
         (lambda own: [(*each, 0) for each in own], r"stage 1 has the chunks \[0\]"),
     ],
