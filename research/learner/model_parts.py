@@ -8,7 +8,7 @@ program (`research.parallel.pipelines.cutting`).
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
@@ -318,7 +318,9 @@ class CutParts(StageParts):
                 parts = map(self.stack.joined, zip(*layers, strict=True), (shared, frozen))
             parameters, weights = parts
             module = self.structure.merge(parameters, self.with_changed(buffers).buffers, weights)
-            return totals_of(self.loss, module, batch, self.train), self.changed(buffers_of(module))
+            with intercept(self.name, None) if self.path in find_blocks(module) else nullcontext():
+                result = totals_of(self.loss, module, batch, self.train)
+            return result, self.changed(buffers_of(module))
 
         return CutProgram(objective, layer, self.count, is_scan, others, self.name)
 

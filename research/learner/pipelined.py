@@ -182,11 +182,8 @@ class Pipelined:
     ) -> tuple[Tree, Any]:
         """Returns the same for one objective. Without the `backward` pass, the gradient is None."""
         weighs_each = isinstance(loss, FunctionObjective) and not loss.traits.reads_weights
-        if "weights" in batch and weighs_each and self._kind is not CutParts:
-            raise UserError(
-                f"these batches have weights, which pipeline stages cannot apply to the objective "
-                f'{loss.name}: multiply its losses and its count by batch["weights"]'
-            )
+        if "weights" in batch and weighs_each:  # the blocks then run inside a `vmap`
+            self._kind, self._splits_tokens = CutParts, False
         schedule = self._safe_schedule() if backward else self._forward_schedule
         gradients, report = self._on_stages(schedule, loss, parameters, buffers, batch, train=True)
         of_blocks, (totals, of_rest), changes = report

@@ -20,7 +20,7 @@ from research.tools.cli.main import main
 from tests.laws.models import deep
 from tests.laws.run import RELATIVE
 from tests.laws.test_layout_of_models import assert_pipeline_learns
-from tests.laws.test_structure import BASE, LAYERS, STAGED, WIDTH, losses_of
+from tests.laws.test_structure import BASE, LAYERS, STAGED, WIDTH, Model, X, losses_of
 from tests.parallel.pipelines.test_orders import RandomOrder
 
 RARELY = pytest.mark.exhaustive
@@ -107,6 +107,17 @@ class Network(nnx.Module):
         return self.head(x)[:, :8]
 
 
+class WithNormsBetween(nnx.Module):
+    def __init__(self, rngs):
+        self.layers = nnx.List([nnx.Linear(WIDTH, WIDTH, rngs=rngs) for _ in range(2)])
+        self.norms = nnx.List([nnx.BatchNorm(WIDTH, momentum=0.5, rngs=rngs) for _ in range(2)])
+
+    def __call__(self, x):
+        for layer, norm in zip(self.layers, self.norms, strict=True):
+            x = nnx.tanh(norm(layer(x)))
+        return x[:, :8]
+
+
 class LinenBlock(linen.Module):
     train: bool
 
@@ -128,21 +139,52 @@ class WithStatistics:
     form: str
 
     def build(self, specification, rngs):
+        if self.form == "between":
+            return WithNormsBetween(rngs)
         container = nnx.List if self.form == "list" else research.layers.Blocks
         return Scanned() if self.form == "scan" else Network(container, rngs)
 
 
 @pytest.mark.parametrize(
     ("form", "pipeline"),
-    [("list", {"schedule": "zb-v"}), ("Blocks", {"skip_idle": False}), ("scan", {})],
+    [
+        ("list", {"schedule": "zb-v"}),
+        ("Blocks", {"skip_idle": False}),
+        ("scan", {}),
+        ("between", {}),
+    ],
 )
 def test_batch_statistics_are_those_of_whole_microbatches_without_stages(form, pipeline):
     place = {"mesh": {"stage": 2, "data": 2}, "pipeline": {"blocks": "layers"} | pipeline}
-    both = [research.Stepper(BASE, model=WithStatistics(form), **each) for each in (place, {})]
+    assert_same_steps(place, model=WithStatistics(form))
+
+
+def assert_same_steps(place, **settings):
+    both = [research.Stepper(BASE, **settings, **each) for each in (place, {})]
     losses, expected = ([each.step()["loss"] for _ in range(2)] for each in both)
     assert losses == pytest.approx(expected, rel=RELATIVE)
     for got, wanted in zip(*(jax.tree.leaves(each.state.buffers) for each in both), strict=True):
         np.testing.assert_allclose(got, wanted, rtol=1e-4, atol=1e-5)  # variances of 8 examples
+
+
+def two_views(model, batch, context):
+    errors = (model(batch["inputs"]) - model(batch["inputs"][:, ::-1])) ** 2
+    return errors.sum(), errors.size, {}
+
+
+def test_two_loops_over_stacked_blocks_update_their_statistics_twice():
+    model = WithStatistics("Blocks")
+    assert_same_steps(STAGED, model=model, objective=two_views, independent_examples=False)
+
+
+def squares(model, batch, context):
+    return (model(batch["inputs"]) ** 2).mean(axis=1).sum(), len(batch["inputs"]), {}
+
+
+def test_stages_apply_the_weights_of_examples_to_an_objective():
+    data = research.ArraysConfig(train={"inputs": X, "weights": abs(X[:, 0])}, batch=16)
+    stated = {"objective": squares, "independent_examples": True}
+    assert_same_steps(STAGED, model=Model(form="Blocks"), data=data, **stated)
 
 
 def contrastive(model, batch, context):

@@ -300,9 +300,12 @@ class CalledTwice(BaseException):
 
 
 class Interception:
-    """One call of a model, in which `replacement` runs instead of the blocks `name`."""
+    """One call of a model, in which `replacement` runs instead of the blocks `name`.
 
-    def __init__(self, name: str, replacement: Replacement):
+    Without a replacement, the blocks may run several times. Each loop over them becomes one scan.
+    """
+
+    def __init__(self, name: str, replacement: Replacement | None):
         self.name, self._replacement = name, replacement
         self.is_called = False
         self._next = 0  # number of the block that a loop must call next
@@ -311,9 +314,11 @@ class Interception:
 
     def call(self, blocks: Any, x: Any, arguments: Arguments) -> Any:
         """Returns the result of all blocks."""
-        if self.is_called:
+        if self.is_called and self._replacement:
             raise CalledTwice
         self.is_called = True
+        if self._replacement is None:
+            return run_blocks(blocks, x, arguments)
         result = self._replacement(blocks, x, arguments)
         arguments.advance()  # as after the blocks themselves
         return result
@@ -380,7 +385,7 @@ def current_interception() -> Interception | None:
 
 
 @contextmanager
-def intercept(name: str, replacement: Replacement) -> Iterator[None]:
+def intercept(name: str, replacement: Replacement | None) -> Iterator[None]:
     """Calls `replacement` instead of the staged blocks. Raises UserError if they do not run."""
     interception = Interception(name, replacement)
     token = _interception.set(interception)
@@ -660,8 +665,10 @@ def _write_back(stacked: nnx.Module, changed: dict[Path, Tree], first: Any) -> N
         if path in changed:
             old = node.get_raw_value()
             new = changed[path].astype(old.dtype)
-            padded = jnp.concatenate([old, new])  # takes the padding of a pipeline
-            node.set_value(jax.lax.dynamic_update_slice_in_dim(padded, new, first, 0)[: len(old)])
+            if len(new) < len(old):
+                padded = jnp.concatenate([old, new])  # takes the padding of a pipeline
+                new = jax.lax.dynamic_update_slice_in_dim(padded, new, first, 0)[: len(old)]
+            node.set_value(new)
 
 
 def _split_as_activations(settings: Settings, x: jax.Array) -> jax.Array:

@@ -120,7 +120,8 @@ class Stack:
                         f"the blocks are unequal: {path_text((*member, *key))} is "
                         f"{form(block, key)}, but {path_text((*first, *key))} is "
                         f"{form(expected, key)}: give each block its own parameters of the same "
-                        f"shapes, or name only equal ones, as in {path_text(self.path)}[1:]"
+                        f"shapes, or name only equal ones, as in {path_text(self.path)}[1:]; "
+                        "without --pipeline.blocks, the run searches for those that repeat"
                     )
 
 

@@ -159,11 +159,12 @@ class _Graph:
         if any(each in self.stacks for each in inputs[:whole]):
             return None
         fixed, carry, ys = inputs[: whole - carried], inputs[whole - carried : whole], {}
+        parts = self.stacks | self.rows  # a second call reads the buffers of the first one
         with jax_internals.context_of(scan):
             for j in range(length)[:: -1 if scan.params["reverse"] else 1]:
                 select = partial(jax.lax.index_in_dim, index=j, keepdims=False)
                 xs = [
-                    self.stacks[x][j] if x in self.stacks else self._call(select, [x], None)
+                    parts[x][j] if x in parts else self._call(select, [x], None)
                     for x in inputs[whole:]
                 ]
                 outputs = self._add_program(body, [*fixed, *carry, *xs], j)
@@ -207,6 +208,7 @@ class CutProgram:
         self._written = self._take_buffers(len(others[-1]))
         """For each layer, the new values of its buffers, by their numbers."""
         self._owners = self._assigned()
+        self._defer_updates(len(others[-1]))
         cuts = self._cuts()
         places = [_places(cut) for cut in cuts]
         slots = {place: each for cut in places for place, each in cut.items()}
@@ -415,6 +417,24 @@ class CutProgram:
                 else:
                     owners[number] = self._count
         return owners
+
+    def _defer_updates(self, count: int) -> None:
+        """Moves the updates of buffers between the layers to the rest. Only the last stage has the
+        current values of these buffers. The last `count` inputs are buffers."""
+        graph = self._graph
+        of_buffers, in_layers = set(graph.others[len(graph.others) - count :]), set[Var]()
+        for equation, _ in graph.operations:
+            if not of_buffers.isdisjoint(equation.invars):
+                of_buffers.update(equation.outvars)
+        for number, (equation, scope) in reversed(list(enumerate(graph.operations))):
+            if self._owners[number] in (None, self._count):
+                continue
+            is_own = scope is not None or any(each in graph.layer_of for each in equation.invars)
+            results = set(equation.outvars)
+            if is_own or results & in_layers or not results & of_buffers:
+                in_layers.update(equation.invars)
+            else:
+                self._owners[number] = self._count
 
     def _refuse(self, equation: Any, cause: str, fix: str) -> NoReturn:
         frames = jax_internals.frames_of(equation)
