@@ -52,7 +52,7 @@ def planned_memory(step: OwnStep) -> PlannedMemory:
     has_shards = step.zero > 1 or step.gathered_bytes < 4  # in float32
     parameters = (4 * has_shards + step.gathered_bytes * step.mesh.fsdp) * step.trained
     return PlannedMemory(
-        parameters=parameters + frozen,
+        parameters=parameters + frozen + step.moved_bytes,
         gradients=gradients,
         optimizer=step.optimizer_bytes * step.trained,
         activations=saved + _working(step),

@@ -298,6 +298,7 @@ def messages_of_ends(step: OwnStep) -> Iterator[Messages]:
     reads = (mesh.stage > 1) * (uses + 2 * step.ticks * (not step.splits_tokens))
     yield from _spread(step, "tensor", reads * activation, reads)  # the shares of a message
     yield from _spread(step, "stage", sent, 0, WEIGHTS)
+    yield from _spread(step, "stage", (1 + is_trained) * step.moved_bytes, 2)
 
 
 @dataclass(frozen=True)
@@ -332,13 +333,13 @@ class OwnCost:
         waited = waiting(self.of_run, matmuls + memory, step, hardware, rates)
         other_matmuls, other_memory = self.others.seconds(rates)
         beside = other_matmuls + other_memory
-        busy = step.mesh.microbatches * step.layers  # runs
+        busy = step.mesh.microbatches * step.stored_layers  # runs
         idle: float = step.runs - busy
         if step.tables:  # in forward passes, B takes one more for each recomputation
             passes = {"forward": 1, "backward": 2 + (step.remat == "full") + step.repeats_stage}
             if "weights" in step.tables.units:
                 passes |= {"backward": passes["backward"] - 1, "weights": 1}
-            idle = busy * (1 / (1 - step.tables.bubble(passes)) - 1)
+            idle = step.runs / (1 - step.tables.bubble(passes)) - busy
         return PlannedTime(
             matmuls=busy * matmuls + other_matmuls,
             memory=busy * memory + other_memory,

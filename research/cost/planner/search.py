@@ -297,6 +297,15 @@ def _fills_stages(setting: Setting, mesh: Division, microbatches: int) -> bool:
     return microbatches >= mesh.stage and not (is_interleaved and microbatches % mesh.stage)
 
 
+def _splits_layers(setting: Setting, mesh: Division) -> bool:
+    """Returns whether each stage stores only its share: whole layers, or a part of each matrix."""
+    model, chunks = setting.workload.model, mesh.stage * setting.rounds(mesh.stage)
+    common = math.gcd(model.size_of_head, int(setting.workload.hidden(mesh.tensor)))
+    if setting.program == "research" and model.layers % mesh.stage:
+        return model.layers > chunks and common % mesh.stage == 0
+    return model.layers % chunks == 0
+
+
 def _splits_model(setting: Setting, mesh: Division) -> bool:
     workload, model = setting.workload, setting.workload.model
     method = model.context_method(setting.hardware.platform, mesh.context * mesh.tensor)
@@ -306,7 +315,7 @@ def _splits_model(setting: Setting, mesh: Division) -> bool:
         and model.heads % mesh.tensor == 0
         and mesh.tensor <= setting.hardware.devices_per_host
         and model.width % mesh.fsdp == 0
-        and model.layers % (mesh.stage * setting.rounds(mesh.stage)) == 0
+        and _splits_layers(setting, mesh)
         and (mesh.context == 1 or workload.sequence % (mesh.stage * mesh.context) == 0)
         and (mesh.expert == 1 or (model.experts > 0 and model.experts % mesh.expert == 0))
         and (mesh.context == 1 or workload.sequence % chunks == 0)

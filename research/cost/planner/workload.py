@@ -10,7 +10,7 @@ does.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Any, Literal
@@ -250,15 +250,21 @@ class OwnStep:
 
     @property
     def layers(self) -> int:
-        """Layers on the device."""
-        return self.model.layers // self.mesh.stage
+        """Layers that the device computes, with the padding of a pipeline."""
+        return math.ceil(self.model.layers / self.mesh.stage / self.mesh.rounds) * self.mesh.rounds
+
+    @property
+    def stored_layers(self) -> float:
+        """The device's share of the layers, without the padding."""
+        return self.model.layers / self.mesh.stage
 
     @cached_property
     def tables(self) -> Ticks | None:
         """The tables of a pipeline whose idle stages compute nothing."""
         if self.mesh.stage == 1 or not self.pipeline.on(self.platform).skip_idle:
             return None
-        return _tables(self.pipeline, self.mesh.stage, self.mesh.microbatches, self.remat == "full")
+        build = _tables if isinstance(self.pipeline.schedule, Hashable) else _tables.__wrapped__
+        return build(self.pipeline, self.mesh.stage, self.mesh.microbatches, self.remat == "full")
 
     @property
     def ticks(self) -> int:
@@ -435,7 +441,14 @@ class OwnStep:
     def stored(self) -> float:
         """Parameters of the device's shard, without adapters."""
         others = self.workload.other_parameters * self.vocabulary / self.workload.vocabulary
-        return (self.layers * self.layer_weights + others) / self.mesh.fsdp
+        return (self.stored_layers * self.layer_weights + others) / self.mesh.fsdp
+
+    @property
+    def moved_bytes(self) -> float:
+        """Bytes of the weights that a padded pipeline brings to the device in each step."""
+        size = self.workload.frozen_bytes if self.is_frozen else self.gathered_bytes or 4
+        weights = self.layers * self.layer_weights / (self.mesh.fsdp if self.zero == 3 else 1)
+        return size * weights if self.layers > self.stored_layers else 0.0
 
     @property
     def trained(self) -> float:

@@ -2,7 +2,7 @@
 little."""
 
 import math
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import jax
@@ -146,6 +146,30 @@ def test_all_combinations_of_three_axes_can_be_trained() -> None:
 def test_stages_need_not_divide_the_tokens() -> None:
     setting = replace(SETTING, workload=Workload(replace(LLAMA, layers=35), 2048, 512))
     assert 35 in {division.stage for division in divisions(setting, 280)}
+
+
+def test_stages_that_do_not_divide_the_layers_compute_padding_and_fetch_their_weights() -> None:
+    mesh = Division(fsdp=2, stage=4, microbatches=8)
+    settings = [
+        replace(SETTING, workload=Workload(replace(LLAMA, layers=n), 2048, 16)) for n in (30, 32)
+    ]
+    assert mesh in divisions(settings[0], 8)
+    padded, even = (estimate(each, mesh, "dots_without_batch") for each in settings)
+    # These differences are those of `research inspect --topology h200:8`, with JAX 0.12.1.
+    assert padded.counts.flops == even.counts.flops
+    assert padded.counts.sent - even.counts.sent == pytest.approx(5.235e9, rel=1e-3)
+    assert padded.time.total / even.time.total == pytest.approx(1.018, abs=0.01)
+    assert padded.memory.total / even.memory.total == pytest.approx(1.038, abs=0.03)
+
+
+def test_a_schedule_may_be_an_object_without_a_hash() -> None:
+    @dataclass
+    class Order:
+        def __call__(self, stage, stages, microbatches):
+            return [(kind, m) for kind in "FBW" for m in range(microbatches)]
+
+    setting = replace(SETTING, pipeline=replace(SETTING.pipeline, schedule=Order()))
+    assert estimate(setting, Division(stage=2, microbatches=2), "none").time.idle > 0
 
 
 def test_a_compiled_program_replaces_the_figures_of_its_plan() -> None:
