@@ -216,3 +216,15 @@ def test_a_batch_ensemble_has_the_same_losses_on_stages_and_resumes_without_them
     plain = research.Stepper(experiment)
     expected = [plain.step()["loss"] for _ in range(3)]
     assert list(research.load(run.path).metrics["loss"]) == pytest.approx(expected, rel=RELATIVE)
+
+
+def noisy(model, batch, context):
+    noise = jax.random.normal(context.rngs.noise(), batch["inputs"].shape)
+    return squares(model, {"inputs": batch["inputs"] + noise}, context)
+
+
+def test_the_noise_of_an_objective_does_not_force_stages_into_lockstep(capsys):
+    warn_once.cache_clear()
+    place = STAGED | {"mesh": {"stage": 2, "data": 2}}
+    assert_same_steps(place, objective=noisy, independent_examples=False)
+    assert "in lockstep" not in capsys.readouterr().err

@@ -97,7 +97,8 @@ def _generator(rows: int, total: int, draws: frozenset[Draw]) -> Any:
             indexes = jnp.arange(size, dtype=jnp.uint32)
             if dimension == axis:  # the entries of an example are next to each other
                 each = size // rows
-                indexes, size = jnp.repeat(key[2:], each) * each + indexes % each, total * each
+                # After a slice, XLA would shard the key, and read its words by collective-permutes.
+                indexes, size = key[2 + indexes // each] * each + indexes % each, total * each
             indexes = indexes.reshape(-1, *[1] * (len(shape) - dimension - 1))
             position = position * jnp.uint32(size) + indexes
         return _encrypted(key, position)
