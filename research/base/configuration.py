@@ -469,6 +469,19 @@ def to_json(config: Any) -> Any:
     return config
 
 
+def check_storable(content: Any, where: str) -> None:
+    """Raises UserError for a value in the output of `to_json` that JSON cannot hold."""
+    if isinstance(content, dict | list | tuple):
+        for key, item in content.items() if isinstance(content, dict) else enumerate(content):
+            check_storable(item, f"{where}.{key}")
+    elif not isinstance(content, str | int | float | None):
+        functions = "a function at the top level of a file, or a dataclass with __call__"
+        raise UserError(
+            f"{where} has the type {type(content).__name__}, which a run cannot store: use "
+            f"{functions if callable(content) else 'numbers, texts, tuples or dataclasses'}"
+        )
+
+
 def type_name(kind: type) -> str:
     """Returns the name of a record's class in JSON: its import path, unless this package has it."""
     return kind.__name__ if is_shipped(kind) else import_path(kind)

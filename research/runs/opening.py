@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import jax
 
 from research.base import formats
+from research.base.configuration import check_storable
 from research.base.paths import is_address, with_absolute_paths
 from research.base.plain_text import listed
 from research.base.run_config import FIXED, may_change, settings_with
@@ -161,6 +162,7 @@ class Opening:
         experiment = setup.experiment
         if parent is None or not (is_other_data or saved.algorithm != changed.algorithm):
             setup.data.check_unchanged(folder.read, str(parent or folder.path))
+        check_storable(experiment.to_json(), "experiment")
         print_changes(saved, experiment)
         if parent is not None:
             self.saved = adopt(setup, folder, saved)
@@ -172,6 +174,7 @@ class Opening:
 
     def record_new(self, setup: RunSetup, origin: Origin) -> None:
         """Makes the folder a run. All processes call it."""
+        check_storable(setup.experiment.to_json(), "experiment")
         folder, place = self.folder, str(self.given.run.directory)
         if is_first():
             for file, content in setup.data.files().items():

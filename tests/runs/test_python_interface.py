@@ -6,6 +6,7 @@ import pickle  # noqa: TID251 (process pools send paths with it)
 import shutil
 import signal
 from dataclasses import replace
+from functools import partial
 from pathlib import Path, PosixPath
 
 import jax
@@ -188,3 +189,10 @@ def test_large_results_have_short_displays():
     assert (
         eval(repr(changed := Experiment(model="mlp").replace(steps=3)), dict(globals())) == changed
     )
+
+
+def test_a_setting_that_no_run_can_store_is_named(tmp_path):
+    experiment = research.Experiment(model=research.LinearConfig(), data=research.ImagesConfig())
+    with pytest.raises(UserError, match=r"callbacks\.0 has the type partial.*__call__"):
+        research.train(experiment, callbacks=(partial(print),), directory=str(tmp_path / "run"))
+    assert not (tmp_path / "run").exists()
