@@ -404,7 +404,9 @@ def _row(
     notes = []
     if any(each.printed for each in found):
         notes.append("printed as all-reduce, of which each device keeps a slice")
-    if not theory:
+    if not theory and (kind, axes) == ("collective-permute", ("stage",)):
+        notes.append("from stage to stage; no formula knows this model's activations")
+    elif not theory:
         is_small = all(each.payload <= SMALL for each in found)
         source = f"in no formula, mostly from {_place(largest)}" if largest else ""
         notes.append("statistics: norms, counts" if is_small else source)

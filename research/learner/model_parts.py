@@ -5,6 +5,9 @@ Pipeline stages compute these parts, and `--compute.scan` joins them on any othe
 With `Blocks`, each part computes the objective and intercepts the blocks
 (`research.models.stacks.blocks`). For other blocks, the parts are cut out of the objective's traced
 program (`research.parallel.pipelines.cutting`).
+
+The cut could serve every model, but its programs send more. For our Llama 3 8B on `stage 4 × fsdp
+2`, it sends 1.9 GB between stages instead of 1.3 GB, and XLA adds 2.4 GB of collective-permutes.
 """
 
 from collections.abc import Callable, Iterator

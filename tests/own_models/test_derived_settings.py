@@ -21,7 +21,8 @@ from tests.own_models.axes import VOCABULARY, Built, experiment_of, specs
 
 def setup_of(model, mesh, **settings):
     mesh = research.MeshConfig(data=1, **mesh)
-    experiment = experiment_of(model, mesh=mesh, optimizer=research.SGD(microbatches=2), **settings)
+    optimizer = research.SGD(microbatches=2 if mesh.stage < 3 else 4)
+    experiment = experiment_of(model, mesh=mesh, optimizer=optimizer, **settings)
     devices = jax.devices()[: mesh.named_devices]
     return RunSetup(experiment, mesh.build(devices), data_for_shapes(experiment))
 
@@ -102,6 +103,12 @@ def test_rules_that_leave_most_weights_whole_are_warned_of(capfd):
     print_inferred(setup_of(gpt.GPTConfig(layers=1), {"tensor": 2}, sharding=rules))
     printed = "".join(capfd.readouterr())
     assert "splits only 1%" in printed and "first for blocks.0.down.kernel" in printed
+
+
+@pytest.mark.parametrize(("stages", "layers", "warns"), [(2, 3, False), (3, 4, True)])
+def test_stages_that_divide_neither_layers_nor_width_are_warned_of(stages, layers, warns, capfd):
+    print_inferred(setup_of(gpt.GPTConfig(layers=layers), {"stage": stages}))
+    assert ("every stage stores" in "".join(capfd.readouterr())) == warns
 
 
 def test_a_rule_takes_no_other_parameter_with_the_same_ending():

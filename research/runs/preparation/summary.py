@@ -105,12 +105,18 @@ def print_inferred(run_setup: RunSetup) -> None:
         is_chat = isinstance(run_setup.experiment.data, ChatConfig)
         lines["loss"] = "counts only the assistant's answers" if is_chat else ""
     print_summary(**{name: fact for name, fact in lines.items() if fact})
-    _warn_of_few_rules(run_setup)
+    _warn_of_unsplit_weights(run_setup)
 
 
-def _warn_of_few_rules(run_setup: RunSetup) -> None:
+def _warn_of_unsplit_weights(run_setup: RunSetup) -> None:
     learner = run_setup.training.functions.single
-    split = shares_of_axes(learner.shards, learner.frozen.abstract).get("tensor")
+    shares = shares_of_axes(learner.shards, learner.frozen.abstract)
+    split, staged = shares.get("tensor"), shares["stage"].share if "stage" in shares else 0
+    if learner.is_uneven and staged < 0.25:
+        warn_once(
+            f"every stage stores {1 - staged:.0%} of the weights: to save memory, let --mesh.stage "
+            "divide the number of layers or their width, or add --mesh.fsdp"
+        )
     if run_setup.experiment.sharding.rules and split and split.share < 0.25:
         is_derived = "--sharding.rules" in run_setup.derived
         other = "use --mesh.fsdp" if is_derived else "state no rule, so that all are derived"
