@@ -32,6 +32,11 @@ EXACT = jax.lax.Precision.HIGHEST
 """Precision of the products in norms and clipped sums. By default, accelerators round the factors
 to 10 bits or fewer, and clipped norms could exceed their bound by a thousandth."""
 
+MIXED_EXAMPLES = (
+    "BatchNorm mixes the examples of a batch, so that clipping does not bound the effect of a "
+    "single example: use --model.normalization group"
+)
+
 
 class Quantile(NamedTuple):
     """Settings of adaptive clipping, which follows a quantile of the units' norms."""

@@ -12,7 +12,6 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from research.algorithms.private.engine.base import MIXED_EXAMPLES
 from research.base.paths import with_absolute_paths
 from research.data import DataConfig, SoftLabels, load_data
 from research.data.arrays import refuse_stream
@@ -29,6 +28,7 @@ from research.hosts.launcher.supervision import report_phase
 from research.hosts.system.network import host_name
 from research.losses import CrossEntropy
 from research.parallel.mesh import AXES
+from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.keys import RunSecret
 from research.runs.preparation.distillation import label_data
 from research.runs.preparation.pretrained import with_known_base

@@ -74,6 +74,7 @@ from research.privacy import (
     noise_of_sum,
 )
 from research.privacy import accounting as ledger
+from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.exact_noise import EXACT_NOISE, CountNoise, Grid
 from research.privacy.keys import DROPOUT, NOISE, derive
 from research.privacy.noise import COUNTS, KEY, KEY_WORDS, key_words
@@ -305,12 +306,6 @@ class PrivateFunctions(Functions):
 
         jax.eval_shape(examine, single.frozen.abstract)
         return reasons[0]
-
-
-MIXED_EXAMPLES = (
-    "BatchNorm mixes the examples of a batch, so that clipping does not bound the effect of a "
-    "single example: use --model.normalization group"
-)
 
 
 def check_separable(single: Learner) -> None:
