@@ -278,7 +278,8 @@ def test_an_experiment_fails_alone(finished, monkeypatch, capsys):
         for _ in range(2):  # a restart repeats nothing
             with pytest.raises(SystemExit):
                 serving.serve(federation.folder("server"), None, 60, stays=True)
-    assert [repr(site.exception()) for site in sites] == 3 * ["SystemExit()"]
+    ends = [site.exception() for site in sites]
+    assert all(isinstance(end, SystemExit) and not end.code for end in ends), ends
     for name in SITES:
         command("verify", federation.places[name] / "experiments/good")
     assert "the scores stay here" in "".join(capsys.readouterr())
