@@ -302,7 +302,8 @@ class PlacedModel:
         """
         parameters, buffers, _ = self._initial_arrays(number, count)
         parameters = self._spread(self.to_pipeline_layout(parameters))
-        if self.zero == 1 and self.mesh.shape["stage"] > 1:  # or XLA gathers each whole stack
+        stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1)  # shapes need no mesh
+        if self.zero == 1 and stages > 1:  # or XLA gathers each whole stack
             parameters = placed_like(parameters, self.shards)
         return with_weights((parameters, buffers), weights)
 

@@ -75,6 +75,12 @@ FEATURES = {
 NAMES = {"async": "async-sgd", "ensemble": "deep-ensemble", "streaming": "streaming-diloco"}
 
 
+@pytest.mark.parametrize("algorithm", ["diloco", "async", "fedavg", "ensemble"])
+def test_stages_with_zero_1_are_accepted_by_algorithms_with_several_models(algorithm):
+    d = PLAIN | {"algorithm": algorithm, "mesh": ["stage", "fsdp"], "schedule": "1f1b", "zero": 1}
+    assert not refused({name: d[name] for name in d if not name.endswith("2")})
+
+
 @pytest.mark.parametrize("algorithm", ["async", "fedavg", "dp-sgd"])
 def test_turns_are_refused_before_data_are_read(algorithm):
     experiment = experiment_of(PLAIN | {"goal": "turns", "algorithm": algorithm})
