@@ -598,7 +598,8 @@ class Training:
         """Returns the function `name` of `functions`. It is compiled at its first call."""
 
         def compiled(state: Any, batch: dict[str, jax.Array]) -> Any:
-            if (key := (name, num_rows(batch))) not in self._compiled:
+            key = name, num_rows(batch), jax.tree.structure(state)  # it may have only weights
+            if key not in self._compiled:
                 lowered = getattr(self.functions, name).lower(state, batch)
                 self._compiled[key] = compile_on_all_processes(lowered, self.deterministic)
             return self._compiled[key](state, batch)
