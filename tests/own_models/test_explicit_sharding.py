@@ -114,6 +114,12 @@ def test_its_blocks_can_be_stacked_and_staged(stages):
     assert_as_without(learner_of(Model(), mesh, "gpipe", blocks="blocks"), ("blocks",))
 
 
+@pytest.mark.parametrize("mesh", [{"data": 2}, pytest.param(BOTH, marks=slow)])
+def test_it_may_name_data_which_is_manual_in_a_pipeline(mesh):
+    learner = learner_of(Model("data"), {"stage": 2} | mesh, "1f1b", blocks="blocks")
+    assert_as_without(learner, ("blocks",))
+
+
 def test_parameters_and_activations_are_split_as_the_model_states():
     learner = learner_of(Model(), BOTH)
     assert specs(learner)["blocks.0.up.kernel"] == ("fsdp", "tensor")
@@ -183,7 +189,7 @@ def trained(folder, model, mesh, steps=2, **parts):
     [
         # With a plain `nnx.Embed`, XLA's partitioner used to end the process on this mesh.
         (Model(), {"replica": 2} | BOTH, {"algorithm": DiLoCo(period=2)}),
-        pytest.param(Model("data"), {"data": 4, "tensor": 2}, {}, marks=slow),
+        (Model("data"), {"data": 4, "tensor": 2}, {}),  # microbatches make our `data` manual
         pytest.param(Model(), {"data": 2} | BOTH, {}, marks=slow),
         pytest.param(
             Model(dropout=0.2),

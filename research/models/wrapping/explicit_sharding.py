@@ -105,6 +105,20 @@ def with_names(attempt: Callable[[list[str]], Any], names: list[str]) -> Any:
             names += dict.fromkeys(missing)
 
 
+class _Alias(str):
+    """A module's name for an axis of size 1, if a manual axis of ours has that name too.
+
+    JAX 0.12 lists all explicit axes in each sharding, and XLA refuses the name of a manual one
+    there. So this text is `own data` for XLA, but equals `data` for the module's `P("data")`.
+    """
+
+    def __eq__(self, other: object) -> bool:
+        return other == self.removeprefix(f"{OWN} ")
+
+    def __hash__(self) -> int:
+        return hash(self.removeprefix(f"{OWN} "))
+
+
 def own_mesh(ours: AbstractMesh, axes: OwnAxes, is_explicit: bool = True) -> AbstractMesh:
     """Returns `ours` with a module's `axes`. It keeps all our names, which our layers read."""
     names = {axis: name for name, axis in axes.items() if axis is not None}
@@ -114,6 +128,10 @@ def own_mesh(ours: AbstractMesh, axes: OwnAxes, is_explicit: bool = True) -> Abs
         ): size
         for axis, size in ours.shape.items()
     }
+    for name in ours.manual_axes if is_explicit else ():
+        if name in axes and axes[name] is None:
+            # The second axis keeps JAX's caches from taking this mesh for one without an alias.
+            sizes |= {_Alias(f"{OWN} {name}"): 1, f"alias of {name}": 1}
     sizes |= {name: 1 for name in (*AXES, *axes, OWN) if name not in sizes}
     # No axis stays manual, which `jax.sharding.auto_axes` in Flax's `Embed` would refuse.
     kinds = tuple(AxisType.Explicit if name in axes else AxisType.Auto for name in sizes)
