@@ -149,12 +149,14 @@ def stages_change_nothing(trial: Trial) -> Iterator[str]:
         return  # the check of all meshes has reported it
     try:
         if trial.experiment.optimizer.microbatches == 1:
-            trial = trial.with_microbatches(2)
+            trial = trial.with_settings({"optimizer.microbatches": 2})
         setup = trial.on(MeshConfig(data=1, stage=2))
-        staged = first_steps(setup, trial.steps)  # its state stacks the blocks
+        staged = first_steps(setup, trial.steps)
     except UserError as error:
         log(f"  not compared, because two stages would be refused: {error}")
         return
+    # One device stacks the blocks too, because an algorithm may draw noise for each array.
+    trial = trial.with_settings({"pipeline.blocks": setup.experiment.pipeline.blocks})
     if problem := compare(staged, trial.steps_alone, metrics=TOLERANCE)[0]:
         yield f"on 2 stages, {problem}: train {trial.model_name} without --mesh.stage"
 

@@ -72,10 +72,10 @@ class Trial:
         """
         return self._setup(mesh, jax.devices()[: mesh.named_devices])
 
-    def with_microbatches(self, count: int) -> "Trial":
-        """Returns this trial with another number of microbatches."""
+    def with_settings(self, settings: dict[str, Any]) -> "Trial":
+        """Returns this trial with other `settings`, which must not affect the data."""
         other = copy.copy(self)
-        other.experiment = self.experiment.replace({"optimizer.microbatches": count})
+        other.experiment = self.experiment.replace(settings)
         for cached in ("alone", "steps_alone"):
             vars(other).pop(cached, None)
         return other

@@ -26,6 +26,7 @@ from research.experiment import (
     RunConfig,
     TableConfig,
 )
+from research.tools.cli.options import override
 from tests.laws.models import SMALL
 from tests.own_models.prices import Layers as Normalized
 
@@ -296,6 +297,14 @@ def test_a_pipeline_is_compared_if_the_model_has_blocks(experiment, monkeypatch,
     monkeypatch.setattr(jax.lax, "ppermute", lambda x, *_, **__: x)  # no message arrives
     [problem] = check(trial)
     assert problem.startswith("on 2 stages, the loss of step 1 is")
+
+
+def test_noise_of_an_algorithm_is_no_problem_of_a_pipeline(experiment, capfd):
+    options = "--algorithm gradient-averaging --algorithm.replicas 4 --algorithm.schedule scan "
+    options += "--algorithm.attack gaussian --algorithm.attack.count 1"
+    noisy = override(replace(experiment, model=LayersConfig(Repeated)), options.split(), "check")
+    assert not list(CHECKS["losses are equal in a pipeline"](Trial(noisy)))
+    assert "not compared" not in capfd.readouterr().out
 
 
 OWN = Path(__file__).parents[2] / "own_models"
