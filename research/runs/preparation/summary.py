@@ -133,8 +133,7 @@ def describe_zero(run_setup: RunSetup) -> str:
         return ""
     if learner.zero == 3:
         return f"ZeRO-{stage} shards nothing, because --mesh.fsdp is 1"
-    when = "after each update" if stage == 1 else "at the start of each step"
-    parts = [f"ZeRO-{stage} shards the optimizer's state, and gathers the parameters {when}"]
+    parts = [f"ZeRO-{stage} shards the optimizer's state, and gathers the parameters once a step"]
     if learner.accumulates_by_device:
         parts.append("each device adds up whole gradients, and sends them once")
     elif learner.microbatches > 1:
