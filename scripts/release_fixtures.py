@@ -82,6 +82,7 @@ experiment = Experiment(model=Normalized())
 LISTED_MODEL = """
 from dataclasses import dataclass
 
+import optax
 from flax import nnx
 
 from research import Experiment
@@ -105,7 +106,11 @@ class Listed:
         return Network(*specification.shape, specification.outputs, rngs)
 
 
-experiment = Experiment(model=Listed())
+def lamb(steps):
+    return optax.lamb(0.01)
+
+
+experiment = Experiment(model=Listed(), optimizer=lamb)
 """
 
 
@@ -217,6 +222,20 @@ def runs_since_0_6(table: Experiment) -> dict[str, Experiment]:
         "listed-streaming": replace(listed, algorithm=streaming),
         "stacked-int8": replace(stacked, algorithm=replace(powersgd, exchange=Int8())),
         "initialized": replace(table, run=replace(RUN, initialize_from="runs/csv")),
+    }
+
+
+def runs_since_0_7(table: Experiment) -> dict[str, Experiment]:
+    """Returns runs whose blocks are in a scan, with states and noise that the stack may change."""
+    from research.aggregation import GaussianNoise
+
+    own = Experiment.load(Path("listed.py"))
+    scanned = replace(table, model=own.model, compute=research.ComputeConfig(remat="full"))
+    attacked = algorithms.FedAvg(**CLIENTS, attack=GaussianNoise(count=2, strength=0.1))
+    return {
+        "scanned-lamb": replace(scanned, optimizer=own.optimizer),
+        "scanned-factors": replace(scanned, optimizer=replace(ADAM, rate_factors={"blocks": 0.5})),
+        "scanned-attack": replace(scanned, algorithm=attacked, optimizer=SGD),
     }
 
 
@@ -344,6 +363,8 @@ def main(archive: Path) -> None:
                 further |= runs_since_0_5(basic["csv"], basic["text"])
             if hasattr(research, "branch"):
                 further |= runs_since_0_6(basic["csv"])
+            if hasattr(research, "ComputeConfig"):
+                further |= runs_since_0_7(basic["csv"])
             store_digests(archive.name.removesuffix(".tar.xz"))
             store_records(basic["csv"])
             expected["federation"] = store_federation(basic["csv"])

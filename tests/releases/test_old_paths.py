@@ -15,7 +15,11 @@ from research.compatibility.moved import MODULES, PACKAGES
 from tests.releases import listing
 
 RELEASED = (Path(__file__).parent / "df62713a" / "modules.txt").read_text().split()
-SINCE_0_6 = (Path(__file__).parent / "ad0cfcf8" / "modules.txt").read_text().split()
+SINCE_0_6 = {
+    module
+    for release in ("ad0cfcf8", "e7c29854")
+    for module in (Path(__file__).parent / release / "modules.txt").read_text().split()
+}
 PUBLIC = {"checks", "comparison", "plots", "secure_aggregation"}
 """Packages that have moved, and have a file for editors at their public name."""
 

@@ -31,10 +31,12 @@ CORRECTED = ("scaffold", "powersgd", "demo", "soap")
 SINCE_0_4 = ("average", "chat", "private-text")
 SINCE_0_5 = ("hogwild", "short-files", "split-files")
 SINCE_0_6 = ("listed-powersgd", "listed-streaming", "stacked-int8", "initialized")
+SINCE_0_7 = ("scanned-lamb", "scanned-factors", "scanned-attack")
 EVERY = (*FAMILIES, *SYNCHRONOUS, *CORRECTED)
 
 # The runs of 3891d6e pass through every migration that those of later releases need.
 RUNS = [
+    *(("e7c29854", name) for name in (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6, *SINCE_0_7)),
     *(("ad0cfcf8", name) for name in (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6)),
     *(("df62713a", name) for name in (*SINCE_0_4, *SINCE_0_5)),
     *(("2c258d5", name) for name in SINCE_0_4),
@@ -67,7 +69,9 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     assert "restored step 2" in said
     corrected = name if release == "3891d6e" and name in CORRECTED else None
     assert ("resuming does not repair it" in said) == (corrected == "scaffold")
-    assert ("--algorithm.find-layers names" in said) == (name in SINCE_0_6[:3])
+    assert ("--algorithm.find-layers names" in said) == (
+        release == "ad0cfcf8" and name in SINCE_0_6[:3]
+    )
     records = read(run / "metrics.jsonl")
     losses = [record["loss"] for record in records]
     assert len(losses) == 5 and all(map(math.isfinite, losses))
@@ -92,7 +96,9 @@ def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):
     assert tokenizer.encode("round and round").tolist() == expected
 
 
-@pytest.mark.parametrize("release", ["ad0cfcf8", "df62713a", "2c258d5", "30fb2d6", "3891d6e"])
+@pytest.mark.parametrize(
+    "release", ["e7c29854", "ad0cfcf8", "df62713a", "2c258d5", "30fb2d6", "3891d6e"]
+)
 def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
     release, tmp_path, capsys
 ):
@@ -108,7 +114,7 @@ def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
     assert others == expected["verdict"][1:]
     logits = load_model(site)(np.eye(2, dtype=np.float32))
     assert logits == pytest.approx(np.array(expected["logits"]), **CLOSE)
-    if release in ("ad0cfcf8", "df62713a", "2c258d5"):
+    if release not in ("30fb2d6", "3891d6e"):
         *others, last = (site / "model.safetensors").read_bytes()
         (site / "model.safetensors").write_bytes(bytes([*others, last ^ 1]))
         with pytest.raises(UserError, match="is not the model of the receipt"):
