@@ -1,16 +1,21 @@
-"""Replaces or removes single operations of a traced program, also in its loops and calls."""
+"""Reads, replaces or removes single operations of a traced program, also in its loops and calls."""
 
 import operator
+import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, Jaxpr, Var, jaxpr_as_fun
 from jax.interpreters.partial_eval import dce_jaxpr
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
+from research.errors import user_place
 from research.hosts.system import jax_internals
 
+JAX = jax.__path__[0] + os.sep
+PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 Nesting = tuple[tuple[Any, Any], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
 Rewrite = Callable[[Any, Nesting], list[Any] | None]
@@ -36,6 +41,58 @@ def pruned(jaxpr: Any, outputs: Sequence[bool] | None = None, **options: Any) ->
     needed = [True] * len(jaxpr.outvars) if outputs is None else list(outputs)
     with use_abstract_mesh(AbstractMesh((), ())):  # a `shard_map` in it may have other devices
         return dce_jaxpr(jaxpr, needed, **options)
+
+
+def place_of(equation: Any) -> str | None:
+    """Returns the user's file and line that have traced `equation`."""
+    frames = jax_internals.frames_of(equation)
+    return user_place((frame.file_name, frame.line_num) for frame in frames)
+
+
+def caller_of(equation: Any) -> str:
+    """Returns the file that has called JAX for `equation`, or an empty text."""
+    files = (frame.file_name for frame in jax_internals.frames_of(equation))
+    return next((file for file in files if not file.startswith(JAX)), "")
+
+
+def is_custom_gradient(equation: Any) -> bool:
+    """Returns whether `equation` is a `custom_vjp` whose gradient need not be linear in its
+    cotangent. Those of JAX and of this package are linear."""
+    if equation.primitive.name != "custom_vjp_call":
+        return False
+    source = equation.params["call_jaxpr"].jaxpr.debug_info.func_src_info or ""
+    return JAX not in source and PACKAGE not in source
+
+
+def shape_of(variable: Any) -> jax.ShapeDtypeStruct:
+    """Returns the shape, the type and the explicit sharding of a variable."""
+    aval = variable.aval
+    sharding = aval.sharding if any(aval.sharding.spec) else None
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, sharding=sharding)
+
+
+def derivative_of(equation: Any) -> Any:
+    """Returns the program from the operands of a custom derivative to their gradients, with its
+    results as cotangents. It is None if JAX cannot trace it."""
+    inputs, call = [Var(each.aval) for each in equation.invars], equation.params["call_jaxpr"]
+    alone = call.jaxpr.replace(
+        constvars=[],
+        invars=inputs,
+        outvars=equation.outvars,
+        eqns=[equation.replace(invars=inputs)],
+    )
+    fixed = equation.params.get("num_consts", 0)
+
+    def derivative(*arguments: Any) -> Any:
+        function = partial(jaxpr_as_fun(ClosedJaxpr(alone, [])), *arguments[:fixed])
+        results, backward = jax.vjp(function, *arguments[fixed:])
+        return [each for each in backward(results) if each.dtype != jax.dtypes.float0]
+
+    try:
+        with jax_internals.context_of(equation):
+            return jax.make_jaxpr(derivative)(*map(shape_of, inputs))
+    except Exception:
+        return None
 
 
 def _rewritten(program: Any, rewrite: Rewrite, outer: Nesting) -> Any:

@@ -121,6 +121,18 @@ def frames_of(equation: Any) -> Sequence[Any]:
     return getattr(equation.source_info.traceback, "frames", ())
 
 
+def without_refs(program: Any) -> Any:
+    """Returns a closed jaxpr that computes the same with values in the place of its own refs.
+
+    JAX does this only when it compiles a program.
+    """
+    from jax._src import core
+    from jax._src.state.discharge import discharge_state
+
+    has_refs = core.internal_mutable_array_effect in program.effects
+    return discharge_state(program) if has_refs else program
+
+
 # Compilation ----------------------------------------------------------------------------------
 
 

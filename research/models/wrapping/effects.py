@@ -12,9 +12,9 @@ from flax import linen, nnx
 
 from research.errors import user_place
 from research.hosts.system.jax_internals import frames_of
-from research.parallel.rewriting import pruned
+from research.parallel.rewriting import JAX, place_of, pruned
 
-JAX, FLAX = (package.__path__[0] + os.sep for package in (jax, flax))
+FLAX = flax.__path__[0] + os.sep
 
 
 def equations_of(jaxpr: Any) -> Iterator[Any]:
@@ -79,10 +79,6 @@ def place_of_noise(jaxpr: Any, layers: list[Any]) -> str | None:
     return None
 
 
-def _place(equation: Any) -> str | None:
-    return user_place((frame.file_name, frame.line_num) for frame in frames_of(equation))
-
-
 def mapped_axes(equations: list[Any]) -> frozenset[str] | None:
     """Returns the names by which `shard_map`s split their inputs, or None if there is none."""
     specs = [each.params["in_specs"] for each in equations if each.primitive.name == "shard_map"]
@@ -93,7 +89,7 @@ def mapped_axes(equations: list[Any]) -> frozenset[str] | None:
 def wide_matmuls(equations: list[Any]) -> tuple[str, ...]:
     """Returns the user's line of each matmul or convolution with an operand in float32."""
     return tuple(
-        _place(each) or "a library"
+        place_of(each) or "a library"
         for each in equations
         if each.primitive.name in ("dot_general", "ragged_dot_general", "conv_general_dilated")
         and any(operand.aval.dtype == "float32" for operand in each.invars)
@@ -108,5 +104,5 @@ def place_of_scores(equations: list[Any]) -> str | None:
         if each.primitive.name == "dot_general" and each.params["dimension_numbers"][1][0]:
             size = each.outvars[0].aval.size
             if size in exponentials and all(size >= 4 * x.aval.size for x in each.invars):
-                return _place(each)
+                return place_of(each)
     return None

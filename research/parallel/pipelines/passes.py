@@ -23,6 +23,7 @@ from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.mesh import AXES, platform
+from research.parallel.side_effects import pure_program
 
 MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 BARRIER = "optimization_barrier"
@@ -41,7 +42,7 @@ class TwoPasses:
     ):
         """`arguments` are examples of the arrays that change between iterations. `given` are
         examples of further arguments, which both passes receive."""
-        closed, shapes = jax.make_jaxpr(linearize, return_shape=True)(*arguments, *given)
+        closed, shapes = pure_program(linearize, *arguments, *given)
         self.result = shapes[0]
         """The shapes of the result."""
         jaxpr, count = closed.jaxpr, len(jax.tree.leaves(arguments))
@@ -81,7 +82,7 @@ def delay_weights(
 
     Returns these with None for all that W computes, and W as a function for `TwoPasses`.
     """
-    program, shapes = jax.make_jaxpr(backward, return_shape=True)(*arguments)
+    program, shapes = pure_program(backward, *arguments)
     structure: Any = jax.tree.structure(shapes)
     weights, inputs = (len(jax.tree.leaves(each)) for each in shapes)
     leaves = jax.tree.leaves(arguments)

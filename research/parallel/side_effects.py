@@ -1,0 +1,111 @@
+"""The side effects that a program may have, if it is cut into parts or runs on a mesh.
+
+A part of a program may run twice, on dummy values, or not at all. So `pure_program` knows only:
+
+    refs of the program's own    They become ordinary values.
+    `jax.debug`                  JAX itself may repeat or drop such a call.
+    collectives and kernels      Their results are all that they change.
+
+JAX fails to compile `jax.debug` where some axes of the mesh are manual, and others are automatic.
+`with_prints` makes all axes manual there.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from functools import partial, wraps
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import jaxpr_as_fun, jaxprs_in_params
+
+from research.base import Tree
+from research.errors import UserError
+from research.hosts.system import jax_internals
+from research.parallel.rewriting import Nesting, as_call, call_rewritten, place_of
+
+PRINTS = ("debug_print", "debug_callback")
+KERNELS = ("pallas_call", "mpmd_map")
+
+
+def pure_program(
+    function: Callable[..., Tree], *arguments: Tree, allowed: tuple[str, ...] | None = ()
+) -> tuple[Any, Tree]:
+    """Returns the traced program of `function` without refs, and the shapes of its result.
+
+    Raises UserError for an unknown effect, unless its primitive is `allowed` (None: all are).
+    """
+    program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+    program = jax_internals.without_refs(program)
+    for equation in with_effects(program.eqns):
+        if allowed is not None and equation.primitive.name not in (*PRINTS, *allowed):
+            raise unknown_effect(equation)
+    return program, shapes
+
+
+def without_refs(function: Callable[..., Tree], repeats: bool) -> Callable[..., Tree]:
+    """Returns `function` as the body of a scan, whose gradient JAX gets wrong if it creates a ref.
+    If a pass `repeats` it, it may have no unknown effect."""
+
+    def pure(*arguments: Tree) -> Tree:
+        program, shapes = pure_program(
+            partial(function, *arguments), allowed=() if repeats else None
+        )
+        return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(program)())
+
+    return pure
+
+
+def with_effects(equations: Any) -> Iterator[Any]:
+    """Yields the operations that change something besides their results, also those in loops."""
+    for each in equations:
+        is_pure = all(type(effect).__name__ == "NamedAxisEffect" for effect in each.effects)
+        if not is_pure and each.primitive.name not in KERNELS:
+            bodies = [*jaxprs_in_params(each.params)]
+            yield from with_effects(e for body in bodies for e in body.eqns) if bodies else [each]
+
+
+def unknown_effect(equation: Any) -> UserError:
+    """Returns the error for an operation whose effect a part of a program cannot have."""
+    name = equation.primitive.name
+    is_ref = name in ("get", "swap", "addupdate")
+    return UserError(
+        f"the model {'uses a ref from outside of its call' if is_ref else f'calls {name}'}, but a "
+        "scan, remat or stage may repeat or skip that: keep state in an nnx.Variable and report "
+        "by jax.debug.callback, or leave out --compute.scan, --compute.remat and --mesh.stage"
+    ).at(place_of(equation))
+
+
+def with_prints(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns `function`, whose calls of `jax.debug` compile on every mesh."""
+
+    @wraps(function)
+    def printing(*arguments: Any) -> Any:
+        return call_rewritten(partial(function, *arguments), _mapped)
+
+    return printing
+
+
+def _mapped(equation: Any, _: Nesting) -> list[Any] | None:
+    if equation.primitive.name not in PRINTS:
+        return None
+    mesh = jax_internals.mesh_of(equation)
+    if mesh.size > 1 and any("Ordered" in type(effect).__name__ for effect in equation.effects):
+        raise UserError(
+            "JAX keeps the order of prints only on one device: leave out `ordered=True`"
+        ).at(place_of(equation))
+    axes = tuple(axis for axis in mesh.axis_names if axis not in mesh.manual_axes)
+    if not (mesh.manual_axes and axes):
+        return None
+
+    def on_device(number: jax.Array, *values: jax.Array) -> None:
+        show = partial(equation.primitive.bind, *values, **equation.params)
+        jax.lax.cond(number[0] == 0, lambda: [*show()], list)
+
+    def once(*values: jax.Array) -> None:
+        numbers = jnp.arange(math.prod(mesh.shape[axis] for axis in axes))
+        specs = jax.P(axes), *[jax.P()] * len(values)
+        options: Any = {"out_specs": jax.P(), "axis_names": {*axes}, "check_vma": False}
+        jax.shard_map(on_device, in_specs=specs, **options)(numbers, *values)
+
+    return [as_call(equation, once)]
