@@ -44,8 +44,9 @@ from research.models.model import Extras, add_extras, collect_extras, report
 from research.parallel.fsdp import gather_again_in_backward, gather_module
 from research.parallel.layout import constrain, is_split, path_text, with_stated_sharding
 from research.parallel.mesh import platform
-from research.parallel.pipelines.pipeline import copies_dominate, one_by_one
+from research.parallel.pipelines.pipeline import copies_dominate, one_by_one, unless_dummy
 from research.parallel.sequence_parallel import TOKENS, can_split
+from research.parallel.side_effects import without_refs
 
 AS_LIST = "keep the blocks in a plain list, and name it with --pipeline.blocks"
 FIX = f"make all blocks equal, or {AS_LIST}"
@@ -606,15 +607,15 @@ def run_blocks(
         _check_result(settings.name, x, y)
         after = variable_values(block)
         changed = {path: after[path] for path in before if after.get(path) is not before[path]}
-        if is_padded:
-            skipped = x, jax.tree.map(jnp.zeros_like, extras)
-            y, extras = jax.tree.map(
-                partial(jnp.where, number < settings.layers), (y, extras), skipped
-            )
         return y, (extras, changed)
 
-    usual = partial(_split_as_activations, settings)
-    layer = with_stated_sharding(one_block, usual, not is_shipped(settings.block_class))
+    def padded(x: Tree, variables: tuple[Tree, Tree, jax.Array]) -> tuple[Tree, Any]:
+        is_real = variables[2] < settings.layers
+        y, (extras, changed) = unless_dummy(is_real, partial(one_block, x, variables))
+        skipped = x, jax.tree.map(jnp.zeros_like, extras)
+        y, extras = jax.tree.map(partial(jnp.where, is_real), (y, extras), skipped)
+        return y, (extras, changed)
+
     is_plain = settings.remat == "auto" and not (has_indexes or is_shipped(settings.block_class))
     remat, is_flat = settings.remat, copies_dominate(x, count, without_stages=is_plain)
     if isinstance(first, int) and "stage" in jax.sharding.get_abstract_mesh().manual_axes:
@@ -623,6 +624,11 @@ def run_blocks(
         remat = "none" if platform() == "cpu" and not is_flat else "dots"
     if has_indexes and remat not in REMAT_POLICIES:
         remat = "dots_without_batch"  # or the backward pass would keep the converted weights
+    usual, is_own = partial(_split_as_activations, settings), not is_shipped(settings.block_class)
+    has_stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1
+    repeats = remat in REMAT_POLICIES or has_stages or is_split("embed")
+    layer: Any = padded if is_padded else one_block
+    layer = with_stated_sharding(without_refs(layer, repeats) if is_own else layer, usual, is_own)
     # Without a loop, XLA for CPUs undoes recomputation.
     keeps_loop = platform() == "cpu" and remat != "none"
     unroll = 1 if keeps_loop else min(settings.unroll, count)

@@ -11,6 +11,10 @@ over stacked parameters is unrolled. Every operation then belongs to one of thre
 Stages send the values of earlier layers that later operations read. What the result does not need
 is left out, such as the caches that the layers return.
 
+Gradients follow the same paths as in the whole program. A value that has none there gets none
+through a message. A user's `custom_vjp` need not be linear in its cotangent, so it runs only once:
+if it is free, stages send its results, and dummy passes select its gradient away.
+
 Layers with the same operations are of one *kind*, even if their numbers and free inputs differ.
 Each kind is compiled once, and a stage runs its layers in a scan.
 """
@@ -20,20 +24,26 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun, jaxprs_in_params
 
 from research.base import Tree
-from research.errors import UserError, user_place
+from research.errors import UserError
 from research.hosts.system import jax_internals
+from research.parallel.pipelines.pipeline import unless_dummy
+from research.parallel.rewriting import derivative_of, is_custom_gradient, place_of, shape_of
+from research.parallel.side_effects import PRINTS, pure_program, unknown_effect, with_effects
 
 Values = tuple[jax.Array, ...]
 _SCOPE = "pipeline_layer_"
 _CALLS = ("jit", "remat2", "closed_call")
+_ENTRY = -1
+"""Owner of the operations that only the first stage computes, before its layers."""
 
 
 def layer_scope(number: int) -> AbstractContextManager[Any]:
@@ -62,9 +72,8 @@ class _Graph:
         self, function: Callable[..., Tree], layer: Tree, count: int, is_scan: bool, others: Tree
     ):
         stack = jax.tree.map(lambda w: jnp.broadcast_to(w, (count, *w.shape)), layer)
-        self._traced, shapes = jax.make_jaxpr(function, return_shape=True)(
-            stack if is_scan else [layer] * count, others
-        )
+        layers = stack if is_scan else [layer] * count
+        self._traced, shapes = pure_program(function, layers, others, allowed=("io_callback",))
         self.result: Any = jax.tree.structure(shapes)
         self.operations: list[_Operation] = []
         self.constants: dict[Var, Any] = {}
@@ -175,7 +184,7 @@ class _Graph:
         return [*carry, *rows]
 
     def _call(self, function: Callable[..., Any], inputs: Sequence[Var], scope: int | None) -> Var:
-        traced = jax.make_jaxpr(function)(*(_shape_of(each) for each in inputs))
+        traced = jax.make_jaxpr(function)(*(shape_of(each) for each in inputs))
         return self._add_program(traced, inputs, scope)[0]
 
 
@@ -183,8 +192,9 @@ class CutProgram:
     """The parts of `function(layers, others)`, for `count` layers with the arrays of `layer`.
 
     `layers` is a list, or one tree of arrays [count, ...] if the function `is_scan`. `name` is the
-    path of the layers. The last of the `others` is a tuple of buffers, and the function returns a
-    result and their new values. Raises UserError if the layers do not run one after another.
+    path of the layers. The first of the `others` are the shared parameters. The last is a tuple of
+    buffers, and the function returns a result and their new values. A layer that `runs_once` may
+    call `io_callback`. Raises UserError if the layers do not run one after another.
     """
 
     def __init__(
@@ -195,6 +205,7 @@ class CutProgram:
         is_scan: bool,
         others: Tree,
         name: str,
+        runs_once: bool = False,
     ):
         self._graph = graph = _Graph(function, layer, count, is_scan, others)
         self._name, self._count, self.remat = name, count, graph.remat
@@ -207,7 +218,16 @@ class CutProgram:
             self._way_out = "leave out --compute.scan and --compute.remat"
         self._written = self._take_buffers(len(others[-1]))
         """For each layer, the new values of its buffers, by their numbers."""
+        equations = [each.equation for each in graph.operations]
+        traced = (v for v, value in graph.constants.items() if isinstance(value, jax.core.Tracer))
+        shared = graph.others[: len(jax.tree.leaves(others[0]))]
+        self._varying = _connected(equations, [*graph.layer_of, *shared, *traced])
+        """The values that have a derivative."""
+        results = graph.outputs[: len(graph.outputs) - len(others[-1])]
+        self._unread = self._varying - _connected(equations, results, backward=True)
+        """Those of them that get no gradient, such as statistics."""
         self._owners = self._assigned()
+        self._check_effects(runs_once and not graph.remat)
         self._defer_updates(len(others[-1]))
         cuts = self._cuts()
         places = [_places(cut) for cut in cuts]
@@ -218,7 +238,10 @@ class CutProgram:
         """The values in the slots before each layer, and after the last (None: it is unused)."""
         self._sent[0] = self._first_values()
         self._layers = [self._layer(j) for j in range(count)]
-        forms = [_form([o.equation for o in each.operations], *each[1:3]) for each in self._layers]
+        forms = [
+            (_form([o.equation for o in each.operations], *each[1:3]), self._are_unread(j + 1))
+            for j, each in enumerate(self._layers)
+        ]
         self.kinds = np.array([forms.index(form) for form in forms])
         """For each layer, the number of the first layer of its kind."""
 
@@ -230,11 +253,8 @@ class CutProgram:
     def enter(self, others: Tree) -> Values:
         """Returns the input of the first layer."""
         values = self._free(others, [each for each in self._sent[0] if each is not None])
-        # At zeros, the gradient of an idle stage might not be finite.
-        return tuple(
-            _to_send(values[each] if each else jnp.ones(slot.aval.shape, slot.aval.dtype), slot)
-            for each, slot in zip(self._sent[0], self._slots, strict=True)
-        )
+        x = map(_to_send, (values.get(each) for each in self._sent[0]), self._slots)
+        return _stopped(x, self._are_unread(0))
 
     def layer_function(
         self, others: Tree, size: int, is_padded: bool = False
@@ -252,11 +272,12 @@ class CutProgram:
             own, is_alike = self._layers[kind], self.kinds == kind
             rank = jnp.asarray(np.maximum(np.cumsum(is_alike) - 1, 0), jnp.int32)[number]
             choices = zip(*(self._layers[j].free for j in np.flatnonzero(is_alike)), strict=True)
-            values = [*map(_received, x, self._slots), *jax.tree.leaves(parameters)]
+            values = [*self._inputs(x, np.flatnonzero(is_alike)), *jax.tree.leaves(parameters)]
             values += [self._chosen(rank, each, free) for each in choices]
             known = dict(zip(own.inputs, values, strict=True))
             y = self._graph.evaluate(own.operations, known, own.outputs)
-            return tuple(map(_to_send, y, self._slots)), y[len(self._slots) :]
+            sent = _stopped(map(_to_send, y, self._slots), self._are_unread(kind + 1))
+            return sent, y[len(self._slots) :]
 
         def layer(x: Values, parameters: Tree, first: jax.Array, position: jax.Array) -> Any:
             branches, number = [partial(of_kind, kind) for kind in kinds], first + position
@@ -264,12 +285,16 @@ class CutProgram:
             if is_repeated or not is_partitioned:
                 return jax.lax.switch(index, branches, x, parameters, number)
             # All devices must take part in the collectives of a branch.
-            results = [branch(x, parameters, number) for branch in branches]
+            results = [
+                unless_dummy(index == k, partial(branch, x, parameters, number))
+                for k, branch in enumerate(branches)
+            ]
             return jax.tree.map(partial(jax.lax.select_n, index), *results)
 
         def padded(x: Values, parameters: Tree, first: jax.Array, position: jax.Array) -> Any:
-            y, written = layer(x, parameters, first, position)
-            return jax.tree.map(partial(jnp.where, first + position < self._count), y, x), written
+            is_real = first + position < self._count
+            y, written = unless_dummy(is_real, partial(layer, x, parameters, first, position))
+            return jax.tree.map(partial(jnp.where, is_real), y, x), written
 
         return padded if is_padded else layer
 
@@ -343,15 +368,23 @@ class CutProgram:
     def leave(self, x: Values, others: Tree) -> Tree:
         """Returns the result of the function, given the output `x` of the last layer."""
         graph, known = self._graph, self._known(others)
-        for each, value, slot in zip(self._sent[-1], x, self._slots, strict=True):
-            known |= {} if each is None else {each: _received(value, slot)}
+        for each, value in zip(self._sent[-1], self._inputs(x, [-1]), strict=True):
+            known |= {} if each is None else {each: value}
         operations = [
             each
             for each, owner in zip(graph.operations, self._owners, strict=True)
-            if owner in (None, self._count) and (each.equation.outvars or each.scope is None)
+            if owner in (None, self._count) and (each.scope is None or not _is_report(each))
         ]
         needed = _needed(operations, graph.outputs, keeps_effects=True)
         return graph.result.unflatten(graph.evaluate(needed, known, graph.outputs))
+
+    def _inputs(self, x: Values, readers: Iterable[int]) -> list[Any]:
+        """Returns the values of a message `x` for one of these layers."""
+        columns = zip(*(self._sent[j] for j in readers), strict=True)
+        return [*map(_received, _stopped(x, map(self._varying.isdisjoint, columns)), self._slots)]
+
+    def _are_unread(self, cut: int) -> list[bool]:
+        return [each in self._unread for each in self._sent[cut]]
 
     def _known(self, others: Tree) -> dict[Var, Any]:
         return dict(zip(self._graph.others, jax.tree.leaves(others), strict=True))
@@ -374,6 +407,9 @@ class CutProgram:
         graph, last = self._graph, self._count - 1
         layer_of, of_data = dict(graph.layer_of), set(graph.others)
         owners: list[int | None] = []
+        operations = (o.equation for o in graph.operations)
+        of_layers = (v for e in operations if graph.layer_of.keys() & e.invars for v in e.outvars)
+        for_layers = {id(each.equation) for each in _needed(graph.operations, of_layers)}
         for equation, scope in graph.operations:
             if any(each in graph.stacks for each in equation.invars):
                 self._refuse(
@@ -386,6 +422,10 @@ class CutProgram:
             read = [layer_of[each] for each in equation.invars if each in layer_of]
             direct = {graph.layer_of[each] for each in equation.invars if each in graph.layer_of}
             owner = (min(direct or [max(read)]) if scope is None else scope) if read else None
+            if owner is None and id(equation) in for_layers and self._has_own_gradient(equation):
+                owner, read = _ENTRY if scope is None else scope, [_ENTRY]
+            elif owner == _ENTRY and not equation.outvars:
+                owner = self._count
             owners.append(owner)
             if owner is None:
                 continue
@@ -418,6 +458,17 @@ class CutProgram:
                     owners[number] = self._count
         return owners
 
+    def _has_own_gradient(self, equation: Any) -> bool:
+        return not self._varying.isdisjoint(equation.invars) and has_custom_gradient(equation)
+
+    def _check_effects(self, runs_once: bool) -> None:
+        """Raises UserError for an `io_callback` that several parts or passes might call."""
+        for operation, owner in zip(self._graph.operations, self._owners, strict=True):
+            is_once = runs_once and (owner not in (None, _ENTRY) or _is_report(operation))
+            for each in with_effects([operation.equation]):
+                if not is_once and each.primitive.name not in PRINTS:
+                    raise unknown_effect(each)
+
     def _defer_updates(self, count: int) -> None:
         """Moves the updates of buffers between the layers to the rest. Only the last stage has the
         current values of these buffers. The last `count` inputs are buffers."""
@@ -437,9 +488,8 @@ class CutProgram:
                 self._owners[number] = self._count
 
     def _refuse(self, equation: Any, cause: str, fix: str) -> NoReturn:
-        frames = jax_internals.frames_of(equation)
-        place = user_place((frame.file_name, frame.line_num) for frame in frames)
-        raise UserError(f"{cause}, but {self._limit}: {fix}, or {self._way_out}").at(place)
+        error = UserError(f"{cause}, but {self._limit}: {fix}, or {self._way_out}")
+        raise error.at(place_of(equation))
 
     def _cuts(self) -> list[list[Var]]:
         """Returns the values that are sent before each layer, and after the last one."""
@@ -448,10 +498,10 @@ class CutProgram:
         for (equation, _), owner in zip(self._graph.operations, self._owners, strict=True):
             if owner is not None:
                 made.update(dict.fromkeys(equation.outvars, owner))
-                last_use.update({v: max(last_use.get(v, 0), owner) for v in equation.invars})
+                last_use.update({v: max(last_use.get(v, _ENTRY), owner) for v in equation.invars})
         cuts: list[list[Var]] = [[] for _ in range(self._count + 1)]
         for variable, layer in made.items():
-            for cut in cuts[layer + 1 : last_use.get(variable, 0) + 1]:
+            for cut in cuts[layer + 1 : last_use.get(variable, _ENTRY) + 1]:
                 cut.append(variable)
         return cuts
 
@@ -470,11 +520,12 @@ class CutProgram:
             [each for each in _inputs(self._operations(j), ()) if each not in self._graph.layer_of]
             for j in (0, min(1, self._count - 1))
         )
-        chosen: list[Var | None] = []
-        for each, slot in zip(self._sent[1], self._slots, strict=True):
+        chosen = [*self._sent[0]]
+        for number, (each, slot) in enumerate(zip(self._sent[1], self._slots, strict=True)):
             position = second.index(each) if each in second else 0
             choices = (v for v in (*first[position : position + 1], *first) if v not in chosen)
-            chosen.append(next((v for v in choices if _type_of(v) == _type_of(slot)), None))
+            fitting = (v for v in choices if _type_of(v) == _type_of(slot))
+            chosen[number] = chosen[number] or next(fitting, None)
         return chosen
 
     def _layer(self, number: int) -> _Layer:
@@ -494,8 +545,8 @@ def _needed(
     """Returns the `operations` on which the `outputs` depend, and possibly those that print."""
     needed, kept = set(outputs), []
     for each in reversed(operations):
-        results = each.equation.outvars
-        if not needed.isdisjoint(results) or (keeps_effects and not results):
+        is_needed = not needed.isdisjoint(each.equation.outvars)
+        if is_needed or (keeps_effects and any(with_effects([each.equation]))):
             needed.update(each.equation.invars)
             kept.append(each)
     return kept[::-1]
@@ -506,6 +557,43 @@ def _inputs(operations: list[_Operation], outputs: Sequence[Var]) -> list[Var]:
     made = {variable for each in operations for variable in each.equation.outvars}
     read = (*(variable for each in operations for variable in each.equation.invars), *outputs)
     return [variable for variable in dict.fromkeys(read) if variable not in made]
+
+
+def _is_report(operation: _Operation) -> bool:
+    """Returns whether an operation has only an effect, such as a print."""
+    return not operation.equation.outvars
+
+
+def _connected(equations: Sequence[Any], given: Iterable[Any], backward: bool = False) -> set[Var]:
+    """Returns the floats that a derivative leads to from the `given` ones, or a gradient."""
+    reached, order = {*filter(_is_float, given)}, -1 if backward else 1
+    for each in equations[::order]:
+        sources, targets = (each.invars, each.outvars)[::order]
+        flags = [isinstance(v, Var) and v in reached for v in sources]
+        if not any(flags) or each.primitive.name == "stop_gradient":
+            continue
+        if each.primitive.name in _CALLS:
+            [body] = jaxprs_in_params(each.params)
+            inputs, outputs = (body.invars, body.outvars)[::order]
+            inner = _connected(body.eqns, compress(inputs, flags), backward)
+            targets = compress(targets, (isinstance(v, Var) and v in inner for v in outputs))
+        reached.update(filter(_is_float, targets))
+    return reached
+
+
+def _is_float(variable: Any) -> bool:
+    return isinstance(variable, Var) and jnp.issubdtype(variable.aval.dtype, jnp.inexact)
+
+
+def _stopped(values: Iterable[Any], stops: Iterable[bool]) -> Values:
+    pairs = zip(values, stops, strict=True)
+    return tuple(jax.lax.stop_gradient(value) if stop else value for value, stop in pairs)
+
+
+def has_custom_gradient(equation: Any) -> bool:
+    """Returns whether `equation` is or contains a `custom_vjp` of the user."""
+    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
+    return is_custom_gradient(equation) or any(map(has_custom_gradient, inner))
 
 
 def _scope_of(equation: Any) -> int | None:
@@ -527,12 +615,6 @@ def _has_scopes(program: Any) -> bool:
 def _type_of(variable: Any) -> Any:
     aval = variable.aval
     return aval.shape, aval.dtype, tuple(aval.sharding.spec) if any(aval.sharding.spec) else ()
-
-
-def _shape_of(variable: Any) -> jax.ShapeDtypeStruct:
-    aval = variable.aval
-    sharding = aval.sharding if any(aval.sharding.spec) else None
-    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, sharding=sharding)
 
 
 def _mesh_of(variable: Any) -> Any:
@@ -573,17 +655,21 @@ def _places(cut: list[Var]) -> dict[Any, Var]:
     return places
 
 
+def _is_key(variable: Any) -> bool:
+    return bool(jnp.issubdtype(variable.aval.dtype, jax.dtypes.prng_key))
+
+
 def _to_send(value: Any, slot: Any) -> jax.Array:
-    """Returns `value` as floats, because the schedules send a gradient for each value."""
-    if jnp.issubdtype(slot.aval.dtype, jnp.inexact):
-        return jax.lax.convert_element_type(value, slot.aval.dtype)
-    return jax.lax.bitcast_convert_type(jnp.asarray(value, jnp.int32), jnp.float32)
+    """Returns `value` as an ordinary array (None: any value for this `slot`)."""
+    if value is None:  # at zeros, the gradient of an idle stage might not be finite
+        value = (jnp.zeros if _is_key(slot) else jnp.ones)(slot.aval.shape, slot.aval.dtype)
+    if _is_key(slot):
+        return jax.random.key_data(value)
+    return jax.lax.convert_element_type(value, slot.aval.dtype)
 
 
 def _received(value: jax.Array, slot: Any) -> jax.Array:
-    if jnp.issubdtype(slot.aval.dtype, jnp.inexact):
-        return value
-    return jax.lax.bitcast_convert_type(value, jnp.int32).astype(slot.aval.dtype)
+    return jax.random.wrap_key_data(value, dtype=slot.aval.dtype) if _is_key(slot) else value
 
 
 def _are_equal(first: Any, second: Any) -> bool:
@@ -625,25 +711,8 @@ def _form(equations: Sequence[Any], inputs: Any, outputs: Any, is_derivative: bo
 
 def _form_of_derivative(equation: Any) -> Any:
     """Returns the form of a custom derivative, whose Python functions cannot be compared."""
-    inputs, call = [Var(each.aval) for each in equation.invars], equation.params["call_jaxpr"]
-    alone = call.jaxpr.replace(
-        constvars=[],
-        invars=inputs,
-        outvars=equation.outvars,
-        eqns=[equation.replace(invars=inputs)],
-    )
-    fixed = equation.params.get("num_consts", 0)
-
-    def derivative(*arguments: Any) -> Any:
-        function = partial(jaxpr_as_fun(ClosedJaxpr(alone, [])), *arguments[:fixed])
-        results, backward = jax.vjp(function, *arguments[fixed:])
-        return [each for each in backward(results) if each.dtype != jax.dtypes.float0]
-
-    try:
-        with jax_internals.context_of(equation):
-            traced = jax.make_jaxpr(derivative)(*map(_shape_of, inputs))
-    except Exception:  # it is then equal to no other one
-        return object()
+    if (traced := derivative_of(equation)) is None:
+        return object()  # equal to no other one
     jaxpr = traced.jaxpr
     form = _form(jaxpr.eqns, [*jaxpr.constvars, *jaxpr.invars], jaxpr.outvars, is_derivative=True)
     return form, list(map(_bytes, traced.consts))

@@ -40,11 +40,13 @@ from research.parallel.pipelines.pipeline import (
     StageContext,
     StagedModel,
     add,
+    add_gradient,
     as_activations,
     as_shares,
     at,
     distribute,
     empty_sums,
+    has_gradient,
     zero_unless,
     zeros,
 )
@@ -62,8 +64,8 @@ class Carry(NamedTuple):
 
 
 def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
-    """Returns this device's share of the gradients, and of three sums: the reports of the layers
-    and of the loss, and the change of the buffers. Without a backward pass, there are no gradients.
+    """Returns this device's share of the gradients, and (its share of the reports of the layers
+    and of the loss, its buffers). Without a backward pass, there are no gradients.
     """
     chunks = context.schedule.chunks % context.schedule.stages
     layers, frozen = _moved((context.layers, context.frozen), chunks)
@@ -73,8 +75,7 @@ def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
         numbers = jnp.arange(ticks.start, ticks.stop, dtype=jnp.int32)
         carry, _ = jax.lax.scan(partial(stage.tick, ticks, names), carry, numbers)
     gradients = carry.gradients._replace(layers=_moved(carry.gradients.layers, chunks.argsort()))
-    changes = jax.tree.map(jnp.subtract, carry.buffers, context.buffers)
-    return gradients, (carry.reports["forward"], carry.reports["loss"], changes)
+    return gradients, (carry.reports["forward"], carry.reports["loss"], carry.buffers)
 
 
 def may_hang(program: str) -> bool:
@@ -106,7 +107,7 @@ class _Stage:
         self.head = TwoPasses(self._loss_and_gradients, first, x, context.buffers)
         self.shapes = {"embed": self.embedding.shapes, "forward": self.layers.shapes}
         if "weights" in self.ticks.units:
-            split = partial(delay_weights, self.layers.backward)
+            split = partial(delay_weights, self._through_layers)
             arguments = zeros(self.layers.shapes), (x, jnp.float32(1))
             self.split = TwoPasses(split, *arguments, given=(first,))
             self.places, self.shapes["backward"] = _places(self.split, self.layers.shapes)
@@ -188,13 +189,13 @@ class _Stage:
         arguments = task.microbatch, x, carry.buffers
         ((shared, gradient), sums), _ = self.head.forward(*arguments)
         carry = self._with_sums(carry, "loss", sums, task)
-        return self._added(carry, task, None, zero_unless(task.is_busy, shared)), gradient
+        return self._added(carry, task, None, shared), gradient
 
     def _backward(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, Tree]:
         residuals = _loaded(carry.saved["forward"], task.saved)
-        gradient = zero_unless(task.is_busy, (x, jnp.float32(1)))
+        gradient = x, jnp.float32(1)
         if "weights" not in self.ticks.units:
-            of_weights, of_x = self.layers.backward(residuals, gradient, task.round)
+            of_weights, of_x = self._through_layers(residuals, gradient, task.round)
             return self._added(carry, task, *of_weights), of_x
         (of_weights, of_x), kept = self.split.forward(residuals, gradient, task.round)
         saved = {name: [*buffers] for name, buffers in carry.saved.items()}
@@ -211,9 +212,14 @@ class _Stage:
         return self._added(carry, task, *self.split.backward(kept, None, task.round)), None
 
     def _embed_back(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, None]:
-        gradient = zero_unless(task.is_busy, x)
-        (shared,) = self.embedding.backward(_loaded(carry.saved["embed"], task.saved), gradient)
-        return self._added(carry, task, None, shared), None
+        residuals = _loaded(carry.saved["embed"], task.saved)
+        return self._added(
+            carry, task, None, *self.embedding.backward(residuals, _cotangent(x))
+        ), None
+
+    def _through_layers(self, residuals: list[jax.Array], gradient: Tree, number: jax.Array) -> Any:
+        of_weights, of_x = self.layers.backward(residuals, _cotangent(gradient), number)
+        return of_weights, _as_value(of_x, self.x)
 
     def _with_sums(self, carry: Carry, name: str, sums: Any, task: Task) -> Carry:
         report = add(carry.reports[name], zero_unless(task.is_busy, sums.report))
@@ -223,21 +229,24 @@ class _Stage:
         return carry._replace(reports=carry.reports | {name: report}, buffers=buffers)
 
     def _added(self, carry: Carry, task: Task, layers: Tree, shared: Tree) -> Carry:
-        """Adds the gradients of a task's `layers` and of the `shared` parameters, unless None."""
+        """Adds the gradients of a task's `layers` and of the `shared` parameters, unless None.
+
+        An idle stage selects them away here: they need not be 0 for a cotangent of 0.
+        """
 
         def plus(add: Any, terms: Tree, sums: Tree) -> Tree:
-            return jax.tree.map(
-                lambda term, total: total if term is None else add(total, term),
-                *(terms, sums),
+            return jax.tree.map_with_path(
+                lambda path, term, total: total if term is None else add(path, total, term),
+                *(zero_unless(task.is_busy, terms), sums),
                 is_leaf=lambda node: node is None,
             )
 
-        def to_round(total: jax.Array, term: jax.Array) -> jax.Array:
+        def to_round(_: Any, total: jax.Array, term: jax.Array) -> jax.Array:
             if len(total) == 1:
                 return total + term[None]
             return _stored(total, at(total, task.round) + term, task.round)
 
-        sums = map(plus, (to_round, jnp.add), (layers, shared), carry.gradients)
+        sums = map(plus, (to_round, add_gradient), (layers, shared), carry.gradients)
         return carry._replace(gradients=Gradients(*sums))
 
     # The parts of the model, with their backward passes -------------------------------------------
@@ -286,7 +295,21 @@ class _Stage:
 
         if not self.trains:
             return ((None, None), objective(context.shared, y)[1]), None
-        return jax.grad(objective, (0, 1), has_aux=True)(context.shared, y), None
+        gradients = jax.grad(objective, (0, 1), has_aux=True, allow_int=True)
+        (of_shared, of_y), sums = gradients(context.shared, y)
+        return ((of_shared, _as_value(of_y, y)), sums), None
+
+
+def _cotangent(values: Tree) -> Tree:
+    """Returns the gradient in a slot of `values`. That of integers has a type of its own."""
+    return jax.tree.map(
+        lambda x: x if has_gradient(x) else np.zeros(x.shape, jax.dtypes.float0), values
+    )
+
+
+def _as_value(cotangent: Tree, like: Tree) -> Tree:
+    """Inverts `_cotangent`."""
+    return jax.tree.map(lambda g, x: g if has_gradient(x) else jnp.zeros_like(x), cotangent, like)
 
 
 def _places(split: TwoPasses, residuals: list[Any]) -> tuple[list[tuple[str, int]], list[Any]]:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
@@ -27,6 +28,10 @@ Own = Callable[[jax.Array], jax.Array]
 LARGE_ACTIVATIONS = 2**15
 """Number of values in a microbatch from which a faster step is worth a longer compilation."""
 
+OVERWRITTEN = "_overwrite_with_gradient"
+"""Flax's collection of variables whose gradient is their next value, such as the scales of float8.
+For a gradient, they join the parameters under this name."""
+
 
 class Sums(NamedTuple):
     """Results of a part of the model besides activations, summed over examples."""
@@ -37,8 +42,8 @@ class Sums(NamedTuple):
 
 
 class StagedModel(NamedTuple):
-    """A model in the three parts of a pipeline. Activations are an array of floats [rows, ...], or
-    a tree of them. Without a `loss_axis`, they may have any shapes."""
+    """A model in the three parts of a pipeline. Activations are an array [rows, ...] of any type,
+    or a tree of them. Without a `loss_axis`, they may have any shapes."""
 
     embed: Callable[[Tree, Batch], Tree]
     """`embed(shared, microbatch)` returns the input of the first layer."""
@@ -153,9 +158,10 @@ def distribute(x: Tree, context: StageContext, axis: int | None) -> Tree:
 def _distribute(context: StageContext, axis: int, x: jax.Array) -> jax.Array:
     stages, last = context.schedule.stages, int(context.schedule.owners[-1])
     parts = jnp.unstack(_split_parts(x, stages, axis), axis=axis + 1)
-    part = jnp.where(context.stage == last, parts[last], 0)
+    part = parts[last]
     for receiver in (stage for stage in range(stages) if stage != last):
-        part = part + jax.lax.ppermute(parts[receiver], "stage", [(last, receiver)])
+        received = jax.lax.ppermute(parts[receiver], "stage", [(last, receiver)])
+        part = jnp.where(context.stage == receiver, received, part)
     return part
 
 
@@ -196,6 +202,44 @@ def add(first: Tree | None, second: Tree) -> Tree:
     return second if first is None else jax.tree.map(jnp.add, first, second)
 
 
+def add_gradient(path: tuple[Any, ...], total: jax.Array, term: jax.Array) -> jax.Array:
+    """Returns `total` with the gradient of one more microbatch. An `OVERWRITTEN` variable keeps the
+    largest one, so that a scale fits all microbatches."""
+    if jax.tree_util.DictKey(OVERWRITTEN) in path:
+        return jnp.where(abs(term) > abs(total), term, total)
+    return total + term
+
+
+def unless_dummy(is_real: jax.Array, function: Callable[[], Tree]) -> Tree:
+    """Returns `function()`. Unless it `is_real`, all that it reads gets a gradient of 0.
+
+    A cotangent of 0 would not do: a `custom_vjp` may add to it, and 0 · ∞ is NaN.
+    """
+    traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    program = traced.jaxpr.replace(constvars=[], invars=traced.jaxpr.constvars)
+    inputs = (
+        _selected(is_real, x) if isinstance(x, jax.core.Tracer) and has_gradient(x) else x
+        for x in traced.consts
+    )
+    results = jaxpr_as_fun(ClosedJaxpr(program, []))(*inputs)
+    return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
+
+@jax.custom_jvp
+def _selected(is_real: jax.Array, x: jax.Array) -> jax.Array:
+    return x
+
+
+@_selected.defjvp
+def _selected_jvp(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
+    return primals[1], jnp.where(primals[0], tangents[1], 0)
+
+
+def has_gradient(array: jax.Array) -> bool:
+    """Returns whether `array` has a type that JAX differentiates."""
+    return jnp.issubdtype(array.dtype, jnp.inexact)
+
+
 def zero_unless(condition: jax.Array | bool, tree: Tree) -> Tree:
     """Returns `tree` if the condition is true, else zeros."""
     if condition is True:
@@ -216,6 +260,15 @@ class Gradients(NamedTuple):
 SPECS = Gradients(layers=P(None, "stage"), shared=P())
 
 
+def changed_on_any_stage(old: jax.Array, of_stages: jax.Array) -> jax.Array:
+    """Returns a buffer with the entries that one of the stages has changed, [stages, ...]."""
+    new = old
+    for own in of_stages:
+        is_changed = (own != old) & ((own == own) | (old == old))  # NaN differs from itself
+        new = jnp.where(is_changed, own, new)
+    return new
+
+
 def on_stages(
     function: Callable[[StageContext], tuple[Gradients, Tree]],
     schedule: Schedule,
@@ -225,7 +278,8 @@ def on_stages(
     batch: Batch,
     by_device: bool = True,
 ) -> tuple[Gradients, Tree]:
-    """Calls `function` on every device, and sums its gradients and reports over the mesh.
+    """Calls `function` on every device, and sums its gradients and reports over the mesh. The last
+    of its reports are the buffers, which come back as [stages, ...].
 
     `layers` and their `frozen` weights have leaves [rounds, layers per round, ...], and `batch` has
     leaves [batch, ...]. Without `by_device`, the function sees whole microbatches, and XLA reduces
@@ -245,19 +299,20 @@ def on_stages(
     ) -> tuple[Gradients, Tree]:
         microbatches = jax.tree.map(lambda rows: into_microbatches(rows, count), batch)
         context = StageContext(schedule, stage[0], layers, frozen, shared, microbatches)
-        gradients, sums = function(context)
+        gradients, (*sums, buffers) = function(context)
         gradients = Gradients(
             total(gradients.layers, data_axes),
             total(gradients.shared, ("stage", *data_axes)),
         )
-        return gradients, jax.lax.psum(sums, ("stage", *data_axes))
+        buffers = jax.tree.map(lambda leaf: leaf[None], buffers)
+        return gradients, (*jax.lax.psum(sums, ("stage", *data_axes)), buffers)
 
     # An array, because `axis_index` fails where XLA's partitioner handles the other axes.
     numbers = jnp.arange(schedule.stages, dtype=jnp.int32)
     return jax.shard_map(
         local,
         in_specs=(P("stage"), SPECS.layers, SPECS.layers, SPECS.shared, P(data_axes or None)),
-        out_specs=(SPECS, P()),
+        out_specs=(SPECS, (P(), P(), P("stage"))),
         axis_names=manual,
         check_vma=False,
     )(numbers, layers, frozen, shared, batch)
