@@ -60,6 +60,7 @@ from research.models.wrapping.modes import (
     with_modes,
     wrapped_linen,
 )
+from research.models.wrapping.own_collectives import build_with_axes, unbound_axis
 from research.models.wrapping.pipeline_stages import (
     choose_blocks,
     stack_of,
@@ -142,9 +143,13 @@ def plain_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> n
         with use_abstract_mesh(mesh if mesh is ONE_DEVICE else NO_MESH):
             module = build(rngs)
     except Exception as error:
-        if (names := names_in(error)) is None:
+        if (names := names_in(error)) is not None:
+            module = build_on_own_mesh(build, unused, mesh, names)
+        elif axis := unbound_axis(error):
+            with use_abstract_mesh(mesh if mesh is ONE_DEVICE else NO_MESH):
+                module = build_with_axes(build, unused, axis)
+        else:
             raise
-        module = build_on_own_mesh(build, unused, mesh, names)
     if not mesh.empty:
         check_settings(module)
     return module

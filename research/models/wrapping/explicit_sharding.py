@@ -262,9 +262,7 @@ def call_on_own_mesh(
             lambda path, leaf: original[path] if leaf is before.get(path) else back(leaf),
             nnx.state(moved),
         )
-        now = dict(nnx.to_flat_state(nnx.state(module)))
-        changed = {path: v for path, v in nnx.to_flat_state(after) if _differ(v, now.get(path))}
-        nnx.update(module, nnx.from_flat_state(changed))
+        nnx.update(module, changed_variables(after, nnx.state(module)))
         return back(result)
 
     try:
@@ -281,8 +279,15 @@ def call_on_own_mesh(
     return result
 
 
-def _differ(first: Tree, second: Tree) -> bool:
-    return list(map(id, jax.tree.leaves(first))) != list(map(id, jax.tree.leaves(second)))
+def changed_variables(after: nnx.State, before: nnx.State) -> nnx.State:
+    """Returns the variables that have other arrays than `before`."""
+
+    def arrays(variable: Tree) -> list[int]:
+        return [*map(id, jax.tree.leaves(variable))]
+
+    old = dict(nnx.to_flat_state(before))
+    new = {path: v for path, v in nnx.to_flat_state(after) if arrays(v) != arrays(old.get(path))}
+    return nnx.from_flat_state(new)
 
 
 def _places(

@@ -38,8 +38,15 @@ from research.models.wrapping.code_words import words_in
 from research.models.wrapping.explicit_sharding import (
     OWN,
     call_on_own_mesh,
+    changed_variables,
     names_in,
     needs_mesh,
+)
+from research.models.wrapping.own_collectives import (
+    axes_to_hide,
+    named_axes,
+    unbound_axis,
+    with_axes,
 )
 from research.parallel.layout import LAYOUT, Axes, Name, partition_spec, path_text, rule_of
 from research.parallel.mesh import AXES
@@ -315,13 +322,26 @@ def call_sharded(function: Callable[..., Tree], module: nnx.Module, *arguments: 
             function, module, (graph, state), arguments, names, axes_of, is_explicit
         )
 
+    def on_a_copy() -> Tree:
+        result = function(copy := nnx.merge(graph, state, copy=True), *arguments)
+        nnx.pop(copy, nnx.Intermediate)
+        return result, changed_variables(nnx.state(copy), state)
+
+    def with_collectives(names: Sequence[str]) -> Tree:
+        result, changed = with_axes(on_a_copy, names, partial(_note_axis, module))
+        nnx.update(module, state, changed)
+        return result
+
     try:
         if not (names := _asked_names(module)):
+            hidden = axes_to_hide(module)
             try:
-                return function(module, *arguments)
+                return with_collectives(hidden) if hidden else function(module, *arguments)
             except Exception as error:
                 if not needs_mesh(error):
-                    raise
+                    if hidden or not unbound_axis(error):
+                        raise
+                    return with_collectives(())
         return on_own_mesh(names, is_explicit=False)
     except Exception as error:
         if "should match the mesh" in str(error):
@@ -332,6 +352,22 @@ def call_sharded(function: Callable[..., Tree], module: nnx.Module, *arguments: 
         if (found := names_in(error)) is None or jax.sharding.get_abstract_mesh().explicit_axes:
             raise
     return on_own_mesh([*dict.fromkeys(found + names)], is_explicit=True)
+
+
+def _note_axis(module: nnx.Module, name: str, error: BaseException) -> None:
+    _seen.get(set()).add(name)
+    named_axes(module)[name] = place_of_error(error)
+
+
+def check_collectives(module: nnx.Module, names: frozenset[str]) -> None:
+    """Raises UserError if a collective has one of these `names`, and that means no mesh axis."""
+    known = {*stated_axes(module), *dict(get_logical_axis_rules()), *CONVENTIONS, *AXES, *LAYOUT}
+    for name, place in named_axes(module).items():
+        if name in names - known:
+            raise UserError(
+                f"a collective of the model names the axis `{name}`, which is unknown: say which "
+                f"mesh axis it means, as in --sharding.axes {name}=tensor"
+            ).at(place)
 
 
 def _asked_names(module: nnx.Module) -> list[str]:

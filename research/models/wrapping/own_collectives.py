@@ -1,0 +1,79 @@
+"""Runs a module that is written for the inside of `pmap` or `shard_map`.
+
+Such a module calls `psum`, `pmean` or `axis_index` with the name of a mesh axis. In a run, it sees
+whole arrays, and XLA splits them. So each such axis has size 1 for the module, on every mesh: a
+`vmap` over one entry binds the name, and leaves no collective in the program.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from weakref import WeakKeyDictionary
+
+import jax
+from flax import nnx
+
+from research.base import Tree
+from research.models.wrapping.code_words import words_in
+from research.models.wrapping.pipeline_stages import user_class
+
+_named: WeakKeyDictionary[type, dict[str, str | None]] = WeakKeyDictionary()
+
+
+def named_axes(module: nnx.Module) -> dict[str, str | None]:
+    """Returns the axes that collectives of the module's class have missed, each with the line."""
+    return _named.setdefault(user_class(module), {})
+
+
+def unbound_axis(error: BaseException) -> str | None:
+    """Returns the name of the axis that a collective has missed, if that is the `error`."""
+    found = re.search(r"[Uu]nbound axis name: ([^.]+)", str(error))
+    return found[1] if found and isinstance(error, NameError) else None
+
+
+def axes_to_hide(module: nnx.Module) -> tuple[str, ...]:
+    """Returns our manual axes that a collective of `module` would reach without any error. The
+    first trace of a run has no manual axes, so it has missed them."""
+    manual = [a for a in jax.sharding.get_abstract_mesh().manual_axes if a in named_axes(module)]
+    return tuple(manual) if manual and "shard_map" not in words_in(module) else ()
+
+
+def with_axes(
+    function: Callable[[], Tree],
+    names: Sequence[str],
+    missed: Callable[[str, BaseException], None] = lambda name, error: None,
+) -> Tree:
+    """Returns `function()` with these axes, and with all others that it misses. `missed(name,
+    error)` hears of each."""
+
+    def mapped(name: str, inner: Callable[[], Tree]) -> Tree:
+        with suppress(ValueError):  # the results depend on `axis_index`
+            return jax.vmap(inner, axis_name=name, axis_size=1, out_axes=None)()
+        return jax.tree.map(lambda x: x[0], jax.vmap(inner, axis_name=name, axis_size=1)())
+
+    bound = function
+    for name in names:
+        bound = partial(mapped, name, bound)
+    try:
+        return bound()
+    except NameError as error:
+        if (missing := unbound_axis(error)) is None or missing in names:
+            raise
+        missed(missing, error)
+    return with_axes(function, [*names, missing], missed)
+
+
+def build_with_axes(
+    build: Callable[[nnx.Rngs], nnx.Module], rngs: nnx.Rngs, name: str
+) -> nnx.Module:
+    """Returns `build(rngs)`, for a Linen module whose initialization misses the axis `name`."""
+    graphs, streams = [], nnx.split(rngs)
+
+    def state() -> Tree:
+        graph, state = nnx.split(build(nnx.merge(*streams, copy=True)))
+        graphs.append(graph)
+        return state
+
+    variables = with_axes(state, [name])
+    return nnx.merge(graphs[-1], variables, copy=True)
