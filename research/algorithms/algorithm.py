@@ -86,6 +86,8 @@ class Setup(NamedTuple):
     """Stage of ZeRO."""
     later_batches: tuple[tuple[int, int], ...] = ()
     """Batch sizes that follow `batch_size`, as pairs of a first step and a size."""
+    independent_examples: bool | None = None
+    """The user's statement about the examples of a batch, if there is one."""
 
     def learner(
         self,
@@ -127,7 +129,7 @@ class Setup(NamedTuple):
             self.after_step,
             self.zero,
         )
-        learner.inputs = inputs
+        learner.inputs, learner.independent_examples = inputs, self.independent_examples
         if outside and is_schedule_free(learner.abstract_state.optimizer):
             raise UserError(
                 "a schedule-free optimizer evaluates other parameters than it trains, and this "
@@ -556,6 +558,8 @@ class Training:
         a training step."""
         layout, learner = self.evaluation_layout, self.functions.single
         if layout.count <= self.rows_at_once or learner.loss.compares_examples:
+            return layout
+        if learner.evaluates_microbatches:
             return layout
         devices = layout.count // layout.sharding.shard_shape((layout.count,))[0]
         if self.setup.mesh.shape["stage"] > 1:  # a pipeline divides each part again

@@ -20,7 +20,7 @@ from research.models.wrapping import any_module, modes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.effects import layers_of
 from research.models.wrapping.pipeline_stages import staged_layers
-from research.models.wrapping.sharding_annotations import mesh_axes_of
+from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
 from research.parallel.layout import path_text
 
@@ -57,8 +57,16 @@ def check_module(learner: Learner) -> None:
             warn_once(f"{doubt} ({confirmation})")
     if learner.structure.is_model and not learner.has_own_objective:
         return
+    check_collectives(learner.shapes, learner.traits.axis_names)
     for sentence in unreached(learner):
         warn_once(sentence)
+    if isinstance(learner.loss, Turns) and learner.structure.overwritten(
+        learner.abstract_model.buffers
+    ):
+        raise UserError(
+            "objectives in turns cannot update the collection _overwrite_with_gradient, in which "
+            "float8 layers keep their scales: use one objective, or layers without float8"
+        )
     if writes := learner.traits.writes:
         raise UserError(
             f"a call of {modes.name_of(learner.shapes)} assigns to {writes[0]}, but only the "
@@ -291,9 +299,20 @@ def _microbatches(learner: Learner) -> str:
             f"{learner.loss.name} compares only the examples within each of {learner.microbatches} "
             "microbatches, so it differs from the loss of the whole batch"
         )
+    count, lines = learner.microbatches, []
+    if mixing := learner.mixing(True):
+        line = f"the model {'mixes' if mixing.is_certain else 'may mix'} the examples of a batch"
+        line += f" at {mixing.place}" * bool(mixing.place)
+        if mixing.is_certain:
+            lines.append(f"{line}, so its results depend on the {count} microbatches")
+        else:
+            lines.append(
+                f"{line}, so its results may depend on the {count} microbatches: if they do not, "
+                "--independent-examples True saves messages"
+            )
     if learner.has_batch_statistics:
-        return f"each of {learner.microbatches} microbatches updates the statistics of the model"
-    return ""
+        lines.append(f"each of {count} microbatches updates the statistics of the model")
+    return "; ".join(lines)
 
 
 def _noise(learner: Learner) -> str:

@@ -28,6 +28,7 @@ from research.learner.state import Batch, StepMetrics, Sums
 from research.optimizers.optimizer import SKIPPED_IN_STEP, is_finite
 from research.parallel.fsdp import placed_like, whole_parameters
 from research.parallel.layout import axes_of_dimension, into_microbatches
+from research.parallel.pipelines.pipeline import add_gradient
 
 Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Sums, Tree]]]
 """`objective(parameters, buffers, batch)`: the sum to differentiate, and (sums, new buffers)."""
@@ -112,7 +113,7 @@ def _accumulated(
         total, buffers = carry
         gradients, (sums, buffers) = gradient(buffers, rows)
         with jax.named_scope("accumulation"):
-            return (jax.tree.map(jnp.add, total, (gradients, sums)), buffers), None
+            return (jax.tree.map_with_path(add_gradient, total, (gradients, sums)), buffers), None
 
     ((gradients, sums), buffers), _ = jax.lax.scan(
         accumulate, ((gradients, sums), buffers), split_batch

@@ -28,6 +28,7 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.base import Tree
+from research.base.configuration import is_shipped
 from research.errors import UserError, located
 from research.learner.gradient_average import (
     accumulated_gradient,
@@ -43,7 +44,14 @@ from research.learner.objectives import evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
 from research.learner.state import Batch, StepMetrics, Sums, TrainState, without_shardings
-from research.learner.traits import Traits, call_in_training, on_one_device, traits_of, types_in_use
+from research.learner.traits import (
+    Traits,
+    call_in_training,
+    mixing_of,
+    on_one_device,
+    traits_of,
+    types_in_use,
+)
 from research.losses import Context, CrossEntropy, Loss, Objective, Totals
 from research.losses.cross_entropy import num_chunks
 from research.losses.loss import divisor, mean_loss
@@ -53,7 +61,12 @@ from research.models.frozen import is_frozen
 from research.models.model import Model, num_rows
 from research.models.parameters import Parameter, describe_parameters
 from research.models.specification import Specification
-from research.models.wrapping.any_module import Predictor, buffers_of, check_same_buffers
+from research.models.wrapping.any_module import (
+    Predictor,
+    buffers_of,
+    check_same_buffers,
+    with_overwritten,
+)
 from research.models.wrapping.batch_invariance import NAME, Draw, RowKeys
 from research.models.wrapping.lora import merged
 from research.models.wrapping.pipeline_stages import find_scanned, staged_layers, user_class
@@ -61,7 +74,8 @@ from research.optimizers import trained_parameters, with_parameter_layout
 from research.optimizers.groups import name_of
 from research.optimizers.matrix_parameters import scanned_dimensions
 from research.parallel.fsdp import gather_once, placed_like, whole_parameters
-from research.parallel.layout import constrain
+from research.parallel.layout import constrain, into_microbatches
+from research.parallel.mixing import Mixing
 from research.parallel.optimizer_sharding import placed_state
 from research.parallel.pipelines.schedules import PipelineConfig
 
@@ -71,6 +85,9 @@ class Learner(PlacedModel):
 
     Raises UserError if the model cannot use the mesh.
     """
+
+    independent_examples: bool | None = None
+    """The user's statement about the examples of a batch, if there is one."""
 
     def __init__(
         self,
@@ -111,6 +128,8 @@ class Learner(PlacedModel):
         self.draws: Callable[[bool], frozenset[Draw] | None]
         self.draws = cache(partial(find_draws, self, self.loss))
         """`draws(train)`: see `find_draws`."""
+        self.mixing: Callable[[bool], Mixing | None] = cache(self._mixing)
+        """`mixing(train)`: how the module mixes the examples of a batch, or None."""
         self.pipeline = None
         if mesh.shape["stage"] > 1:
             sequence = specification.shape[0] if specification.shape else 0
@@ -123,6 +142,7 @@ class Learner(PlacedModel):
                 sequence,
                 lambda: self.traits,
                 self.shards,
+                lambda: self.mixing(True) is not None,
             )
 
         if self.zero == 1:  # the float32 copy of a parameter with 16 bits is sharded, too
@@ -179,7 +199,7 @@ class Learner(PlacedModel):
                 scattered_gradient,
                 self.objective,
                 microbatches=self.microbatches,
-                shards=self.shards,
+                shards=self.shards | self.structure.overwritten(self.abstract_model.buffers),
             )
         else:
             in_bucket = self._sends_bucket and len(rows) % self.mesh.size == 0
@@ -192,8 +212,10 @@ class Learner(PlacedModel):
             )
         if self.zero < 3 and self.accumulates_by_device:
             gradient = partial(scattered_once, gradient, self.shards)
-        narrow = self._takes_narrow_weights
-        total, (sums, buffers) = gradient(self.gathered(parameters, narrow), buffers, batch)
+        parameters = self.gathered(parameters, self._takes_narrow_weights)
+        parameters = parameters | self.structure.overwritten(buffers)
+        total, (sums, buffers) = gradient(parameters, buffers, batch)
+        total, buffers = with_overwritten(total, buffers)
         scale = 1 / divisor(sums.totals.targets)  # multiplication is faster than division
         # For a complex parameter, JAX's gradient is the conjugate of the steepest ascent.
         return (
@@ -205,9 +227,10 @@ class Learner(PlacedModel):
     def _pipelined_gradient(self, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
         assert self.pipeline is not None
         with whole_parameters() if self.zero < 3 else nullcontext():
-            total, others = self.pipeline.gradients(parameters, buffers, batch)
+            total, (sums, buffers) = self.pipeline.gradients(parameters, buffers, batch)
+        total, buffers = with_overwritten(total, buffers)
         total = jax.tree.map(lambda g, shard: g.astype(shard.dtype), total, self.shards)
-        return zeros_if_fixed(total, self.fixed), others
+        return zeros_if_fixed(total, self.fixed), (sums, buffers)
 
     def gathered(self, parameters: Tree, narrow: bool = False) -> Tree:
         """Returns the parameters for a gradient, which are whole over `fsdp` in stages 1 and 2 of
@@ -226,6 +249,7 @@ class Learner(PlacedModel):
     def objective(self, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
         """Returns the sum of losses and penalties over `batch`, for differentiation, and (the sums
         over the batch, the updated buffers)."""
+        parameters, buffers = with_overwritten(parameters, buffers)
         parameters = without_gradients(parameters, self.fixed)
         totals, extras, updated = self._forward(parameters, buffers, batch, train=True)
         check_same_buffers(buffers, updated)
@@ -348,6 +372,10 @@ class Learner(PlacedModel):
             if "keys" not in batch and (self.loss.uses_key or not self.structure.is_model):
                 batch = self._with_keys(batch, evaluation_keys(batch), train=False)
             return self.pipeline.totals(parameters, buffers, batch)
+        if self.evaluates_microbatches and num_rows(batch) % self.microbatches == 0:
+            parts = jax.tree.map(lambda rows: into_microbatches(rows, self.microbatches), batch)
+            totals = jax.lax.map(lambda x: self._forward(parameters, buffers, x, False)[0], parts)
+            return jax.tree.map(jnp.sum, totals)
         return self._forward(parameters, buffers, batch, train=False)[0]
 
     def totals_of_each(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
@@ -430,7 +458,9 @@ class Learner(PlacedModel):
 
     @property
     def changed_buffers(self) -> Tree:
-        return jax.tree.map(operator.or_, self.traits.changes, self.after_step.changes[1])
+        changes = jax.tree.map(operator.or_, self.traits.changes, self.after_step.changes[1])
+        scales = jax.tree.map(lambda _: True, self.structure.overwritten(changes))
+        return with_overwritten(scales, changes)[1]
 
     @property
     def divides_noise(self) -> bool:
@@ -474,7 +504,7 @@ class Learner(PlacedModel):
     def _sends_bucket(self) -> bool:
         """Whether processes on CPUs compute their gradients apart, and add them in one message.
 
-        A user's module may mix examples, so its batch is divided only if it has microbatches.
+        A user's module is searched for mixed examples only if it has microbatches.
         """
         mesh = self.mesh
         is_cpu = mesh.devices.flat[0].platform == "cpu"
@@ -490,9 +520,26 @@ class Learner(PlacedModel):
         """Whether a part of a batch can be computed without the others, with the same result."""
         if self.loss.needs_whole_batch or self.loss.uses_key or self.has_batch_statistics:
             return False
-        if self.structure.is_model:
-            return True
-        return not self.traits.draws and self.traits.mapped_axes is None
+        if not self.structure.is_model and (
+            self.traits.draws or self.traits.mapped_axes is not None
+        ):
+            return False
+        return self.mixing(True) is None
+
+    @property
+    def evaluates_microbatches(self) -> bool:
+        """Whether an evaluation divides its batches as a pipeline does, because that matters."""
+        if self.microbatches == 1 or self.loss.needs_whole_batch:
+            return False
+        return self.mixing(True) is not None and self.mixing(False) is not None
+
+    def _mixing(self, train: bool) -> Mixing | None:
+        if self.has_own_objective or is_shipped(user_class(self.shapes)):
+            return None  # the user's statement decides, or the laws
+        may_run = not self.traits.draws and not self.independent_examples
+        arguments = self.module, self.abstract_model, self.frozen, self.specification.batch
+        found = mixing_of(*arguments, train, may_run)
+        return None if found and self.independent_examples and not found.is_certain else found
 
 
 class AfterStep:

@@ -23,9 +23,11 @@ from flax import nnx
 from jax.extend.core import get_opaque_trace_state
 
 from research.base import Tree
+from research.base.configuration import is_shipped
 from research.errors import UserError
 from research.learner.objectives import totals_of
 from research.learner.state import Batch
+from research.learner.traits import OUR_LAYERS
 from research.losses import Totals
 from research.models.frozen import on_current_mesh
 from research.models.kernels.elementwise import REMAT_POLICIES
@@ -41,7 +43,7 @@ from research.models.stacks.blocks import (
     run_blocks,
     settings_of,
 )
-from research.models.wrapping.any_module import Structure, arrange, buffers_of
+from research.models.wrapping.any_module import Structure, arrange, buffers_of, forward
 from research.models.wrapping.pipeline_stages import (
     Stack,
     join_at,
@@ -50,6 +52,7 @@ from research.models.wrapping.pipeline_stages import (
 from research.parallel.fsdp import gather_again_in_backward, gather_arrays
 from research.parallel.layout import is_split, path_text, with_stated_sharding
 from research.parallel.mesh import platform
+from research.parallel.mixing import find_mixing
 from research.parallel.pipelines import pipeline
 from research.parallel.pipelines.cutting import CutProgram
 from research.parallel.pipelines.pipeline import (
@@ -152,6 +155,8 @@ class StageParts:
         with self._absence_explained():
             if self.loss_axis == 1:
                 totals, extras = self._of_tokens(module, x, batch, own)
+                if type(self) is StageParts and not is_shipped(type(module)):
+                    self._check_tokens(shared, x, batch)
             else:
                 with self._intercept(lambda *_: x):
                     rows = self._own_examples(batch, own)
@@ -247,6 +252,23 @@ class StageParts:
             )
         return totals, extras
 
+    def _check_tokens(self, shared: Tree, x: jax.Array, batch: Batch) -> None:
+        """Raises UserError if the rest of the model mixes the tokens of `x`."""
+
+        def rest(x: jax.Array) -> Any:
+            module = self.module(shared)
+            with self._intercept(lambda *_: x):
+                inputs = inputs_of(module, batch)
+                return forward(module, inputs, train=self.train, keys=batch.get("keys"))[0]
+
+        longer = jax.eval_shape(lambda: jnp.concatenate([x, x], axis=1))
+        mixing = find_mixing(*map(jax.make_jaxpr(rest), (x, longer)), x.shape[1], OUR_LAYERS)
+        if mixing and mixing.is_certain:
+            raise UserError(
+                f"the model mixes tokens after {self.name}, but with split_loss='tokens' a stage "
+                "has only some of them: use split_loss='examples'"
+            ).at(mixing.place)
+
 
 class OwnParts(StageParts):
     """The parts of a `Model` that has no `Blocks`, but the methods `embed`, `run` and `read`."""
@@ -322,10 +344,13 @@ class CutParts(StageParts):
             parameters, weights = parts
             module = self.structure.merge(parameters, self.with_changed(buffers).buffers, weights)
             with intercept(self.name, None) if self.path in find_blocks(module) else nullcontext():
-                result = totals_of(self.loss, module, batch, self.train)
+                totals, extras = totals_of(self.loss, module, batch, self.train)
+            metrics, statistics = jax.lax.stop_gradient((totals.metrics, extras.statistics))
+            result = totals._replace(metrics=metrics), extras._replace(statistics=statistics)
             return result, self.changed(buffers_of(module))
 
-        return CutProgram(objective, layer, self.count, is_scan, others, self.name)
+        repeats = self.remat or self.stages > 1 or is_split("embed") or platform() != "cpu"
+        return CutProgram(objective, layer, self.count, is_scan, others, self.name, not repeats)
 
     def _run(
         self,

@@ -19,7 +19,7 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.base import Tree
-from research.base.configuration import multiples_near
+from research.base.configuration import is_shipped, multiples_near
 from research.errors import UserError, located, place_of_class
 from research.hosts.group.log import warn_once
 from research.learner.model_parts import (
@@ -59,6 +59,7 @@ from research.parallel.pipelines import executor, pipeline
 from research.parallel.pipelines.pipeline import (
     Gradients,
     StageContext,
+    changed_on_any_stage,
     on_stages,
 )
 from research.parallel.pipelines.schedules import PipelineConfig, Schedule, in_lockstep
@@ -80,9 +81,11 @@ class Pipelined:
         sequence: int,
         traits: Callable[[], Traits] = lambda: Traits({}, 0, 1),
         shards: Tree = None,
+        mixes: Callable[[], bool] = lambda: False,
     ):
         """`structure` is that of the model, and `sequence` the number of tokens in an example.
         `traits()` says what the model does in training, and `shards` how its parameters are split.
+        `mixes()` says whether it mixes the examples of a batch.
 
         Raises UserError if the number of stages does not fit `microbatches` or `sequence`, or if
         the stages cannot compute the loss.
@@ -108,6 +111,7 @@ class Pipelined:
                 "--loss cross-entropy"
             )
         self._structure, self._loss, self._path, self._traits = structure, loss, path, traits
+        self._mixes = mixes
         stated = settings_of(staged_blocks(module)).remat if self._kind is StageParts else None
         remat = (compute_of(module).remat or stated) == "full"
         self.schedule = config.on(mesh.devices.flat[0].platform).build(stages, microbatches, remat)
@@ -125,9 +129,9 @@ class Pipelined:
     def separates_examples(self) -> bool:
         """Whether a part of a microbatch can be computed without the others."""
         is_mapped = not self._structure.is_model and self._traits().mapped_axes is not None
-        return not (
-            self._loss.needs_whole_batch or is_mapped or any(jax.tree.leaves(self._changes))
-        )
+        if self._loss.needs_whole_batch or is_mapped or any(jax.tree.leaves(self._changes)):
+            return False
+        return not self._mixes()
 
     @property
     def _changes(self) -> Tree:
@@ -182,7 +186,10 @@ class Pipelined:
     ) -> tuple[Tree, Any]:
         """Returns the same for one objective. Without the `backward` pass, the gradient is None."""
         weighs_each = isinstance(loss, FunctionObjective) and not loss.traits.reads_weights
-        if "weights" in batch and weighs_each:  # the blocks then run inside a `vmap`
+        # Each stage would add the gradient of a `custom_vjp` before the blocks.
+        repeats = self._kind is StageParts and not is_shipped(user_class(self._module))
+        repeats = repeats and self._traits().has_custom_gradient
+        if repeats or ("weights" in batch and weighs_each):  # the latter runs inside a `vmap`
             self._kind, self._splits_tokens = CutParts, False
         schedule = self._safe_schedule() if backward else self._forward_schedule
         gradients, report = self._on_stages(schedule, loss, parameters, buffers, batch, train=True)
@@ -190,7 +197,8 @@ class Pipelined:
         extras = add_extras(with_mean_statistics(self._module, of_blocks), of_rest)
         if changes:
             old = compress(jax.tree.leaves(buffers), jax.tree.leaves(self._changes))
-            buffers = with_changed_buffers(buffers, self._changes, map(jnp.add, old, changes))
+            new = map(changed_on_any_stage, old, changes)
+            buffers = with_changed_buffers(buffers, self._changes, new)
         return self._join(gradients) if backward else None, (Sums(totals, extras), buffers)
 
     def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:

@@ -53,6 +53,7 @@ from research.parallel.fused_attention import with_local_attention
 from research.parallel.layout import abstract, parameter_shardings, unused_axes
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
+from research.parallel.side_effects import with_prints
 from research.parallel.stacked_layers import across_stages
 
 
@@ -65,6 +66,8 @@ class Compiler:
     """Whether a program whose first argument is a state tells its step to a user's functions."""
     has_own_module: bool = False
     """Whether the model or its loss is a user's, rather than one of this package."""
+    may_map: bool = True
+    """Whether a program may call the model in a `shard_map`."""
     widens_sums: bool = False
     """Whether sums of bfloat16 are computed in float32, whatever the model has written."""
     renames_axes: bool = False
@@ -77,6 +80,7 @@ class Compiler:
 
     def jit(self, function: Callable[..., Any], **options: Any) -> "Program":
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
+        function = with_prints(function) if self.has_own_module and self.may_map else function
         function = with_whole_tables(function) if self.has_own_module else function
         function = with_local_attention(function) if self.has_own_module else function
         function = with_wide_sums(function) if self.widens_sums else function
@@ -269,6 +273,7 @@ class PlacedModel:
         self.structure = structure = Structure(module)
         self.frozen, self.compiler = structure.weights, Compiler(structure.weights)
         self.jit, self.compiler.has_own_module = self.compiler.jit, not structure.is_model
+        self.compiler.may_map = mesh.size > 1 or bool(outside)
         self.compiler.widens_sums = self.compute.dtype is not None
         self.compiler.renames_axes = bool({"shard_map", "get_abstract_mesh"} & words_in(module))
         outside = (*outside, *["stage"] * self.is_uneven)
@@ -425,7 +430,9 @@ class PlacedModel:
 
     @property
     def has_batch_statistics(self) -> bool:
-        """Whether the forward pass itself changes buffers."""
+        """Whether the forward or the backward pass itself changes buffers."""
+        if self.structure.overwritten(self.abstract_model.buffers):
+            return True
         return self.keeps_statistics and any(jax.tree.leaves(self.traits.changes))
 
     def with_statistics(self, buffers: Tree, changed: Callable[..., Any], *others: Tree) -> Tree:

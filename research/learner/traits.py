@@ -1,6 +1,7 @@
 """Facts about a model and an optimizer, read from their traced programs. Nothing is computed."""
 
 import math
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import compress
@@ -8,12 +9,15 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from flax import linen, nnx
 from jax.extend.core import Literal, jaxprs_in_params
 from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 
+from research import models
 from research.base import Tree
+from research.hosts.system.jax_internals import frames_of
 from research.learner.state import Batch, TrainState, without_shardings
 from research.losses.objective import at_step
 from research.models.frozen import FrozenWeights
@@ -21,6 +25,7 @@ from research.models.model import inputs_of, num_rows
 from research.models.wrapping.any_module import buffers_of, check_same_buffers, forward
 from research.models.wrapping.batch_invariance import drops_by_example
 from research.models.wrapping.compute import compute_of
+from research.models.wrapping.concrete_values import outside_of_traces
 from research.models.wrapping.effects import (
     count_draws,
     equations_of,
@@ -31,7 +36,13 @@ from research.models.wrapping.effects import (
     wide_matmuls,
 )
 from research.models.wrapping.pipeline_stages import stack_of, used_inputs
+from research.models.wrapping.sharding_annotations import collecting_names
+from research.parallel.mixing import Mixing, find_mixing
+from research.parallel.pipelines.cutting import has_custom_gradient
 from research.parallel.rewriting import pruned
+
+OUR_LAYERS = (os.path.dirname(models.__file__) + os.sep,)
+"""The folder of the layers that the laws have shown to keep examples apart."""
 
 
 class Traits(NamedTuple):
@@ -58,6 +69,10 @@ class Traits(NamedTuple):
     """In mixed precision: the user's line of each matmul or convolution in float32."""
     scores: str | None = None
     """A line at which attention computes all scores of a long sequence."""
+    has_custom_gradient: bool = False
+    """Whether it has a `custom_vjp` of the user outside of its `Blocks`."""
+    axis_names: frozenset[str] = frozenset()
+    """The names of axes in its constraints and collectives."""
 
 
 def call_in_training(module: Any, batch: Batch) -> Any:
@@ -109,7 +124,7 @@ def traits_of(
 
     rows = len(jax.tree.leaves(batch)[0])
     shapes = without_shardings((frozen.abstract, state.parameters, state.buffers, batch))
-    with on_one_device(state.step.sharding.mesh):  # type: ignore[attr-defined]
+    with on_one_device(state.step.sharding.mesh), collecting_names() as names:  # type: ignore[attr-defined]
         traced = jax.make_jaxpr(call)(*shapes)
     equations = list(equations_of(traced.jaxpr))
     results = [variable.aval for equation in equations for variable in equation.outvars]
@@ -139,7 +154,43 @@ def traits_of(
         mapped_axes(equations),
         wide_matmuls(equations) if any(compute_of(each).dtype for each in layers) else (),
         place_of_scores(equations),
+        any(
+            all(frame.function_name != "run_blocks" for frame in frames_of(each))
+            for each in filter(has_custom_gradient, traced.eqns)
+        ),
+        frozenset(names),
     )
+
+
+def mixing_of(
+    module_of: Callable[[Tree, Tree], Any],
+    state: TrainState,
+    frozen: FrozenWeights,
+    batch_of: Callable[[int], Batch],
+    train: bool,
+    may_run: bool,
+) -> Mixing | None:
+    """Returns how the outputs of `module_of(parameters, buffers)` mix the examples of a batch, or
+    None if they do not. If that is unclear, the module `may_run` on random numbers."""
+
+    def call(weights: Tree, parameters: Tree, buffers: Tree, batch: Batch, keys: jax.Array) -> Any:
+        with frozen.replaced(weights):
+            module = module_of(parameters, buffers)
+        outputs = forward(module, inputs_of(module, batch), train=train, keys=keys)[0]
+        return [leaf for leaf in jax.tree.leaves(outputs) if isinstance(leaf, jax.Array)]
+
+    def traced(rows: int) -> Any:
+        keys = jax.eval_shape(lambda: jax.random.split(jax.random.key(0), rows))
+        shapes = frozen.abstract, state.parameters, state.buffers, batch_of(rows)
+        return jax.make_jaxpr(call)(*without_shardings(shapes), keys)
+
+    mesh = state.step.sharding.mesh  # type: ignore[attr-defined]
+    with outside_of_traces():
+        with on_one_device(mesh):
+            small, large = traced(2), traced(4)
+        device = np.reshape(jax.local_devices()[:1], [1] * len(mesh.axis_names))
+        with jax.set_mesh(Mesh(device, mesh.axis_names, mesh.axis_types)):
+            return find_mixing(small, large, 2, OUR_LAYERS, may_run)
 
 
 def is_dropout(layer: Any) -> bool:

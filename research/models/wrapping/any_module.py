@@ -19,6 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 from flax.errors import TraceContextError
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from research.errors import UserError, place_of_error
 from research.hosts.system.jax_internals import without_devices
@@ -49,6 +50,7 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.layout import path_text
+from research.parallel.pipelines.pipeline import OVERWRITTEN
 
 
 def forward(
@@ -186,6 +188,12 @@ class Structure:
         """States of Flax with the variables, and their metadata."""
         self.weights = FrozenWeights()
 
+    def overwritten(self, buffers: Any) -> Any:
+        """Returns `{OVERWRITTEN: those of the buffers}`, or an empty dict if there are none."""
+        flat, variables = flatten_mapping(buffers), nnx.to_flat_state(self.buffers)
+        own = {path: flat[path] for path, v in variables if type(v).__name__ == OVERWRITTEN}
+        return {OVERWRITTEN: unflatten_mapping(own)} if own else {}
+
     def merge(self, parameters: Any, buffers: Any, frozen: Any = None) -> Any:
         """Returns the module with these `parameters` and `buffers`, as nested dicts.
 
@@ -193,6 +201,7 @@ class Structure:
         """
         frozen = self.weights.values if frozen is None else frozen
         random = jax.tree.map(_unseeded, self._random)
+        parameters, buffers = with_overwritten(parameters, buffers)
         return nnx.merge(self._graph, frozen, self.in_own_types(parameters), random, buffers)
 
     def in_own_types(self, parameters: Any) -> Any:
@@ -202,6 +211,15 @@ class Structure:
         return jax.tree_util.tree_map_with_path(
             lambda path, leaf: _cast(leaf, self.rounded.get(path, leaf.dtype)), parameters
         )
+
+
+def with_overwritten(parameters: Any, buffers: Any) -> tuple[Any, Any]:
+    """Returns both after the arrays under `OVERWRITTEN` have replaced those of the `buffers`."""
+    if OVERWRITTEN not in parameters:
+        return parameters, buffers
+    rest = dict(parameters)
+    new = dict(jax.tree.leaves_with_path(rest.pop(OVERWRITTEN)))
+    return rest, jax.tree.map_with_path(new.get, buffers)
 
 
 def _is_narrow(leaf: Any) -> bool:

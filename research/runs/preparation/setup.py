@@ -112,6 +112,7 @@ class RunSetup:
             experiment.after_step,
             experiment.sharding.zero or 3,
             later_batches=tuple(experiment.batch_sizes.after(0)[1:]),
+            independent_examples=experiment.independent_examples,
         )
         algorithm = experiment.algorithm.resolve(setup)
         self.experiment = replace(experiment, algorithm=algorithm)

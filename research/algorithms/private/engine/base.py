@@ -297,6 +297,8 @@ class PrivateFunctions(Functions):
             return f"the objective {loss.name} calls the module itself"
         if single.stack.members:
             return "--pipeline.blocks stacks the layers"
+        if single.structure.is_model and (mixing := single.mixing(True)):
+            return f"it may mix the examples of a batch ({mixing.place})"
         model = single.abstract_state.parameters, single.abstract_state.buffers
 
         def examine(weights: Tree) -> None:

@@ -1,0 +1,296 @@
+"""A model may print, use refs, name axes and keep float8 scales, or mix its examples."""
+
+import re
+from dataclasses import dataclass
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import linen, nnx
+from jax.experimental import io_callback
+
+import research
+from research import algorithms
+from research.data import Quantity
+from research.errors import UserError
+from research.layers import Blocks
+from research.learner.findings import findings
+from research.parallel.pipelines.pipeline import changed_on_any_stage
+from tests.laws.random_models import clip_gradient, with_auxiliary_loss
+
+X = np.random.default_rng(0).normal(size=(64, 8)).astype(np.float32)
+Y = np.arange(64) % 3
+OUTSIDE = jax.new_ref(jnp.zeros(()))
+
+
+def exhaustive(*values):
+    return pytest.param(*values, marks=pytest.mark.exhaustive)
+
+
+def shifted(h):
+    ref = jax.new_ref(jnp.zeros_like(h))
+    ref[:, 1:] = h[:, :-1]
+    return with_auxiliary_loss(h + ref[...], 0.1 * (h**2).sum())
+
+
+def padded(h):
+    return with_auxiliary_loss(h + jnp.pad(h[:, :-1], ((0, 0), (1, 0))), 0.1 * (h**2).sum())
+
+
+def written(h):
+    OUTSIDE[...] = jax.lax.stop_gradient(h.sum())
+
+
+def sorted_back(h):
+    order = jnp.argsort(h[:, 0])
+    return h[order][jnp.argsort(order)]
+
+
+IDIOMS = {
+    "print": lambda h: jax.debug.print("seen {}", h.shape[-1] + 0 * h[0, 0]),
+    "ordered": lambda h: jax.debug.print("{}", h, ordered=True),
+    "io": lambda h: io_callback(lambda _: None, None, jax.lax.stop_gradient(h)),
+    "outside": written,
+    "shifted": shifted,
+    "unknown axis": lambda h: jax.lax.pmean(h, "columns"),
+    "index": lambda h: h + jax.lax.axis_index("data") + jax.lax.psum(h, "data"),
+    "doubled": lambda h: 2 * h,
+    "centered": lambda h: h - h.mean(0),
+    "sorted": sorted_back,
+}
+
+
+class Block(nnx.Linear):
+    def __call__(self, x, first):
+        h = super().__call__(x)
+        result = IDIOMS[self.idiom](h)
+        return x + first * jnp.tanh(h if result is None else result)
+
+
+class Network(nnx.Module):
+    def __init__(self, idiom, container, layers, rngs):
+        self.first, self.head = nnx.Linear(8, 8, rngs=rngs), nnx.Linear(8, 3, rngs=rngs)
+        blocks = [Block(8, 8, rngs=rngs) for _ in range(layers)]
+        for block in blocks:
+            block.idiom = idiom
+        self.blocks, self.clips = container(blocks), idiom == "shifted" and layers == 2
+
+    def __call__(self, x):
+        x = first = clip_gradient(self.first(x)) if self.clips else self.first(x)
+        for block in self.blocks:
+            x = block(x, first)
+        return self.head(x)
+
+
+@dataclass(frozen=True)
+class Model:
+    idiom: str
+    in_blocks: bool = False
+    layers: int = 2
+
+    def build(self, specification, rngs):
+        return Network(self.idiom, Blocks if self.in_blocks else nnx.List, self.layers, rngs)
+
+
+def stepper_of(model, settings=None, **parts):
+    experiment = research.Experiment(
+        model=model,
+        data=research.ArraysConfig(train=(X[:48], Y[:48]), validation=(X[48:], Y[48:]), batch=16),
+        optimizer=research.SGD(learning_rate=1.0, schedule="constant", clip=None),
+        mesh=research.MeshConfig(data=1),
+        **parts,
+    )
+    return research.Stepper(experiment.replace(settings or {}))
+
+
+def summed_loss(logits, targets):
+    return optax.softmax_cross_entropy_with_integer_labels(logits, targets).sum()
+
+
+TWICE = {"optimizer.microbatches": 2}
+STAGES = TWICE | {"mesh.stage": 2}
+LOCKSTEP = STAGES | {"pipeline.skip_idle": False}
+CLIENTS = {"partition": Quantity(num_clients=2), "clients_per_round": 2}
+
+
+@pytest.mark.parametrize(
+    ("settings", "algorithm"),
+    [
+        (STAGES | {"mesh.fsdp": 2}, algorithms.Synchronous()),
+        ({"mesh.replica": 2}, algorithms.DiLoCo(replicas=2, period=2)),
+        exhaustive({}, algorithms.DiLoCo(replicas=2, period=2)),
+        exhaustive(TWICE | {"mesh.data": 2}, algorithms.Synchronous()),
+        exhaustive(TWICE | {"mesh.fsdp": 2, "sharding.zero": 1}, algorithms.Synchronous()),
+        exhaustive({"mesh.replica": 2}, algorithms.FedAvg(**CLIENTS)),
+        exhaustive({}, algorithms.FedAvg(**CLIENTS)),
+        exhaustive({"mesh.replica": 2}, algorithms.DeepEnsemble(members=2)),
+        exhaustive({"mesh.replica": 2}, algorithms.AsyncSGD()),
+        exhaustive({"mesh.data": 2}, algorithms.DPSGD(noise_multiplier=1.0)),
+        exhaustive({}, algorithms.DPSGD(noise_multiplier=1.0)),
+    ],
+)
+def test_a_model_prints_on_every_mesh_and_in_every_family(settings, algorithm, capfd):
+    stepper_of(Model("print"), settings, algorithm=algorithm).step()
+    jax.effects_barrier()
+    assert capfd.readouterr().out.count("seen 8.0") >= 2  # one for each block
+
+
+@pytest.mark.parametrize(
+    ("idiom", "in_blocks", "settings", "message"),
+    [
+        ("ordered", False, {"mesh.data": 2}, "leave out `ordered=True`"),
+        ("io", False, {"compute.remat": "full"}, "the model calls io_callback"),
+        ("outside", False, {"compute.scan": True}, "uses a ref from outside of its call"),
+        ("outside", True, STAGES, "uses a ref from outside of its call"),
+        ("unknown axis", False, {}, "as in --sharding.axes columns=tensor"),
+    ],
+)
+def test_an_effect_that_cannot_be_kept_is_refused_at_its_line(idiom, in_blocks, settings, message):
+    with pytest.raises(UserError, match=f"test_effects.py:\\d+: .*{re.escape(message)}"):
+        stepper_of(Model(idiom, in_blocks), settings).step()
+
+
+@pytest.mark.parametrize(
+    ("idiom", "same", "settings"),
+    [
+        ("index", "doubled", TWICE | {"mesh.data": 2}),
+        exhaustive("io", "print", {"compute.scan": True}),
+        exhaustive("unknown axis", "print", {"sharding.axes": ("columns=tensor",)}),
+    ],
+)
+def test_an_idiom_has_the_loss_of_its_plain_form(idiom, same, settings):
+    loss = stepper_of(Model(idiom), settings).step()["loss"]
+    assert loss == pytest.approx(stepper_of(Model(same)).step()["loss"], rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("layers", "settings"), [(3, LOCKSTEP), exhaustive(2, LOCKSTEP), exhaustive(3, {})]
+)
+def test_blocks_with_refs_and_custom_gradients_have_those_of_plain_flax(layers, settings):
+    """Three layers have padding. Two have a clipped gradient before them, which all blocks read."""
+
+    def loss(module):
+        x = module.first(batch["inputs"])
+        x = first = clip_gradient(x) if module.clips else x
+        for kernel, bias in zip(module.blocks.kernel[...], module.blocks.bias[...], strict=True):
+            x = x + first * jnp.tanh(padded(x @ kernel + bias))
+        return summed_loss(module.head(x), batch["targets"])
+
+    stepper = stepper_of(Model("shifted", True, layers), settings)
+    module, batch = stepper.module, jax.device_get(dict(stepper.next_batch()))
+    gradient = nnx.jit(nnx.grad(loss))(module)
+    stepper.step()
+    states = nnx.state(module, nnx.Param), nnx.state(stepper.module, nnx.Param), gradient
+    for before, after, right in zip(*map(jax.tree.leaves, jax.device_get(states)), strict=True):
+        np.testing.assert_allclose(before - after, right / 16, atol=1e-5)  # sums in another order
+
+
+def test_a_changed_buffer_keeps_every_value():
+    old = np.array([-np.inf, np.nan, 1e8, np.nan, 1.0], np.float32)
+    first = np.array([3.0, np.nan, 1e-3, np.nan, 1.0], np.float32)
+    second = np.array([-np.inf, 2.0, 1e8, np.nan, np.inf], np.float32)
+    new = changed_on_any_stage(old, jnp.stack([first, second]))
+    np.testing.assert_array_equal(new, np.array([3.0, 2.0, 1e-3, np.nan, np.inf], np.float32))
+
+
+# Mixed examples -----------------------------------------------------------------------------------
+
+
+def test_a_run_names_the_line_that_makes_microbatches_matter():
+    def line(idiom, settings=TWICE):
+        learner = stepper_of(Model(idiom), settings)._training.functions.single
+        return findings(learner).get("microbatch"), learner.separates_examples
+
+    number = IDIOMS["centered"].__code__.co_firstlineno
+    for stated in ({}, {"independent_examples": True}):
+        said, separates = line("centered", TWICE | stated)
+        assert f"mixes the examples of a batch at {__file__}:{number}, so" in said and not separates
+    assert line("sorted") == line("sorted", TWICE | {"independent_examples": True}) == (None, True)
+
+
+@pytest.mark.parametrize("settings", [TWICE | {"mesh.data": 2}, exhaustive(STAGES)])
+def test_an_evaluation_mixes_the_same_examples_on_every_mesh(settings):
+    stepper = stepper_of(Model("centered"), settings)
+    module = stepper.module
+    right = sum(summed_loss(module(X[48 + m :: 2]), Y[48 + m :: 2]) for m in (0, 1)) / 16
+    assert stepper.evaluate()["loss"] == pytest.approx(float(right), rel=1e-5)
+
+
+class Pooled(nnx.Module):
+    def __init__(self, rngs):
+        self.embed = nnx.Embed(3, 8, rngs=rngs)
+        self.blocks = Blocks([nnx.Linear(8, 8, rngs=rngs) for _ in range(2)], split_loss="tokens")
+
+    def __call__(self, tokens):
+        x = self.blocks(self.embed(tokens))
+        return self.embed.attend(x - x.mean(1, keepdims=True))
+
+
+@dataclass(frozen=True)
+class Built:
+    name: str
+
+    def build(self, specification, rngs):
+        return Pooled(rngs) if self.name == "pooled" else Float8()
+
+
+def test_a_head_that_mixes_tokens_is_not_split_by_them():
+    tokens = Y.reshape(16, 4)
+    data = research.ArraysConfig(train=(tokens, tokens), validation=0.25, batch=4)
+    experiment = research.Experiment(model=Built("pooled"), data=data).replace(
+        STAGES | {"mesh.data": 1}
+    )
+    with pytest.raises(UserError, match=r"test_effects.py:\d+: the model mixes tokens"):
+        research.Stepper(experiment).step()
+
+
+# Float8 -------------------------------------------------------------------------------------------
+
+SCALES = "_overwrite_with_gradient"
+
+
+class Float8(linen.Module):
+    @linen.compact
+    def __call__(self, x):
+        def dense(size, name):
+            return linen.Dense(size, dot_general_cls=linen.Fp8DirectDotGeneralOp, name=name)
+
+        x = first = dense(8, "first")(x)
+        for number in range(2):
+            x = first + jnp.tanh(dense(8, f"block_{number}")(x))
+        return dense(3, "head")(x)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        STAGES,
+        exhaustive({}),
+        exhaustive(TWICE | {"compute.remat": "full", "mesh.data": 2}),
+        exhaustive(TWICE | {"mesh.fsdp": 2, "sharding.zero": 2}),
+        exhaustive(STAGES | {"pipeline.schedule": "zb-h1"}),
+    ],
+)
+def test_float8_scales_become_their_largest_gradients(settings):
+    def variables(module):
+        kinds = {"params": nnx.Param, SCALES: nnx.variable_type_from_name(SCALES)}
+        return jax.device_get({k: nnx.to_pure_dict(nnx.state(module, kinds[k])) for k in kinds})
+
+    stepper, parts = (
+        stepper_of(Built("float8"), settings),
+        settings.get("optimizer.microbatches", 1),
+    )
+    gradient = jax.jit(jax.grad(lambda v, x, y: summed_loss(Float8().apply(v, x), y)))
+    for _ in range(2):  # the second step has scales from the first one
+        before, batch = variables(stepper.module), jax.device_get(dict(stepper.next_batch()))
+        rows = [(batch["inputs"][m::parts], batch["targets"][m::parts]) for m in range(parts)]
+        gradients = [gradient(before, *each)[SCALES] for each in rows]
+        right = jax.tree.map(lambda *each: np.max(each, axis=0), *gradients)
+        stepper.step()
+        for pair in zip(
+            *map(jax.tree.leaves, (variables(stepper.module)[SCALES], right)), strict=True
+        ):
+            np.testing.assert_allclose(*pair, rtol=1e-4)
+    assert right["head"]["Fp8DirectDotGeneralOp_0"]["output_grad_scale"] < 1e-3
