@@ -1,0 +1,69 @@
+"""The rewrite law: a random program trains as in plain JAX and optax, or is refused."""
+
+import jax.numpy as jnp
+import pytest
+
+from research.parallel.pipelines import executor
+from tests.laws.random_programs import Program, draw, judge, smallest
+
+DRAWS_IN_A_TEST = 20
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "inject+hash+booleans+key+maximum+flag+counter 1f1b+lockstep first_frozen 3",
+        "ref+print+psum+logged+fixed_point+spread zb-h1+data sgd 2",
+        "linen+psum+clipped+x0+inject_first+after_step scan partition 3",
+        *(
+            pytest.param(program, marks=pytest.mark.exhaustive)
+            for program in (
+                "inject+activation+constant 1f1b+tensor sgd 4",  # all kinds run, and one is chosen
+                "inject+detached scan sgd 4",
+                "inject_first+clipped+x0 gpipe+lockstep sgd 4",
+                "capacity+balance micro+zero2 sgd 2",
+            )
+        ),
+    ],
+)
+def test_idioms_that_were_rewritten_wrongly_are_right(program):
+    verdict, detail = judge(Program.parse(program))
+    assert verdict == "right", detail
+
+
+@pytest.mark.parametrize(
+    ("seed", "count"),
+    [
+        (0, 2),
+        *(
+            pytest.param(seed, DRAWS_IN_A_TEST, marks=pytest.mark.exhaustive)
+            for seed in range(1, 11)
+        ),
+    ],
+)
+def test_random_programs_are_right_and_few_are_refused(seed, count):
+    refused = []
+    for program in (draw(seed, number) for number in range(count)):
+        verdict, detail = judge(program)
+        assert verdict in ("right", "refused"), f"{smallest(program, verdict)}: {detail}"
+        refused += [f"{program}: {detail}"] * (verdict == "refused")
+    assert len(refused) <= 0.05 * count, refused
+
+
+def test_the_law_catches_a_dummy_pass_that_adds_its_gradient(monkeypatch):
+    add = executor._Stage._added
+
+    def always(stage, carry, task, *gradients):
+        return add(stage, carry, task._replace(is_busy=jnp.array(True)), *gradients)
+
+    monkeypatch.setattr(executor._Stage, "_added", always)
+    assert judge(Program.parse("inject 1f1b+lockstep sgd 2"))[0] == "wrong"
+
+
+def test_a_fault_is_shrunk_to_the_words_that_it_needs():
+    def planted(program):
+        return ["wrong" if "ref" in program.idioms and "scan" in program.layout else "right"]
+
+    assert (
+        str(smallest(Program.parse("x0+ref+key scan+data"), "wrong", planted)) == "ref scan sgd 4"
+    )
