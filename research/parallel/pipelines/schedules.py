@@ -15,14 +15,14 @@ interleaved    The same in R rounds.
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import groupby, pairwise
 from typing import Any, Literal, NamedTuple, Self
 
 import numpy as np
 
-from research.base.configuration import PositiveInt
+from research.base.configuration import IF_ABSENT, PositiveInt
 from research.errors import UserError
 from research.parallel.pipelines import orders
 from research.parallel.pipelines.orders import Order
@@ -203,6 +203,10 @@ class PipelineConfig:
     skip_idle: bool | None = None
     """Whether each stage runs its own passes, and an idle one computes nothing. Otherwise all
     stages run the same pass, in lockstep (None: on CPUs, and for schedules that need it)."""
+
+    joins_layers: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    """Whether noise, clipping by layer and subclasses of optimizers take the layers that `blocks`
+    stacks for one array, as in runs of versions up to 0.7."""
 
     @property
     def name(self) -> str:
