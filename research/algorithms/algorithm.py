@@ -54,7 +54,7 @@ from research.learner.objectives import Turns, parts_of_evaluation
 from research.learner.stack import replica_at, stack_copies
 from research.losses import CrossEntropy, Objective
 from research.optimizers import Optimizer, is_schedule_free, logged_learning_rate
-from research.optimizers.groups import first_match
+from research.optimizers.groups import freezes
 from research.optimizers.optimizer import with_other_numbers
 from research.parallel.compilation import compile_on_all_processes
 from research.parallel.layout import BatchLayout, abstract, into_microbatches, shared_batch
@@ -122,7 +122,7 @@ class Setup(NamedTuple):
             self.pipeline,
             outside,
             self.loss,
-            lambda name: factors.get(first_match(factors, name)) == 0,
+            partial(freezes, factors),
             self.optimizer.skip_non_finite,
             self.after_step,
             self.zero,

@@ -2,9 +2,11 @@
 
 import operator
 from collections.abc import Iterator
+from itertools import compress
 from typing import Any
 
 import jax
+import numpy as np
 
 from research.base import Tree
 from research.base.plain_text import listed
@@ -91,8 +93,8 @@ def unreached(learner: Learner) -> Iterator[str]:
 
 def _blocks(learner: Learner) -> str:
     path, count = staged_layers(learner.shapes) or ((), 0)
-    size = len(learner.stack.group)
-    blocks = f"{count} {f'groups of {size} ' * (size > 1)}blocks of {path_text(path)}"
+    size, name = len(learner.stack.group), learner.stack.name or path_text(path)
+    blocks = f"{count} {f'groups of {size} ' * (size > 1)}blocks of {name}"
     if learner.pipeline and learner.pipeline.padding:
         return (
             f"{blocks} take the time of {count + learner.pipeline.padding}, and their weights "
@@ -223,14 +225,21 @@ def _call(learner: Learner) -> str:
     return f"{modes.name_of(module)}: {'; '.join(parts)}"
 
 
+def _names(learner: Learner, chosen: Tree) -> dict[str, int]:
+    """Returns the sizes of the module's `chosen` parameters by their names."""
+    sizes, leaves = {}, jax.tree.leaves_with_path(learner.abstract_state.parameters)
+    for (path, leaf), mask in zip(leaves, jax.tree.leaves(chosen), strict=True):
+        names = learner.lists.names(path)
+        sizes |= dict.fromkeys(
+            compress(names, np.resize(mask, len(names))), leaf.size // len(names)
+        )
+    return sizes
+
+
 def _parameters(learner: Learner, chosen: Tree) -> str:
-    leaves = jax.tree_util.tree_leaves_with_path(learner.abstract_state.parameters)
-    leaves = [
-        leaf for leaf, is_chosen in zip(leaves, jax.tree.leaves(chosen), strict=True) if is_chosen
-    ]
-    size = sum(leaf.size for _, leaf in leaves)
-    paths = listed([name_of(path) for path, _ in leaves], LISTED, "arrays")
-    return paths and f"{size:,} parameters: {paths}"
+    sizes = _names(learner, chosen)
+    paths = listed([*sizes], LISTED, "arrays")
+    return paths and f"{sum(sizes.values()):,} parameters: {paths}"
 
 
 def _precision(learner: Learner) -> str:
@@ -262,7 +271,7 @@ def _objective(learner: Learner) -> str:
     if not isinstance(objective, Turns):
         return f"{objective.name}; examples {examples}"
     untrained = jax.tree.map_with_path(
-        lambda path, _: not any(turn.trains(name_of(path)) for turn in objective.turns),
+        lambda p, _: learner.lists.mask(lambda n: not any(t.trains(n) for t in objective.turns), p),
         learner.fixed,
     )
     rest = _parameters(learner, untrained)
@@ -272,13 +281,12 @@ def _objective(learner: Learner) -> str:
 def _after_step(learner: Learner) -> str:
     if (function := learner.after_step.function) is None:
         return ""
-    leaves = jax.tree.leaves_with_path(learner.after_step.changes)
-    changed = listed(
-        [name_of(path[1:]) for path, is_changed in leaves if is_changed], LISTED, "arrays"
-    )
+    parameters, buffers = learner.after_step.changes
+    others = [name_of(path) for path, changes in jax.tree.leaves_with_path(buffers) if changes]
+    changed = listed([*_names(learner, parameters), *others], LISTED, "arrays")
     line = f"{function_name(function)} changes {changed or 'nothing'}"
-    both = jax.tree.map(operator.gt, learner.after_step.changes[0], learner.fixed)
-    if any(jax.tree.leaves(both)) and not isinstance(learner.loss, Turns):
+    both = jax.tree.map(operator.gt, parameters, learner.fixed)
+    if _names(learner, both) and not isinstance(learner.loss, Turns):
         line += "; the optimizer updates them too, unless --optimizer.rate-factors freezes them"
     return line
 

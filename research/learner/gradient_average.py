@@ -189,14 +189,23 @@ def _scattered_sum(axes: tuple[str, ...], parts: jax.Array, shard: Any) -> jax.A
 
 def without_gradients(parameters: Tree, fixed: Tree) -> Tree:
     """Returns `parameters`, of which the `fixed` ones have a gradient of 0."""
-    if not any(jax.tree.leaves(fixed)):
-        return parameters
-    return jax.tree.map(lambda w, stop: jax.lax.stop_gradient(w) if stop else w, parameters, fixed)
+    return where_fixed(fixed, jax.lax.stop_gradient, parameters)
 
 
 def zeros_if_fixed(gradients: Tree, fixed: Tree) -> Tree:
     """Returns `gradients` with zeros for the `fixed` parameters."""
-    return jax.tree.map(lambda g, stop: jnp.zeros_like(g) if stop else g, gradients, fixed)
+    return where_fixed(fixed, jnp.zeros_like, gradients)
+
+
+def where_fixed(fixed: Tree, function: Callable[..., Any], tree: Tree, *others: Tree) -> Tree:
+    """Returns `tree` with `function(leaf, *others)` in its `fixed` arrays and layers."""
+
+    def select(leaf: Any, mask: Any, *rest: Any) -> Any:
+        if jnp.ndim(mask):
+            return jnp.where(mask, function(leaf, *rest), leaf)
+        return function(leaf, *rest) if mask else leaf
+
+    return jax.tree.map(select, tree, fixed, *others)
 
 
 def _first(array: jax.Array) -> jax.Array:

@@ -18,6 +18,7 @@ forward pass is traced for two sizes of the batch. A dimension that grows with i
 import operator
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import cache, cached_property, partial, wraps
 from typing import Any
 
@@ -39,7 +40,7 @@ from research.learner.gradient_average import (
     zeros_if_fixed,
 )
 from research.learner.model_parts import CutParts
-from research.learner.objectives import evaluation_keys, totals_of
+from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
 from research.learner.state import Batch, StepMetrics, Sums, TrainState, without_shardings
@@ -58,7 +59,6 @@ from research.models.wrapping.batch_invariance import NAME, Draw, RowKeys
 from research.models.wrapping.lora import merged
 from research.models.wrapping.pipeline_stages import find_scanned, staged_layers, user_class
 from research.optimizers import trained_parameters, with_parameter_layout
-from research.optimizers.groups import name_of
 from research.optimizers.matrix_parameters import scanned_dimensions
 from research.parallel.fsdp import gather_once, placed_like, whole_parameters
 from research.parallel.layout import constrain
@@ -104,10 +104,12 @@ class Learner(PlacedModel):
         self.after_step = AfterStep(self, after_step)
         """`after_step(key, parameters, buffers)`: both after the user's function, if any."""
         structure, parameters = self.structure, self.abstract_model.parameters
-        self.fixed = jax.tree_util.tree_map_with_path(
-            lambda path, _: is_fixed(name_of(path)), parameters
-        )
-        """Whether each parameter stays as it starts, like the parameters."""
+        self.lists = self.stack.lists(self.own_shapes, parameters, pipeline.joins_layers)
+        """Where the state has the parameters of the module's lists."""
+        if isinstance(self.loss, Turns):
+            self.loss = replace(self.loss, lists=self.lists)
+        self.fixed = jax.tree.map_with_path(lambda p, _: self.lists.mask(is_fixed, p), parameters)
+        """Whether each parameter stays as it starts: a bool, or a mask of a stack's layers."""
         self.draws: Callable[[bool], frozenset[Draw] | None]
         self.draws = cache(partial(find_draws, self, self.loss))
         """`draws(train)`: see `find_draws`."""
@@ -259,7 +261,11 @@ class Learner(PlacedModel):
         own = nnx.traversals.flatten_mapping(self.own_shapes)
         ranks = {self.stack.stored_path(path): leaf.ndim for path, leaf in own.items()}
         init, update = with_parameter_layout(
-            optimizer, self.shards, ranks, lambda name: self.descriptions.get(name, Parameter())
+            optimizer,
+            self.shards,
+            ranks,
+            lambda name: self.descriptions.get(name, Parameter()),
+            self.lists,
         )
 
         def without_fixed(*arguments: Any, **extra: Any) -> Any:

@@ -12,7 +12,7 @@ without gradients, so that all steps have the same metrics.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial, reduce
 from typing import Any
 
@@ -25,6 +25,7 @@ from flax import nnx
 from research.base import Tree
 from research.base.configuration import PositiveInt, divisors
 from research.errors import UserError
+from research.learner.gradient_average import zeros_if_fixed
 from research.learner.state import Batch, Sums
 from research.losses.cross_entropy import num_chunks, totals_of_each_of_head, totals_of_head
 from research.losses.loss import Loss, Objective, Totals, divisor
@@ -32,7 +33,9 @@ from research.losses.objective import Context, FunctionObjective, ObjectiveFunct
 from research.models.model import Extras, Model, add_extras, inputs_of, num_rows
 from research.models.wrapping.any_module import arrange, forward
 from research.optimizers import Optimizer, OwnOptimizer, as_optimizer
-from research.optimizers.groups import check_patterns, first_match, name_of
+from research.optimizers.by_layer import by_layer
+from research.optimizers.groups import check_patterns, first_match, name_of, names_in
+from research.parallel.stacked_lists import NO_LISTS, StackedLists
 
 OF_THE_LEARNER = ("keys", "row_keys", "padding")
 
@@ -184,6 +187,7 @@ class Turns(Objective):
 
     turns: tuple[Turn, ...]
     objectives: tuple[FunctionObjective, ...]
+    lists: StackedLists = field(default=NO_LISTS, compare=False, repr=False, kw_only=True)
 
     @property
     def name(self) -> str:
@@ -222,8 +226,9 @@ class Turns(Objective):
             gradients, (sums, buffers) = passes(self.objectives[k], backward)
             if not backward:
                 return state, sums
-            own = dict(jax.tree.leaves_with_path(_part(self.turns[k], gradients)))
-            return (jax.tree.map_with_path(own.get, state[0]), buffers), sums
+            others = partial(self.lists.mask, lambda name: not self.turns[k].trains(name))
+            fixed = jax.tree.map_with_path(lambda path, _: others(path), gradients)
+            return (zeros_if_fixed(gradients, fixed), buffers), sums
 
         state, results = (zeros, buffers), []
         for k in range(len(self.turns)):
@@ -245,7 +250,7 @@ class Turns(Objective):
             results, after = [], buffers
             for k, (turn, objective) in enumerate(zip(self.turns, self.objectives, strict=True)):
                 trains = turn.trains if k == number else lambda name: False
-                own = nnx.map_state(partial(_with_gradient_if, trains), parameters)
+                own = nnx.map_state(partial(self._with_gradient_if, trains), parameters)
                 copy = nnx.merge(graph, own, random, buffers, copy=True)
                 results.append(objective.compute(copy, batch, context, of_each))
                 if k == number:
@@ -260,6 +265,10 @@ class Turns(Objective):
         if any(objective.traits.changes_buffers for objective in self.objectives):
             nnx.update(module, after)
         return totals, extras
+
+    def _with_gradient_if(self, trains: Callable[[str], bool], path: Any, parameter: Any) -> Any:
+        is_trained = trains(self.lists.names(path)[0])
+        return parameter if is_trained else jax.tree.map(jax.lax.stop_gradient, parameter)
 
     def _joined(self, parts: tuple[Totals, ...], count: jax.Array) -> Totals:
         """Returns the totals of all objectives, each scaled to `count` targets."""
@@ -284,7 +293,7 @@ class Turns(Objective):
         ]
 
         def init(parameters: Tree) -> Tree:
-            names = [name_of(path) for path, _ in jax.tree.leaves_with_path(parameters)]
+            names = names_in(parameters)
             check_patterns([each for turn in self.turns for each in turn.patterns], names)
             pairs = zip(optimizers, self.turns, strict=True)
             return tuple(optimizer.init(_part(turn, parameters)) for optimizer, turn in pairs)
@@ -302,7 +311,11 @@ class Turns(Objective):
             return self._switch(in_turn, gradients, states, params)
 
         common = Optimizer(average_decay=usual.average_decay, skip_non_finite=usual.skip_non_finite)
-        return common.with_settings(optax.GradientTransformationExtraArgs(init, update))
+        in_turns = by_layer(
+            optax.GradientTransformationExtraArgs(init, update),
+            only_if=lambda lists: any(lists.differ_in(turn.trains) for turn in self.turns),
+        )
+        return common.with_settings(in_turns)
 
 
 def _plain(turn: Turn, usual: Optimizer) -> Optimizer:
@@ -318,13 +331,8 @@ def _plain(turn: Turn, usual: Optimizer) -> Optimizer:
     return own
 
 
-def _with_gradient_if(trains: Callable[[str], bool], path: tuple[Any, ...], parameter: Any) -> Any:
-    is_trained = trains("/".join(map(str, path)))
-    return parameter if is_trained else jax.tree.map(jax.lax.stop_gradient, parameter)
-
-
 def _part(turn: Turn, tree: Tree) -> Tree:
     """Returns the arrays of the nested dict `tree` that `turn` trains."""
     flat = nnx.traversals.flatten_mapping(tree)
-    own = {path: leaf for path, leaf in flat.items() if turn.trains("/".join(map(str, path)))}
+    own = {path: leaf for path, leaf in flat.items() if turn.trains(name_of(path))}
     return nnx.traversals.unflatten_mapping(own)

@@ -142,6 +142,11 @@ class Optax(_LayerChoice, MatrixOptimizer):
     arguments: dict[str, float] = field(default_factory=dict)
     """Arguments of the optimizer, by their names in optax."""
 
+    @property
+    def knows_stacks(self) -> bool:
+        has_groups = self.rate_factors and not self.joins_layers  # optax gets no frozen layer
+        return super().knows_stacks and not has_groups
+
     def transformation(self, rate: optax.Schedule) -> optax.GradientTransformation:
         """Returns the optimizer of optax. Raises UserError for an unknown name or argument."""
         known = optimizers_of_optax()

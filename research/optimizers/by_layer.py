@@ -3,9 +3,10 @@
 `vmap` would be wrong for what joins all layers, such as a global norm. Slices would move each layer
 to all pipeline stages. So the optimizer is traced for separate layers, and an operation that it
 repeats for each layer runs once, on the stack. Only the other operations get slices.
+A part of its state is stacked if all layers have it. Otherwise it keeps the module's own tree.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial, reduce
@@ -15,30 +16,45 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
+from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.optimizers.matrix_parameters import stacked_lists
-from research.parallel.optimizer_sharding import Path, named_as_stacks
+from research.parallel.optimizer_sharding import lists_in_use, with_layer_shardings
 from research.parallel.stacked_layers import Position, layer_at
+from research.parallel.stacked_lists import Rows, StackedLists, keys_of
 
 
-def by_layer(optimizer: Any, joins: bool) -> optax.GradientTransformationExtraArgs:
-    """Returns `optimizer` for stored parameters. If it `joins` layers, it sees their stacks."""
+def by_layer(
+    optimizer: Any, joins: bool = False, only_if: Callable[[StackedLists], bool] = lambda _: True
+) -> optax.GradientTransformationExtraArgs:
+    """Returns `optimizer` for stored parameters. It sees their stacks if it `joins` layers, or if
+    `only_if` finds that this changes nothing."""
+    optimizer = optax.with_extra_args_support(optimizer)
 
     def call(function: Callable[..., Any], *trees: Tree, **extra: Any) -> Any:
-        function, stacks = partial(function, **extra), stacked_lists(trees[0])
+        function, lists = partial(function, **extra), lists_in_use()
+        leaves = {keys_of(path): leaf for path, leaf in jax.tree.leaves_with_path(trees[0])}
+        stacks = {path: rows for path, rows in lists.stacks.items() if path in leaves}
+        if not stacks or not only_if(lists):
+            return function(*trees)
         fix = "new runs should use --optimizer.joins-layers False"
-        if stacks and not joins:
-            try:
-                return _on_layers(function, trees, stacks)
-            except (LookupError, ValueError):  # for example, its mask is written for the stacks
-                fix = "let it accept the module's own tree, with one kind of state for all layers"
+        try:
+            if not joins and any(rows.axis(leaves[path]) for path, rows in stacks.items()):
+                return lists.unstacking(function)(*trees)  # a server has several models
+            if not joins:
+                return _on_layers(function, trees, lists)
+        except (LookupError, ValueError) as error:
+            # Released programs have masks like the stacks. Then the error names one of their keys.
+            if not any(str(key) in str(error) for path in stacks for key in path):
+                raise UserError(
+                    f"the optimizer fails for the module's parameters ({error}): correct its "
+                    "masks or labels, whose paths have the numbers of layers"
+                ) from error
+            fix = "write its masks and labels for the module's own tree"
         result = function(*trees)
-        if stacks:
-            warn_once(f"the optimizer takes stacked layers for one array, with one norm: {fix}")
+        warn_once(f"the optimizer takes stacked layers for one array, with one norm: {fix}")
         return result
 
     def update(updates: Tree, state: Tree, params: Tree = None, **extra: Any) -> Any:
@@ -57,54 +73,30 @@ class _Layer:
     sizes: tuple[int, ...]
     stack: Any
 
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.stack.shape[len(self.sizes) :]
+
 
 def _array(value: Any) -> Any:
     return layer_at(value.stack, value.position) if isinstance(value, _Layer) else value
 
 
-def _on_layers(function: Callable[..., Any], trees: Tree, stacks: Mapping[Path, Any]) -> Tree:
-    """Returns `function(*trees)`, computed for the layers of the `stacked_lists`."""
-    owners = {layer: path for path, (_, layers) in stacks.items() for layer in layers}
+def _stack(rows: Rows, *layers: Any) -> Any:
+    places = [(id(x.stack), x.position) for x in layers if isinstance(x, _Layer)]
+    if places and places == [(places[0][0], each) for each in np.ndindex(rows.sizes)]:
+        return layers[0].stack
+    array = jnp.stack([*map(_array, layers)])
+    return array.reshape(*rows.sizes, *array.shape[1:])
 
-    def split(flat: Any, path: Path, sizes: Any, layers: list[Path]) -> None:
-        for layer, position in zip(layers, np.ndindex(sizes), strict=True):
-            flat[layer] = jax.tree.map(partial(_Layer, position, sizes), flat[path])
-        del flat[path]
 
-    def join(flat: Any, path: Path, sizes: Any, layers: list[Path]) -> None:
-        def stacked(*parts: Any) -> Any:
-            places = [(id(x.stack), x.position) for x in parts if isinstance(x, _Layer)]
-            if places and places == [(places[0][0], each) for each in np.ndindex(sizes)]:
-                return parts[0].stack
-            array = jnp.stack([*map(_array, parts)])
-            return array.reshape(*sizes, *array.shape[1:])
-
-        flat[path] = jax.tree.map(stacked, *map(flat.pop, layers))
-
-    def changed(change: Callable[..., None], known: Any, tree: Tree) -> Tree:
-        """Applies `change` to all parts of `tree` that are like the parameters."""
-        flatten = partial(flatten_mapping, keep_empty_nodes=True, is_leaf=lambda p, _: p in known)
-
-        def found(node: Any) -> Any:
-            paths = flatten(node) if isinstance(node, dict) else ()
-            return sorted({owners.get(path, path) for path in paths if path in known}, key=str)
-
-        def of_part(node: Any) -> Any:
-            if not found(node):
-                return node
-            flat = flatten(node)
-            for path in found(node):
-                change(flat, path, *stacks[path])
-            return unflatten_mapping(flat)
-
-        return jax.tree.map(of_part, tree, is_leaf=lambda node: bool(found(node)))
-
-    trees = changed(split, stacks, trees)
-    with named_as_stacks(owners):
-        program, shapes = jax.make_jaxpr(function, return_shape=True)(*jax.tree.map(_array, trees))
+def _on_layers(function: Callable[..., Any], trees: Tree, lists: StackedLists) -> Tree:
+    """Returns `function(*trees)`, computed for the layers of the `lists`."""
+    trees = lists.listed(trees, lambda rows, position, x: _Layer(position, rows.sizes, x))
+    program, shapes = jax.make_jaxpr(function, return_shape=True)(*jax.tree.map(_array, trees))
     results = _run(program, jax.tree.leaves(trees), {})
     results = jax.tree.unflatten(jax.tree.structure(shapes), results)
-    return jax.tree.map(_array, changed(join, owners, results))
+    return with_layer_shardings(jax.tree.map(_array, lists.stacked(results, _stack)))
 
 
 def _run(program: Any, arguments: list[Any], done: dict[Any, Any]) -> list[Any]:

@@ -2,26 +2,37 @@
 
 The name of a parameter has the path to it, such as `blocks/attention/query/kernel`. A pattern is a
 complete name or its beginning, such as `blocks/attention`, and can have wildcards: `*/bias`.
+A pattern that matches no such name can leave out the numbers of stacked blocks: `layers/kernel`.
 """
 
 from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
+from functools import lru_cache, partial
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from research.base import Tree
 from research.base.configuration import nearest
 from research.errors import UserError
-from research.parallel.optimizer_sharding import parameter_paths, stored_path
+from research.parallel.optimizer_sharding import lists_in_use, parameter_paths
+from research.parallel.stacked_lists import Name
 
 ALL_OTHERS = "*"
 
 
 def name_of(path: tuple[Any, ...]) -> str:
-    """Returns the name of the parameter at `path`, a path of `jax.tree_util`."""
-    return jax.tree_util.keystr(stored_path(path), simple=True, separator="/")
+    """Returns the name of the parameter at `path`, a path of `jax.tree_util`. Within an optimizer,
+    a stack has the name of its first layer."""
+    return lists_in_use().names(path)[0]
+
+
+def names_in(parameters: Tree) -> list[str]:
+    """Returns the names of `parameters`, and of all others that the running optimizer knows."""
+    paths = [*(path for path, _ in jax.tree.leaves_with_path(parameters)), *parameter_paths()]
+    return [*dict.fromkeys(name for path in paths for name in lists_in_use().names(path))]
 
 
 def groups_by_name(groups: Mapping[str, str]) -> Callable[[Tree], Tree]:
@@ -37,11 +48,15 @@ def groups_by_name(groups: Mapping[str, str]) -> Callable[[Tree], Tree]:
     """
 
     def labels(parameters: Tree) -> Tree:
-        names = [name_of(path) for path, _ in jax.tree_util.tree_leaves_with_path(parameters)]
-        check_patterns(groups, [*dict.fromkeys([*names, *map(name_of, parameter_paths())])])
+        check_patterns(groups, names_in(parameters))
 
         def label(path: tuple[Any, ...], _: Any) -> str:
-            pattern = first_match(groups, name_of(path))
+            pattern, *others = (first_match(groups, name) for name in lists_in_use().names(path))
+            if any(groups.get(other or "") != groups.get(pattern or "") for other in others):
+                raise UserError(
+                    f"{name_of(path)} is stacked with layers of another group: let the optimizer "
+                    "see single layers, with joins-layers False for the optimizer and the pipeline"
+                )
             if pattern is None:
                 raise UserError(
                     f"the parameter {name_of(path)} has no group: add one for `{ALL_OTHERS}`, all "
@@ -71,23 +86,52 @@ def with_rate_factors(
 ) -> optax.GradientTransformation:
     """Returns `optimizer` with its updates multiplied by `factors`, by the names of parameters.
 
-    Frozen parameters, with a factor of 0, need no memory in the state of the optimizer, and their
-    gradients do not count in the global norm.
+    The gradients of frozen parameters, with a factor of 0, do not count in the global norm. They
+    need no memory in the state of the optimizer, unless they are stacked with trained ones.
     """
+    accepting = optax.with_extra_args_support(optimizer)
 
-    def scale(updates: Tree, parameters: Tree) -> Tree:
-        def scaled(path: tuple[Any, ...], update: jax.Array) -> jax.Array:
-            pattern = first_match(factors, name_of(path))
-            return update if pattern is None else factors[pattern] * update
+    def scaled(updates: Tree, chosen: Mapping[str, float]) -> Tree:
+        def of_array(path: tuple[Any, ...], update: jax.Array) -> jax.Array:
+            for pattern, factor in chosen.items():
+                rows = lists_in_use().mask(lambda n, p=pattern: first_match(factors, n) == p, path)
+                if rows is not False:
+                    new = factor * update if factor else jnp.zeros_like(update)
+                    update = new if rows is True else jnp.where(rows, new, update)
+            return update
 
-        return jax.tree_util.tree_map_with_path(scaled, updates)
+        return jax.tree.map_with_path(of_array, updates)
 
-    groups = {name: "trained" if factor else "frozen" for name, factor in factors.items()}
-    return optax.partition(
-        {"trained": optax.chain(optimizer, optax.stateless(scale)), "frozen": optax.set_to_zero()},
-        groups_by_name({**groups, ALL_OTHERS: groups.get(ALL_OTHERS, "trained")}),
+    def update(gradients: Tree, state: Tree, params: Tree = None, **extra: Any) -> Any:
+        gradients = scaled(gradients, {pattern: 0 for pattern in factors if not factors[pattern]})
+        return accepting.update(gradients, state, params, **extra)
+
+    def labels(parameters: Tree) -> Tree:
+        def label(path: tuple[Any, ...], _: Any) -> str:
+            is_frozen = lists_in_use().mask(partial(freezes, factors), path) is True
+            return "frozen" if is_frozen else "trained"
+
+        check_patterns(factors, names_in(parameters))
+        return jax.tree.map_with_path(label, parameters)
+
+    trained = optax.chain(
+        optax.GradientTransformationExtraArgs(accepting.init, update),
+        optax.stateless(lambda updates, _: scaled(updates, factors)),
     )
+    return optax.partition({"trained": trained, "frozen": optax.set_to_zero()}, labels)
+
+
+def freezes(factors: Mapping[str, float], name: str) -> bool:
+    """Returns whether the parameter with this `name` has the factor 0."""
+    return (pattern := first_match(factors, name)) is not None and factors[pattern] == 0
 
 
 def _matches(pattern: str, name: str) -> bool:
+    if isinstance(name, Name) and not _matches_any(pattern, name.model):
+        name = name.stored
     return fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}/*")
+
+
+@lru_cache(256)
+def _matches_any(pattern: str, names: frozenset[str]) -> bool:
+    return any(_matches(pattern, name) for name in names)

@@ -46,6 +46,7 @@ from research.models.parameters import Describe, Parameter, without_model
 from research.optimizers.groups import check_patterns, first_match, name_of
 from research.parallel.layout import path_text
 from research.parallel.optimizer_sharding import gather_matrices, parameter_layout, scatter_matrices
+from research.parallel.stacked_lists import NO_LISTS, StackedLists
 
 ADAM = "adam"
 """The form of a parameter that is no matrix of a hidden layer."""
@@ -74,18 +75,30 @@ class MatrixChoice:
     of versions up to 0.6."""
 
     def for_model(
-        self, parameters: Tree, by_use: Callable[[], Mapping[str, str]] | None, steps: int
+        self,
+        parameters: Tree,
+        by_use: Callable[[], Mapping[str, str]] | None,
+        steps: int,
+        lists: StackedLists = NO_LISTS,
     ) -> Self:
         """Returns this optimizer with a form for each of the `parameters`, if it asks for any.
 
         `by_use()` returns the forms of the hidden matrices (None: the model has the built-in
         names). Raises UserError for a form or a name that does not fit the parameters.
         """
-        ranks = {name_of(p): x.ndim for p, x in jax.tree_util.tree_leaves_with_path(parameters)}
+        arrays = {path: x.ndim for path, x in jax.tree.leaves_with_path(parameters)}
+        own = jax.eval_shape(lists.listed, parameters)
+        ranks = {lists.names(path)[0]: x.ndim for path, x in jax.tree.leaves_with_path(own)}
         check_patterns(self.matrices, list(ranks))
+        given = dict(self.matrices)
         for pattern, form in self.matrices.items():
-            _check_form(pattern, form, ranks)
-        if not _asks_for_forms(self.build(steps), parameters):  # type: ignore[attr-defined]
+            fits = any(n >= len(form) for name, n in ranks.items() if first_match([pattern], name))
+            if lists.stacks and not fits:  # a released program has a letter for the layers
+                given[pattern] = form.removeprefix("s")
+            _check_form(pattern, given[pattern], ranks)
+        with parameter_layout({}, lists):
+            asks = _asks_for_forms(self.build(steps), parameters)  # type: ignore[attr-defined]
+        if not asks:
             if self.matrices:
                 raise UserError(
                     f"--optimizer.matrices has no effect on --optimizer {option_name(self)}, which "
@@ -93,15 +106,17 @@ class MatrixChoice:
                 )
             return self
         found = by_use() if by_use is not None and self.find_matrices == "use" else None
-        forms = {
-            name: _chosen(self.matrices, name, rank)
-            or (
-                _by_name(name, rank, self.joins_adapters)
-                if found is None
-                else found.get(name, ADAM)
-            )
-            for name, rank in ranks.items()
-        }
+        forms = {}
+        for path, rank in arrays.items():
+            names = lists.names(path)
+            for name in names:
+                if found is None:
+                    seen = (name_of(path), rank) if lists.joins else (name, ranks[name])
+                    usual = _by_name(*seen, self.joins_adapters)
+                else:  # in earlier runs, a stack is a hidden matrix if any of its layers is one
+                    alike = names[::-1] if lists.joins else [name]
+                    usual = next(filter(None, map(found.get, alike)), ADAM)
+                forms[name] = _chosen(given, name, ranks[name]) or usual
         return replace(self, matrices=forms)
 
 
@@ -121,19 +136,6 @@ def own_rank(path: tuple[Any, ...], leaf: jax.Array) -> int:
 def described(path: tuple[Any, ...]) -> Parameter:
     """Returns how the state stores a parameter, for the optimizer that is running."""
     return _stored.get(({}, without_model))[1](path_text(path))
-
-
-def stacked_lists(parameters: Tree) -> dict[tuple[Any, ...], Any]:
-    """Returns the sizes of the dimensions of layers and the module's own paths, for each of the
-    `parameters` that stacks a list."""
-    ranks, stacks = _stored.get(({}, without_model))[0], {}
-    for path, leaf in jax.tree.leaves_with_path(parameters) if ranks else ():
-        keys = tuple(getattr(key, "key", key) for key in path)
-        if (added := leaf.ndim - ranks.get(keys, leaf.ndim)) and added == described(path).listed:
-            names = (name.split(".") for name in described(path).paths)
-            own = [tuple(int(key) if key.isdecimal() else key for key in name) for name in names]
-            stacks[keys] = leaf.shape[:added], own
-    return stacks
 
 
 def with_forms(
@@ -575,6 +577,7 @@ def with_parameter_layout(
     parameters: Tree,
     ranks: Mapping[tuple[Any, ...], int] | None = None,
     describe: Describe = without_model,
+    lists: StackedLists = NO_LISTS,
 ) -> optax.GradientTransformationExtraArgs:
     """Returns `optimizer`, which finds whole matrices by the shardings of abstract `parameters`.
 
@@ -584,7 +587,7 @@ def with_parameter_layout(
 
     def informed(function: Callable[..., Any]) -> Any:
         def call(*arguments: Any, **extra: Any) -> Any:
-            with parameter_layout(parameters), _set(_stored, (ranks or {}, describe)):
+            with parameter_layout(parameters, lists), _set(_stored, (ranks or {}, describe)):
                 return function(*arguments, **extra)
 
         return call

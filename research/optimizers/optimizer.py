@@ -25,6 +25,7 @@ from research.base.configuration import (
     option_name,
 )
 from research.errors import UserError
+from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import with_rate_factors
 from research.optimizers.matrix_parameters import MatrixChoice, with_forms
 from research.optimizers.weight_average import with_average
@@ -56,11 +57,21 @@ class Optimizer:
     ) -> optax.GradientTransformation:
         """Returns `optimizer` with the average and the skipping of this record. `build` ends with
         it."""
-        if isinstance(self, MatrixChoice):
-            optimizer = with_forms(optimizer, self.matrices)
+        forms = self.matrices if isinstance(self, MatrixChoice) else {}
+        if not self.knows_stacks:
+            optimizer = by_layer(optimizer, only_if=lambda lists: not lists.joins)
+        if forms:
+            optimizer = by_layer(optimizer, only_if=lambda lists: lists.differ_in(forms.get))
+            optimizer = with_forms(optimizer, forms)
         if self.average_decay is not None:
             optimizer = with_average(optimizer, self.average_decay)
         return with_skipping(optimizer) if self.skip_non_finite else optimizer
+
+    @property
+    def knows_stacks(self) -> bool:
+        """Whether `build` treats each layer of a stack as the module's own array."""
+        methods = self.build, getattr(self, "transformation", self.build)
+        return all(method.__module__.startswith("research.") for method in methods)
 
     def constant(self) -> Self:
         """Returns the same optimizer with its peak learning rate in every step."""

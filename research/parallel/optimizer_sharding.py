@@ -32,9 +32,8 @@ import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, use_abstract_mesh
 
 from research.base import Tree
-from research.parallel.layout import abstract, axes_of_dimension
-
-Path = tuple[Any, ...]
+from research.parallel.layout import abstract, axes_of_dimension, axes_of_spec, spread
+from research.parallel.stacked_lists import NO_LISTS, Path, StackedLists, keys_of
 
 
 class Move(NamedTuple):
@@ -108,14 +107,14 @@ class Transfer(NamedTuple):
 class _Layout(NamedTuple):
     parameters: dict[Path, jax.ShapeDtypeStruct]
     transfers: list[Transfer]
-    stacks: Mapping[Path, Path] = {}
+    lists: StackedLists
 
 
 _layout: ContextVar[_Layout | None] = ContextVar("layout", default=None)
 
 
 @contextmanager
-def parameter_layout(parameters: Tree) -> Iterator[list[Transfer]]:
+def parameter_layout(parameters: Tree, lists: StackedLists = NO_LISTS) -> Iterator[list[Transfer]]:
     """Lets the functions below know the shardings of `parameters`, a tree of abstract arrays.
 
     Yields the list of all transfers, which these functions extend while JAX traces them.
@@ -123,27 +122,38 @@ def parameter_layout(parameters: Tree) -> Iterator[list[Transfer]]:
     outer = _layout.get()
     transfers = outer.transfers if outer else []
     by_path = dict(jax.tree_util.tree_leaves_with_path(parameters))
-    token = _layout.set(_Layout(by_path, transfers))
+    token = _layout.set(_Layout(by_path, transfers, lists))
     try:
         yield transfers
     finally:
         _layout.reset(token)
 
 
-@contextmanager
-def named_as_stacks(stacks: Mapping[Path, Path]) -> Iterator[None]:
-    """Lets `stored_path` know the keys of each layer's stack, within `parameter_layout`."""
-    token = _layout.set((_layout.get() or _Layout({}, []))._replace(stacks=stacks))
-    try:
-        yield
-    finally:
-        _layout.reset(token)
+def lists_in_use() -> StackedLists:
+    """Returns the lists that the parameters of `parameter_layout` stack."""
+    return layout.lists if (layout := _layout.get()) else NO_LISTS
 
 
-def stored_path(path: Path) -> Path:
-    """Returns the path by which the settings of an optimizer name a parameter."""
-    layout, keys = _layout.get(), tuple(getattr(key, "key", key) for key in path)
-    return layout.stacks.get(keys, path) if layout else path
+def with_layer_shardings(state: Tree) -> Tree:
+    """Returns `state`, in which the arrays of single layers are split like their stack. Every
+    pipeline stage has a part of each one."""
+    mesh, layout = jax.sharding.get_abstract_mesh(), _layout.get()
+    if layout is None or mesh.empty or not layout.parameters:
+        return state
+    lists, stacks = layout.lists, {keys_of(path): w for path, w in layout.parameters.items()}
+
+    def placed(path: Path, array: jax.Array) -> jax.Array:
+        ends = (keys_of(path[start:]) for start in range(len(path)))
+        if (owner := next(filter(None, map(lists.owners.get, ends)), None)) is None:
+            return array
+        stack: Any = stacks[owner]
+        first, spec = len(lists.stacks[owner].sizes), tuple(stack.sharding.spec)
+        inner = spread(spec[first:], stack.shape[first:], axes_of_spec(jax.P(*spec[:first])), mesh)
+        layer = stack.update(shape=stack.shape[first:], sharding=stack.sharding.update(spec=inner))
+        own = _spec_of_remaining(array.shape, layer)
+        return array if own is None else jax.lax.with_sharding_constraint(array, own)
+
+    return jax.tree.map_with_path(placed, state)
 
 
 def parameter_paths() -> list[Path]:

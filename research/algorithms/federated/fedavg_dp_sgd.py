@@ -32,6 +32,7 @@ from research.algorithms.federated.engine.method import (
 )
 from research.base.configuration import PositiveInt
 from research.learner import TrainState
+from research.learner.gradient_average import zeros_if_fixed
 from research.privacy import gaussian
 
 
@@ -55,11 +56,12 @@ class FedAvgDPSGD(AggregationSettings, ExamplePrivacy):
             key = subkey(client.state, i)
             s = self.clipped_sum(client, w, key)
 
-            def noisy(total: jax.Array, noise: jax.Array, old: jax.Array, fixed: bool) -> jax.Array:
+            def noisy(total: jax.Array, noise: jax.Array, old: jax.Array) -> jax.Array:
                 g = (total + z * self.clip_norm * noise) / (q * client.num_examples)
-                return jnp.zeros_like(old) if fixed else g.astype(old.dtype)
+                return g.astype(old.dtype)
 
-            g = jax.tree.map(noisy, s.gradients, gaussian(w, key), w, training.model.fixed)
+            noise = training.model.lists.unstacking(gaussian)(w, key)
+            g = zeros_if_fixed(jax.tree.map(noisy, s.gradients, noise, w), training.model.fixed)
             (_, w, _, optimizer_state), _ = training.model.apply_update(
                 TrainState(i, w, client.buffers, optimizer_state),
                 g,

@@ -40,6 +40,7 @@ from research.models.wrapping.batch_invariance import intercepting
 from research.parallel.layout import path_text
 from research.parallel.pipelines.cutting import layer_scope
 from research.parallel.rewriting import pruned
+from research.parallel.stacked_lists import Rows, StackedLists
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,8 @@ class Stack:
     members: tuple[Path, ...] = ()
     group: tuple[Path, ...] = ((),)
     """For each block of a repeating group, the place of its parameters below `path`."""
+    name: str = ""
+    """The user's name of a slice, such as `layers[1:4]`."""
 
     def stacked(self, tree: Tree) -> Tree:
         """Returns a nested dict or a state of Flax with the blocks' arrays as [layers, ...].
@@ -103,6 +106,15 @@ class Stack:
         """Returns the paths of the module's parameters that are stacked with the one at `path`."""
         number, size = self.members.index(path[: len(self.members[0])]), len(self.group)
         return [(*each, *path[len(each) :]) for each in self.members[number % size :: size]]
+
+    def lists(self, own: Tree, stored: Tree, joins: bool) -> StackedLists:
+        """Returns where the `stored` parameters have the module's `own` ones."""
+        own, stored, stacks = flatten_mapping(own), flatten_mapping(stored), {}
+        for path, w in own.items():
+            if (place := self.stored_path(path)) != path and place not in stacks:
+                sizes = stored[place].shape[: stored[place].ndim - w.ndim]
+                stacks[place] = Rows(self.alike(path), w.ndim, sizes)
+        return StackedLists(stacks, own, joins)
 
     def _check_equal(self, blocks: list[dict[Path, Any]]) -> None:
         def form(block: dict[Path, Any], key: Path) -> str:
@@ -272,9 +284,10 @@ def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
         if staged is not None and (layers := staged[1]) < (parts := stages * rounds):
             product = f"stage {stages}" + (f" × {rounds} rounds = {parts}" if rounds > 1 else "")
             kind = "groups" if stack_of(module).group[1:] else "blocks"
+            name = stack_of(module).name or path_text(staged[0])
             other = "--mesh.stage" + (" or --pipeline.rounds" if rounds > 1 else "")
             raise UserError(
-                f"{path_text(staged[0])} has too few {kind}, {layers}, for {product}: use "
+                f"{name} has too few {kind}, {layers}, for {product}: use "
                 f"{parts} or more, or a smaller {other}"
             )
 
@@ -467,7 +480,8 @@ def _part_of(stack: Stack, start: str | None, stop: str | None) -> Stack:
             f"{len(stack.members)} blocks {path_text(stack.path)}: name at least one block, of a "
             "list that is an attribute"
         )
-    return Stack((*stack.path[:-1], f"{stack.path[-1]}_stack"), members)
+    name = f"{path_text(stack.path)}[{start or ''}:{stop or ''}]"
+    return Stack((*stack.path[:-1], f"{stack.path[-1]}_stack"), members, name=name)
 
 
 def _check_stack(stack: Stack, paths: list[Path], container: Any) -> None:

@@ -49,10 +49,10 @@ from research.models.wrapping.building import abstract_module, reusing_shapes, w
 from research.models.wrapping.lora import AdaptedModel
 from research.models.wrapping.pipeline_stages import stack_of
 from research.optimizers import SOAP, Adagrad, Muon, Optimizer, Shampoo
-from research.optimizers.groups import name_of
 from research.optimizers.matrix_parameters import MatrixChoice, hidden_matrices
 from research.optimizers.weight_average import averages_in
 from research.parallel.compilation import allows_determinism, enable_compilation_cache
+from research.parallel.stacked_lists import StackedLists
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights
@@ -200,7 +200,7 @@ def check_trainable(training: Training) -> None:
             if problem := dependence(learner, jax.tree.map(draw, (shapes, shapes))):
                 raise UserError(f"{problem}: private training needs a loss of single examples")
     parameters = jax.tree.leaves_with_path(learner.abstract_state.parameters)
-    if not (names := [name_of(path) for path, leaf in parameters if leaf.dtype.kind == "c"]):
+    if not (names := [learner.lists.names(p)[0] for p, w in parameters if w.dtype.kind == "c"]):
         return
     fix = "store its real and its imaginary part as two parameters"
     if training.account is not None:
@@ -288,7 +288,8 @@ def build_training(algorithm: Algorithm, setup: Setup) -> Training:
     def fitted(optimizer: Any) -> Any:
         if not isinstance(optimizer, MatrixChoice):
             return optimizer
-        return optimizer.for_model(*describe(), setup.steps)
+        parameters, by_use, lists = describe()
+        return optimizer.for_model(parameters, by_use, setup.steps, lists)
 
     values = {field.name: getattr(algorithm, field.name) for field in fields(algorithm)}
     others = {name: value for name, value in values.items() if isinstance(value, Optimizer)}
@@ -321,10 +322,9 @@ def build_training(algorithm: Algorithm, setup: Setup) -> Training:
     return training
 
 
-def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None]:
-    """Returns the shapes of the parameters, and a function that finds the matrices among them.
-
-    The models of this package need none, because their names say it.
+def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None, StackedLists]:
+    """Returns the stored shapes of the parameters, a function that finds the matrices among them,
+    and their stacks. The models of this package need no such function, because their names say it.
     """
     specification = setup.data.specification
     specification = replace(specification, example=specification.example_of(setup.data.unit))
@@ -347,15 +347,14 @@ def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None]:
         with on_one_device(setup.mesh):
             batch = specification.batch(2 if isinstance(setup.loss, Loss) else ROWS)
             forms = hidden_matrices(call, weights, (batch, buffers))
-        paths = nnx.traversals.flatten_mapping(parameters)
-        names = {path: "/".join(map(str, ("trained", *path))) for path in paths}
-        found = {stack.stored_path(p): forms[name] for p, name in names.items() if name in forms}
-        return {"/".join(map(str, path)): form for path, form in found.items()}
+        return {name.removeprefix("trained/"): form for name, form in forms.items()}
 
     layers = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]
     packages = {type(layer).__module__.partition(".")[0] for layer in layers}
     is_built_in = isinstance(module, Model) and packages <= {"research", "flax"}
-    return jax.eval_shape(stack.stacked, parameters), None if is_built_in else by_use
+    stored = jax.eval_shape(stack.stacked, parameters)
+    lists = stack.lists(parameters, stored, setup.pipeline.joins_layers)
+    return stored, None if is_built_in else by_use, lists
 
 
 def _check_zero(algorithm: Algorithm, training: Training) -> None:

@@ -46,6 +46,7 @@ from research.algorithms.federated.engine.parts import fill, select_like
 from research.base import Tree
 from research.communication.collective import DEVICE, Replicas
 from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
+from research.learner.gradient_average import where_fixed
 from research.learner.stack import stacked_sharding
 from research.parallel.layout import abstract
 from research.parallel.optimizer_sharding import state_shardings
@@ -364,12 +365,7 @@ class Round:
             lambda new, old: jnp.where(enough, new, old), after, before
         )
         # Neither noise nor weight decay moves a fixed parameter.
-        parameters = jax.tree.map(
-            lambda fixed, old, new: old if fixed else new,
-            self.model.fixed,
-            state.parameters,
-            parameters,
-        )
+        parameters = where_fixed(self.model.fixed, lambda _, old: old, parameters, state.parameters)
         buffers = state.buffers
         if not self.algorithm.local_statistics:
             buffers = self.model.with_statistics(

@@ -81,7 +81,7 @@ class ReplicatedAlgorithm(Algorithm):
         replicas = Replicas(devices, count // devices, describe=self._describe(single))
         rule = self.rule(setup, replicas)
         if clips:
-            _, rule = with_local_clipping(setup, rule)
+            _, rule = with_local_clipping(setup, rule, single)
         functions = ReplicatedFunctions(
             single,
             rule,
@@ -157,7 +157,9 @@ class AveragingAlgorithm(ReplicatedAlgorithm):
         return super().drops_replicas() or isinstance(self.exchange, RobustRule)
 
 
-def with_local_clipping(setup: Setup, rule: Rule) -> tuple[Setup, Rule]:
+def with_local_clipping(
+    setup: Setup, rule: Rule, single: Learner | None = None
+) -> tuple[Setup, Rule]:
     """Returns a setup whose optimizer does not clip, and a rule that clips before its exchange."""
     optimizer = setup.optimizer
     if not isinstance(optimizer, ScheduledOptimizer) or optimizer.clip is None:
@@ -165,6 +167,7 @@ def with_local_clipping(setup: Setup, rule: Rule) -> tuple[Setup, Rule]:
     clip = optax.clip_by_global_norm(optimizer.clip)
     if factors := optimizer.rate_factors:  # frozen parameters do not count in the norm
         clip = with_rate_factors(clip, {name: float(f != 0) for name, f in factors.items()})
+        clip = single.fitted(clip) if single else clip
 
     def on_gradients(gradients: Tree, state: Tree, context: StepContext) -> tuple[Tree, Tree]:
         clipped, _ = clip.update(gradients, clip.init(gradients))
