@@ -1,5 +1,8 @@
 """The state of one model, its batches, and the sums over a batch."""
 
+from collections import OrderedDict
+from collections.abc import Mapping
+from functools import reduce
 from typing import Any, NamedTuple
 
 import jax
@@ -35,6 +38,17 @@ class Sums(NamedTuple):
 
     totals: Totals
     extras: Extras
+
+
+def as_weights(arrays: Mapping[tuple[Any, ...], Any]) -> Tree:
+    """Returns parameters and buffers, given by their paths, in one nested dict. It keeps their
+    order, because JAX could not sort a stack `layers.kernel` and a buffer `layers.0.mean`."""
+    weights: Tree = OrderedDict()
+    for (*parents, name), array in arrays.items():
+        reduce(lambda node, key: node.setdefault(key, OrderedDict()), parents, weights)[name] = (
+            array
+        )
+    return weights
 
 
 def with_weights(initial: tuple[Tree, Tree], weights: Tree) -> tuple[Tree, Tree]:

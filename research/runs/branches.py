@@ -26,6 +26,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import on_process_0
+from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.compilation import compile_on_all_processes
 from research.runs.preparation.initial_weights import misfit_shapes
@@ -388,7 +389,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     has_moments = any(x.size > models for n, x in by_path(old.state).items() if n not in theirs)
     old.state = jax.tree.map_with_path(lambda path, _: theirs.get(leaf_name(path)), old.state)
     flatten = nnx.traversals.flatten_mapping
-    wanted = nnx.traversals.unflatten_mapping(flatten(like.parameters) | flatten(like.buffers))
+    wanted = as_weights(flatten(like.parameters) | flatten(like.buffers))
     if misfits := translation(weights, wanted).misfits:
         there, here = shapes_of(weights), shapes_of(wanted)
         raise UserError(

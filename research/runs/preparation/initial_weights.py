@@ -15,6 +15,7 @@ from research.base.plain_text import listed
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log
+from research.learner.state import as_weights
 from research.models import huggingface
 from research.models.classifiers import ClassifierConfig
 from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
@@ -163,7 +164,7 @@ def initial_weights(experiment: Experiment, learner: Any, weights: Weights | Non
         return _from_hugging_face(experiment, learner, trained) if trained else None
     fit = Fit(experiment, learner, weights or weights_in_files(experiment))
     _report(fit.loaded, fit.left_out, fit.new)
-    return unflatten_mapping(fit.read(state.parameters) | fit.read(state.buffers)) or None
+    return as_weights(fit.read(state.parameters) | fit.read(state.buffers)) or None
 
 
 def frozen_weights(experiment: Experiment, learner: Any, weights: Weights | None = None) -> Any:
