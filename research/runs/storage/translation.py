@@ -79,7 +79,9 @@ class Translation:
                 self.moves[before.name] += moves
             else:
                 misfits.add(name)
-        self.misfits = sorted(misfits)
+        # A stack in the state of an optimizer has unused rows for frozen layers, unlike a list.
+        used = {*self.moves, *(move.target for moves in self.moves.values() for move in moves)}
+        self.misfits = sorted(misfits - {name for name in used if "inner_states.trained." in name})
         """Names of the arrays of both sides that the other side lacks, or has in other shapes."""
 
     def read(self, needed: Collection[str] | None = None, initial: Tree = None) -> Tree:
@@ -165,7 +167,11 @@ def _layers(
         return next((cut for cut in cuts if cut[1] in own or cut[1] in stacks), ([], "", []))
 
     found, result = {name: split(name) for name in shapes}, dict[str, _Place]()
-    stacked = own.keys() - {path for _, path, _ in found.values()}  # a slice leaves out layers
+    # A slice leaves out the layers beside it. Elsewhere, an optimizer may keep any layers apart.
+    cuts = {(*prefix, path, *suffix) for prefix, path, suffix in found.values()}
+    slices = [cut for cut in found.values() if "_stack" in cut[1]]
+    beside = {own for a, path, b in slices for own in stacks.get(path, ()) if (*a, own, *b) in cuts}
+    stacked = own.keys() - (beside or {path for _, path, _ in found.values() if slices})
     for name, (prefix, path, suffix) in found.items():
         paths = [each for each in stacks.get(path, ()) if path not in own and each in stacked]
         layers = [".".join([*prefix, each, *suffix]) for each in paths]
