@@ -15,7 +15,7 @@ before training starts.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,6 +23,7 @@ import jax.numpy as jnp
 from research.aggregation.updates import weighted_sum
 from research.base import Tree
 from research.errors import UserError
+from research.parallel.stacked_lists import StackedLists
 
 Input = Literal["one", "all", "sum"]
 Output = Literal["one", "all", "sum", "result"]
@@ -85,6 +86,13 @@ class StageFunctions(NamedTuple):
     """Whether the program computes the stage on `StackedUpdates`, although its input is `one`."""
     secret: bool = False
     """Whether the stage hides single updates from all later stages."""
+
+    def unstacking(self, lists: StackedLists) -> "StageFunctions":
+        """Returns the stage for stored updates. Attacks, noise and codecs get the module's tree."""
+        if self.secret or not (self.name == "attack" or self.charges or self.bytes_sent):
+            return self
+        functions: Any = {name: getattr(self, name) for name in ("apply", "init", "bytes_sent")}
+        return self._replace(**{name: f and lists.unstacking(f) for name, f in functions.items()})
 
 
 def mean() -> StageFunctions:

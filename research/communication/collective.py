@@ -30,6 +30,7 @@ from jax.sharding import PartitionSpec as P
 from research.base import Tree
 from research.communication.message import Message
 from research.models.parameters import Describe, without_model
+from research.parallel.stacked_lists import NO_LISTS, StackedLists
 
 DEVICE, LOCAL_REPLICA = "replica", "local_replica"
 
@@ -42,6 +43,7 @@ class Replicas:
     per_device: int = 1
     describe: Describe = field(default=without_model, compare=False, repr=False, kw_only=True)
     """`describe(name)` says which dimensions of a replica's parameter stack layers."""
+    lists: StackedLists = field(default=NO_LISTS, compare=False, repr=False, kw_only=True)
 
     @property
     def count(self) -> int:

@@ -86,9 +86,8 @@ class MatrixChoice:
         `by_use()` returns the forms of the hidden matrices (None: the model has the built-in
         names). Raises UserError for a form or a name that does not fit the parameters.
         """
-        arrays = {path: x.ndim for path, x in jax.tree.leaves_with_path(parameters)}
-        own = jax.eval_shape(lists.listed, parameters)
-        ranks = {lists.names(path)[0]: x.ndim for path, x in jax.tree.leaves_with_path(own)}
+        own = jax.tree.leaves_with_path(lists.listed(parameters))
+        ranks = {lists.names(path)[0]: leaf.ndim for path, leaf in own}
         check_patterns(self.matrices, list(ranks))
         given = dict(self.matrices)
         for pattern, form in self.matrices.items():
@@ -107,11 +106,11 @@ class MatrixChoice:
             return self
         found = by_use() if by_use is not None and self.find_matrices == "use" else None
         forms = {}
-        for path, rank in arrays.items():
+        for path, leaf in jax.tree.leaves_with_path(parameters):
             names = lists.names(path)
             for name in names:
                 if found is None:
-                    seen = (name_of(path), rank) if lists.joins else (name, ranks[name])
+                    seen = (name_of(path), leaf.ndim) if lists.joins else (name, ranks[name])
                     usual = _by_name(*seen, self.joins_adapters)
                 else:  # in earlier runs, a stack is a hidden matrix if any of its layers is one
                     alike = names[::-1] if lists.joins else [name]

@@ -32,7 +32,7 @@ import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, use_abstract_mesh
 
 from research.base import Tree
-from research.parallel.layout import abstract, axes_of_dimension, axes_of_spec, spread
+from research.parallel.layout import abstract, axes_of_dimension
 from research.parallel.stacked_lists import NO_LISTS, Path, StackedLists, keys_of
 
 
@@ -146,11 +146,7 @@ def with_layer_shardings(state: Tree) -> Tree:
         ends = (keys_of(path[start:]) for start in range(len(path)))
         if (owner := next(filter(None, map(lists.owners.get, ends)), None)) is None:
             return array
-        stack: Any = stacks[owner]
-        first, spec = len(lists.stacks[owner].sizes), tuple(stack.sharding.spec)
-        inner = spread(spec[first:], stack.shape[first:], axes_of_spec(jax.P(*spec[:first])), mesh)
-        layer = stack.update(shape=stack.shape[first:], sharding=stack.sharding.update(spec=inner))
-        own = _spec_of_remaining(array.shape, layer)
+        own = _spec_of_remaining(array.shape, lists.stacks[owner].layer((), stacks[owner]))
         return array if own is None else jax.lax.with_sharding_constraint(array, own)
 
     return jax.tree.map_with_path(placed, state)

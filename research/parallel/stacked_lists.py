@@ -14,6 +14,7 @@ import numpy as np
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from research.base import Tree
+from research.parallel.layout import axes_of_spec, spread
 from research.parallel.stacked_layers import Position, layer_at
 
 Path = tuple[Any, ...]
@@ -38,9 +39,17 @@ class Rows(NamedTuple):
         """Returns the first dimension of layers. Those before it count clients or models."""
         return max(stack.ndim - len(self.sizes) - self.rank, 0)
 
-    def layer(self, position: Position, stack: Any) -> jax.Array:
-        """Returns a layer of `stack`."""
-        return layer_at(stack, position, self.axis(stack))
+    def layer(self, position: Position, stack: Any) -> Any:
+        """Returns a layer of `stack`. Every pipeline stage has a part of an abstract one."""
+        start, end = self.axis(stack), self.axis(stack) + len(self.sizes)
+        if not isinstance(stack, jax.ShapeDtypeStruct):
+            return layer_at(stack, position, start)
+        shape, sharding = stack.shape[:start] + stack.shape[end:], stack.sharding
+        if isinstance(sharding, jax.NamedSharding):
+            spec = tuple(sharding.spec)
+            others, axes = spec[:start] + spec[end:], axes_of_spec(jax.P(*spec[start:end]))
+            sharding = sharding.update(spec=spread(others, shape, axes, sharding.mesh))
+        return stack.update(shape=shape, sharding=sharding)
 
     def stack(self, *layers: jax.Array) -> jax.Array:
         """Inverts `layer`."""
@@ -57,7 +66,7 @@ class StackedLists:
     def __init__(self, stacks: Mapping[Path, Rows] = {}, own: Any = (), joins: bool = False):
         self.stacks, self.joins = stacks, joins
         self.owners = {layer: path for path, rows in stacks.items() for layer in rows.paths}
-        self._all = frozenset(map(_text, own))
+        self.all_names = frozenset(map(_text, own))
 
     def names(self, path: Path) -> list[str]:
         """Returns the names of the module's arrays at a `path` of the state, or of the module."""
@@ -67,7 +76,7 @@ class StackedLists:
         if keys not in self.owners:
             return [_text(path)]
         name = Name(_text(path))
-        name.stored, name.model = _text(self.owners[keys]), self._all
+        name.stored, name.model = _text(self.owners[keys]), self.all_names
         return [name]
 
     def mask(self, is_chosen: Callable[[str], Any], path: Path) -> Any:

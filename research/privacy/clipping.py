@@ -57,7 +57,7 @@ class Groups(NamedTuple):
         """Returns one group of all arrays, or one for each layer.
 
         The arrays of a layer have the same parent in the nested dict, such as a kernel and its
-        bias. Layers that are stacked in one array form one group.
+        bias. Layers that the module stacks in one array form one group.
         """
         names: dict[tuple[Any, ...], int] = {}
 

@@ -54,6 +54,7 @@ from research.base.configuration import NonNegativeInt, option_name
 from research.communication.collective import Collective, Exchange, Replicas, StepContext
 from research.communication.message import Message, of_leaves
 from research.errors import UserError
+from research.parallel.stacked_lists import NO_LISTS, StackedLists
 
 
 @dataclass(frozen=True)
@@ -166,6 +167,7 @@ def combine_gathered(
     momentum: float = 0.0,
     attack: UpdateAttack | None = None,
     num_attackers: int = 0,
+    lists: StackedLists = NO_LISTS,
 ) -> Collective:
     """Returns the collective that gathers all updates and combines them by `rule`.
 
@@ -174,7 +176,8 @@ def combine_gathered(
 
     def init(like: Tree) -> GatheredState:
         zeros = jax.tree.map(jnp.zeros_like, like) if momentum else ()
-        return GatheredState(zeros, rule.init(like), attack.init(like) if attack else ())
+        knowledge = lists.unstacking(attack.init)(like) if attack else ()
+        return GatheredState(zeros, rule.init(like), knowledge)
 
     def apply(tree: Tree, state: GatheredState, context: StepContext) -> tuple[Tree, GatheredState]:
         is_alive = finite(tree) if context.alive is None else context.alive
@@ -191,7 +194,7 @@ def combine_gathered(
         if attack:
             is_attacker = jnp.arange(len(alive)) >= len(alive) - num_attackers
             key = jax.random.fold_in(context.key, ATTACK_KEY)
-            x, alive, attack_state = attack.apply(
+            x, alive, attack_state = lists.unstacking(attack.apply)(
                 x, alive, is_attacker, attack_state, context.step, key
             )
         result, previous_result = rule.apply(x, alive, state.before)

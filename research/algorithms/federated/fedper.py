@@ -30,8 +30,8 @@ Options:
 Communication: a client receives φ, and sends φ - φ_k.
 """
 
-from dataclasses import dataclass
-from typing import ClassVar
+from dataclasses import dataclass, replace
+from typing import ClassVar, Self
 
 from research.algorithms.federated.engine.base import (
     AggregationSettings,
@@ -39,8 +39,9 @@ from research.algorithms.federated.engine.base import (
     LocalStepSettings,
 )
 from research.algorithms.federated.engine.method import Client, ClientUpdate, difference
-from research.algorithms.federated.engine.parts import join, split
+from research.algorithms.federated.engine.parts import as_stored, join, split
 from research.base import Tree
+from research.parallel.stacked_lists import StackedLists
 
 
 @dataclass(frozen=True)
@@ -52,6 +53,9 @@ class PersonalHead(LocalStepSettings, AggregationSettings, ClientStorageSettings
     personal_parameters: tuple[str, ...] = ("head",)
     """Parameters that clients keep, by the beginnings of their names, such as hidden/layer_1 (head:
     the last layer)."""
+
+    def for_stacks(self, lists: StackedLists) -> Self:
+        return replace(self, personal_parameters=as_stored(self.personal_parameters, lists))
 
     def split(self, parameters: Tree) -> tuple[Tree, Tree]:
         """Returns the head and the body."""

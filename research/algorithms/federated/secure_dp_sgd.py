@@ -83,14 +83,17 @@ class SecureDPSGD(ExamplePrivacy):
         """Returns x_k as `delta`, uint32."""
         w, noise = client.parameters, client.state[KEY_WORDS:]
         s = self.clipped_sum(client, w, subkey(client.state, 0), self.grid(len(noise)))
-        leaves, structure = jax.tree.flatten(s.gradients)
-        parts = jnp.split(noise, np.cumsum([leaf.size for leaf in leaves])[:-1])
-        x = [
-            jax.lax.bitcast_convert_type(leaf, jnp.uint32) + part.reshape(leaf.shape)
-            for leaf, part in zip(leaves, parts, strict=True)
-        ]
-        result = LocalResult(w, client.buffers, s.metrics)
-        return ClientUpdate(result, jax.tree.unflatten(structure, x), state=client.state)
+
+        def noisy(gradients: Tree) -> Tree:
+            leaves, structure = jax.tree.flatten(gradients)
+            parts = jnp.split(noise, np.cumsum([leaf.size for leaf in leaves])[:-1])
+            return structure.unflatten(
+                jax.lax.bitcast_convert_type(leaf, jnp.uint32) + part.reshape(leaf.shape)
+                for leaf, part in zip(leaves, parts, strict=True)
+            )
+
+        x = client.training.model.lists.unstacking(noisy)(s.gradients)
+        return ClientUpdate(LocalResult(w, client.buffers, s.metrics), x, state=client.state)
 
     def grid(self, size: int) -> Grid:
         """Returns the grid for `size` parameters, with the noise of one client."""

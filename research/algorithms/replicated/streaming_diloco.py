@@ -56,6 +56,7 @@ from research.hosts.group.log import warn_once
 from research.models.parameters import Describe, Parameter, without_model
 from research.optimizers import Optimizer
 from research.parallel.mesh import MeshConfig
+from research.parallel.stacked_lists import NO_LISTS
 
 
 @dataclass(frozen=True)
@@ -99,6 +100,8 @@ class StreamingDiLoCo(AveragingAlgorithm):
             whole = replicas.describe(name)
             return whole._replace(numbers=whole.numbers[number :: self.fragments] or whole.numbers)
 
+        if self.fragments > 1:  # a fragment has only some layers of a stack
+            replicas = replace(replicas, lists=NO_LISTS)
         return streaming_rule(
             [
                 self.average(replace(replicas, describe=partial(in_fragment, number)))

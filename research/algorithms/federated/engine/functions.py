@@ -92,6 +92,7 @@ class FederatedFunctions(Functions):
         """Raises UserError for a model with BatchNorm, if the aggregation is not a plain mean."""
         single = setup.learner()
         super().__init__(single)
+        algorithm = algorithm.for_stacks(single.lists)
         self.algorithm, self._keys = algorithm, algorithm.keys(setup)
         data, num_clients = setup.data, setup.data.num_clients
         self._devices = single.mesh.shape[DEVICE]
@@ -102,7 +103,8 @@ class FederatedFunctions(Functions):
             byzantine = algorithm.attack.choose_byzantine(num_clients, setup.seed)
             if update_attack := algorithm.attack.update_attack():
                 attack = [update_attack.stage(byzantine)]
-        self.aggregation = Aggregation(algorithm.stages(attack, num_clients), setup.seed)
+        stages = (each.unstacking(single.lists) for each in algorithm.stages(attack, num_clients))
+        self.aggregation = Aggregation(tuple(stages), setup.seed)
         # Clients forget their optimizer after each round, so the server keeps the moving average.
         local = replace(setup.optimizer, average_decay=None)
         server = replace(algorithm.server_optimizer, average_decay=setup.optimizer.average_decay)

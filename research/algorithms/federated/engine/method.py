@@ -18,7 +18,7 @@ between rounds. Settings that only some algorithms have are in `base.py`.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
 
 import jax
 import jax.numpy as jnp
@@ -41,6 +41,7 @@ from research.losses import Totals
 from research.losses.loss import divisor, mean_loss
 from research.optimizers import SGD, Optimizer
 from research.parallel.layout import constrain
+from research.parallel.stacked_lists import StackedLists
 from research.privacy import StepKeys
 from research.privacy.noise import key_words
 
@@ -399,6 +400,10 @@ class FederatedMethod(Algorithm):
     def server_update(self, server: Server, mean: MeanUpdate) -> Server:
         """Returns the server after a round, given the mean of what its clients have sent."""
         return server.step(mean.delta)
+
+    def for_stacks(self, lists: StackedLists) -> Self:
+        """Returns the algorithm with the stored names of the parameters that its settings name."""
+        return self
 
     def client_state(self, parameters: Tree) -> Tree:
         """Returns the initial arrays that each client keeps between rounds; () for none."""

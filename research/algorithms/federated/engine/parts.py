@@ -7,6 +7,7 @@ import jax
 
 from research.base import Tree
 from research.errors import UserError
+from research.parallel.stacked_lists import StackedLists
 
 HEAD = "head"
 """Value of `personal_parameters` that stands for the last layer of any model."""
@@ -28,6 +29,19 @@ def split(parameters: Tree, prefixes: Sequence[str]) -> tuple[Tree, Tree]:
     chosen = jax.tree_util.tree_map_with_path(lambda p, x: x if is_chosen(p) else None, parameters)
     others = jax.tree_util.tree_map_with_path(lambda p, x: None if is_chosen(p) else x, parameters)
     return chosen, others
+
+
+def as_stored(prefixes: Sequence[str], lists: StackedLists) -> tuple[str, ...]:
+    """Returns `prefixes` for the stored parameters. Raises UserError if they divide a stack."""
+    chosen = {name for prefix in prefixes for name in _below(prefix, [*lists.all_names])}
+    if lists.differ_in(chosen.__contains__):
+        raise UserError(
+            f"--algorithm.personal-parameters {' '.join(prefixes)} are only some of the stacked "
+            "blocks: stack only the shared ones, as in --pipeline.blocks 'layers[:-1]'"
+        )
+    stacks = {_name(path) for path in lists.stacks if lists.names(path)[0] in chosen}
+    apart = [*chosen.difference(*map(lists.names, lists.stacks))]
+    return (*(p for p in prefixes if _below(p, apart) or not _below(p, [*chosen])), *sorted(stacks))
 
 
 def join(part: Tree, other: Tree) -> Tree:

@@ -23,6 +23,7 @@ Communication is that of synchronous training: one all-reduce of summed gradient
 
 import operator
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Literal, NamedTuple, Self
 
@@ -52,11 +53,13 @@ from research.data.shapes import ShapesOnly
 from research.errors import UserError
 from research.learner import Batch, Learner, StepMetrics, TrainState, num_rows
 from research.learner.placed_model import shardings_of
+from research.learner.state import without_shardings
 from research.learner.traits import never_updated
 from research.losses import Loss
 from research.optimizers import Optimizer
 from research.parallel.layout import BatchLayout, batch_sharding, constrain
 from research.parallel.mesh import MeshConfig
+from research.parallel.stacked_lists import NO_LISTS
 from research.privacy import (
     Account,
     Budget,
@@ -125,7 +128,9 @@ class PrivateFunctions(Functions):
         super().__init__(single)
         self.mechanism, self.microbatches = mechanism, microbatches
         parameters = single.abstract_state.parameters
-        self.groups = Groups.of(parameters, mechanism.clip_by_layer)
+        self._lists = NO_LISTS if single.lists.joins else single.lists
+        self._clipped_apart = self._lists if mechanism.clip_by_layer else NO_LISTS
+        self.groups = Groups.of(self._clipped_apart.listed(parameters), mechanism.clip_by_layer)
         self.noise_multiplier = noise_of_sum(
             mechanism.event.noise_multiplier, mechanism.quantile, self.groups.size
         )
@@ -185,7 +190,8 @@ class PrivateFunctions(Functions):
         bound = jnp.sqrt(jnp.sum(state.bounds**2))  # C
         past_noise, within = state.past_noise, summed.within
         if exact_noise is None:
-            noise = gaussian(summed.gradients, key, shardings_of(self.single.shards))
+            own = self._lists.listed(self.single.shards)
+            noise = self._lists.stacked(gaussian(own, key, shardings_of(own)))
             noise, past_noise = correlate(noise, past_noise, self.mechanism.bands)
             deviation = self.noise_multiplier * bound
             noisy = jax.tree.map(lambda s, y: s + deviation * y, summed.gradients, noise)
@@ -193,7 +199,7 @@ class PrivateFunctions(Functions):
                 within += quantile.deviation * gaussian(within, key, purpose=COUNTS)
         else:
             noise, noise_of_counts = jnp.split(exact_noise, [self.grid.size])
-            noisy = self.grid.release(summed.gradients, noise, bound)
+            noisy = self._lists.unstacking(self.grid.release)(summed.gradients, noise, bound)
             within = self.count_noise.release(within, noise_of_counts)
         gradients = jax.tree.map(lambda leaf: leaf / expected, noisy)
         bounds = state.bounds
@@ -269,10 +275,8 @@ class PrivateFunctions(Functions):
         return Grid.finest(size, summands, self.noise_multiplier), counts
 
     def _clip_function(self, norm_method: NormMethod) -> ClipMicrobatch:
-        state = self.single.abstract_state
         # A parameter that is never updated must not use up a part of the clipping norm.
-        unmoved = never_updated(self.single.optimizer, state)
-        fixed = jax.tree.map(operator.or_, self.single.fixed, unmoved)
+        fixed = jax.tree.map(operator.or_, self.single.fixed, self._never_updated())
         if self.grid is not None and norm_method == "ghost":
             raise UserError(
                 "--algorithm.exact-noise True rounds the gradient of each example, which "
@@ -288,7 +292,25 @@ class PrivateFunctions(Functions):
                     f"--algorithm.norm-method ghost does not work for this model, as {reason}: "
                     "use auto"
                 )
-        return per_example(self.single.objective, self.groups, fixed, self.grid)
+        return per_example(
+            self.single.objective, self.groups, fixed, self.grid, self._clipped_apart
+        )
+
+    def _never_updated(self) -> Tree:
+        """Returns the parameters that the optimizer leaves as they are, like `Learner.fixed`."""
+        optimizer, state, lists = self.single.optimizer, self.single.abstract_state, self._lists
+        with suppress(LookupError, ValueError):  # its masks may be written for the stacks
+            if lists.stacks:
+                own = lists.listed(without_shardings(state.parameters))
+                listed = state._replace(
+                    parameters=own, optimizer=jax.eval_shape(optimizer.init, own)
+                )
+                flags = jax.tree.leaves_with_path(never_updated(optimizer, listed))
+                by_name = {lists.names(path)[0]: flag for path, flag in flags}
+                return jax.tree.map_with_path(
+                    lambda p, _: lists.mask(by_name.get, p), state.parameters
+                )
+        return never_updated(optimizer, state)
 
     def _obstacle_to_ghost(self) -> str | None:
         """Returns the `obstacle` of the model, without reading its frozen weights."""

@@ -56,6 +56,7 @@ from research.models.model import Extras, Model
 from research.models.wrapping.any_module import Structure
 from research.parallel.layout import LAYOUT, into_microbatches
 from research.parallel.side_by_side import side_by_side
+from research.parallel.stacked_lists import NO_LISTS, StackedLists
 from research.privacy import ClipFactors, Groups, clip_factors, scaled_sum
 from research.privacy.clipping import EXACT
 from research.privacy.exact_noise import Grid
@@ -188,11 +189,15 @@ def sum_over_microbatches(
 
 
 def per_example(
-    objective: Objective, groups: Groups, fixed: Tree, grid: Grid | None = None
+    objective: Objective,
+    groups: Groups,
+    fixed: Tree,
+    grid: Grid | None = None,
+    lists: StackedLists = NO_LISTS,
 ) -> ClipMicrobatch:
     """Returns the function that clips a microbatch. `objective` is the loss of a batch. That of an
     example or unit is the mean over its targets, times its weight. `fixed` parameters get no
-    gradient. With a `grid`, sums are integers."""
+    gradient. With a `grid`, sums are integers. The `groups` have the layers of `lists` apart."""
 
     def clip(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
         (parameters, buffers), weights = model, weights_of_examples(rows)
@@ -208,7 +213,7 @@ def per_example(
 
         def gradient(row: Batch) -> tuple[Tree, jax.Array, Sums]:
             g, metrics = jax.grad(mean_loss, has_aux=True)(parameters, row)
-            return g, groups.squared_norms(g), metrics
+            return (own := lists.listed(g)), groups.squared_norms(own), metrics
 
         gradients, squared_norms, metrics = side_by_side(gradient)(rows)
         clipping = clip_factors(squared_norms, bounds)
@@ -220,7 +225,7 @@ def per_example(
                 return scaled_sum(leaf, factors[:, number])
             return grid.rounded_sum(leaf, factors[:, number], bound)
 
-        summed = jax.tree.map(sum_of, groups.numbers, gradients)
+        summed = lists.stacked(jax.tree.map(sum_of, groups.numbers, gradients))
         return ClippedSum(summed, **statistics(clipping, weights, *metrics))
 
     return clip

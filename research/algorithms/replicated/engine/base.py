@@ -78,7 +78,9 @@ class ReplicatedAlgorithm(Algorithm):
         devices = setup.mesh.shape["replica"]
         clips = self.clips_before_exchange()
         single = (_without_clipping(setup) if clips else setup).learner()
-        replicas = Replicas(devices, count // devices, describe=self._describe(single))
+        replicas = Replicas(
+            devices, count // devices, describe=self._describe(single), lists=single.lists
+        )
         rule = self.rule(setup, replicas)
         if clips:
             _, rule = with_local_clipping(setup, rule, single)
@@ -138,7 +140,7 @@ class AveragingAlgorithm(ReplicatedAlgorithm):
         if isinstance(rule, RobustRule):
             rule.check_count(replicas.count, "replicas", "--algorithm.replicas")
             num_byzantine = attack.num_byzantine(replicas.count) if attack else 0
-            return combine_gathered(rule, worker_momentum, attack, num_byzantine)
+            return combine_gathered(rule, worker_momentum, attack, num_byzantine, replicas.lists)
         if attack is not None:
             raise UserError(
                 f"--algorithm.attack {option_name(attack)} needs all single updates, and "
