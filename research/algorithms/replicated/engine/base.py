@@ -78,10 +78,12 @@ class ReplicatedAlgorithm(Algorithm):
         devices = setup.mesh.shape["replica"]
         clips = self.clips_before_exchange()
         single = (_without_clipping(setup) if clips else setup).learner()
-        replicas = Replicas(devices, count // devices, describe=self._describe(single))
+        replicas = Replicas(
+            devices, count // devices, describe=self._describe(single), lists=single.lists
+        )
         rule = self.rule(setup, replicas)
         if clips:
-            _, rule = with_local_clipping(setup, rule)
+            _, rule = with_local_clipping(setup, rule, single)
         functions = ReplicatedFunctions(
             single,
             rule,
@@ -138,7 +140,7 @@ class AveragingAlgorithm(ReplicatedAlgorithm):
         if isinstance(rule, RobustRule):
             rule.check_count(replicas.count, "replicas", "--algorithm.replicas")
             num_byzantine = attack.num_byzantine(replicas.count) if attack else 0
-            return combine_gathered(rule, worker_momentum, attack, num_byzantine)
+            return combine_gathered(rule, worker_momentum, attack, num_byzantine, replicas.lists)
         if attack is not None:
             raise UserError(
                 f"--algorithm.attack {option_name(attack)} needs all single updates, and "
@@ -157,7 +159,9 @@ class AveragingAlgorithm(ReplicatedAlgorithm):
         return super().drops_replicas() or isinstance(self.exchange, RobustRule)
 
 
-def with_local_clipping(setup: Setup, rule: Rule) -> tuple[Setup, Rule]:
+def with_local_clipping(
+    setup: Setup, rule: Rule, single: Learner | None = None
+) -> tuple[Setup, Rule]:
     """Returns a setup whose optimizer does not clip, and a rule that clips before its exchange."""
     optimizer = setup.optimizer
     if not isinstance(optimizer, ScheduledOptimizer) or optimizer.clip is None:
@@ -165,6 +169,7 @@ def with_local_clipping(setup: Setup, rule: Rule) -> tuple[Setup, Rule]:
     clip = optax.clip_by_global_norm(optimizer.clip)
     if factors := optimizer.rate_factors:  # frozen parameters do not count in the norm
         clip = with_rate_factors(clip, {name: float(f != 0) for name, f in factors.items()})
+        clip = single.fitted(clip) if single else clip
 
     def on_gradients(gradients: Tree, state: Tree, context: StepContext) -> tuple[Tree, Tree]:
         clipped, _ = clip.update(gradients, clip.init(gradients))
