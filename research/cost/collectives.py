@@ -57,16 +57,22 @@ class Collective:
         return self.calls * self.wire
 
 
-def collectives(program: Program | str, mesh: Mapping[str, int]) -> list[Collective]:
+def collectives(
+    program: Program | str, mesh: Mapping[str, int], one_branch: bool = False
+) -> list[Collective]:
     """Returns the collectives of a compiled program, or of its text. `mesh` has the size of each
-    axis."""
-    program = parse(program) if isinstance(program, str) else program
+    axis. With `one_branch`, a conditional counts only with the branch that sends most."""
+
+    def sent(visit: Visit) -> float:
+        return sum(each.total for each in collectives_of(parsed, visit, mesh))
+
+    parsed = parse(program) if isinstance(program, str) else program
     found: list[Collective] = []
     chains: set[tuple[str, ...]] = set()
-    for visit in program.visits():
+    for visit in parsed.visits(sent if one_branch else None):
         chain = _chain(visit.instruction)
         if chain is None or chain not in chains:
-            found += collectives_of(program, visit, mesh)
+            found += collectives_of(parsed, visit, mesh)
             chains.update([chain] if chain else [])
     return found
 

@@ -10,31 +10,37 @@ import re
 
 import numpy as np
 
-from research.cost.hlo import Array, Computation, Instruction, Program, pass_of
+from research.cost.hlo import Array, Computation, Instruction, Program, Visit, pass_of
 from research.models.kernels.custom_kernels import stated_work
 
 
 def matrix_flops(program: Program, trips: float = 1, branches: bool = True) -> float:
     """Returns the FLOPs of one run of `program` on one device.
 
-    Loops of unknown length count `trips` times. Without `branches`, the branches of conditionals do
-    not count.
+    Loops of unknown length count `trips` times. A conditional counts with its costliest branch, or
+    without `branches` not at all.
     """
-    return float(
-        sum(
-            visit.times * trips**visit.unknown * flops_of(visit.instruction, visit.computation)
-            for visit in program.visits()
-            if branches or not visit.branches
-        )
-    )
+
+    def work(visit: Visit) -> float:
+        return trips**visit.unknown * _work(visit) if branches or not visit.branches else 0
+
+    return float(sum(map(work, program.visits(work))))
+
+
+def fewest_flops(program: Program) -> float:
+    """Returns `matrix_flops`, if each conditional takes its cheapest branch."""
+    return float(sum(map(_work, program.visits(lambda visit: -_work(visit)))))
+
+
+def _work(visit: Visit) -> int:
+    return visit.times * flops_of(visit.instruction, visit.computation)
 
 
 def flops_by_pass(program: Program) -> dict[str, float]:
     """Returns the FLOPs of an average stage in each pass of a pipeline, such as `forward`."""
     totals: dict[str, float] = {}
-    for visit in program.visits():
-        work = visit.times * flops_of(visit.instruction, visit.computation)
-        if work and (name := pass_of(visit.instruction)):
+    for visit in program.visits(_work):
+        if (work := _work(visit)) and (name := pass_of(visit.instruction)):
             totals[name] = totals.get(name, 0) + work
     return totals
 

@@ -9,7 +9,7 @@ loops, and to know the sizes of operands and results.
 
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -53,7 +53,7 @@ class Instruction:
 
     @property
     def shares(self) -> list[float]:
-        """How often a loop's body or each branch runs on average, if a pipeline has stated it."""
+        """How often a loop's body or each branch runs on average, if a scope has stated it."""
         found = re.search(r"runs_([\d_]+)_of_(\d+)\)*/(while|cond)$", self.source)
         return [int(runs) / int(found[2]) for runs in found[1].split("_")] if found else []
 
@@ -115,6 +115,9 @@ class Visit:
         return self.unknown == 0
 
 
+Cost = Callable[[Visit], float]
+
+
 @dataclass(frozen=True)
 class Program:
     """The computations of a compiled program."""
@@ -122,13 +125,13 @@ class Program:
     computations: dict[str, Computation]
     entry: str
 
-    def visits(self) -> Iterator[Visit]:
+    def visits(self, cost: Cost | None = None) -> Iterator[Visit]:
         """Yields every instruction that a run can reach, in the order of the text, and follows
-        calls."""
-        yield from self._visits(self.entry, 1, 0, ())
+        calls. With a `cost`, it follows only the costliest branch of each conditional."""
+        yield from self._visits(self.entry, 1, 0, (), cost)
 
     def _visits(
-        self, name: str, times: int, unknown: int, branches: tuple[str, ...]
+        self, name: str, times: int, unknown: int, branches: tuple[str, ...], cost: Cost | None
     ) -> Iterator[Visit]:
         computation = self.computations[name]
         for instruction in computation.instructions.values():
@@ -136,19 +139,23 @@ class Program:
             opcode = instruction.opcode
             if stated := stated_runs(instruction):
                 for inner, share in stated:
-                    yield from self._visits(inner, round(times * share), unknown, branches)
+                    yield from self._visits(inner, round(times * share), unknown, branches, cost)
             elif opcode == "while":
                 trips = self.trips(instruction)
                 total = times * (1 if trips is None else trips)
                 body = str(instruction.attribute("body"))
-                yield from self._visits(body, total, unknown + (trips is None), branches)
+                yield from self._visits(body, total, unknown + (trips is None), branches, cost)
             elif opcode == "conditional":
-                for branch in branches_of(instruction):
-                    yield from self._visits(branch, times, unknown, (*branches, branch))
+                ways = [
+                    [*self._visits(branch, times, unknown, (*branches, branch), cost)]
+                    for branch in branches_of(instruction)
+                ]
+                for way in [max(ways, key=lambda way: sum(map(cost, way)))] if cost else ways:
+                    yield from way
             elif opcode in ("call", "fusion", "async-start"):
                 called = instruction.attribute("calls") or instruction.attribute("to_apply")
                 if called is not None:
-                    yield from self._visits(called, times, unknown, branches)
+                    yield from self._visits(called, times, unknown, branches, cost)
 
     def trips(self, loop: Instruction) -> int | None:
         """Returns the trip count of a `while` loop, or None if it is unknown.

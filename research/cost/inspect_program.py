@@ -12,15 +12,16 @@ the operations tell the two passes apart. `--model.remat full` saves less, and c
 
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import jax
 
 from research.base.configuration import is_shipped
+from research.communication.message import Expected
 from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import Traffic, expected, traffic
-from research.cost.flops import flops_by_pass, is_attention, matrix_flops
+from research.cost.flops import fewest_flops, flops_by_pass, is_attention, matrix_flops
 from research.cost.hardware import Hardware, hardware_of
 from research.cost.hlo import Array, Computation, Instruction, Program, parse
 from research.cost.step import Step
@@ -130,6 +131,11 @@ def _operation(program: Program, computation: Computation, result: Instruction) 
 LARGE = 2**20
 """Minimum size (bytes per device) for a warning about a replicated parameter."""
 
+UNEQUAL_BRANCHES = (
+    "each conditional counts with its costliest branch, so FLOPs, time and messages are upper "
+    "bounds: with the cheapest branches, a step has {:.2f} of these FLOPs"
+)
+
 
 @dataclass(frozen=True)
 class Memory:
@@ -233,14 +239,16 @@ def inspect(
     """
     single = step.single
     program = parse(str(compiled.as_text()))
-    found = collectives(program, step.mesh)
+    found = collectives(program, step.mesh, one_branch=True)
     placed = tuple(_placed(step))
     memory = _memory(compiled, step)
     leaves = jax.tree.leaves(single.abstract_state.parameters)
     units = load.examples * (single.specification.shape[0] if unit == "tokens" else 1)
-    flops = matrix_flops(program)
+    flops, warnings = matrix_flops(program), [*_warnings(step, placed)]
     if load.steps is not None:
         flops = matrix_flops(program, load.steps, branches=False)
+    elif (fewest := fewest_flops(program)) < 0.99 * flops:
+        warnings.insert(0, UNEQUAL_BRANCHES.format(fewest / flops))
     devices, model_flops = single.mesh.devices, formula_flops(step)
     hardware = hardware or hardware_of(devices.flat[0].device_kind)
     time = step_time(program, step.mesh, hardware, step.bubble) if hardware else None
@@ -255,7 +263,7 @@ def inspect(
         memory=memory,
         saved=saved_results(program),
         placed=placed,
-        traffic=tuple(traffic(found, expected(step))),
+        traffic=tuple(traffic(found, [*_theory(program, found, step)])),
         pipeline=_pipeline(program, found, step),
         attention=_attention(program, step),
         unit=unit,
@@ -263,7 +271,7 @@ def inspect(
         model_flops=model_flops,
         time=time,
         utilization=utilization,
-        warnings=(*_warnings(step, placed), *_float32_gathers(found, step)),
+        warnings=(*warnings, *_float32_gathers(found, step)),
         lowering_seconds=seconds[0],
         compiling_seconds=seconds[1],
         remat_option="--model.remat" if is_shipped(type(step.model)) else "--compute.remat",
@@ -338,6 +346,19 @@ def slow_types(compiled: jax.stages.Compiled) -> Iterator[str]:
 
 
 # Messages ----------------------------------------------------------------------------------------
+
+
+def _theory(program: Program, found: list[Collective], step: Step) -> Iterator[Expected]:
+    """Yields the expected messages. An algorithm states those of all branches together, so they
+    count with the share that the `found` ones have in all branches of the `program`."""
+    every = collectives(program, step.mesh)
+    for row in expected(step):
+        counted, total = (
+            sum(each.total for each in messages if (each.kind, each.axes) == (row.kind, row.axes))
+            for messages in (found, every)
+        )
+        is_scheduled = row.axes == ("replica",) and counted < total
+        yield replace(row, wire=row.wire * counted / total) if is_scheduled else row
 
 
 def _float32_gathers(found: list[Collective], step: Step) -> Iterator[str]:

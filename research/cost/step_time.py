@@ -3,6 +3,7 @@
 A device runs its kernels one after another, at the rates of their matmuls and memory traffic.
 Messages travel meanwhile: XLA's schedule says which kernels run between their start and their end.
 A message slows these kernels down a little, and the device waits for the rest of it.
+A conditional counts with its slowest branch.
 
 A kernel is one instruction that a device runs as a whole: a fusion, a copy, or a call of a library.
 It reads each argument and writes each result once. If it only slices an argument, or updates a
@@ -223,13 +224,14 @@ class _Timeline:
             opcode = instruction.opcode
             if stated := stated_runs(instruction):
                 mean = sum(share * self.run(each, round(times * share)) for each, share in stated)
-                self.passes[pass_of(instruction)] += mean * times
+                if opcode == "while":  # a conditional inside a pass is part of its time
+                    self.passes[pass_of(instruction)] += mean * times
                 now += mean
             elif opcode == "while":
                 trips = self.program.trips(instruction) or 1
                 now += trips * self.run(str(instruction.attribute("body")), times * trips)
             elif opcode == "conditional":
-                now += max(self.run(branch, times) for branch in branches_of(instruction))
+                now += self.run(max(branches_of(instruction), key=self._seconds_of), times)
             elif opcode == "call":
                 now += self.run(str(instruction.attribute("to_apply")), times)
             elif opcode.endswith("-done"):
@@ -246,6 +248,10 @@ class _Timeline:
                     if not opcode.endswith("-start"):
                         now += self._wait(free - now, times)
         return now
+
+    def _seconds_of(self, name: str) -> float:
+        """Returns the seconds of one run of a computation, and adds them to no total."""
+        return _Timeline(self.rates, self.program, self.mesh, self.hardware).run(name, 1)
 
     def _travel(self, visit: Visit) -> _Travel | None:
         """Returns the times of a message, or None if the instruction is none."""

@@ -2,6 +2,8 @@
 
 import pytest
 
+from research.cost.collectives import collectives
+from research.cost.flops import fewest_flops, flops_by_pass, matrix_flops
 from research.cost.hardware import BEST_MATMULS, HARDWARE, best_case
 from research.cost.hlo import Program, parse
 from research.cost.step_time import SHORTEST, StepTime, step_time, time_at
@@ -127,3 +129,35 @@ def test_an_all_to_all_leaves_a_host_through_the_adapter_of_each_device() -> Non
     exchange = f"ROOT %z = {MATRIX} all-to-all(%x), replica_groups=[1,16]<=[16], dimensions={{0}}"
     time = at_best(parse(program(exchange)), {"expert": 16})
     assert time.communication == pytest.approx(SHORTEST + BYTES / 2 / H200.network)
+
+
+def with_branches() -> str:
+    """Returns a program that chooses among branches with 1, 3 and 2 matmuls and all-reduces."""
+    branches = ""
+    for count in (1, 3, 2):
+        lines = [f"%x = {MATRIX} parameter(0)"]
+        for number in range(count):
+            lines += [
+                f"%y{number} = {MATRIX} dot(%x, %x), lhs_contracting_dims={{1}}, "
+                'metadata={op_name="pass_forward/dot_general"}',
+                f"%z{number} = {MATRIX} all-reduce(%y{number}), replica_groups={{{{0,1}}}}",
+            ]
+        inner = "\n  ".join([*lines, f"ROOT %result = {MATRIX} bitcast(%z0)"])
+        branches += f"%times{count} (x: {MATRIX}) -> {MATRIX} {{\n  {inner}\n}}\n"
+    choice = (
+        f"ROOT %z = {MATRIX} conditional(%i, %x, %x, %x), "
+        "branch_computations={%times1, %times3, %times2}"
+    )
+    return program(choice).replace("ENTRY", f"{branches}ENTRY")
+
+
+def test_a_conditional_counts_with_its_costliest_branch() -> None:
+    parsed, mesh, flops = parse(with_branches()), {"data": 2}, 2 * SIDE**3
+    assert (matrix_flops(parsed), fewest_flops(parsed)) == (3 * flops, flops)
+    assert flops_by_pass(parsed) == {"forward": 3 * flops}
+    assert sum(each.total for each in collectives(parsed, mesh, one_branch=True)) == 3 * BYTES
+    assert len(collectives(parsed, mesh)) == 6  # the laws check every branch
+    time = at_best(parsed, mesh)
+    assert time.matmuls == pytest.approx(3 * MATMUL)
+    assert time.communication == pytest.approx(3 * (SHORTEST + BYTES / H200.link))
+    assert (time.bytes, time.kernels[0].calls) == (3 * 3 * BYTES, 3)

@@ -5,17 +5,21 @@ import json
 import os
 import subprocess
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 
+from research import SOAP, ComputeConfig
 from research.aggregation.robust import Median
-from research.algorithms import Ditto, FedAvg, FedBuff, Scaffold
+from research.algorithms import Ditto, FedAvg, FedBuff, GradientPush, Scaffold
 from research.cost.topology import devices_of
 from research.data import IID, federate
 from research.experiment import (
@@ -155,6 +159,47 @@ def test_messages_and_flops_of_a_federated_round(
     flops = passes * products * rows_per_epoch / clients.sizes.mean()
     assert found.flops == pytest.approx(flops, rel=0.01)
     assert found.unit == "examples" and found.memory.total > found.memory.batch > 0
+
+
+class Block(nnx.Module):
+    def __init__(self, shift: int, rngs: nnx.Rngs):
+        self.shift = shift
+        self.up = nnx.Linear(16, 96, use_bias=False, rngs=rngs)
+        self.down = nnx.Linear(96, 16, use_bias=False, rngs=rngs)
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        return x + jnp.roll(self.down(jnp.tanh(self.up(x))), self.shift, axis=1)
+
+
+@dataclass(frozen=True)
+class Network:
+    shifts: tuple[int, ...] = (0, 0, 0, 0)
+
+    def build(self, specification: Any, rngs: nnx.Rngs) -> nnx.Module:
+        blocks = nnx.Sequential(*(Block(shift, rngs) for shift in self.shifts))
+        return nnx.Sequential(nnx.Linear(30, 16, rngs=rngs), blocks, nnx.Linear(16, 2, rngs=rngs))
+
+
+def test_blocks_of_several_kinds_count_once_each() -> None:
+    model, data = Network(shifts=(1, 2, 3, 4)), TableConfig(batch=64)
+    found = inspect_experiment(Experiment(model, data, compute=ComputeConfig(scan=True)))
+    # Each matmul runs forward and twice backward, but the examples need no gradient.
+    ends, block = 2 * (2 * 30 * 16 + 3 * 16 * 2), 3 * 2 * (2 * 16 * 96)
+    assert found.flops == ends + 4 * block and not found.warnings
+    gradients = next(row for row in found.traffic if row.expected)
+    assert gradients.ratio == pytest.approx(1, abs=0.01)
+
+
+def test_a_step_sends_to_one_of_the_peers_of_gradient_push() -> None:
+    found = inspect_experiment(replace(ROUNDS, data=TableConfig(batch=8), algorithm=GradientPush()))
+    [push] = [row for row in found.traffic if row.kind == "collective-permute"]
+    assert push.wire == push.expected == 4 * (found.parameters + 1)  # and the weight w
+
+
+def test_unequal_branches_are_a_warning() -> None:
+    """SOAP computes its bases only in some steps."""
+    found = inspect_experiment(Experiment(MLPConfig(widths=(16,)), TableConfig(), optimizer=SOAP()))
+    assert "each conditional counts with its costliest branch" in found.warnings[0]
 
 
 def test_clients_can_be_sharded_over_other_axes(research: Any) -> None:
