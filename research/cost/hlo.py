@@ -242,6 +242,9 @@ _NAME = re.compile(r"^\s+(ROOT )?%?([\w.-]+) = ")
 _OPCODE = re.compile(r"\s*([a-z][a-z0-9-]*)\(")
 _ARRAY = re.compile(r"\b([a-z][a-z0-9]*)\[([\d,<=]*)\]")
 _OPERAND = re.compile(r"%([\w.-]+)")
+_ON_OTHER_STREAM = re.compile(r"(custom-call|fusion|call|dot|convolution)-(start|done)")
+"""Work beside other kernels, as in a collective matmul. It shares their cores, so its start is read
+as the plain instruction, and its end as a bitcast."""
 
 
 def _instruction(line: str) -> Instruction | None:
@@ -254,14 +257,20 @@ def _instruction(line: str) -> Instruction | None:
         return None
     close = _closing(line, opcode.end() - 1)
     arguments = line[opcode.end() : close]
+    kind, shape = opcode[1], line[head.end() : end]
+    if parallel := _ON_OTHER_STREAM.fullmatch(kind):
+        kind = parallel[1] if parallel[2] == "start" else "bitcast"
+        if parallel[2] == "start":  # its shape is ((operands), result, context)
+            shape = shape[_closing(shape, 1) + 1 :].lstrip(", ")
+            shape = shape[: _end_of_shape(shape, 0)]
     arrays = tuple(
         Array(name, tuple(int(size.lstrip("<=")) for size in sizes.split(",") if size))
-        for name, sizes in _ARRAY.findall(re.sub(r"\{[^}]*\}", "", line[head.end() : end]))
+        for name, sizes in _ARRAY.findall(re.sub(r"\{[^}]*\}", "", shape))
     )
     # Constants and parameters have a value or a number instead of operands.
     operands = tuple(_OPERAND.findall(arguments))
     attributes = line[close + 1 :] if operands else line[opcode.end() - 1 :]
-    return Instruction(head[2], opcode[1], arrays, operands, attributes, bool(head[1]))
+    return Instruction(head[2], kind, arrays, operands, attributes, bool(head[1]))
 
 
 def _end_of_shape(line: str, start: int) -> int:

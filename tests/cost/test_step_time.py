@@ -161,3 +161,25 @@ def test_a_conditional_counts_with_its_costliest_branch() -> None:
     assert time.matmuls == pytest.approx(3 * MATMUL)
     assert time.communication == pytest.approx(3 * (SHORTEST + BYTES / H200.link))
     assert (time.bytes, time.kernels[0].calls) == (3 * 3 * BYTES, 3)
+
+
+@pytest.mark.parametrize(
+    ("kind", "result", "attributes"),
+    [
+        ("fusion", f"{MATRIX}, u32[]", "kind=kCustom, calls=%matmul"),
+        ("call", f"{MATRIX}, u32[]", "to_apply=%matmul"),
+        ("dot", MATRIX, "lhs_contracting_dims={1}"),
+        (
+            "custom-call",
+            f"({MATRIX}, s8[0]{{0}})",
+            'async_execution_thread="parallel", custom_call_target="__cublas$lt$matmul", '
+            'backend_config={"dot_dimension_numbers":{"lhs_contracting_dimensions":["1"]}}',
+        ),
+    ],
+)
+def test_a_matmul_on_another_stream_counts_once(kind: str, result: str, attributes: str) -> None:
+    start = f"%start = (({MATRIX}, {MATRIX}), {result}) {kind}-start(%x, %x), {attributes}"
+    parsed = parse(program(start, f"ROOT %z = {MATRIX} {kind}-done(%start), {attributes}"))
+    assert matrix_flops(parsed) == 2 * SIDE**3
+    time = at_best(parsed, {"data": 1})
+    assert time.total == pytest.approx(MATMUL) and time.bytes == 3 * BYTES
