@@ -86,13 +86,15 @@ def _visible(attention: Instruction) -> float:
 
 
 def _matmuls(instruction: Instruction, computation: Computation) -> float:
-    """Returns the FLOPs of an instruction, twice for TensorFloat-32, which has half of the rate."""
+    """Returns the FLOPs in bfloat16 that take as long as an instruction. TensorFloat-32 has half of
+    their rate, and 8 bits twice the rate. For a GPU without float8, XLA widens the factors."""
     flops = flops_of(instruction, computation)
     if not flops:
         return 0.0
     # Integers are the sizes of groups, and a third matrix is added to the product.
     factors = [each for each in computation.operands(instruction) if each.dtype != "s32"][:2]
-    return flops * (1 if all(bits_of(each.dtype) <= 16 for each in factors) else 2)
+    bits = max((bits_of(each.dtype) for each in factors), default=16)
+    return flops * (0.5 if bits <= 8 else 1 if bits <= 16 else 2)
 
 
 def _read(inner: Computation, value: Instruction) -> int:

@@ -183,3 +183,20 @@ def test_a_matmul_on_another_stream_counts_once(kind: str, result: str, attribut
     assert matrix_flops(parsed) == 2 * SIDE**3
     time = at_best(parsed, {"data": 1})
     assert time.total == pytest.approx(MATMUL) and time.bytes == 3 * BYTES
+
+
+@pytest.mark.parametrize(
+    ("left", "right", "peak"),
+    [("f8e4m3fn", "f8e5m2", 1979e12), ("s8", "s8", 1979e12), ("f8e4m3fn", "bf16", 989e12)],
+)
+def test_8_bits_have_the_peak_of_the_data_sheet(left: str, right: str, peak: float) -> None:
+    lines = (
+        f"%a = {left}[{SIDE},{SIDE}] parameter(4)",
+        f"%b = {right}[{SIDE},{SIDE}] parameter(5)",
+        "%scale = f32[] parameter(6)",
+        f"ROOT %z = ({MATRIX}, s8[0]) custom-call(%a, %b, %scale, %scale), "
+        'backend_config={"dot_dimension_numbers":{"lhs_contracting_dimensions":["1"]}}',
+    )
+    time = at_best(parse(program(*lines)), {"data": 1})
+    # The data sheet rounds its peaks to whole TFLOPs.
+    assert time.matmuls == pytest.approx(2 * SIDE**3 / (BEST_MATMULS * peak), rel=1e-3)
