@@ -121,6 +121,16 @@ def frames_of(equation: Any) -> Sequence[Any]:
     return getattr(equation.source_info.traceback, "frames", ())
 
 
+def batching_rule_of(equation: Any) -> Any:
+    """Returns the function of a `custom_vmap`, or None if Pallas has derived it from the kernel.
+
+    The equation has a new wrapper for each call, which is equal to no other one.
+    """
+    rule = equation.params["rule"]
+    rule = getattr(rule, "rule", rule)
+    return None if getattr(rule, "__module__", "").startswith("jax._src.pallas.") else rule
+
+
 # Compilation ----------------------------------------------------------------------------------
 
 

@@ -127,3 +127,9 @@ def test_a_mesh_without_devices_keeps_its_axes():
             assert jax.sharding.get_mesh().empty
             assert jax.sharding.get_abstract_mesh().shape == {"data": 2}
         assert jax.sharding.get_mesh().size == 2
+
+
+def test_an_equation_knows_its_batching_rule():
+    double = jax.custom_batching.sequential_vmap(lambda x: 2 * x)
+    equations = jax.make_jaxpr(lambda x: double(double(x)))(1.0).eqns
+    assert [*map(jax_internals.batching_rule_of, equations)] == [double.vmap_rule] * 2
