@@ -1,6 +1,7 @@
 """The blocks of current language models run on stages as they do on one device, without an edit."""
 
 from dataclasses import dataclass, replace
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -12,6 +13,7 @@ from flax import nnx
 
 import research
 from research.errors import UserError
+from research.models.kernels.grouped_matmul import MOSAIC_GPU, multiply
 from research.models.parameters import Parameter
 from research.parallel.pipelines.cutting import CutProgram, layer_scope
 from research.runs.storage.checkpoints import Checkpoints
@@ -139,6 +141,56 @@ def test_layers_are_of_one_kind_unless_their_operations_or_derivatives_differ():
     program = CutProgram(function, jnp.eye(2), 5, False, (jnp.ones((3, 2)), ()), "layers")
     assert program.kinds.tolist() == [0, 0, 2, 3, 0]
     assert program.shapes == [(3, 2)]
+
+
+def kinds_of(*functions):
+    """Returns the kinds of layers that each call `function(x, w)` on arrays of 128 × 128."""
+
+    def function(layers, others):
+        x, buffers = others
+        for number, (w, layer) in enumerate(zip(layers, functions, strict=True)):
+            with layer_scope(number):
+                x = layer(x, w)
+        return x.sum(), buffers
+
+    w = jnp.eye(128, dtype=jnp.bfloat16)
+    return CutProgram(function, w, len(functions), False, (w, ()), "layers").kinds.tolist()
+
+
+def test_kernels_of_pallas_are_of_one_kind_unless_their_bodies_or_index_maps_differ():
+    from jax.experimental import pallas
+
+    def layer(factor, order):
+        def kernel(x, w, y):
+            y[...] = factor * x[...] + w[...]
+
+        plain = pallas.BlockSpec((64, 128), lambda i: (i, 0))
+        first = pallas.BlockSpec((64, 128), lambda i: ((i + order) % 2, 0))
+        shape = jax.ShapeDtypeStruct((128, 128), jnp.bfloat16)
+        return pallas.pallas_call(
+            kernel, shape, grid=(2,), in_specs=[first, plain], out_specs=plain, interpret=True
+        )
+
+    assert kinds_of(layer(2, 0), layer(2, 0), layer(3, 0), layer(2, 1)) == [0, 0, 2, 3]
+
+
+def test_grouped_matmuls_of_mosaic_are_of_one_kind_unless_they_differ():
+    def layer(function, *options):
+        return lambda x, w: function(x, jnp.stack([w, w]), jnp.array([64, 64]), *options)
+
+    with_gradient = layer(partial(multiply, MOSAIC_GPU))
+    plain, transposed = (layer(MOSAIC_GPU.matmul, each) for each in (False, True))
+    assert kinds_of(with_gradient, with_gradient, plain, transposed, plain) == [0, 0, 2, 3, 2]
+
+
+def test_layers_with_different_batching_rules_are_of_different_kinds():
+    def with_rule(factor):
+        layer = jax.custom_batching.custom_vmap(jnp.matmul)
+        layer.def_vmap(lambda size, is_batched, x, w: (factor * x @ w, True))
+        return layer
+
+    first = with_rule(1)
+    assert kinds_of(first, first, with_rule(2)) == [0, 0, 2]
 
 
 @dataclass(frozen=True)

@@ -606,6 +606,8 @@ def _form(equations: Sequence[Any], inputs: Any, outputs: Any, is_derivative: bo
             jaxpr, constants = getattr(value, "jaxpr", value), getattr(value, "consts", ())
             own = _form(jaxpr.eqns, [*jaxpr.constvars, *jaxpr.invars], jaxpr.outvars, is_derivative)
             return own, list(map(_bytes, constants))
+        if type(value).__name__ in ("GridMapping", "BlockMapping"):  # with Pallas' index maps
+            return {name: of_setting(getattr(value, name)) for name in value.__dataclass_fields__}
         if type(value) in (tuple, list):
             return list(map(of_setting, value))
         return _bytes(value) if isinstance(value, np.ndarray | jax.Array) else value
@@ -616,6 +618,12 @@ def _form(equations: Sequence[Any], inputs: Any, outputs: Any, is_derivative: bo
         if equation.primitive.name in ("custom_jvp_call", "custom_vjp_call"):
             derivative = None if is_derivative else _form_of_derivative(equation)
             settings = {"call": settings["call_jaxpr"], "derivative": derivative}
+        elif equation.primitive.name == "custom_vmap_call":
+            settings = settings | {"rule": jax_internals.batching_rule_of(equation)}
+        elif equation.primitive.name == "run_scoped":  # its constants are the equation's inputs
+            body = settings["jaxpr"]
+            own = _form(body.eqns, [*body.constvars, *body.invars], body.outvars, is_derivative)
+            settings = settings | {"jaxpr": own}
         settings = {name: of_setting(value) for name, value in settings.items()}
         form.append((equation.primitive, settings, list(map(of_atom, equation.invars))))
         for each in equation.outvars:
