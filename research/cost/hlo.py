@@ -125,6 +125,16 @@ class Program:
     computations: dict[str, Computation]
     entry: str
 
+    @cached_property
+    def fusions(self) -> dict[str, tuple[Computation, Instruction]]:
+        """Each fusion with the computation around it, by the name of its own computation."""
+        return {
+            str(each.attribute("calls")): (computation, each)
+            for computation in self.computations.values()
+            for each in computation.instructions.values()
+            if each.opcode == "fusion"
+        }
+
     def visits(self, cost: Cost | None = None) -> Iterator[Visit]:
         """Yields every instruction that a run can reach, in the order of the text, and follows
         calls. With a `cost`, it follows only the costliest branch of each conditional."""

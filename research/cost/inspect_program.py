@@ -8,8 +8,10 @@ The memory includes the results of the layers that the step saves for its backwa
 The layers run in a loop, and so does their backward pass. What the second loop reads from the first
 one is in memory at the same time, for all layers. Unrolled layers have no loops. Then the names of
 the operations tell the two passes apart. `--model.remat full` saves less, and computes more.
+A pipeline stage saves these results in slots, one for each microbatch that waits for its gradient.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
@@ -23,7 +25,7 @@ from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import Traffic, expected, traffic
 from research.cost.flops import fewest_flops, flops_by_pass, is_attention, matrix_flops
 from research.cost.hardware import Hardware, hardware_of
-from research.cost.hlo import Array, Computation, Instruction, Program, parse
+from research.cost.hlo import Array, Computation, Instruction, Program, parse, pass_of
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
 from research.models import TransformerConfig
@@ -34,13 +36,18 @@ from research.parallel.layout import axes_of_dimension, axes_of_spec, bytes_per_
 UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", "reduce-precision")
 """Instructions that do not compute what they return."""
 
+_STORE = re.compile(
+    r"\bpass_(forward|loss)/((alone/)?runs_\w+/while/body/)?(jit\(\w+\)/)?dynamic_update_slice$"
+)
+"""Name of an operation with which a pass of a pipeline fills a slot, outside of the model."""
+
 
 @dataclass(frozen=True)
 class SavedResults:
     """Results of the same type and shape."""
 
     dtype: str
-    shape: tuple[int, ...]  # on one device; [layers, ...] if the layers run in a loop
+    shape: tuple[int, ...]  # on one device; [layers, ...] in a loop, and [slots, ...] on a stage
     count: int
     bytes: int  # of all together
     operations: tuple[str, ...]  # in JAX, such as `dot_general`
@@ -49,7 +56,11 @@ class SavedResults:
 def saved_results(program: Program) -> tuple[SavedResults, ...]:
     """Returns what the layers save for the backward pass, largest first."""
     groups: dict[Array, list[str]] = defaultdict(list)
-    for array, operation in list(_saved(program)) or _saved_without_loops(program):
+    if any(pass_of(visit.instruction) for visit in program.visits()):
+        saved = _saved_in_slots(program)
+    else:
+        saved = [*_saved(program)] or [*_saved_without_loops(program)]
+    for array, operation in saved:
         groups[array].append(operation)
     found = [
         SavedResults(
@@ -84,12 +95,10 @@ def _saved(program: Program) -> Iterator[tuple[Array, str]]:
 
 def _saved_without_loops(program: Program) -> Iterator[tuple[Array, str]]:
     """Yields each result of the forward pass that the backward pass reads, with its operation."""
-    visits = list(program.visits())
-    fusions = {visit.instruction.attribute("calls") for visit in visits}
     seen: set[tuple[str, str]] = set()
-    for visit in visits:
+    for visit in program.visits():
         computation = visit.computation
-        reads = _is_backward(visit.instruction) and computation.name not in fusions
+        reads = _is_backward(visit.instruction) and computation.name not in program.fusions
         for name in visit.instruction.operands if reads else ():
             value = computation.instructions[name]
             while value.opcode == "bitcast":
@@ -98,6 +107,27 @@ def _saved_without_loops(program: Program) -> Iterator[tuple[Array, str]]:
             if is_forward and len(value.arrays) == 1 and (computation.name, value.name) not in seen:
                 seen.add((computation.name, value.name))
                 yield value.arrays[0], value.source.rpartition("/")[2]
+
+
+def _saved_in_slots(program: Program) -> list[tuple[Array, str]]:
+    """Returns each array [slots, ...] in which a stage saves its layers' results, with its
+    operation. The forward pass also stores its output, in the same slots as the loss does."""
+    stores: dict[str, dict[str, list[tuple[Array, str]]]] = {"forward": {}, "loss": {}}
+    for visit in program.visits():
+        store, computation = visit.instruction, visit.computation
+        if store.opcode != "dynamic-update-slice" or not (found := _STORE.search(store.source)):
+            continue
+        # Each phase of a schedule writes the same arrays, in a loop or after another phase.
+        _, before = _origin(program, computation, computation.instructions[store.operands[0]])
+        if before.opcode != store.opcode:
+            phase = program.fusions.get(computation.name, (computation,))[0].name
+            row = store.arrays[0], _operation(program, computation, store)
+            stores[found[1]].setdefault(phase, []).append(row)
+    saved, of_loss = (max(each.values(), key=len, default=[]) for each in stores.values())
+    for array, _ in of_loss:
+        if outputs := [row for row in saved if row[0] == array]:
+            saved.remove(outputs[-1])
+    return saved
 
 
 def _is_backward(instruction: Instruction) -> bool:
@@ -111,21 +141,33 @@ def _unchanged(computation: Computation, instruction: Instruction) -> Instructio
     return instruction
 
 
-def _operation(program: Program, computation: Computation, result: Instruction) -> str:
-    """Returns the operation in JAX that computed the `result` of a loop's body."""
-    result = _unchanged(computation, result)
-    if result.opcode == "dynamic-update-slice":  # into the array of all layers
-        return _operation(program, computation, computation.instructions[result.operands[1]])
-    inner = program.computations.get(result.attribute("calls") or "")
-    if result.opcode != "fusion" or inner is None:
-        return result.source.rpartition("/")[2]
-    value = _unchanged(inner, inner.root)
-    if value.opcode == "dynamic-update-slice":
-        value = _unchanged(inner, inner.instructions[value.operands[1]])
-    if value.opcode != "parameter":
-        return value.source.rpartition("/")[2]
-    number = next(n for n, each in inner.parameters.items() if each is value)
-    return _operation(program, computation, computation.instructions[result.operands[number]])
+def _origin(
+    program: Program, computation: Computation, value: Instruction
+) -> tuple[Computation, Instruction]:
+    """Returns the instruction that has computed a `value`, also in a fusion or a loop."""
+    value, index = _unchanged(computation, value), None
+    if value.opcode == "parameter" and computation.name in program.fusions:
+        number = next(n for n, each in computation.parameters.items() if each is value)
+        outer, fusion = program.fusions[computation.name]
+        return _origin(program, outer, outer.instructions[fusion.operands[number]])
+    caller = value
+    if value.opcode == "get-tuple-element":
+        caller = _unchanged(computation, computation.instructions[value.operands[0]])
+        index = int(str(value.attribute("index")))
+    if caller.opcode not in ("fusion", "while"):
+        return computation, value
+    inner = program.computations[caller.attribute("calls") or str(caller.attribute("body"))]
+    is_part = index is not None and inner.root.opcode == "tuple"
+    result = inner.instructions[inner.root.operands[index or 0]] if is_part else inner.root
+    return _origin(program, inner, result)
+
+
+def _operation(program: Program, computation: Computation, value: Instruction) -> str:
+    """Returns the operation in JAX that has computed a `value`."""
+    computation, value = _origin(program, computation, value)
+    if value.opcode == "dynamic-update-slice":  # into the array of all layers or microbatches
+        return _operation(program, computation, computation.instructions[value.operands[1]])
+    return value.source.rpartition("/")[2]
 
 
 LARGE = 2**20

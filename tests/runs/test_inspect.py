@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from research import SOAP, ComputeConfig
+from research import SOAP, ComputeConfig, PipelineConfig
 from research.aggregation.robust import Median
 from research.algorithms import Ditto, FedAvg, FedBuff, GradientPush, Scaffold
 from research.cost.topology import devices_of
@@ -188,6 +188,29 @@ def test_blocks_of_several_kinds_count_once_each() -> None:
     assert found.flops == ends + 4 * block and not found.warnings
     gradients = next(row for row in found.traffic if row.expected)
     assert gradients.ratio == pytest.approx(1, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "slots", "hidden"),
+    [
+        (PipelineConfig("1f1b"), 2, True),
+        (PipelineConfig("gpipe", skip_idle=False), 5, True),  # 4, and one for idle stages to write
+        (PipelineConfig("1f1b", recompute=True), 2, False),
+    ],
+    ids=["1f1b", "lockstep", "recompute"],
+)
+def test_a_stage_saves_its_blocks_results_for_each_waiting_microbatch(
+    pipeline: PipelineConfig, slots: int, hidden: bool
+) -> None:
+    mesh = MeshConfig(stage=2, data=4)
+    experiment = Experiment(Network(), TableConfig(batch=128), mesh=mesh, pipeline=pipeline)
+    found = inspect_experiment(experiment.replace(microbatches=4))
+    counts = {each.shape: each.count for each in found.saved}
+    if hidden:  # each of 2 blocks saves its input, tanh and its derivative, for 8 examples
+        assert counts == {(slots, 2, 8, 16): 1, (slots, 2, 8, 96): 2}
+    else:  # the input of the stage
+        assert counts == {(slots, 8, 16): 1}
+    assert sum(each.bytes for each in found.saved) < found.memory.activations
 
 
 def test_a_step_sends_to_one_of_the_peers_of_gradient_push() -> None:
