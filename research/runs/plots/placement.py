@@ -1,11 +1,13 @@
 """A figure that shows which device stores which part of an array."""
 
+import weakref
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
+from research.base import Tree
 from research.base.plain_text import figure_text
 from research.errors import UserError
 
@@ -14,6 +16,7 @@ if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
     from jax.sharding import Mesh, NamedSharding
     from matplotlib.axes import Axes
 
+    from research.learner import Learner
     from research.runs.plots.picture import Picture
 
 ShardedArray: TypeAlias = "jax.Array | jax.ShapeDtypeStruct"
@@ -29,8 +32,56 @@ class Part(NamedTuple):
     column: int
 
 
-def copies(shape: tuple[int, ...], sharding: "NamedSharding") -> list[list[Part]]:
-    """Returns the copies of an array on the mesh, each as a list of its parts.
+class Place(NamedTuple):
+    """Where an array is stored."""
+
+    shape: tuple[int, ...]
+    sharding: Any
+    stage: int | None = None  # the only pipeline stage that has it
+
+
+_places: dict[int, Place] = {}
+"""The places of the living results of `with_places`, by their ids."""
+
+
+def with_places(learner: "Learner", stored: Tree) -> Tree:
+    """Returns `stored` parameters or gradients in the layout of the model. `placement` draws them
+    where the training state has them.
+
+    In a pipeline, the results are copies with a part of every block on each stage, because JAX
+    cannot compute with arrays that are on different devices.
+    """
+    import jax
+
+    from research.parallel.layout import path_text
+
+    ordered = learner.in_order(stored)
+    if learner.mesh.shape["stage"] == 1:
+        return ordered
+    arrays = {path_text(path): leaf for path, leaf in jax.tree.leaves_with_path(ordered)}
+    descriptions = learner.stored_weights()
+    for path, leaf in jax.tree.leaves_with_path(learner.abstract_state.parameters):
+        parameter, spec = descriptions[path_text(path)], tuple(leaf.sharding.spec)
+        listed, part = parameter.listed, leaf.sharding.shard_shape(leaf.shape)
+        axis = spec.index("stage") if "stage" in spec[:listed] else None
+        inner = jax.NamedSharding(leaf.sharding.mesh, jax.P(*spec[listed:]))
+        for name, position in zip(parameter.paths, np.ndindex(leaf.shape[:listed]), strict=True):
+            stage = None if axis is None else position[axis] // part[axis]
+            if (key := id(arrays[name])) not in _places:
+                _places[key] = Place(leaf.shape[listed:], inner, stage)
+                weakref.finalize(arrays[name], _places.pop, key)
+    return ordered
+
+
+def place_of(array: ShardedArray) -> Place:
+    """Returns where an array is stored, or else the array of which `with_places` has copied it."""
+    return _places.get(id(array)) or Place(array.shape, array.sharding)
+
+
+def copies(
+    shape: tuple[int, ...], sharding: "NamedSharding", stage: int | None = None
+) -> list[list[Part]]:
+    """Returns the copies of an array on the mesh or on one `stage`, each as a list of its parts.
 
     The last sharded dimension determines the columns, and the other ones the rows. Raises UserError
     if the sharding has no devices.
@@ -41,7 +92,10 @@ def copies(shape: tuple[int, ...], sharding: "NamedSharding") -> list[list[Part]
     indexes = sharding.devices_indices_map(shape)
     result: list[list[Part]] = []
     counts: dict[tuple[int, int], int] = {}  # number of copies of each part so far
-    for number, device in enumerate(_concrete_mesh(sharding).devices.flat):
+    mesh = _concrete_mesh(sharding)
+    for number, (position, device) in enumerate(np.ndenumerate(mesh.devices)):
+        if stage is not None and position[mesh.axis_names.index("stage")] != stage:
+            continue
         block = [
             (index.start or 0) * count // size
             for index, count, size in zip(indexes[device], pieces, shape, strict=True)
@@ -62,7 +116,7 @@ def placement(arrays: Mapping[str, ShardedArray], path: Path | None = None) -> "
     """Draws which device stores which part of `arrays`, with one line per array.
 
     Every device has a number and a color. Adjacent parts form one copy of the array. Gaps separate
-    the copies.
+    the copies. The parameters and gradients of a `Stepper` are drawn on their pipeline stages.
 
     All `arrays` need a NamedSharding on the same mesh. They can be abstract. The figure is written
     to `path` (.svg, .png, .pdf), if given. Raises UserError if an array is not on a mesh.
@@ -87,7 +141,7 @@ def draw_placement(axes: "Axes", arrays: Mapping[str, ShardedArray]) -> None:
     axes.set_xlim(0, right)
     axes.set_ylim(len(arrays) * line, 0)
     for number, (name, array) in enumerate(arrays.items()):
-        sharding = array.sharding
+        shape, sharding, stage = place_of(array)
         if not isinstance(sharding, NamedSharding):
             raise UserError(f"{name} is not on a mesh ({sharding}): place it on one first")
         mesh = _concrete_mesh(sharding)
@@ -102,14 +156,14 @@ def draw_placement(axes: "Axes", arrays: Mapping[str, ShardedArray]) -> None:
                 color=MUTED_COLOR,
                 size=7.5,
             )
-        array_copies = copies(array.shape, sharding)
+        array_copies = copies(shape, sharding, stage)
         top = number * line + (line - height) / 2
         middle = top + height / 2
         axes.text(0, middle - 0.17, figure_text(name), va="center", color=TEXT_COLOR)
         axes.text(
             0,
             middle + 0.17,
-            _sharding_text(array.shape, sharding),
+            _sharding_text(shape, sharding) + ("" if stage is None else f" on stage {stage}"),
             va="center",
             color=MUTED_COLOR,
             size=7.5,
