@@ -38,6 +38,7 @@ from research.runs.opening import (
     opened,
 )
 from research.runs.pages.run_page import RunPage, record_step
+from research.runs.plots.placement import with_places
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import record_guarantee, report_guarantee
@@ -298,14 +299,16 @@ class Stepper:
     def parameters(self) -> Arrays:
         """Returns the trained parameters by name, sharded over the devices."""
         with jax.set_mesh(self._setup.mesh):
-            return by_name(self._probe.learner.in_order(self._probe.model(self._state).parameters))
+            return by_name(
+                with_places(self._probe.learner, self._probe.model(self._state).parameters)
+            )
 
     def gradients(self, batch: dict[str, Any] | None = None) -> Arrays:
         """Returns the gradient of the mean loss over `batch` (None: the next one), before any
         clipping, by the names of the parameters. Of clients, the first local batches count."""
         with self._looking() as probe:
             gradient, _ = probe.gradient(probe.model(self._state), self._batch(batch))
-            return by_name(probe.learner.in_order(gradient))
+            return by_name(with_places(probe.learner, gradient))
 
     def norms(self, batch: dict[str, Any] | None = None) -> "pandas.DataFrame":
         """Returns a row for each layer, with the norms of its `gradient` and its `update` in the
