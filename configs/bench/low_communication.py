@@ -100,9 +100,9 @@ steps, and SPARTA sends about as many bytes. The tuned setting is the learning r
 multiplied by 32 / width.
 
 These runs have 30 to 430 exchanges, and an outer momentum of 0.9 is too slow for the short ones. So
-all forms of DiLoCo use 0.6, and one row has the paper's 0.9. 13 trial runs beyond the budget led to
-this choice, to the common learning rates, and to SparseLoCo's share of 1/32. Periods were not
-tuned. Top-k and DeMo send 1 % and PowerSGD has rank 2, unless a name says otherwise.
+all forms of DiLoCo use 0.6, and one row has the paper's 0.9. This momentum, the common learning
+rates and SparseLoCo's share of 1/32 are chosen outside the budget. Periods are not tuned. Top-k and
+DeMo send 1 % and PowerSGD has rank 2, unless a name says otherwise.
 
 Replicas use AdamW, except with Muon and DeMo. But sign, top-k, PowerSGD, gossip and others were
 published with SGD. Sign and top-k learn badly with AdamW, so they also have a row with SGD.

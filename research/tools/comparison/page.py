@@ -141,15 +141,18 @@ the power law holds, which is known only between the measured sizes."""
 
 
 def provenance(runs: Sequence[RunResult]) -> str:
-    """Returns the time, the machines, the code and the commands of the runs."""
+    """Returns the time, the machines, the code and the shortest command of the runs."""
     hours = sum(run.seconds for run in runs) / 3600
     hardware = "; ".join(sorted({run.hardware for run in runs}))
-    commits = ", ".join(sorted({run.commit[:10] + run.commit[40:] for run in runs}))
+    code = f"Commit: {', '.join({run.commit[:10] + run.commit[40:] for run in runs})}."
+    if len({(run.commit, run.command) for run in runs}) > 1:
+        code = "`results.json` has the commit and the command of each run."
+        code += " Some had uncommitted changes." * any(run.commit[40:] for run in runs)
     versions = {f"Python {run.versions['python']} with JAX {run.versions['jax']}" for run in runs}
-    commands = "\n".join(sorted({run.command for run in runs}))
+    command = min(sorted(run.command for run in runs), key=len, default="")
     return (
         f"The {len(runs)} runs took {hours:.2g} hours together. Machine: {hardware}. "
-        f"Software: {'; '.join(sorted(versions))}. Commit: {commits}.\n\n```bash\n{commands}\n```"
+        f"Software: {'; '.join(sorted(versions))}. {code}\n\n```bash\n{command}\n```"
     )
 
 
