@@ -9,7 +9,7 @@ loops, and to know the sizes of operands and results.
 
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -53,7 +53,7 @@ class Instruction:
 
     @property
     def shares(self) -> list[float]:
-        """How often a loop's body or each branch runs on average, if a pipeline has stated it."""
+        """How often a loop's body or each branch runs on average, if a scope has stated it."""
         found = re.search(r"runs_([\d_]+)_of_(\d+)\)*/(while|cond)$", self.source)
         return [int(runs) / int(found[2]) for runs in found[1].split("_")] if found else []
 
@@ -115,6 +115,9 @@ class Visit:
         return self.unknown == 0
 
 
+Cost = Callable[[Visit], float]
+
+
 @dataclass(frozen=True)
 class Program:
     """The computations of a compiled program."""
@@ -122,13 +125,23 @@ class Program:
     computations: dict[str, Computation]
     entry: str
 
-    def visits(self) -> Iterator[Visit]:
+    @cached_property
+    def fusions(self) -> dict[str, tuple[Computation, Instruction]]:
+        """Each fusion with the computation around it, by the name of its own computation."""
+        return {
+            str(each.attribute("calls")): (computation, each)
+            for computation in self.computations.values()
+            for each in computation.instructions.values()
+            if each.opcode == "fusion"
+        }
+
+    def visits(self, cost: Cost | None = None) -> Iterator[Visit]:
         """Yields every instruction that a run can reach, in the order of the text, and follows
-        calls."""
-        yield from self._visits(self.entry, 1, 0, ())
+        calls. With a `cost`, it follows only the costliest branch of each conditional."""
+        yield from self._visits(self.entry, 1, 0, (), cost)
 
     def _visits(
-        self, name: str, times: int, unknown: int, branches: tuple[str, ...]
+        self, name: str, times: int, unknown: int, branches: tuple[str, ...], cost: Cost | None
     ) -> Iterator[Visit]:
         computation = self.computations[name]
         for instruction in computation.instructions.values():
@@ -136,19 +149,23 @@ class Program:
             opcode = instruction.opcode
             if stated := stated_runs(instruction):
                 for inner, share in stated:
-                    yield from self._visits(inner, round(times * share), unknown, branches)
+                    yield from self._visits(inner, round(times * share), unknown, branches, cost)
             elif opcode == "while":
                 trips = self.trips(instruction)
                 total = times * (1 if trips is None else trips)
                 body = str(instruction.attribute("body"))
-                yield from self._visits(body, total, unknown + (trips is None), branches)
+                yield from self._visits(body, total, unknown + (trips is None), branches, cost)
             elif opcode == "conditional":
-                for branch in branches_of(instruction):
-                    yield from self._visits(branch, times, unknown, (*branches, branch))
+                ways = [
+                    [*self._visits(branch, times, unknown, (*branches, branch), cost)]
+                    for branch in branches_of(instruction)
+                ]
+                for way in [max(ways, key=lambda way: sum(map(cost, way)))] if cost else ways:
+                    yield from way
             elif opcode in ("call", "fusion", "async-start"):
                 called = instruction.attribute("calls") or instruction.attribute("to_apply")
                 if called is not None:
-                    yield from self._visits(called, times, unknown, branches)
+                    yield from self._visits(called, times, unknown, branches, cost)
 
     def trips(self, loop: Instruction) -> int | None:
         """Returns the trip count of a `while` loop, or None if it is unknown.
@@ -235,6 +252,9 @@ _NAME = re.compile(r"^\s+(ROOT )?%?([\w.-]+) = ")
 _OPCODE = re.compile(r"\s*([a-z][a-z0-9-]*)\(")
 _ARRAY = re.compile(r"\b([a-z][a-z0-9]*)\[([\d,<=]*)\]")
 _OPERAND = re.compile(r"%([\w.-]+)")
+_ON_OTHER_STREAM = re.compile(r"(custom-call|fusion|call|dot|convolution)-(start|done)")
+"""Work beside other kernels, as in a collective matmul. It shares their cores, so its start is read
+as the plain instruction, and its end as a bitcast."""
 
 
 def _instruction(line: str) -> Instruction | None:
@@ -247,14 +267,20 @@ def _instruction(line: str) -> Instruction | None:
         return None
     close = _closing(line, opcode.end() - 1)
     arguments = line[opcode.end() : close]
+    kind, shape = opcode[1], line[head.end() : end]
+    if parallel := _ON_OTHER_STREAM.fullmatch(kind):
+        kind = parallel[1] if parallel[2] == "start" else "bitcast"
+        if parallel[2] == "start":  # its shape is ((operands), result, context)
+            shape = shape[_closing(shape, 1) + 1 :].lstrip(", ")
+            shape = shape[: _end_of_shape(shape, 0)]
     arrays = tuple(
         Array(name, tuple(int(size.lstrip("<=")) for size in sizes.split(",") if size))
-        for name, sizes in _ARRAY.findall(re.sub(r"\{[^}]*\}", "", line[head.end() : end]))
+        for name, sizes in _ARRAY.findall(re.sub(r"\{[^}]*\}", "", shape))
     )
     # Constants and parameters have a value or a number instead of operands.
     operands = tuple(_OPERAND.findall(arguments))
     attributes = line[close + 1 :] if operands else line[opcode.end() - 1 :]
-    return Instruction(head[2], opcode[1], arrays, operands, attributes, bool(head[1]))
+    return Instruction(head[2], kind, arrays, operands, attributes, bool(head[1]))
 
 
 def _end_of_shape(line: str, start: int) -> int:

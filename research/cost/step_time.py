@@ -3,6 +3,7 @@
 A device runs its kernels one after another, at the rates of their matmuls and memory traffic.
 Messages travel meanwhile: XLA's schedule says which kernels run between their start and their end.
 A message slows these kernels down a little, and the device waits for the rest of it.
+A conditional counts with its slowest branch.
 
 A kernel is one instruction that a device runs as a whole: a fusion, a copy, or a call of a library.
 It reads each argument and writes each result once. If it only slices an argument, or updates a
@@ -85,13 +86,15 @@ def _visible(attention: Instruction) -> float:
 
 
 def _matmuls(instruction: Instruction, computation: Computation) -> float:
-    """Returns the FLOPs of an instruction, twice for TensorFloat-32, which has half of the rate."""
+    """Returns the FLOPs in bfloat16 that take as long as an instruction. TensorFloat-32 has half of
+    their rate, and 8 bits twice the rate. For a GPU without float8, XLA widens the factors."""
     flops = flops_of(instruction, computation)
     if not flops:
         return 0.0
     # Integers are the sizes of groups, and a third matrix is added to the product.
     factors = [each for each in computation.operands(instruction) if each.dtype != "s32"][:2]
-    return flops * (1 if all(bits_of(each.dtype) <= 16 for each in factors) else 2)
+    bits = max((bits_of(each.dtype) for each in factors), default=16)
+    return flops * (0.5 if bits <= 8 else 1 if bits <= 16 else 2)
 
 
 def _read(inner: Computation, value: Instruction) -> int:
@@ -223,13 +226,14 @@ class _Timeline:
             opcode = instruction.opcode
             if stated := stated_runs(instruction):
                 mean = sum(share * self.run(each, round(times * share)) for each, share in stated)
-                self.passes[pass_of(instruction)] += mean * times
+                if opcode == "while":  # a conditional inside a pass is part of its time
+                    self.passes[pass_of(instruction)] += mean * times
                 now += mean
             elif opcode == "while":
                 trips = self.program.trips(instruction) or 1
                 now += trips * self.run(str(instruction.attribute("body")), times * trips)
             elif opcode == "conditional":
-                now += max(self.run(branch, times) for branch in branches_of(instruction))
+                now += self.run(max(branches_of(instruction), key=self._seconds_of), times)
             elif opcode == "call":
                 now += self.run(str(instruction.attribute("to_apply")), times)
             elif opcode.endswith("-done"):
@@ -246,6 +250,10 @@ class _Timeline:
                     if not opcode.endswith("-start"):
                         now += self._wait(free - now, times)
         return now
+
+    def _seconds_of(self, name: str) -> float:
+        """Returns the seconds of one run of a computation, and adds them to no total."""
+        return _Timeline(self.rates, self.program, self.mesh, self.hardware).run(name, 1)
 
     def _travel(self, visit: Visit) -> _Travel | None:
         """Returns the times of a message, or None if the instruction is none."""

@@ -133,6 +133,16 @@ def without_refs(program: Any) -> Any:
     return discharge_state(program) if has_refs else program
 
 
+def batching_rule_of(equation: Any) -> Any:
+    """Returns the function of a `custom_vmap`, or None if Pallas has derived it from the kernel.
+
+    The equation has a new wrapper for each call, which is equal to no other one.
+    """
+    rule = equation.params["rule"]
+    rule = getattr(rule, "rule", rule)
+    return None if getattr(rule, "__module__", "").startswith("jax._src.pallas.") else rule
+
+
 # Compilation ----------------------------------------------------------------------------------
 
 
