@@ -44,6 +44,7 @@ from research.models.stacks.blocks import (
 from research.models.wrapping.any_module import Structure, with_mean_statistics
 from research.models.wrapping.batch_invariance import RowKeys, ambiguous_shape
 from research.models.wrapping.compute import compute_of
+from research.models.wrapping.own_collectives import named_axes
 from research.models.wrapping.pipeline_stages import (
     find_scanned,
     has_own_parts,
@@ -186,10 +187,7 @@ class Pipelined:
     ) -> tuple[Tree, Any]:
         """Returns the same for one objective. Without the `backward` pass, the gradient is None."""
         weighs_each = isinstance(loss, FunctionObjective) and not loss.traits.reads_weights
-        # Each stage would add the gradient of a `custom_vjp` before the blocks.
-        repeats = self._kind is StageParts and not is_shipped(user_class(self._module))
-        repeats = repeats and self._traits().has_custom_gradient
-        if repeats or ("weights" in batch and weighs_each):  # the latter runs inside a `vmap`
+        if "weights" in batch and weighs_each:  # the blocks then run inside a `vmap`
             self._kind, self._splits_tokens = CutParts, False
         schedule = self._safe_schedule() if backward else self._forward_schedule
         gradients, report = self._on_stages(schedule, loss, parameters, buffers, batch, train=True)
@@ -217,6 +215,11 @@ class Pipelined:
         train: bool,
     ) -> tuple[Gradients, Any]:
         """Returns the sums of the executor's results over all devices."""
+        # With an interception, each stage would add the gradient of a `custom_vjp` before the
+        # blocks. A model with collectives runs inside a `vmap`.
+        is_own = self._kind is StageParts and not is_shipped(user_class(self._module))
+        if is_own and (self._traits().has_custom_gradient or named_axes(self._module)):
+            self._kind, self._splits_tokens = CutParts, False
         layers, shared = self._split(parameters, self._shards)
         frozen, _ = self._split(self._structure.weights.values, self._structure.weights.abstract)
         loss_axis, stack = self._loss_axis(batch.get("row_keys")), stack_of(self._module)

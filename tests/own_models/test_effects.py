@@ -153,15 +153,16 @@ def test_an_effect_that_cannot_be_kept_is_refused_at_its_line(idiom, in_blocks, 
 
 
 @pytest.mark.parametrize(
-    ("idiom", "same", "settings"),
+    ("idiom", "in_blocks", "same", "settings"),
     [
-        ("index", "doubled", TWICE | {"mesh.data": 2}),
-        exhaustive("io", "print", {"compute.scan": True}),
-        exhaustive("unknown axis", "print", {"sharding.axes": ("columns=tensor",)}),
+        ("index", True, "doubled", STAGES | {"mesh.data": 2}),
+        exhaustive("index", False, "doubled", TWICE | {"mesh.data": 2}),
+        exhaustive("io", False, "print", {"compute.scan": True}),
+        exhaustive("unknown axis", False, "print", {"sharding.axes": ("columns=tensor",)}),
     ],
 )
-def test_an_idiom_has_the_loss_of_its_plain_form(idiom, same, settings):
-    loss = stepper_of(Model(idiom), settings).step()["loss"]
+def test_an_idiom_has_the_loss_of_its_plain_form(idiom, in_blocks, same, settings):
+    loss = stepper_of(Model(idiom, in_blocks), settings).step()["loss"]
     assert loss == pytest.approx(stepper_of(Model(same)).step()["loss"], rel=1e-5)
 
 

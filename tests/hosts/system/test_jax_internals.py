@@ -121,6 +121,17 @@ def test_an_equation_knows_its_mesh_its_scopes_and_its_line():
     assert lines[0] == function.__code__.co_firstlineno + 2
 
 
+def test_a_program_without_refs_has_the_same_result_and_no_effect():
+    def shifted(x):
+        ref = jax.new_ref(jnp.zeros(3))
+        ref[1:] = x[:-1]
+        return ref[...]
+
+    program = jax_internals.without_refs(jax.make_jaxpr(shifted)(x := jnp.arange(1.0, 4.0)))
+    assert not program.effects
+    assert jax.core.eval_jaxpr(program.jaxpr, program.consts, x)[0].tolist() == [0, 1, 2]
+
+
 def test_a_mesh_without_devices_keeps_its_axes():
     with jax.set_mesh(jax.make_mesh((2,), ("data",))):
         with jax_internals.without_devices():
