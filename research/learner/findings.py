@@ -18,6 +18,7 @@ from research.losses.objective import ROWS, function_name
 from research.models.model import inputs_of
 from research.models.wrapping import any_module, modes
 from research.models.wrapping.code_words import words_in
+from research.models.wrapping.compute import types_of
 from research.models.wrapping.effects import layers_of
 from research.models.wrapping.pipeline_stages import staged_layers
 from research.models.wrapping.sharding_annotations import mesh_axes_of
@@ -72,8 +73,19 @@ def unreached(learner: Learner) -> Iterator[str]:
     if places := learner.traits.wide_matmuls:
         yield (
             f"--compute.dtype bfloat16 leaves {len(places)} matmuls in float32, at "
-            f"{listed([*dict.fromkeys(places)], LISTED, 'lines')}: convert both operands with "
-            ".astype(jnp.bfloat16), or use Flax's layers there"
+            f"{listed([*dict.fromkeys(places)], LISTED, 'lines')}: if you do not need their bits, "
+            "state no type or precision there, or convert both operands to bfloat16"
+        )
+    if (types := types_of(learner.shapes)).overridden:
+        yield (
+            "--compute.dtype bfloat16 overrides the float32 that the model states for "
+            f"{listed(types.overridden, LISTED, 'layers')}: to keep it in some layers, give the "
+            "others the dtype bfloat16"
+        )
+    if types.rounded_positions:
+        yield (
+            f"{types.rounded_positions} computes positions or angles in bfloat16, which counts "
+            "only to 256: compute them in jnp.float32, and convert the result"
         )
     if (names := learner.traits.mapped_axes) is not None:
         used = {axis for name in names for axis in mesh_axes_of(learner.shapes, name)}

@@ -105,10 +105,10 @@ def test_mixed_precision_rounds_gradients_of_float32_parameters():
 
 def test_a_matmul_that_stays_wide_is_named():
     def run(model, x, *_):
-        return x @ model.condition.kernel[...]
+        return x.astype(jnp.float32) @ model.condition.kernel[...]
 
     [sentence] = unreached(learner_of(Built(lambda rngs: Classifier(rngs, run=run)), compute=MIXED))
-    assert f"test_compute.py:{run.__code__.co_firstlineno + 1}: convert" in sentence
+    assert f"test_compute.py:{run.__code__.co_firstlineno + 1}: if you" in sentence
 
 
 def test_a_built_in_model_is_referred_to_its_own_settings():

@@ -336,20 +336,22 @@ class ShardedModel:
     def build(self, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
         """Returns the annotated model."""
 
-        def constrained(module: nnx.Module) -> set[str]:
+        def traced(module: nnx.Module) -> tuple[Any, set[str]]:
             graph, state = nnx.split(module)
 
             def call(state: Any, inputs: Any) -> Any:
                 return forward(nnx.merge(graph, state, copy=True), inputs, train=True)[0]
 
             with collecting_names() as names, use_abstract_mesh(NO_MESH):
-                jax.eval_shape(call, state, inputs_of(module, specification.batch(2)))
-            return names
+                program = jax.make_jaxpr(call)(state, inputs_of(module, specification.batch(2)))
+            return program, names
 
-        build = partial(plain_module, self.model, specification, rngs)
-        return build_annotated(
-            partial(build_computing, build, self.compute), self.sharding, self.blocks, constrained
-        )
+        def plain() -> nnx.Module:
+            return plain_module(self.model, specification, next(attempts))
+
+        attempts = iter((rngs, nnx.clone(rngs)))  # mixed precision may need a second one
+        build = partial(build_computing, plain, self.compute, lambda module: traced(module)[0])
+        return build_annotated(build, self.sharding, self.blocks, lambda module: traced(module)[1])
 
 
 def with_sharding(

@@ -1,8 +1,10 @@
 """How an unedited model computes: its blocks in a scan, with remat, and in mixed precision.
 
-Mixed precision sets the `dtype` of the layers, as the model's author would. Parameters stay in
-float32, and the model's outputs return to it. JAX differentiates a broadcast or a lookup into a sum
-of the same type, so `with_wide_sums` gives these sums 32 bits in the finished program.
+In mixed precision, the module is built as it is written. Then its layers get the `dtype` bfloat16,
+and the model's outputs return to float32. JAX differentiates a broadcast or a lookup into a sum of
+the same type, so `with_wide_sums` gives these sums 32 bits in the finished program.
+
+A layer that states float32 keeps it, unless nearly all layers do: that is the default of a config.
 
 `research.learner.model_parts` runs the blocks in a scan.
 """
@@ -10,8 +12,8 @@ of the same type, so `with_wide_sums` gives these sums 32 bits in the finished p
 import copy
 import dataclasses
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial, wraps
 from typing import Any, Literal
 
@@ -19,10 +21,19 @@ import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
-from research.models.stacks.blocks import change_settings, find_blocks
+from research.errors import UserError
+from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
-from research.models.wrapping.effects import layers_of
+from research.models.wrapping.effects import (
+    equations_of,
+    layers_of,
+    place_of_rounded_positions,
+)
+from research.parallel.layout import path_text
 from research.parallel.rewriting import Nesting, as_call, call_rewritten
+
+DEFAULT_SHARE = 0.75
+"""Share of the layers with matrices from which a stated float32 is the model's default."""
 
 
 @dataclass(frozen=True)
@@ -60,36 +71,112 @@ def compute_of(module: nnx.Module) -> ComputeConfig:
     return vars(module).get("to_nnx__compute", ComputeConfig())
 
 
-def build_computing(build: Callable[[], Any], compute: ComputeConfig) -> Any:
-    """Returns the module of `build()` with these settings."""
-    if compute == ComputeConfig():
-        return build()
-    with ExitStack() as stack:
-        if compute.dtype:  # a user's layer may create its parameters in its `dtype`
-            stack.enter_context(linen.intercept_methods(partial(_linen_call, only_flax=True)))
-        module = build()
-    module.to_nnx__compute = compute  # a wrapper of Linen takes other attributes for variables
-    for layer in layers_of(module) if compute.dtype else ():
-        _set_type(layer)
+@dataclass(frozen=True)
+class LayerTypes:
+    """What mixed precision does with the `dtype` of a model's layers."""
+
+    pins: bool = False
+    """Whether the layers that state float32 keep it."""
+    overridden: tuple[str, ...] = ()
+    """Paths of the layers that state float32, and do not keep it."""
+    rounded_positions: str | None = None
+    """A line at which the model then computes positions or angles in bfloat16."""
+
+
+def types_of(module: nnx.Module) -> LayerTypes:
+    """Returns what mixed precision does with the layers of `module`."""
+    return vars(module).get("to_nnx__types", LayerTypes())
+
+
+def build_computing(
+    build: Callable[[], Any], compute: ComputeConfig, trace: Callable[[Any], Any]
+) -> Any:
+    """Returns the module of `build()` with these settings. `trace(module)` returns its program."""
+    module = _build_mixed(build, trace) if compute.dtype else build()
+    if compute != ComputeConfig():
+        module.to_nnx__compute = compute  # a wrapper of Linen takes other attributes for variables
     for blocks in find_blocks(module).values() if compute.remat else ():
         change_settings(blocks, remat=compute.remat)
     return module
 
 
+def _build_mixed(build: Callable[[], Any], trace: Callable[[Any], Any]) -> Any:
+    """Returns the module with the first `LayerTypes` that it accepts."""
+    module, stated = _build_as_written(build)
+    parameters = nnx.to_flat_state(nnx.state(module, nnx.Param))
+    owners = {path[:-1] for path, variable in parameters if variable.ndim > 1}
+    pins = len(owners & stated) < DEFAULT_SHARE * len(owners)
+    names = tuple(map(path_text, sorted(filter(None, stated), key=lambda p: (len(p), str(p)))))
+    first = LayerTypes(pins, () if pins else names)
+    for types in first, replace(first, pins=False, overridden=names):
+        try:
+            program = trace(_with_types(nnx.clone(module), types))
+        except (TypeError, ValueError, NotImplementedError, UserError):
+            continue  # for example, cuDNN after a layer that states float32
+        except Exception:
+            break  # the real call explains it, or an objective calls the model in another way
+        place = place_of_rounded_positions(list(equations_of(program.jaxpr)))
+        return _with_types(module, replace(types, rounded_positions=place))
+    return _with_types(module, first)
+
+
+def _build_as_written(build: Callable[[], Any]) -> tuple[Any, set[Path]]:
+    """Returns the module, and the paths of its layers that state float32."""
+    module, of_linen = None, set[Path]()
+
+    def record(narrows: bool, call: Any, arguments: Any, options: Any, context: Any) -> Any:
+        if (layer := context.module).scope is not None:
+            is_part = _is_of_flax(layer.parent) and layer.path[:-1] in of_linen
+            of_linen.update([layer.path] * (is_part or _states_float32(layer)))
+            if narrows and _is_of_flax(layer):
+                _set_type(layer, pins=False)
+        return call(*arguments, **options)
+
+    with suppress(Exception), linen.intercept_methods(partial(record, False)):
+        module = build()
+    if module is None:  # Linen calls the model to initialize it, and a kernel may refuse float32
+        with linen.intercept_methods(partial(record, True)):
+            module = build()
+    layers = {path: x for path, x in nnx.iter_graph(module) if isinstance(x, nnx.Module)}
+    wrappers = [path for path, layer in layers.items() if isinstance(layer, nnx.bridge.ToNNX)]
+    stated = {path for path, layer in layers.items() if _states_float32(layer)}
+    return module, stated | {(*outer, *inner) for outer in wrappers for inner in of_linen}
+
+
+def _with_types(module: Any, types: LayerTypes) -> Any:
+    module.to_nnx__types = types
+    for layer in layers_of(module):
+        _set_type(layer, types.pins)
+    return module
+
+
 @contextmanager
 def in_precision(module: nnx.Module) -> Iterator[None]:
-    """Gives the Linen layers of a module in mixed precision its type, and widens its outputs."""
+    """Gives Linen layers their `LayerTypes`, and widens the outputs."""
     with ExitStack() as stack:
-        if compute_of(module).dtype:
-            stack.enter_context(linen.intercept_methods(_linen_call))
+        if types := vars(module).get("to_nnx__types"):
+            stack.enter_context(linen.intercept_methods(partial(_linen_call, types)))
             if callable(module):
                 stack.enter_context(intercepting(module, _with_wide_outputs))
+            stack.callback(_keep_wide, module, _variables(module, jnp.float32))
         yield
 
 
-def _linen_call(call: Any, arguments: Any, options: Any, of: Any, only_flax: bool = False) -> Any:
-    if of.module.scope is not None and (_is_of_flax(of.module) or not only_flax):
-        _set_type(of.module)  # a bound module is a copy
+def _variables(module: nnx.Module, dtype: Any) -> dict[Path, Any]:
+    nodes = ((path, x) for path, x in nnx.iter_graph(module) if isinstance(x, nnx.Variable))
+    return {path: x for path, x in nodes if getattr(x.get_raw_value(), "dtype", None) == dtype}
+
+
+def _keep_wide(module: nnx.Module, wide: dict[Path, Any]) -> None:
+    """Restores the type of the variables in float32 to which a call has assigned an activation."""
+    for path, variable in _variables(module, jnp.bfloat16).items():
+        if path in wide:
+            variable.set_value(_widened(variable.get_raw_value()))
+
+
+def _linen_call(types: LayerTypes, call: Any, arguments: Any, options: Any, context: Any) -> Any:
+    if (layer := context.module).scope is not None:
+        _set_type(layer, types.pins)  # a bound module is a copy
     return call(*arguments, **options)
 
 
@@ -98,15 +185,31 @@ def _is_of_flax(layer: Any) -> bool:
     return any(base.__module__.startswith(layers) for base in type(layer).__mro__)
 
 
-def _set_type(layer: Any) -> None:
-    """Sets the `dtype` of a layer and of its configs, if it is float32 or Flax's default."""
-    settings = vars(layer)
+def _dtype_of(layer: Any) -> Any:
+    """Returns the `dtype` that the author has given. `nnx.Embed` replaces None by its table's."""
+    dtype = vars(layer).get("dtype")
+    is_default = isinstance(layer, nnx.Embed) and isinstance(dtype, jnp.dtype) and _is_wide(dtype)
+    return None if is_default else dtype
+
+
+def _states_float32(layer: Any) -> bool:
+    configs = filter(_is_config, vars(layer).values())
+    return any(_is_wide(_dtype_of(each)) for each in (layer, *configs))
+
+
+def _set_type(layer: Any, pins: bool) -> None:
+    """Sets the `dtype` of a layer if it is Flax's default. Without `pins`, it also replaces a
+    float32 in the layer or its configs. A layer of Flax with a `precision` stays as it is."""
+    settings, is_of_flax = vars(layer), _is_of_flax(layer)
+    if is_of_flax and settings.get("precision") not in (None, "default", jax.lax.Precision.DEFAULT):
+        return
     for name, value in settings.items():
-        if name == "dtype" and (_is_wide(value) or (value is None and _is_of_flax(layer))):
+        is_open = name == "dtype" and is_of_flax and _dtype_of(layer) is None
+        if is_open or (name == "dtype" and _is_wide(value) and not pins):
             settings[name] = "bfloat16" if isinstance(value, str) else jnp.bfloat16
-        elif _is_config(value) and _is_wide(vars(value).get("dtype")):
+        elif _is_config(value) and _is_wide(vars(value).get("dtype")) and not pins:
             settings[name] = copy.copy(value)
-            _set_type(settings[name])
+            _set_type(settings[name], pins)
 
 
 def _is_config(value: Any) -> bool:

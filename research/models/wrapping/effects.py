@@ -101,6 +101,19 @@ def wide_matmuls(equations: list[Any]) -> tuple[str, ...]:
     )
 
 
+def place_of_rounded_positions(equations: list[Any]) -> str | None:
+    """Returns the user's line of an angle in bfloat16, or of a range that bfloat16 cannot count."""
+    iotas = (each.outvars[0] for each in equations if each.primitive.name == "iota")
+    ranges = {id(each) for each in iotas if each.aval.size > 256}
+    for each in equations:
+        name, results = each.primitive.name, each.outvars
+        values = map(id, (*each.invars, *results))
+        is_range = name in ("iota", "convert_element_type") and not ranges.isdisjoint(values)
+        if (is_range or name in ("sin", "cos")) and results[0].aval.dtype == "bfloat16":
+            return _place(each) or "a library"
+    return None
+
+
 def place_of_scores(equations: list[Any]) -> str | None:
     """Returns the user's line of a matmul of queries and keys whose large result enters `exp`."""
     exponentials = {e.outvars[0].aval.size for e in equations if e.primitive.name == "exp"}

@@ -1,0 +1,127 @@
+"""`--compute.dtype bfloat16` keeps a model's parameters, and the types that it states."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import linen, nnx
+
+from research import ComputeConfig
+from research.learner.findings import unreached
+from research.learner.traits import call_in_training
+from research.models.wrapping.effects import equations_of
+from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch, trace
+
+MIXED, WIDTH = ComputeConfig(dtype="bfloat16"), 8
+
+
+def mixed(make):
+    return learner_of(Built(make), compute=MIXED)
+
+
+def forward_types(learner):
+    """Returns the type of each matmul in the forward pass, in order."""
+
+    def call(state):
+        module = learner.structure.merge(state.parameters, state.buffers)
+        keys = jax.random.split(jax.random.key(0), 16)
+        return call_in_training(module, token_batch() | {"keys": keys})
+
+    with jax.set_mesh(learner.mesh):
+        equations = equations_of(jax.make_jaxpr(call)(learner.abstract_state).jaxpr)
+    return [e.invars[1].aval.dtype.name for e in equations if e.primitive.name == "dot_general"]
+
+
+class WithPositions(linen.Module):
+    @linen.compact
+    def __call__(self, tokens):
+        x = linen.Embed(VOCABULARY, WIDTH)(tokens)
+        last = self.variable("seen", "last", jnp.zeros, x.shape[1:], x.dtype)
+        if self.is_mutable_collection("seen"):
+            last.value = x[0]
+        x += self.param("positions", linen.initializers.normal(1.0), x.shape[1:], x.dtype)
+        return linen.Dense(VOCABULARY)(x)
+
+
+def test_variables_in_the_type_of_the_activations_start_and_stay_as_in_float32():
+    wide, narrow = learner_of(Built(lambda _: WithPositions())), mixed(lambda _: WithPositions())
+    expected, found = ((s.parameters, s.buffers) for s in (wide.init(), narrow.init()))
+    jax.tree.map(lambda *two: np.testing.assert_array_equal(*two, strict=True), found, expected)
+    with jax.set_mesh(narrow.mesh):
+        state, _ = narrow.jit(narrow.update).eval_shape(narrow.abstract_state, token_batch())
+    assert state.buffers["last"].dtype == jnp.float32
+    assert forward_types(narrow) == ["bfloat16"]
+
+
+class LinenNet(linen.Module):
+    others: Any
+    head: Any
+
+    @linen.compact
+    def __call__(self, tokens):
+        x = linen.Embed(VOCABULARY, WIDTH, dtype=self.others)(tokens)
+        x = linen.Dense(WIDTH, dtype=self.others)(x) * jnp.ones(WIDTH)  # float32 again
+        return linen.Dense(VOCABULARY, name="head", **dict(self.head))(x)
+
+
+class Net(nnx.Module):
+    def __init__(self, others, head, rngs):
+        self.embed = nnx.Embed(VOCABULARY, WIDTH, dtype=others, rngs=rngs)
+        self.hidden = nnx.Linear(WIDTH, WIDTH, dtype=others, rngs=rngs)
+        self.head = nnx.Linear(WIDTH, VOCABULARY, rngs=rngs, **dict(head))
+
+    def __call__(self, tokens):
+        return self.head(self.hidden(self.embed(tokens)) * jnp.ones(WIDTH))
+
+
+NETS = {"linen": lambda others, head, _: LinenNet(others, head), "nnx": Net}
+
+
+@pytest.mark.parametrize("api", NETS)
+@pytest.mark.parametrize("stated", [("dtype", jnp.float32), ("precision", "highest")], ids=str)
+def test_a_layer_keeps_what_only_it_states(api, stated):
+    learner = mixed(lambda rngs: NETS[api](None, (stated,), rngs))
+    assert forward_types(learner) == ["bfloat16", "float32"]
+    [sentence] = unreached(learner)
+    assert "leaves 1 matmuls in float32" in sentence and "test_stated_types.py" in sentence
+
+
+@pytest.mark.parametrize("api", NETS)
+def test_the_float32_of_all_layers_is_overridden_and_named(api):
+    learner = mixed(lambda rngs: NETS[api](jnp.float32, (("dtype", jnp.float32),), rngs))
+    assert forward_types(learner) == ["bfloat16", "bfloat16"]
+    [sentence] = unreached(learner)
+    assert "overrides the float32" in sentence and "head" in sentence
+
+
+@pytest.mark.parametrize(("stated", "expected"), [(None, "bfloat16"), (jnp.float32, "float32")])
+def test_a_tied_head_keeps_only_a_stated_type(stated, expected):
+    class Tied(Net):
+        def __call__(self, tokens):
+            return self.embed.attend(self.hidden(self.embed(tokens)) * jnp.ones(WIDTH))
+
+    def make(rngs):
+        model = Tied(None, (), rngs)
+        model.embed = nnx.Embed(VOCABULARY, WIDTH, dtype=stated, rngs=rngs)
+        return model
+
+    assert forward_types(mixed(make)) == ["bfloat16", expected]
+
+
+class WithKernel(linen.Module):
+    """Refuses float32 as cuDNN's attention does, and counts 300 positions in the type it gets."""
+
+    @linen.compact
+    def __call__(self, tokens):
+        x = linen.Embed(VOCABULARY, WIDTH)(tokens)
+        if x.dtype == jnp.float32:
+            raise NotImplementedError("only 16 bits")
+        return linen.Dense(VOCABULARY)(x + jnp.arange(300, dtype=x.dtype)[-WIDTH:])
+
+
+def test_a_model_that_needs_16_bits_runs_and_its_rounded_positions_are_named():
+    trace(learner := mixed(lambda _: WithKernel()), token_batch())
+    [sentence] = unreached(learner)
+    assert "test_stated_types.py" in sentence and "positions or angles in bfloat16" in sentence
