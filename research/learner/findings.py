@@ -330,6 +330,11 @@ def _microbatches(learner: Learner) -> str:
                 f"{line}, so its results may depend on the {count} microbatches: if they do not, "
                 "--independent-examples True saves messages"
             )
+    elif learner.loss.needs_whole_batch:
+        lines.append(
+            f"{learner.loss.name} gets outputs of the whole batch in each of {count} microbatches, "
+            "which changes the loss unless it multiplies them by its count"
+        )
     if learner.has_batch_statistics:
         lines.append(f"each of {count} microbatches updates the statistics of the model")
     return "; ".join(lines)

@@ -262,7 +262,8 @@ class StageParts:
                 return forward(module, inputs, train=self.train, keys=batch.get("keys"))[0]
 
         longer = jax.eval_shape(lambda: jnp.concatenate([x, x], axis=1))
-        mixing = find_mixing(*map(jax.make_jaxpr(rest), (x, longer)), x.shape[1], OUR_LAYERS)
+        small, large = map(jax.make_jaxpr(rest), (x, longer))
+        mixing = find_mixing(small, large, x.shape[1], OUR_LAYERS)
         if mixing and mixing.is_certain:
             raise UserError(
                 f"the model mixes tokens after {self.name}, but with split_loss='tokens' a stage "

@@ -53,7 +53,7 @@ from research.parallel.fused_attention import with_local_attention
 from research.parallel.layout import abstract, parameter_shardings, unused_axes
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
-from research.parallel.side_effects import with_prints
+from research.parallel.side_effects import with_callbacks
 from research.parallel.stacked_layers import across_stages
 
 
@@ -80,7 +80,7 @@ class Compiler:
 
     def jit(self, function: Callable[..., Any], **options: Any) -> "Program":
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
-        function = with_prints(function) if self.has_own_module and self.may_map else function
+        function = with_callbacks(function) if self.has_own_module and self.may_map else function
         function = with_whole_tables(function) if self.has_own_module else function
         function = with_local_attention(function) if self.has_own_module else function
         function = with_wide_sums(function) if self.widens_sums else function

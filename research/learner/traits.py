@@ -38,8 +38,7 @@ from research.models.wrapping.effects import (
 from research.models.wrapping.pipeline_stages import stack_of, used_inputs
 from research.models.wrapping.sharding_annotations import collecting_names
 from research.parallel.mixing import Mixing, find_mixing
-from research.parallel.pipelines.cutting import has_custom_gradient
-from research.parallel.rewriting import pruned
+from research.parallel.rewriting import has_custom_gradient, pruned
 
 OUR_LAYERS = (os.path.dirname(models.__file__) + os.sep,)
 """The folder of the layers that the laws have shown to keep examples apart."""

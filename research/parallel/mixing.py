@@ -16,7 +16,8 @@ import math
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import IntEnum
-from itertools import compress
+from functools import partial
+from itertools import product
 from typing import Any, NamedTuple
 
 import jax
@@ -25,13 +26,16 @@ import numpy as np
 from jax.extend.core import Literal, Var, jaxpr_as_fun, jaxprs_in_params
 
 from research.hosts.system import jax_internals
+from research.parallel.mesh import platform
 from research.parallel.rewriting import (
     JAX,
     caller_of,
     derivative_of,
     is_custom_gradient,
+    is_float,
     place_of,
     pruned,
+    shape_of,
 )
 
 EACH_POSITION = frozenset(
@@ -79,11 +83,11 @@ def find_mixing(
     Code in the `trusted` folders keeps rows apart. If the programs `may_run`, do not call this
     within a trace.
     """
-    jaxprs = (pruned(jax_internals.without_refs(each).jaxpr)[0] for each in (small, large))
+    first, second = (pruned(jax_internals.without_refs(each).jaxpr)[0] for each in (small, large))
     constants = {*small.jaxpr.constvars}
     suspects = [
         (kind, equation)
-        for kind, equation in _suspects(*jaxprs, rows=rows, constants=constants)
+        for kind, equation in _suspects(first, second, rows, constants)
         if not (equation and caller_of(equation).startswith(trusted))
     ]
     if not suspects:
@@ -117,10 +121,10 @@ def _suspects(
             continue
         if a.params.get("length") != b.params.get("length"):
             yield Suspect.MOVES, own
-        for bodies in zip(*(jaxprs_in_params(e.params) for e in (a, b)), strict=True):
+        for body, other in zip(*(jaxprs_in_params(e.params) for e in (a, b)), strict=True):
             # JAX caches the traces of its own functions, with the lines of an earlier call.
-            is_cached = name == "jit" and JAX in (bodies[0].debug_info.func_src_info or "")
-            yield from _suspects(*bodies, rows, constants, own if is_cached else source)
+            is_cached = name == "jit" and JAX in (body.debug_info.func_src_info or "")
+            yield from _suspects(body, other, rows, constants, own if is_cached else source)
         if is_custom_gradient(a):
             yield from ((kind, own) for kind in _of_gradient(a, b, rows))
 
@@ -142,7 +146,9 @@ def _of_numbers(small: Any, large: Any, constants: set[Var]) -> Suspect | None:
             if a in constants and row_axes(a, b):
                 return Suspect.MOVES
         elif np.asarray(a.val).tobytes() != np.asarray(getattr(b, "val", ())).tobytes():
-            is_factor = small.primitive.name in ("mul", "div") and _is_float(a) and not a.aval.ndim
+            is_factor = (
+                small.primitive.name in ("mul", "div") and is_float(a) and not np.ndim(a.val)
+            )
             return Suspect.SUMS if is_factor else Suspect.MOVES
     return None
 
@@ -161,11 +167,11 @@ def _of_operation(small: Any, large: Any, rows: int) -> Suspect | None:
     if name == "dot_general":
         pairs = zip(grown, options["dimension_numbers"][0], strict=False)
         return Suspect.SUMS if any({*own} & {*summed} for own, summed in pairs) else None
-    along = next((options[k] for k in ("axes", "axis", "dimension") if k in options), None)
+    along: Any = next((options[k] for k in ("axes", "axis", "dimension") if k in options), None)
     if name.startswith("cum") and along in axes:
         return Suspect.DEPENDS
-    if name in ("reduce_sum", "reduce_max", "reduce_min") and axes & {*along}:  # type: ignore[misc]
-        return Suspect.SUMS if _is_float(small.invars[0]) else Suspect.MOVES
+    if name in ("reduce_sum", "reduce_max", "reduce_min") and axes & {*along}:
+        return Suspect.SUMS if is_float(small.invars[0]) else Suspect.MOVES
     if name == "reshape":  # the rows must stay the leading factor of their dimension
         (old,), (new,) = grown[0], grown[-1]
         is_apart = math.prod(before[:old]) == math.prod(after[:new]) and after[new] % rows == 0
@@ -183,8 +189,8 @@ def _of_operation(small: Any, large: Any, rows: int) -> Suspect | None:
         is_apart = bool(axes) and axes.isdisjoint(written)
     elif name == "conv_general_dilated":
         is_apart = grown[:2] == [options["dimension_numbers"].lhs_spec[:1], ()]
-    elif "window_dimensions" in options:
-        is_apart = all(options["window_dimensions"][n] == 1 for n in axes)
+    elif sizes := options.get("window_dimensions") or options.get("reps"):
+        is_apart = all(sizes[n] == 1 for n in axes)
     elif name == "fft" or name in OF_MATRICES:
         count = len(options.get("fft_lengths", (0, 0)))
         is_apart = all(n < len(after) - count for own in grown for n in own)
@@ -199,24 +205,36 @@ def _of_operation(small: Any, large: Any, rows: int) -> Suspect | None:
 
 def _of_gradient(small: Any, large: Any, rows: int) -> Iterator[Suspect]:
     """Yields the suspects in the backward pass of a `custom_vjp`."""
-    body = small.params["call_jaxpr"].jaxpr
-    is_read = pruned(body)[1][len(body.invars) * -1 :]
+    count = len(small.invars)
+    is_read = pruned(small.params["call_jaxpr"].jaxpr)[1][-count:]
     for operand, has_reader in zip(small.invars, is_read, strict=True):
-        if not has_reader and isinstance(operand, Var) and _is_float(operand):
+        if not has_reader and isinstance(operand, Var) and is_float(operand):
             yield Suspect.DEPENDS  # it adds a loss, whatever the cotangent is
     first, second = derivative_of(small), derivative_of(large)
     if first is None or second is None:
         yield Suspect.MOVES
-        return
-    # The gradients of parameters are sums over the rows.
-    has_rows = [*map(bool, map(row_axes, first.jaxpr.outvars, second.jaxpr.outvars))]
-    jaxprs = (pruned(each.jaxpr, has_rows)[0] for each in (first, second))
-    kinds = {kind for kind, _ in _suspects(*jaxprs, rows=rows, constants=set())}
-    yield from [Suspect.DEPENDS] if kinds == {Suspect.SUMS} else kinds
+    elif any(map(row_axes, small.outvars, large.outvars)):
+        # The gradients of parameters are sums over the rows.
+        has_rows = [*map(bool, map(row_axes, first.jaxpr.outvars, second.jaxpr.outvars))]
+        first, second = (pruned(each.jaxpr, has_rows)[0] for each in (first, second))
+        kinds = {kind for kind, _ in _suspects(first, second, rows, set())}
+        yield from [Suspect.DEPENDS] if kinds == {Suspect.SUMS} else kinds
+    elif not _is_linear(first, count):  # its cotangent is such a sum
+        yield Suspect.DEPENDS
 
 
-def _is_float(variable: Any) -> bool:
-    return bool(jnp.issubdtype(variable.aval.dtype, jnp.inexact))
+def _is_linear(program: Any, fixed: int) -> bool:
+    """Returns whether JAX can transpose a program in its inputs after the `fixed` ones."""
+
+    def transposed(*inputs: Any) -> Any:
+        function = partial(jaxpr_as_fun(program), *inputs[:fixed])
+        return jax.linear_transpose(function, *inputs[fixed:])(function(*inputs[fixed:]))
+
+    try:
+        jax.eval_shape(transposed, *map(shape_of, program.jaxpr.invars))
+    except Exception:
+        return False
+    return True
 
 
 def _keeps_rows_apart(small: Any, large: Any) -> bool:
@@ -225,39 +243,32 @@ def _keeps_rows_apart(small: Any, large: Any) -> bool:
     variables = [*large.jaxpr.invars, *(v for each in large.eqns for v in each.outvars)]
     if sum(getattr(each.aval, "size", 0) for each in variables) > LARGEST_TEST:
         raise ValueError("the programs are too large")
+    # A matmul may add in another order for another number of rows.
+    is_narrow = any(getattr(v.aval, "dtype", None) in ("bfloat16", "float16") for v in variables)
+    tolerance = 2e-2 if is_narrow else 1e-4 if platform() == "cpu" else 2e-3
     of_inputs = [*map(row_axes, small.jaxpr.invars, large.jaxpr.invars)]
     of_results = [*map(row_axes, small.jaxpr.outvars, large.jaxpr.outvars)]
-    random = np.random.default_rng(0)
-    varied = [*map(_random, [random] * len(of_inputs), large.in_avals, of_inputs)]
+    varied = [*map(partial(_random, np.random.default_rng(0)), large.in_avals, of_inputs)]
     # Equal rows all choose the same experts, and so exceed a capacity.
-    equal = [
-        _rows(x, axes, lambda n: np.zeros(n, int))
-        for x, axes in zip(varied, of_inputs, strict=True)
-    ]
+    equal = [*map(partial(_rows, np.zeros_like), varied, of_inputs)]
     run_small, run_large = (jax.jit(jaxpr_as_fun(each)) for each in (small, large))
-    is_narrow = any(getattr(v.aval, "dtype", None) in ("bfloat16", "float16") for v in variables)
-    for inputs in (varied, equal):
-        results = run_large(*inputs)
-        for choose in (lambda n: np.arange(0, n // 2), lambda n: np.arange(n // 2, n)):
-            part = run_small(*map(_rows, inputs, of_inputs, [choose] * len(inputs)))
-            for found, whole, axes in compress(
-                zip(part, results, of_results, strict=True), map(_is_float, small.jaxpr.outvars)
-            ):
-                found, expected = (
-                    np.asarray(x, complex) for x in (found, _rows(whole, axes, choose))
-                )
-                if not np.isfinite(expected).all():
-                    raise ValueError("the results are not finite")
-                # A matmul may add in another order for another number of rows.
-                limit = (2e-2 if is_narrow else 1e-3) * np.abs(expected).max(initial=0)
-                if not np.allclose(found, expected, rtol=0, atol=limit):
-                    return False
+    for inputs, number in product((varied, equal), range(2)):
+        half = partial(_rows, lambda rows, number=number: np.split(rows, 2)[number])
+        expected = map(half, run_large(*inputs), of_results)
+        for found, right in zip(run_small(*map(half, inputs, of_inputs)), expected, strict=True):
+            found, right = np.asarray(found, complex), np.asarray(right, complex)
+            if not np.isfinite(right).all():
+                raise ValueError("the results are not finite")
+            if not np.allclose(found, right, rtol=0, atol=tolerance * abs(right).max(initial=0)):
+                return False
     return True
 
 
-def _rows(array: Any, axes: tuple[int, ...], choose: Any) -> Any:
-    """Returns the rows `choose(their number)` of an array, or all of one without rows."""
-    return array[(*[slice(None)] * axes[0], choose(array.shape[axes[0]]))] if axes else array
+def _rows(choose: Any, array: Any, axes: tuple[int, ...]) -> Any:
+    """Returns the rows `choose(their numbers)` of an array, or all of one without rows."""
+    if not axes:
+        return array
+    return array[(*[slice(None)] * axes[0], choose(np.arange(array.shape[axes[0]])))]
 
 
 def _random(random: np.random.Generator, aval: Any, axes: tuple[int, ...]) -> Any:

@@ -3,11 +3,12 @@
 import operator
 import os
 from collections.abc import Callable, Sequence
-from functools import partial
+from itertools import compress
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, Var, jaxpr_as_fun
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, Jaxpr, Var, jaxpr_as_fun, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
@@ -64,6 +65,17 @@ def is_custom_gradient(equation: Any) -> bool:
     return JAX not in source and PACKAGE not in source
 
 
+def has_custom_gradient(equation: Any) -> bool:
+    """Returns whether `equation` is or contains such a `custom_vjp`."""
+    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
+    return is_custom_gradient(equation) or any(map(has_custom_gradient, inner))
+
+
+def is_float(variable: Any) -> bool:
+    """Returns whether JAX differentiates values of this variable's type."""
+    return jnp.issubdtype(variable.aval.dtype, jnp.inexact)
+
+
 def shape_of(variable: Any) -> jax.ShapeDtypeStruct:
     """Returns the shape, the type and the explicit sharding of a variable."""
     aval = variable.aval
@@ -72,8 +84,8 @@ def shape_of(variable: Any) -> jax.ShapeDtypeStruct:
 
 
 def derivative_of(equation: Any) -> Any:
-    """Returns the program from the operands of a custom derivative to their gradients, with its
-    results as cotangents. It is None if JAX cannot trace it."""
+    """Returns the program from the operands and the cotangents of a custom derivative to the
+    gradients. It is None if JAX cannot trace it."""
     inputs, call = [Var(each.aval) for each in equation.invars], equation.params["call_jaxpr"]
     alone = call.jaxpr.replace(
         constvars=[],
@@ -83,14 +95,18 @@ def derivative_of(equation: Any) -> Any:
     )
     fixed = equation.params.get("num_consts", 0)
 
-    def derivative(*arguments: Any) -> Any:
-        function = partial(jaxpr_as_fun(ClosedJaxpr(alone, [])), *arguments[:fixed])
-        results, backward = jax.vjp(function, *arguments[fixed:])
-        return [each for each in backward(results) if each.dtype != jax.dtypes.float0]
+    def derivative(operands: list[Any], cotangents: list[Any]) -> Any:
+        def floats(*varying: Any) -> list[Any]:
+            results = jaxpr_as_fun(ClosedJaxpr(alone, []))(*operands[:fixed], *varying)
+            return [*compress(results, map(is_float, equation.outvars))]
+
+        gradients = jax.vjp(floats, *operands[fixed:])[1](cotangents)
+        return [each for each in gradients if each.dtype != jax.dtypes.float0]
 
     try:
         with jax_internals.context_of(equation):
-            return jax.make_jaxpr(derivative)(*map(shape_of, inputs))
+            cotangents = [*map(shape_of, filter(is_float, equation.outvars))]
+            return jax.make_jaxpr(derivative)([*map(shape_of, inputs)], cotangents)
     except Exception:
         return None
 

@@ -6,8 +6,8 @@ A part of a program may run twice, on dummy values, or not at all. So `pure_prog
     `jax.debug`                  JAX itself may repeat or drop such a call.
     collectives and kernels      Their results are all that they change.
 
-JAX fails to compile `jax.debug` where some axes of the mesh are manual, and others are automatic.
-`with_prints` makes all axes manual there.
+JAX fails to compile a callback where some axes of the mesh are manual, and others are automatic.
+`with_callbacks` makes all axes manual there.
 """
 
 import math
@@ -70,14 +70,14 @@ def unknown_effect(equation: Any) -> UserError:
     name = equation.primitive.name
     is_ref = name in ("get", "swap", "addupdate")
     return UserError(
-        f"the model {'uses a ref from outside of its call' if is_ref else f'calls {name}'}, but a "
-        "scan, remat or stage may repeat or skip that: keep state in an nnx.Variable and report "
-        "by jax.debug.callback, or leave out --compute.scan, --compute.remat and --mesh.stage"
+        f"the model {'uses a ref from outside of its call' if is_ref else f'calls {name}'}, which "
+        "a scan, remat, stage or replica may repeat or skip: keep state in an nnx.Variable, and "
+        "report by jax.debug.callback"
     ).at(place_of(equation))
 
 
-def with_prints(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `function`, whose calls of `jax.debug` compile on every mesh."""
+def with_callbacks(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns `function`, whose prints and pure callbacks compile on every mesh."""
 
     @wraps(function)
     def printing(*arguments: Any) -> Any:
@@ -87,10 +87,15 @@ def with_prints(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _mapped(equation: Any, _: Nesting) -> list[Any] | None:
-    if equation.primitive.name not in PRINTS:
+    name = equation.primitive.name
+    if name not in (*PRINTS, "pure_callback", "io_callback"):
         return None
     mesh = jax_internals.mesh_of(equation)
-    if mesh.size > 1 and any("Ordered" in type(effect).__name__ for effect in equation.effects):
+    if (
+        name in PRINTS
+        and mesh.size > 1
+        and any("Ordered" in type(effect).__name__ for effect in equation.effects)
+    ):
         raise UserError(
             "JAX keeps the order of prints only on one device: leave out `ordered=True`"
         ).at(place_of(equation))
@@ -98,14 +103,19 @@ def _mapped(equation: Any, _: Nesting) -> list[Any] | None:
     if not (mesh.manual_axes and axes):
         return None
 
-    def on_device(number: jax.Array, *values: jax.Array) -> None:
-        show = partial(equation.primitive.bind, *values, **equation.params)
-        jax.lax.cond(number[0] == 0, lambda: [*show()], list)
+    if name == "io_callback":
+        raise unknown_effect(equation)
 
-    def once(*values: jax.Array) -> None:
+    def on_device(number: jax.Array, *values: jax.Array) -> list[jax.Array]:
+        def call() -> list[jax.Array]:
+            return [*equation.primitive.bind(*values, **equation.params)]
+
+        return jax.lax.cond(number[0] == 0, call, list) if name in PRINTS else call()
+
+    def once(*values: jax.Array) -> list[jax.Array]:
         numbers = jnp.arange(math.prod(mesh.shape[axis] for axis in axes))
         specs = jax.P(axes), *[jax.P()] * len(values)
         options: Any = {"out_specs": jax.P(), "axis_names": {*axes}, "check_vma": False}
-        jax.shard_map(on_device, in_specs=specs, **options)(numbers, *values)
+        return jax.shard_map(on_device, in_specs=specs, **options)(numbers, *values)
 
     return [as_call(equation, once)]

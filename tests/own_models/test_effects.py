@@ -56,6 +56,7 @@ IDIOMS = {
     "shifted": shifted,
     "unknown axis": lambda h: jax.lax.pmean(h, "columns"),
     "index": lambda h: h + jax.lax.axis_index("data") + jax.lax.psum(h, "data"),
+    "callback": lambda h: h + jax.pure_callback(np.zeros_like, h, jax.lax.stop_gradient(h)),
     "doubled": lambda h: 2 * h,
     "centered": lambda h: h - h.mean(0),
     "sorted": sorted_back,
@@ -142,6 +143,7 @@ def test_a_model_prints_on_every_mesh_and_in_every_family(settings, algorithm, c
     [
         ("ordered", False, {"mesh.data": 2}, "leave out `ordered=True`"),
         ("io", False, {"compute.remat": "full"}, "the model calls io_callback"),
+        ("io", False, TWICE | {"mesh.data": 2}, "the model calls io_callback"),
         ("outside", False, {"compute.scan": True}, "uses a ref from outside of its call"),
         ("outside", True, STAGES, "uses a ref from outside of its call"),
         ("unknown axis", False, {}, "as in --sharding.axes columns=tensor"),
@@ -157,6 +159,7 @@ def test_an_effect_that_cannot_be_kept_is_refused_at_its_line(idiom, in_blocks, 
     [
         ("index", True, "doubled", STAGES | {"mesh.data": 2}),
         exhaustive("index", False, "doubled", TWICE | {"mesh.data": 2}),
+        exhaustive("callback", False, "print", STAGES | {"mesh.fsdp": 2}),
         exhaustive("io", False, "print", {"compute.scan": True}),
         exhaustive("unknown axis", False, "print", {"sharding.axes": ("columns=tensor",)}),
     ],
@@ -209,6 +212,11 @@ def test_a_run_names_the_line_that_makes_microbatches_matter():
         said, separates = line("centered", TWICE | stated)
         assert f"mixes the examples of a batch at {__file__}:{number}, so" in said and not separates
     assert line("sorted") == line("sorted", TWICE | {"independent_examples": True}) == (None, True)
+
+
+def test_private_training_says_that_it_computes_each_example_alone(capfd):
+    stepper_of(Model("centered"), algorithm=algorithms.DPSGD(noise_multiplier=1.0))
+    assert re.search(r"test_effects.py:\d+, but private training", "".join(capfd.readouterr()))
 
 
 @pytest.mark.parametrize("settings", [TWICE | {"mesh.data": 2}, exhaustive(STAGES)])

@@ -63,6 +63,7 @@ SEPARATE = {
     "edges": lambda x, w: jnp.pad(x, ((0, 0), (1, 0), (0, 0))).at[:, 0].set(1.0)[:, :-1],
     "top": lambda x, w: jnp.concatenate([jax.lax.top_k(x, 2)[0], x], -1),
     "convolution": lambda x, w: jax.lax.conv(x.mT, w[..., None], (1,), "SAME"),
+    "tiled": lambda x, w: jnp.tile(x, (1, 1, 2)),
     "recurrent": recurrent,
     "printing": printing,
     "gradient": lambda x, w: reverse_gradient(x) @ reverse_gradient(w),
@@ -88,6 +89,7 @@ MIXED = {
     "in a loop": lambda x, w: jax.lax.fori_loop(0, 2, lambda _, x: x - x.mean(0), x),
     "sorted and centered": lambda x, w: by_expert(x - x.mean(0), w),
     "clipped gradient": lambda x, w: clip_norm(x),
+    "clipped weights": lambda x, w: x @ clip_norm(w),
     "added loss": lambda x, w: add_loss(by_expert(x, w), (w**2).sum()),
 }
 

@@ -106,7 +106,7 @@ def place_of_rounded_positions(equations: list[Any]) -> str | None:
         values = map(id, (*each.invars, *results))
         is_range = name in ("iota", "convert_element_type") and not ranges.isdisjoint(values)
         if (is_range or name in ("sin", "cos")) and results[0].aval.dtype == "bfloat16":
-            return _place(each) or "a library"
+            return place_of(each) or "a library"
     return None
 
 

@@ -36,7 +36,13 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.system import jax_internals
 from research.parallel.pipelines.pipeline import unless_dummy
-from research.parallel.rewriting import derivative_of, is_custom_gradient, place_of, shape_of
+from research.parallel.rewriting import (
+    derivative_of,
+    has_custom_gradient,
+    is_float,
+    place_of,
+    shape_of,
+)
 from research.parallel.side_effects import PRINTS, pure_program, unknown_effect, with_effects
 
 Values = tuple[jax.Array, ...]
@@ -253,7 +259,7 @@ class CutProgram:
     def enter(self, others: Tree) -> Values:
         """Returns the input of the first layer."""
         values = self._free(others, [each for each in self._sent[0] if each is not None])
-        x = map(_to_send, (values.get(each) for each in self._sent[0]), self._slots)
+        x = map(_to_send, (each and values[each] for each in self._sent[0]), self._slots)
         return _stopped(x, self._are_unread(0))
 
     def layer_function(
@@ -566,7 +572,7 @@ def _is_report(operation: _Operation) -> bool:
 
 def _connected(equations: Sequence[Any], given: Iterable[Any], backward: bool = False) -> set[Var]:
     """Returns the floats that a derivative leads to from the `given` ones, or a gradient."""
-    reached, order = {*filter(_is_float, given)}, -1 if backward else 1
+    reached, order = {v for v in given if isinstance(v, Var) and is_float(v)}, -1 if backward else 1
     for each in equations[::order]:
         sources, targets = (each.invars, each.outvars)[::order]
         flags = [isinstance(v, Var) and v in reached for v in sources]
@@ -577,23 +583,13 @@ def _connected(equations: Sequence[Any], given: Iterable[Any], backward: bool = 
             inputs, outputs = (body.invars, body.outvars)[::order]
             inner = _connected(body.eqns, compress(inputs, flags), backward)
             targets = compress(targets, (isinstance(v, Var) and v in inner for v in outputs))
-        reached.update(filter(_is_float, targets))
+        reached.update(v for v in targets if isinstance(v, Var) and is_float(v))
     return reached
-
-
-def _is_float(variable: Any) -> bool:
-    return isinstance(variable, Var) and jnp.issubdtype(variable.aval.dtype, jnp.inexact)
 
 
 def _stopped(values: Iterable[Any], stops: Iterable[bool]) -> Values:
     pairs = zip(values, stops, strict=True)
     return tuple(jax.lax.stop_gradient(value) if stop else value for value, stop in pairs)
-
-
-def has_custom_gradient(equation: Any) -> bool:
-    """Returns whether `equation` is or contains a `custom_vjp` of the user."""
-    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
-    return is_custom_gradient(equation) or any(map(has_custom_gradient, inner))
 
 
 def _scope_of(equation: Any) -> int | None:

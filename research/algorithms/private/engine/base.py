@@ -51,6 +51,7 @@ from research.data.dataset import by_unit
 from research.data.privacy_units import UnitExamples
 from research.data.shapes import ShapesOnly
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from research.learner import Batch, Learner, StepMetrics, TrainState, num_rows
 from research.learner.placed_model import shardings_of
 from research.learner.state import without_shardings
@@ -346,6 +347,11 @@ def check_separable(single: Learner) -> None:
         )
     if single.has_batch_statistics:
         raise UserError(MIXED_EXAMPLES)
+    if (mixing := single.mixing(True)) and mixing.is_certain:
+        warn_once(
+            f"the model mixes the examples of a batch at {mixing.place or 'some line'}, but "
+            "private training computes each example alone: remove what mixes them"
+        )
     _check_axes(single.mesh.shape)
 
 
