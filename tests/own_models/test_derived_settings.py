@@ -165,3 +165,19 @@ def test_a_repeated_call_finds_the_run_with_derived_settings(tmp_path):
     run = research.train(experiment, **options, if_exists="resume")
     assert [*research.step_table(run)["step"]][-1] == 1
     assert research.load(run).experiment.sharding.rules
+
+
+class OnlyFSDP(linen.Module):
+    @linen.compact
+    def __call__(self, tokens):
+        initial = linen.with_partitioning(linen.initializers.lecun_normal(), ("fsdp", None))
+        embed = linen.Embed(VOCABULARY, 8)
+        x = linen.relu(linen.Dense(64, kernel_init=initial, name="up")(embed(tokens)))
+        return embed.attend(linen.Dense(8, kernel_init=initial, name="down")(x))
+
+
+def test_derived_rules_complete_annotations_that_leave_tensor_out():
+    setup = setup_of(Built(lambda rngs: OnlyFSDP()), {"fsdp": 2, "tensor": 2})
+    found = specs(setup.training.functions.single)
+    assert tuple(found["up.kernel"]) == ("fsdp", "tensor")
+    assert tuple(found["down.kernel"]) == (("tensor", "fsdp"), None)

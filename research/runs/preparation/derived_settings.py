@@ -28,8 +28,9 @@ from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
 from research.models.wrapping.pipeline_stages import repeated_blocks, user_class
+from research.models.wrapping.sharding_annotations import name_parts
 from research.parallel.derived_rules import as_rules, split_dimensions
-from research.parallel.layout import path_text
+from research.parallel.layout import path_text, rule_of
 from research.parallel.sharding_rules import ShardingConfig
 
 
@@ -56,14 +57,19 @@ def with_derived_settings(
     if isinstance(module, Model) and not experiment.compute.runs_blocks:
         return experiment, ""
     variables = [each for _, each in nnx.to_flat_state(nnx.state(module, nnx.Param))]
-    names = (each.get_metadata(key, ()) for each in variables for key in ("axes", "unknown_axes"))
+    names = [name for each in variables for name in each.get_metadata("axes", ())]
+    is_unknown = any(each.get_metadata("unknown_axes", ()) for each in variables)
     with located(user_class(module)):
         if lacks_blocks and not find_blocks(module):
             option = "--compute.remat" if experiment.compute.remat else "--compute.scan"
             blocks = _only_blocks(module, "--mesh.stage" if is_staged else option)
             pipeline = replace(pipeline, blocks=blocks)
             options += ["--pipeline.blocks", blocks]
-        if lacks_rules and not any(map(any, names)):
+        if (
+            lacks_rules
+            and not is_unknown
+            and "tensor" not in rule_of(name_parts(tuple(names))).mesh_axes
+        ):
             sharding = replace(sharding, rules=_rules(module, loss, specification, mesh))
             options += ["--sharding.rules", *sharding.rules]
     return replace(experiment, sharding=sharding, pipeline=pipeline), shlex.join(options)
@@ -99,15 +105,17 @@ def _rules(module: nnx.Module, loss: Objective, specification: Specification, me
         jaxpr = jax.make_jaxpr(objective)(weights, buffers, specification.batch(ROWS)).jaxpr
     arrays = {path_text(path[1:]): w for path, w in jax.tree.leaves_with_path(weights)}
     split = split_dimensions(jaxpr, len(arrays), devices)
-    axes = {
-        path: tuple("tensor" if axis == chosen else None for axis in range(w.ndim))
-        for (path, w), chosen in zip(arrays.items(), split, strict=True)
-    }
-    if not (rules := as_rules(axes)):
+    variables = {path_text(p): each for p, each in nnx.to_flat_state(nnx.state(module, nnx.Param))}
+    axes = {}
+    for (path, w), chosen in zip(arrays.items(), split, strict=True):
+        stated = variables[path].get_metadata("axes", ()) if path in variables else ()
+        names = enumerate((*[None] * (w.ndim - len(stated)), *stated))
+        axes[path] = tuple(name_parts(("tensor", x)) if n == chosen else x for n, x in names)
+    if all(chosen is None for chosen in split):
         by_size = sorted(arrays, key=lambda path: -arrays[path].size)
         largest = listed([f"{path} {list(arrays[path].shape)}" for path in by_size], 3)
         raise UserError(
             f"--mesh.tensor {devices} finds no matmul to split, and would leave {largest} whole: "
             f"make their sizes multiples of {devices}, give --sharding.rules, or use --mesh.fsdp"
         )
-    return rules
+    return as_rules(axes)
