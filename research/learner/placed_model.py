@@ -30,7 +30,7 @@ from research.models.decoder.mixture import check_capacity
 from research.models.frozen import FrozenWeights
 from research.models.kernels.convolution import own_forms
 from research.models.model import Model
-from research.models.parameters import Parameter, describe_parameters
+from research.models.parameters import Parameter, describe_parameters, parameter_shardings
 from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure, forward
 from research.models.wrapping.building import abstract_module, concrete_module, traced_module
@@ -50,7 +50,7 @@ from research.parallel.compilation import compile_program, compiler_options
 from research.parallel.embedding_lookup import with_whole_tables
 from research.parallel.fsdp import placed_like, without_fsdp
 from research.parallel.fused_attention import with_local_attention
-from research.parallel.layout import abstract, parameter_shardings, unused_axes
+from research.parallel.layout import abstract, unused_axes
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
 from research.parallel.side_effects import with_callbacks

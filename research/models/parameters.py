@@ -22,14 +22,14 @@ from typing import Any, Literal, NamedTuple
 import jax
 import numpy as np
 from flax import nnx
-from flax.nnx.traversals import flatten_mapping
-from jax.sharding import PartitionSpec
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
+from jax.sharding import Mesh, PartitionSpec
 
 from research.base import Tree
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Path, find_blocks
 from research.models.wrapping.pipeline_stages import lists_in, stack_of, staged_path
-from research.parallel.layout import path_text
+from research.parallel.layout import array_shardings, path_text
 
 
 class Parameter(NamedTuple):
@@ -152,3 +152,10 @@ def _depths(parameters: Mapping[Path, Any]) -> dict[Path, int]:
     lists = lists_in([*parameters]).values()
     runs = ([*run] for members in lists for _, run in groupby(members, shapes))
     return {member: depth for run in runs if len(run) > 1 for depth, member in enumerate(run)}
+
+
+def parameter_shardings(state: nnx.State, mesh: Mesh, split_unnamed: bool = False) -> Tree:
+    """Returns the `array_shardings` of an (abstract) module's `state`, as a nested dict."""
+    variables = nnx.to_flat_state(state)
+    arrays = {path: (each.get_value().shape, each.get_metadata()) for path, each in variables}
+    return unflatten_mapping(array_shardings(arrays, mesh, split_unnamed))

@@ -20,7 +20,6 @@ from functools import partial
 from typing import Any
 
 import jax
-from flax import nnx
 from jax.sharding import NamedSharding, PartitionSpec
 
 from research.base import Tree
@@ -171,39 +170,9 @@ def gather_parameter(parameter: jax.Array, axes: Axes) -> jax.Array:
     return _gather(parameter, axes)
 
 
-def gather_module(module: Any, x: jax.Array, dtype: Any = None) -> tuple[Any, jax.Array]:
-    """Returns `module` with its matrices gathered, and its input `x`.
-
-    The matrices are converted to `dtype` before they are sent (None: their own type). bfloat16
-    halves the bytes.
-    """
-    if not is_split("embed"):
-        return module, x
-    graph, state = nnx.split(module)
-    # The barrier waits for `x`: otherwise a loop over microbatches gathers once for all of them.
-    if not are_whole():
-        state, x = jax.lax.optimization_barrier((state, x))
-
-    def is_variable(leaf: Any) -> bool:
-        return isinstance(leaf, nnx.Variable)
-
-    def gather(variable: Any) -> Any:
-        axes = variable.get_metadata("axes", ()) if is_variable(variable) else ()
-        if "embed" not in axes or len(axes) != variable.ndim:
-            return variable
-        if are_whole():
-            return variable.replace(gather_parameter(variable.get_value(), axes))
-        # Without a barrier, XLA for GPUs sends float32, and converts afterwards.
-        parameter = variable.get_value()
-        parameter = jax.lax.optimization_barrier(parameter.astype(dtype or parameter.dtype))
-        return variable.replace(gather_parameter(parameter, axes))
-
-    return nnx.merge(graph, jax.tree.map(gather, state, is_leaf=is_variable)), x
-
-
 def gather_arrays(arrays: Tree, stored: Tree, types: Sequence[Any], x: Tree) -> tuple[Tree, Tree]:
-    """Returns the same as `gather_module` for `arrays` without names. Their dimensions are split
-    like the last ones of the abstract `stored` arrays, and they travel in these `types`."""
+    """Returns the gathered `arrays` of a layer, and its input `x`. Their dimensions are split like
+    the last ones of the abstract `stored` arrays, and they travel in these `types`."""
     if not is_split("embed"):
         return arrays, x
     if not are_whole():
@@ -219,16 +188,6 @@ def gather_arrays(arrays: Tree, stored: Tree, types: Sequence[Any], x: Tree) -> 
 
     leaves, structure = jax.tree.flatten(arrays)
     return jax.tree.unflatten(structure, map(gather, leaves, jax.tree.leaves(stored), types)), x
-
-
-def whole(parameter: nnx.Variable, dtype: Any, rows: int | None = None) -> jax.Array:
-    """Returns the first `rows` of a parameter (None: all) as an array of `dtype`, with whole rows.
-
-    If `fsdp` split both the features of a table and the batch, XLA would replicate the activations.
-    """
-    array = parameter[...] if rows is None else parameter[:rows]
-    axes = parameter.get_metadata("axes", None)
-    return gather_parameter(array.astype(dtype), axes) if axes else array.astype(dtype)
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(1,))

@@ -12,13 +12,12 @@ A dimension may also name a mesh axis itself, or a tuple of names.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from flax import nnx
 from jax.extend.core import jaxpr_as_fun
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from jax.sharding import PartitionSpec as P
@@ -196,22 +195,24 @@ def is_split(name: str) -> bool:
     return num_parts(name) > 1
 
 
-def parameter_shardings(
-    state: nnx.State, mesh: Mesh, split_unnamed: bool = False
-) -> dict[str, Any]:
-    """Returns the sharding of every variable of an (abstract) module's `state`, as a nested dict.
+Annotated = tuple[Sequence[int], Mapping[str, Any]]
+"""The shape of an array, and its metadata, such as its `axes`."""
+
+
+def array_shardings(
+    arrays: Mapping[tuple[Any, ...], Annotated], mesh: Mesh, split_unnamed: bool = False
+) -> dict[tuple[Any, ...], NamedSharding]:
+    """Returns the sharding of each of the `arrays` by its path.
 
     A variable with more dimensions than names is stacked over layers. With `split_unnamed`, `fsdp`
     splits the largest free dimension that divides, in variables whose names leave this open.
 
     Raises UserError if a dimension does not divide as the user has asked.
     """
-    variables = dict(nnx.to_flat_state(state))
-    is_stated = [v for v in variables.values() if v.get_metadata("stated", False)]
-    states_fsdp = any("fsdp" in _mesh_axes(v.get_metadata("axes")) for v in is_stated)
+    stated = [metadata["axes"] for _, metadata in arrays.values() if metadata.get("stated")]
+    states_fsdp = any("fsdp" in _mesh_axes(names) for names in stated)
 
-    def sharding(path: tuple[Any, ...], variable: Any) -> NamedSharding:
-        shape, metadata = variable.get_value().shape, variable.get_metadata()
+    def sharding(path: tuple[Any, ...], shape: Sequence[int], metadata: Any) -> NamedSharding:
         names: Axes | None = metadata.get("axes")
         is_open = names is None or (metadata.get("stated", False) and not states_fsdp)
         if names is None:
@@ -234,8 +235,7 @@ def parameter_shardings(
             spec = spread(tuple(spec), [1] * stacked + free[stacked:], ["stage"], mesh)
         return NamedSharding(mesh, spec)
 
-    flat = {path: sharding(path, variable) for path, variable in variables.items()}
-    return nnx.traversals.unflatten_mapping(flat)
+    return {path: sharding(path, *annotated) for path, annotated in arrays.items()}
 
 
 def spread(

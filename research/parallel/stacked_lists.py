@@ -5,13 +5,12 @@ only then becomes a row of the stored array `layers/kernel`.
 """
 
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import partial, reduce
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from research.base import Tree
 from research.parallel.layout import axes_of_spec, spread
@@ -140,7 +139,11 @@ def _text(path: Path) -> str:
 
 def _in_parts(change: Callable[[Any], None], known: Mapping[Path, Any], tree: Tree) -> Tree:
     """Applies `change` to each nested dict in `tree` that has `known` paths, as a flat dict."""
-    flatten = partial(flatten_mapping, keep_empty_nodes=True, is_leaf=lambda p, _: p in known)
+
+    def flatten(node: Any, path: Path = ()) -> dict[Path, Any]:
+        if path in known or not (isinstance(node, dict) and node):
+            return {path: node}
+        return {p: x for key in node for p, x in flatten(node[key], (*path, key)).items()}
 
     def is_part(node: Any) -> bool:
         return isinstance(node, dict) and any(path in known for path in flatten(node))
@@ -149,7 +152,10 @@ def _in_parts(change: Callable[[Any], None], known: Mapping[Path, Any], tree: Tr
         if not is_part(node):
             return node
         change(flat := flatten(node))
-        return unflatten_mapping(flat)
+        nested: Tree = {}
+        for (*parents, name), part in flat.items():
+            reduce(lambda inner, key: inner.setdefault(key, {}), parents, nested)[name] = part
+        return nested
 
     return jax.tree.map(changed, tree, is_leaf=is_part)
 

@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 from flax import nnx
 
+from research.models.parameters import parameter_shardings
 from research.models.specification import Specification
-from research.parallel.layout import batch_sharding, parameter_shardings
+from research.parallel.layout import batch_sharding
 from research.parallel.mesh import MeshConfig
 
 Step = Callable[..., tuple[float, dict[str, Any], dict[str, Any], jax.Array]]

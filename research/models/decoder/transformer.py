@@ -65,7 +65,7 @@ from research.models.model import (
 from research.models.specification import Specification
 from research.models.stacks.blocks import Blocks, LayerNumber, change_settings
 from research.parallel.embedding_lookup import take_rows
-from research.parallel.fsdp import are_whole, whole
+from research.parallel.fsdp import are_whole, gather_parameter
 from research.parallel.layout import constrain, is_split
 from research.parallel.mesh import platform
 from research.parallel.sequence_parallel import can_split, gather_tokens, run_split, scatter_tokens
@@ -187,6 +187,16 @@ class MLP(nnx.Module):
             gate = constrain(apply_layer(self.gate, x), "batch", "sequence", "mlp")
         hidden = activate(self.activation, hidden, gate, self.is_recomputed, x.shape[1])
         return apply_layer(self.down, hidden)
+
+
+def whole(parameter: nnx.Variable, dtype: Any, rows: int | None = None) -> jax.Array:
+    """Returns the first `rows` of a parameter (None: all) as an array of `dtype`, with whole rows.
+
+    If `fsdp` split both the features of a table and the batch, XLA would replicate the activations.
+    """
+    array = parameter[...] if rows is None else parameter[:rows]
+    axes = parameter.get_metadata("axes", None)
+    return gather_parameter(array.astype(dtype), axes) if axes else array.astype(dtype)
 
 
 def embed_tokens(table: nnx.Variable, tokens: jax.Array, dtype: Any) -> jax.Array:

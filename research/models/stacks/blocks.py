@@ -41,7 +41,7 @@ from research.errors import UserError, located, place_of_error
 from research.models.frozen import is_frozen, on_current_mesh
 from research.models.kernels.elementwise import REMAT_POLICIES
 from research.models.model import Extras, add_extras, collect_extras, report
-from research.parallel.fsdp import gather_again_in_backward, gather_module
+from research.parallel.fsdp import are_whole, gather_again_in_backward, gather_parameter
 from research.parallel.layout import constrain, is_split, path_text, with_stated_sharding
 from research.parallel.mesh import platform
 from research.parallel.pipelines.pipeline import copies_dominate, one_by_one, unless_dummy
@@ -656,6 +656,36 @@ def run_blocks(
     if isinstance(first, int) and first + count == settings.layers:
         arguments.advance()
     return x
+
+
+def gather_module(module: Any, x: jax.Array, dtype: Any = None) -> tuple[Any, jax.Array]:
+    """Returns `module` with its matrices gathered, and its input `x`.
+
+    The matrices are converted to `dtype` before they are sent (None: their own type). bfloat16
+    halves the bytes.
+    """
+    if not is_split("embed"):
+        return module, x
+    graph, state = nnx.split(module)
+    # The barrier waits for `x`: otherwise a loop over microbatches gathers once for all of them.
+    if not are_whole():
+        state, x = jax.lax.optimization_barrier((state, x))
+
+    def is_variable(leaf: Any) -> bool:
+        return isinstance(leaf, nnx.Variable)
+
+    def gather(variable: Any) -> Any:
+        axes = variable.get_metadata("axes", ()) if is_variable(variable) else ()
+        if "embed" not in axes or len(axes) != variable.ndim:
+            return variable
+        if are_whole():
+            return variable.replace(gather_parameter(variable.get_value(), axes))
+        # Without a barrier, XLA for GPUs sends float32, and converts afterwards.
+        parameter = variable.get_value()
+        parameter = jax.lax.optimization_barrier(parameter.astype(dtype or parameter.dtype))
+        return variable.replace(gather_parameter(parameter, axes))
+
+    return nnx.merge(graph, jax.tree.map(gather, state, is_leaf=is_variable)), x
 
 
 def variable_values(module: nnx.Module) -> dict[Path, Any]:
