@@ -59,17 +59,14 @@ def with_derived_settings(
     variables = [each for _, each in nnx.to_flat_state(nnx.state(module, nnx.Param))]
     names = [name for each in variables for name in each.get_metadata("axes", ())]
     is_unknown = any(each.get_metadata("unknown_axes", ()) for each in variables)
+    may_name_tensor = is_unknown or "tensor" in rule_of(name_parts(tuple(names))).mesh_axes
     with located(user_class(module)):
         if lacks_blocks and not find_blocks(module):
             option = "--compute.remat" if experiment.compute.remat else "--compute.scan"
             blocks = _only_blocks(module, "--mesh.stage" if is_staged else option)
             pipeline = replace(pipeline, blocks=blocks)
             options += ["--pipeline.blocks", blocks]
-        if (
-            lacks_rules
-            and not is_unknown
-            and "tensor" not in rule_of(name_parts(tuple(names))).mesh_axes
-        ):
+        if lacks_rules and not may_name_tensor:
             sharding = replace(sharding, rules=_rules(module, loss, specification, mesh))
             options += ["--sharding.rules", *sharding.rules]
     return replace(experiment, sharding=sharding, pipeline=pipeline), shlex.join(options)
