@@ -205,7 +205,8 @@ def test_a_stage_saves_its_blocks_results_for_each_waiting_microbatch(
     mesh = MeshConfig(stage=2, data=4)
     experiment = Experiment(Network(), TableConfig(batch=128), mesh=mesh, pipeline=pipeline)
     found = inspect_experiment(experiment.replace(microbatches=4))
-    counts = {each.shape: each.count for each in found.saved}
+    # To recompute, a stage may also save the number of the microbatch.
+    counts = {each.shape: each.count for each in found.saved if each.dtype != "s32"}
     if hidden:  # each of 2 blocks saves its input, tanh and its derivative, for 8 examples
         assert counts == {(slots, 2, 8, 16): 1, (slots, 2, 8, 96): 2}
     else:  # the input of the stage
