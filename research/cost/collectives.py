@@ -158,55 +158,43 @@ def without_slices(found: list[Collective]) -> list[Collective]:
 # Slices of a sum: whether an all-reduce is really a reduce-scatter -------------------------------
 
 _SAME_ELEMENTS = ("bitcast", "copy", "transpose", "convert", "reshape", "get-tuple-element")
-_Return = tuple[Computation, Instruction]
 
 
 def _num_slices(
-    program: Program,
-    computation: Computation,
-    instruction: Instruction,
-    number: int,
-    count: int,
+    program: Program, computation: Computation, instruction: Instruction, number: int, count: int
 ) -> int:
     """Returns the number of slices of an all-reduced array, if each device uses only one of them.
 
     The array is number `number` of the `count` results. Returns 1 if a device uses all of it.
     """
     if count == 1:
-        return _slices_of_value(program, computation, instruction, ())
+        return _slices_of_value(program, computation, instruction)
     leaves = [
         user
         for user in computation.users[instruction.name]
         if user.opcode == "get-tuple-element" and user.attribute("index") == str(number)
     ]
-    return min((_slices_of_value(program, computation, leaf, ()) for leaf in leaves), default=1)
+    return min((_slices_of_value(program, computation, leaf) for leaf in leaves), default=1)
 
 
-def _slices_of_value(
-    program: Program, computation: Computation, value: Instruction, returns: tuple[_Return, ...]
-) -> int:
-    """Returns the same for a `value`. `returns` are the fusions around it, the innermost last."""
+def _slices_of_value(program: Program, computation: Computation, value: Instruction) -> int:
+    """Returns the same for a `value`, which may be in a fusion."""
     slices = []
     if value.is_root:
-        if not returns or len(value.arrays) != 1:
+        caller = program.fusions.get(computation.name)
+        if caller is None or len(value.arrays) != 1:
             return 1
-        outer, fusion = returns[-1]
-        if len(fusion.arrays) != 1:
-            return 1
-        slices.append(_slices_of_value(program, outer, fusion, returns[:-1]))
+        slices.append(_slices_of_value(program, *caller))
     for user in computation.users[value.name]:
         if user.opcode in _SAME_ELEMENTS:
-            slices.append(_slices_of_value(program, computation, user, returns))
+            slices.append(_slices_of_value(program, computation, user))
         elif user.opcode == "dynamic-slice" and user.operands[0] == value.name:
             slices.append(value.arrays[0].size // max(user.arrays[0].size, 1))
         elif user.opcode == "fusion":
             inner = program.computations[str(user.attribute("calls"))]
             for position, name in enumerate(user.operands):
                 if name == value.name:
-                    argument = inner.parameters[position]
-                    slices.append(
-                        _slices_of_value(program, inner, argument, (*returns, (computation, user)))
-                    )
+                    slices.append(_slices_of_value(program, inner, inner.parameters[position]))
         else:
             return 1
     return min(slices, default=1)

@@ -27,11 +27,6 @@ def matrix_flops(program: Program, trips: float = 1, branches: bool = True) -> f
     return float(sum(map(work, program.visits(work))))
 
 
-def fewest_flops(program: Program) -> float:
-    """Returns `matrix_flops`, if each conditional takes its cheapest branch."""
-    return float(sum(map(_work, program.visits(lambda visit: -_work(visit)))))
-
-
 def _work(visit: Visit) -> int:
     return visit.times * flops_of(visit.instruction, visit.computation)
 

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import Any
 
 BITS = {"pred": 8, "token": 0, "opaque": 0}
 """Bits of the types whose names do not end in their number of bits."""
@@ -115,9 +116,6 @@ class Visit:
         return self.unknown == 0
 
 
-Cost = Callable[[Visit], float]
-
-
 @dataclass(frozen=True)
 class Program:
     """The computations of a compiled program."""
@@ -135,13 +133,13 @@ class Program:
             if each.opcode == "fusion"
         }
 
-    def visits(self, cost: Cost | None = None) -> Iterator[Visit]:
+    def visits(self, cost: Callable[[Visit], float] | None = None) -> Iterator[Visit]:
         """Yields every instruction that a run can reach, in the order of the text, and follows
         calls. With a `cost`, it follows only the costliest branch of each conditional."""
         yield from self._visits(self.entry, 1, 0, (), cost)
 
     def _visits(
-        self, name: str, times: int, unknown: int, branches: tuple[str, ...], cost: Cost | None
+        self, name: str, times: int, unknown: int, branches: tuple[str, ...], cost: Any
     ) -> Iterator[Visit]:
         computation = self.computations[name]
         for instruction in computation.instructions.values():
@@ -156,10 +154,8 @@ class Program:
                 body = str(instruction.attribute("body"))
                 yield from self._visits(body, total, unknown + (trips is None), branches, cost)
             elif opcode == "conditional":
-                ways = [
-                    [*self._visits(branch, times, unknown, (*branches, branch), cost)]
-                    for branch in branches_of(instruction)
-                ]
+                names = branches_of(instruction)
+                ways = [[*self._visits(b, times, unknown, (*branches, b), cost)] for b in names]
                 for way in [max(ways, key=lambda way: sum(map(cost, way)))] if cost else ways:
                     yield from way
             elif opcode in ("call", "fusion", "async-start"):
@@ -252,9 +248,8 @@ _NAME = re.compile(r"^\s+(ROOT )?%?([\w.-]+) = ")
 _OPCODE = re.compile(r"\s*([a-z][a-z0-9-]*)\(")
 _ARRAY = re.compile(r"\b([a-z][a-z0-9]*)\[([\d,<=]*)\]")
 _OPERAND = re.compile(r"%([\w.-]+)")
-_ON_OTHER_STREAM = re.compile(r"(custom-call|fusion|call|dot|convolution)-(start|done)")
-"""Work beside other kernels, as in a collective matmul. It shares their cores, so its start is read
-as the plain instruction, and its end as a bitcast."""
+_PARALLEL = "(custom-call|fusion|call|dot|convolution)"
+"""Work that can run on another stream. It shares the cores, so its start counts as all of it."""
 
 
 def _instruction(line: str) -> Instruction | None:
@@ -267,12 +262,10 @@ def _instruction(line: str) -> Instruction | None:
         return None
     close = _closing(line, opcode.end() - 1)
     arguments = line[opcode.end() : close]
-    kind, shape = opcode[1], line[head.end() : end]
-    if parallel := _ON_OTHER_STREAM.fullmatch(kind):
-        kind = parallel[1] if parallel[2] == "start" else "bitcast"
-        if parallel[2] == "start":  # its shape is ((operands), result, context)
-            shape = shape[_closing(shape, 1) + 1 :].lstrip(", ")
-            shape = shape[: _end_of_shape(shape, 0)]
+    kind, shape = re.sub(f"^{_PARALLEL}-done$", "bitcast", opcode[1]), line[head.end() : end]
+    if parallel := re.fullmatch(f"{_PARALLEL}-start", kind):
+        kind, shape = parallel[1], shape[_closing(shape, 1) + 1 :].lstrip(", ")
+        shape = shape[: _end_of_shape(shape, 0)]  # of ((operands), result, context)
     arrays = tuple(
         Array(name, tuple(int(size.lstrip("<=")) for size in sizes.split(",") if size))
         for name, sizes in _ARRAY.findall(re.sub(r"\{[^}]*\}", "", shape))

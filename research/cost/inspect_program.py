@@ -23,7 +23,7 @@ from research.base.configuration import is_shipped
 from research.communication.message import Expected
 from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import Traffic, expected, traffic
-from research.cost.flops import fewest_flops, flops_by_pass, is_attention, matrix_flops
+from research.cost.flops import flops_by_pass, is_attention, matrix_flops
 from research.cost.hardware import Hardware, hardware_of
 from research.cost.hlo import Array, Computation, Instruction, Program, parse, pass_of
 from research.cost.step import Step
@@ -35,10 +35,7 @@ from research.parallel.layout import axes_of_dimension, axes_of_spec, bytes_per_
 
 UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", "reduce-precision")
 """Instructions that do not compute what they return."""
-
-_STORE = re.compile(
-    r"\bpass_(forward|loss)/((alone/)?runs_\w+/while/body/)?(jit\(\w+\)/)?dynamic_update_slice$"
-)
+_STORE = r"pass_(forward|loss)/(alone/)?(runs_\w+/while/body/)?(jit\(\w+\)/)?dynamic_update_slice$"
 """Name of an operation with which a pass of a pipeline fills a slot, outside of the model."""
 
 
@@ -115,7 +112,7 @@ def _saved_in_slots(program: Program) -> list[tuple[Array, str]]:
     stores: dict[str, dict[str, list[tuple[Array, str]]]] = {"forward": {}, "loss": {}}
     for visit in program.visits():
         store, computation = visit.instruction, visit.computation
-        if store.opcode != "dynamic-update-slice" or not (found := _STORE.search(store.source)):
+        if store.opcode != "dynamic-update-slice" or not (found := re.search(_STORE, store.source)):
             continue
         # Each phase of a schedule writes the same arrays, in a loop or after another phase.
         _, before = _origin(program, computation, computation.instructions[store.operands[0]])
@@ -141,25 +138,21 @@ def _unchanged(computation: Computation, instruction: Instruction) -> Instructio
     return instruction
 
 
-def _origin(
-    program: Program, computation: Computation, value: Instruction
-) -> tuple[Computation, Instruction]:
-    """Returns the instruction that has computed a `value`, also in a fusion or a loop."""
-    value, index = _unchanged(computation, value), None
+def _origin(program: Program, computation: Computation, value: Instruction) -> tuple[Any, Any]:
+    """Returns the computation and the instruction from which a `value` comes."""
+    caller = value = _unchanged(computation, value)
     if value.opcode == "parameter" and computation.name in program.fusions:
         number = next(n for n, each in computation.parameters.items() if each is value)
         outer, fusion = program.fusions[computation.name]
         return _origin(program, outer, outer.instructions[fusion.operands[number]])
-    caller = value
+    index = int(value.attribute("index") or 0)
     if value.opcode == "get-tuple-element":
         caller = _unchanged(computation, computation.instructions[value.operands[0]])
-        index = int(str(value.attribute("index")))
     if caller.opcode not in ("fusion", "while"):
         return computation, value
     inner = program.computations[caller.attribute("calls") or str(caller.attribute("body"))]
-    is_part = index is not None and inner.root.opcode == "tuple"
-    result = inner.instructions[inner.root.operands[index or 0]] if is_part else inner.root
-    return _origin(program, inner, result)
+    result = inner.root.operands[index] if inner.root.opcode == "tuple" else inner.root.name
+    return _origin(program, inner, inner.instructions[result])
 
 
 def _operation(program: Program, computation: Computation, value: Instruction) -> str:
@@ -172,11 +165,6 @@ def _operation(program: Program, computation: Computation, value: Instruction) -
 
 LARGE = 2**20
 """Minimum size (bytes per device) for a warning about a replicated parameter."""
-
-UNEQUAL_BRANCHES = (
-    "each conditional counts with its costliest branch, so FLOPs, time and messages are upper "
-    "bounds: with the cheapest branches, a step has {:.2f} of these FLOPs"
-)
 
 
 @dataclass(frozen=True)
@@ -286,11 +274,9 @@ def inspect(
     memory = _memory(compiled, step)
     leaves = jax.tree.leaves(single.abstract_state.parameters)
     units = load.examples * (single.specification.shape[0] if unit == "tokens" else 1)
-    flops, warnings = matrix_flops(program), [*_warnings(step, placed)]
+    flops = matrix_flops(program)
     if load.steps is not None:
         flops = matrix_flops(program, load.steps, branches=False)
-    elif (fewest := fewest_flops(program)) < 0.99 * flops:
-        warnings.insert(0, UNEQUAL_BRANCHES.format(fewest / flops))
     devices, model_flops = single.mesh.devices, formula_flops(step)
     hardware = hardware or hardware_of(devices.flat[0].device_kind)
     time = step_time(program, step.mesh, hardware, step.bubble) if hardware else None
@@ -313,7 +299,7 @@ def inspect(
         model_flops=model_flops,
         time=time,
         utilization=utilization,
-        warnings=(*warnings, *_float32_gathers(found, step)),
+        warnings=(*_warnings(step, placed), *_float32_gathers(found, step)),
         lowering_seconds=seconds[0],
         compiling_seconds=seconds[1],
         remat_option="--model.remat" if is_shipped(type(step.model)) else "--compute.remat",
@@ -391,16 +377,12 @@ def slow_types(compiled: jax.stages.Compiled) -> Iterator[str]:
 
 
 def _theory(program: Program, found: list[Collective], step: Step) -> Iterator[Expected]:
-    """Yields the expected messages. An algorithm states those of all branches together, so they
-    count with the share that the `found` ones have in all branches of the `program`."""
-    every = collectives(program, step.mesh)
+    """Yields the expected messages. Over `replica`, algorithms state the sum of all branches."""
+    both = found, collectives(program, step.mesh)
     for row in expected(step):
-        counted, total = (
-            sum(each.total for each in messages if (each.kind, each.axes) == (row.kind, row.axes))
-            for messages in (found, every)
-        )
-        is_scheduled = row.axes == ("replica",) and counted < total
-        yield replace(row, wire=row.wire * counted / total) if is_scheduled else row
+        key = row.kind, ("replica",)
+        one, every = (sum(c.total for c in each if (c.kind, c.axes) == key) for each in both)
+        yield replace(row, wire=row.wire * one / every) if every and row.axes == key[1] else row
 
 
 def _float32_gathers(found: list[Collective], step: Step) -> Iterator[str]:

@@ -3,7 +3,6 @@
 A device runs its kernels one after another, at the rates of their matmuls and memory traffic.
 Messages travel meanwhile: XLA's schedule says which kernels run between their start and their end.
 A message slows these kernels down a little, and the device waits for the rest of it.
-A conditional counts with its slowest branch.
 
 A kernel is one instruction that a device runs as a whole: a fusion, a copy, or a call of a library.
 It reads each argument and writes each result once. If it only slices an argument, or updates a
@@ -226,8 +225,7 @@ class _Timeline:
             opcode = instruction.opcode
             if stated := stated_runs(instruction):
                 mean = sum(share * self.run(each, round(times * share)) for each, share in stated)
-                if opcode == "while":  # a conditional inside a pass is part of its time
-                    self.passes[pass_of(instruction)] += mean * times
+                self.passes[pass_of(instruction) if opcode == "while" else ""] += mean * times
                 now += mean
             elif opcode == "while":
                 trips = self.program.trips(instruction) or 1
@@ -252,7 +250,7 @@ class _Timeline:
         return now
 
     def _seconds_of(self, name: str) -> float:
-        """Returns the seconds of one run of a computation, and adds them to no total."""
+        """Returns the seconds of a branch, and adds them to no total."""
         return _Timeline(self.rates, self.program, self.mesh, self.hardware).run(name, 1)
 
     def _travel(self, visit: Visit) -> _Travel | None:

@@ -3,7 +3,7 @@
 import pytest
 
 from research.cost.collectives import collectives
-from research.cost.flops import fewest_flops, flops_by_pass, matrix_flops
+from research.cost.flops import flops_by_pass, matrix_flops
 from research.cost.hardware import BEST_MATMULS, HARDWARE, best_case
 from research.cost.hlo import Program, parse
 from research.cost.step_time import SHORTEST, StepTime, step_time, time_at
@@ -153,7 +153,7 @@ def with_branches() -> str:
 
 def test_a_conditional_counts_with_its_costliest_branch() -> None:
     parsed, mesh, flops = parse(with_branches()), {"data": 2}, 2 * SIDE**3
-    assert (matrix_flops(parsed), fewest_flops(parsed)) == (3 * flops, flops)
+    assert matrix_flops(parsed) == 3 * flops
     assert flops_by_pass(parsed) == {"forward": 3 * flops}
     assert sum(each.total for each in collectives(parsed, mesh, one_branch=True)) == 3 * BYTES
     assert len(collectives(parsed, mesh)) == 6  # the laws check every branch

@@ -123,11 +123,8 @@ def frames_of(equation: Any) -> Sequence[Any]:
 
 def batching_rule_of(equation: Any) -> Any:
     """Returns the function of a `custom_vmap`, or None if Pallas has derived it from the kernel.
-
-    The equation has a new wrapper for each call, which is equal to no other one.
-    """
-    rule = equation.params["rule"]
-    rule = getattr(rule, "rule", rule)
+    The equation has a new wrapper for each call, which is equal to no other one."""
+    rule = getattr(equation.params["rule"], "rule", equation.params["rule"])
     return None if getattr(rule, "__module__", "").startswith("jax._src.pallas.") else rule
 
 

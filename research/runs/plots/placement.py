@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from research.base import Tree
 from research.base.plain_text import figure_text
 from research.errors import UserError
 
@@ -16,7 +15,6 @@ if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
     from jax.sharding import Mesh, NamedSharding
     from matplotlib.axes import Axes
 
-    from research.learner import Learner
     from research.runs.plots.picture import Picture
 
 ShardedArray: TypeAlias = "jax.Array | jax.ShapeDtypeStruct"
@@ -32,50 +30,30 @@ class Part(NamedTuple):
     column: int
 
 
-class Place(NamedTuple):
-    """Where an array is stored."""
-
-    shape: tuple[int, ...]
-    sharding: Any
-    stage: int | None = None  # the only pipeline stage that has it
+_places: dict[int, tuple[tuple[int, ...], "NamedSharding", int | None]] = {}
+"""Shape, sharding and only stage in the state, by the id of each living result of `with_places`."""
 
 
-_places: dict[int, Place] = {}
-"""The places of the living results of `with_places`, by their ids."""
-
-
-def with_places(learner: "Learner", stored: Tree) -> Tree:
-    """Returns `stored` parameters or gradients in the layout of the model. `placement` draws them
-    where the training state has them.
-
-    In a pipeline, the results are copies with a part of every block on each stage, because JAX
-    cannot compute with arrays that are on different devices.
-    """
+def with_places(learner: Any, stored: Any) -> Any:
+    """Returns `stored` parameters or gradients in the layout of the model, and notes their places
+    for `placement`. JAX cannot combine arrays on different devices, so all stages have these."""
     import jax
 
     from research.parallel.layout import path_text
 
     ordered = learner.in_order(stored)
-    if learner.mesh.shape["stage"] == 1:
-        return ordered
     arrays = {path_text(path): leaf for path, leaf in jax.tree.leaves_with_path(ordered)}
-    descriptions = learner.stored_weights()
-    for path, leaf in jax.tree.leaves_with_path(learner.abstract_state.parameters):
-        parameter, spec = descriptions[path_text(path)], tuple(leaf.sharding.spec)
+    weights = learner.stored_weights() if learner.mesh.shape["stage"] > 1 else {}
+    for path, leaf in jax.tree.leaves_with_path(weights and learner.abstract_state.parameters):
+        parameter, spec = weights[path_text(path)], tuple(leaf.sharding.spec)
         listed, part = parameter.listed, leaf.sharding.shard_shape(leaf.shape)
-        axis = spec.index("stage") if "stage" in spec[:listed] else None
-        inner = jax.NamedSharding(leaf.sharding.mesh, jax.P(*spec[listed:]))
-        for name, position in zip(parameter.paths, np.ndindex(leaf.shape[:listed]), strict=True):
-            stage = None if axis is None else position[axis] // part[axis]
+        inner = leaf.sharding.update(spec=jax.P(*spec[listed:]))
+        for name, index in zip(parameter.paths, np.ndindex(leaf.shape[:listed]), strict=True):
+            stages = (index[n] // part[n] for n in range(listed) if "stage" in spec[n : n + 1])
             if (key := id(arrays[name])) not in _places:
-                _places[key] = Place(leaf.shape[listed:], inner, stage)
+                _places[key] = leaf.shape[listed:], inner, next(stages, None)
                 weakref.finalize(arrays[name], _places.pop, key)
     return ordered
-
-
-def place_of(array: ShardedArray) -> Place:
-    """Returns where an array is stored, or else the array of which `with_places` has copied it."""
-    return _places.get(id(array)) or Place(array.shape, array.sharding)
 
 
 def copies(
@@ -141,7 +119,7 @@ def draw_placement(axes: "Axes", arrays: Mapping[str, ShardedArray]) -> None:
     axes.set_xlim(0, right)
     axes.set_ylim(len(arrays) * line, 0)
     for number, (name, array) in enumerate(arrays.items()):
-        shape, sharding, stage = place_of(array)
+        shape, sharding, stage = _places.get(id(array), (array.shape, array.sharding, None))
         if not isinstance(sharding, NamedSharding):
             raise UserError(f"{name} is not on a mesh ({sharding}): place it on one first")
         mesh = _concrete_mesh(sharding)
