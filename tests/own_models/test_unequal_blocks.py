@@ -4,13 +4,19 @@ import jax
 import pytest
 from flax import nnx
 
+import research
+from research.cost.flops import matrix_flops
+from research.cost.hlo import parse
 from research.errors import UserError
 from research.layers import Blocks
 from research.models import TransformerConfig
+from research.runs.inspect import data_for_shapes
+from research.runs.preparation.setup import RunSetup
 from tests.own_models.axes import (
     VOCABULARY,
     Built,
     assert_same,
+    experiment_of,
     in_plain_flax,
     learner_of,
     step_of,
@@ -100,3 +106,23 @@ def test_two_calls_of_the_blocks_equal_plain_flax(container):
     batch, plain = token_batch(per_token=False), Classifier(nnx.Rngs(0), run=two_views)
     result = step_of(learner_of(model, {"stage": 2}, blocks="encoder.layers"), batch)
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("encoder", "layers")))
+
+
+class Repeating(Network):
+    def __call__(self, tokens):
+        x = self.embed(tokens)
+        for layer, times in zip(self.layers, (1, 1, 1, 3), strict=True):
+            for _ in range(times):
+                x = layer(x)
+        return self.embed.attend(x)
+
+
+def test_each_kind_of_block_counts_as_often_as_it_runs():
+    def flops(scan):
+        model = Built(lambda rngs: Repeating((4,) * 4, nnx.List, rngs))
+        compute, mesh = research.ComputeConfig(scan=scan), research.MeshConfig(data=1)
+        experiment = experiment_of(model, mesh=mesh, compute=compute)
+        setup = RunSetup(experiment, mesh.build(), data_for_shapes(experiment))
+        return matrix_flops(parse(setup.training.lower().compile().as_text()))
+
+    assert flops(scan=True) == flops(scan=False)

@@ -22,7 +22,7 @@ Each kind is compiled once, and a stage runs its layers in a scan.
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple, NoReturn
@@ -289,7 +289,10 @@ class CutProgram:
             branches, number = [partial(of_kind, kind) for kind in kinds], first + position
             index = jnp.asarray(numbers, jnp.int32)[position if is_repeated else number]
             if is_repeated or not is_partitioned:
-                return jax.lax.switch(index, branches, x, parameters, number)
+                runs = "_".join(map(str, np.bincount(numbers)))  # for `research.cost`
+                scope = jax.named_scope(f"runs_{runs}_of_{self._count}")
+                with scope if len(kinds) > 1 else nullcontext():
+                    return jax.lax.switch(index, branches, x, parameters, number)
             # All devices must take part in the collectives of a branch.
             results = [
                 unless_dummy(index == k, partial(branch, x, parameters, number))
