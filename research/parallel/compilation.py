@@ -5,8 +5,9 @@ of a program contains a hash of its devices. On CPUs (JAX 0.10 to 0.12) this has
 processes, so that only process 0 finds the program. Here all processes compute the same key, and
 CPU processes on one machine wait until process 0 has compiled the program.
 
-From JAX 0.12.1 on, several CPU processes use no cache. A loaded program can have another
-fingerprint than a compiled one, and the collectives of the two then wait for each other for ever.
+From JAX 0.12.1 on, collectives on CPUs wait for ever unless all processes have a program with the
+same fingerprint. It covers the paths and lines of the source, so these programs record none. A
+loaded program can have another fingerprint than a compiled one, so these processes use no cache.
 
 On GPUs, XLA divides the autotuning of a program among its processes, and each waits up to 24 hours
 for the results of all others (`xla_gpu_shard_autotuning`). So all must compile at the same time,
@@ -21,6 +22,7 @@ not be on this machine.
 """
 
 import errno
+import hashlib
 import os
 import platform
 import re
@@ -36,7 +38,13 @@ from jax.experimental.compilation_cache import compilation_cache
 
 from research.errors import UserError
 from research.hosts.group.log import warn
-from research.hosts.group.processes import barrier, count, is_first, rendezvous
+from research.hosts.group.processes import (
+    barrier,
+    count,
+    gather_from_processes,
+    is_first,
+    rendezvous,
+)
 from research.hosts.system.jax_internals import assume_cudnn, hash_devices_with
 from research.hosts.system.private_folders import check_parents, make_private
 from research.parallel import mesh
@@ -75,10 +83,9 @@ def enable_compilation_cache(folder: Path) -> None:
     """
     if count() > 1 and mesh.platform() == "gpu":
         return
-    may_hang = count() > 1 and mesh.platform() == "cpu" and jax.__version_info__ >= (0, 12, 1)
     _folders.add(str(folder))
     is_ours = jax.config.values["jax_compilation_cache_dir"] in (None, *_folders)
-    if may_hang or (is_ours and not _is_safe(folder)):
+    if _needs_equal_fingerprints() or (is_ours and not _is_safe(folder)):
         jax.config.update("jax_compilation_cache_dir", None)
         compilation_cache.reset_cache()
         return
@@ -89,6 +96,16 @@ def enable_compilation_cache(folder: Path) -> None:
         jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
     if count() > 1 and jax.default_backend() == "cpu":
         hash_devices_with(_hash_devices)
+
+
+def _needs_equal_fingerprints() -> bool:
+    return count() > 1 and mesh.platform() == "cpu" and jax.__version_info__ >= (0, 12, 1)
+
+
+def omit_source_locations() -> None:
+    """Lets CPU processes run programs together, wherever each one has its source files."""
+    if _needs_equal_fingerprints():
+        jax.config.update("jax_traceback_in_locations_limit", 0)
 
 
 def _is_safe(folder: Path) -> bool:
@@ -182,7 +199,10 @@ def compile_on_all_processes(
     """Compiles `lowered`, the result of `jax.jit(...).lower(...)`, and waits for all processes.
 
     All processes must start the program together: its first collective fails after 30 s of waiting.
+    Raises UserError on all processes if their programs differ.
     """
+    if count() > 1:  # the settings of a custom call can hold addresses and paths
+        _check_same_program(re.sub(r"(custom_call @[^(]*).*", r"\1", lowered.as_text()).encode())
     is_shared = _share_programs()
     if is_shared and not is_first():
         barrier("compilation by process 0", COMPILE_SECONDS)
@@ -190,7 +210,19 @@ def compile_on_all_processes(
     if is_shared and is_first():
         barrier("compilation by process 0", COMPILE_SECONDS)
     barrier("compilation", COMPILE_SECONDS)
+    if _needs_equal_fingerprints():
+        _check_same_program(compiled.runtime_executable().fingerprint)
     return compiled
+
+
+def _check_same_program(content: bytes) -> None:
+    digests = gather_from_processes("program", hashlib.sha256(content).hexdigest())
+    if other := next((n for n, digest in enumerate(digests) if digest != digests[0]), 0):
+        raise UserError(
+            f"process {other} has another program than process 0: give all the same code and "
+            "XLA_FLAGS, and let neither the model nor the loss depend on the process, on unseeded "
+            "random numbers or on the order of a set"
+        )
 
 
 def _share_programs() -> bool:

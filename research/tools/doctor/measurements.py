@@ -18,6 +18,7 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.hosts.group import processes
 from research.hosts.system.cpu import create_virtual_devices
+from research.parallel.compilation import omit_source_locations
 
 REPETITIONS = 5
 
@@ -98,6 +99,7 @@ def kernels() -> Result:
 def connection(cpu_devices: int | None) -> Result:
     """Connects the processes as a run does."""
     processes.initialize(cpu_devices)
+    omit_source_locations()
     return {"devices": jax.device_count()}
 
 
