@@ -8,7 +8,9 @@ from types import SimpleNamespace
 
 import jax
 import pytest
+from jax.experimental.custom_partitioning import custom_partitioning
 
+from research.errors import UserError
 from research.parallel import compilation
 from research.parallel.compilation import GPU_OPTIONS, compiler_options
 from tests.ports import free_port
@@ -66,6 +68,71 @@ def test_processes_share_a_program_only_where_that_cannot_hang(tmp_path: Path) -
     assert ("cache hit for 'jit__lambda'" in second) == (jax.__version_info__ < (0, 12, 1))
 
 
+MODEL = """
+from dataclasses import dataclass
+from flax import nnx
+
+class Network(nnx.Linear):
+    def __call__(self, images):
+        return super().__call__(nnx.tanh(images.reshape(len(images), -1)) * FACTOR)
+
+@dataclass(frozen=True)
+class Model:
+    def build(self, specification, rngs):
+        return Network(64, 10, rngs=rngs)
+"""
+CONFIG = """
+import os, sys
+import research
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), os.environ["RESEARCH_PROCESS"]))
+from network import Model
+experiment = research.Experiment(
+    model=Model(),
+    data=research.ImagesConfig(name="digits"),
+    run=research.RunConfig(steps=2, tensorboard=False, evaluate_batches=1),
+)
+"""
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("factor", [2, 3], ids=["same", "other"])
+def test_processes_with_their_own_checkouts_train_or_name_the_difference(
+    factor, research, tmp_path
+):
+    for number, start in enumerate(["FACTOR = 2", f"# Other lines.\nFACTOR = {factor}"]):
+        (tmp_path / str(number)).mkdir()
+        (tmp_path / str(number) / "network.py").write_text(start + MODEL)
+    (tmp_path / "config.py").write_text(CONFIG)
+    words = "train", tmp_path / "config.py", "--run.directory", tmp_path / "run"
+    done = research("launch", "--processes", 2, "--", *words, status=0 if factor == 2 else 2)
+    sentences = done.stderr.count("process 1 has another program than process 0")
+    assert sentences == (factor != 2) and "Traceback" not in done.stderr
+
+
+def test_processes_do_not_compare_the_addresses_in_custom_calls(monkeypatch) -> None:
+    """cuDNN's attention has such a call, with the address of a Python object."""
+
+    def lowered(factor):
+        double = custom_partitioning(lambda x: 2 * x)
+        double.def_partition(lambda *_: None, sharding_rule="i -> i")
+        split = jax.NamedSharding(jax.sharding.Mesh(jax.devices()[:2], ("data",)), jax.P("data"))
+        x = jax.ShapeDtypeStruct((4,), "float32", sharding=split)
+        return jax.jit(lambda x: factor * double(x)).lower(x)
+
+    programs, digests = [lowered(factor) for factor in (2, 2, 3)], []
+    assert programs[0].as_text() != programs[1].as_text()
+    monkeypatch.setattr("research.parallel.mesh.platform", lambda: "gpu")
+    monkeypatch.setattr(compilation, "count", lambda: 2)
+    monkeypatch.setattr(compilation, "compile_program", lambda *_: None)
+    monkeypatch.setattr(
+        compilation, "gather_from_processes", lambda _, own: digests.append(own) or digests
+    )
+    for program in programs[:2]:
+        compilation.compile_on_all_processes(program)
+    with pytest.raises(UserError, match="process 2 has another program"):
+        compilation.compile_on_all_processes(programs[2])
+
+
 def test_processes_with_gpus_all_compile_and_do_so_together(monkeypatch, tmp_path) -> None:
     """XLA's autotuning in process 0 waits for the others, so they must not wait for process 0."""
     events = []
@@ -74,7 +141,8 @@ def test_processes_with_gpus_all_compile_and_do_so_together(monkeypatch, tmp_pat
         monkeypatch.setattr(f"research.parallel.{module}.rendezvous", lambda: second)
     monkeypatch.setattr("research.parallel.mesh.platform", lambda: "gpu")
     monkeypatch.setattr(compilation, "barrier", lambda *_: events.append("wait"))
-    program = SimpleNamespace(compile=lambda _: events.append("compile"))
+    monkeypatch.setattr(compilation, "gather_from_processes", lambda _, own: [own, own])
+    program = SimpleNamespace(compile=lambda _: events.append("compile"), as_text=str)
     compilation.compile_on_all_processes(program)
     assert events == ["compile", "wait"]
     # Only process 0 writes to a cache, so on its own disk only it would skip the autotuning.

@@ -52,7 +52,11 @@ from research.optimizers import SOAP, Adagrad, Muon, Optimizer, Shampoo
 from research.optimizers.groups import name_of
 from research.optimizers.matrix_parameters import MatrixChoice, hidden_matrices
 from research.optimizers.weight_average import averages_in
-from research.parallel.compilation import allows_determinism, enable_compilation_cache
+from research.parallel.compilation import (
+    allows_determinism,
+    enable_compilation_cache,
+    omit_source_locations,
+)
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights
@@ -265,6 +269,7 @@ def tune_process(experiment: Experiment) -> None:
     choose_dispatch(experiment.run.initialize_from)
     if jax.default_backend() == "cpu":
         keep_freed_memory()
+        omit_source_locations()
     group_launches(jax.default_backend(), jax.local_device_count())
     if experiment.run.compilation_cache:
         enable_compilation_cache(cache_folder() / "xla")
