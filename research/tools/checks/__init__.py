@@ -28,9 +28,10 @@ from research.tools.checks.training import (
     data_are_sound,
     examples_have_bounded_influence,
     losses_are_equal_on_all_meshes,
+    microbatches_change_nothing,
     resuming_changes_nothing,
-    stages_change_nothing,
     step_sends_what_it_needs,
+    updates_equal_plain_flax,
 )
 from research.tools.checks.trial import Trial
 
@@ -49,7 +50,8 @@ CHECKS: dict[str, Check] = {
     "examples are as independent as stated": independence_is_true,
     "one example has a bounded influence": examples_have_bounded_influence,
     "losses are equal on all meshes": losses_are_equal_on_all_meshes,
-    "losses are equal in a pipeline": stages_change_nothing,
+    "microbatches do not change the loss": microbatches_change_nothing,
+    "two updates equal those of plain Flax": updates_equal_plain_flax,
     "a step sends no more than it needs": step_sends_what_it_needs,
     "resuming changes no bit": resuming_changes_nothing,
 }

@@ -103,6 +103,8 @@ def examples_are_independent(trial: Trial) -> Iterator[str]:
     inputs, others = trial.examples(8)["inputs"], trial.examples(8, 8)["inputs"]
     mixed = jax.tree.map(lambda x, y: np.concatenate([x[:4], y[4:]]), inputs, others)
     for outputs, expected in zip(trial.predict(mixed), trial.predict(inputs), strict=True):
+        if not outputs.ndim:
+            continue  # of the whole batch, such as a balance loss
         if len(outputs) != 8:
             yield (
                 f"{trial.model_name} returns {len(outputs)} outputs for 8 examples: return one for "

@@ -1,6 +1,7 @@
 """Checks the training steps of an experiment.
 
 - The losses of several devices are those of one device.
+- Two updates give the arrays of the unrewritten module in plain JAX and optax.
 - A step sends no more bytes than the algorithm needs.
 - In private training, one example changes a step by no more than the algorithm says.
 - A run that was killed and resumed ends like one that was not.
@@ -23,6 +24,7 @@ from unittest.mock import patch
 import jax
 import numpy as np
 
+from research.base.configuration import is_shipped
 from research.data import Dataset, load_data
 from research.data.source import read_rows
 from research.data.user_examples import indexed, leaves
@@ -36,7 +38,8 @@ from research.runs.preparation.saved_experiment import own_source
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.train import resume, train
-from research.tools.checks.laws import compare
+from research.tools.checks.laws import RELATIVE, compare, first_differing_array
+from research.tools.checks.reference import Reference
 from research.tools.checks.trial import Trial, first_steps, same_bits
 
 EXAMPLES = 256
@@ -143,22 +146,72 @@ def losses_are_equal_on_all_meshes(trial: Trial) -> Iterator[str]:
         yield "no mesh was compared, because none divides the batch: use a --data.batch of 32"
 
 
-def stages_change_nothing(trial: Trial) -> Iterator[str]:
-    """Compares a pipeline with one device that has the same microbatches."""
-    if jax.device_count() == 1:
-        return  # the check of all meshes has reported it
-    try:
-        if trial.experiment.optimizer.microbatches == 1:
-            trial = trial.with_settings({"optimizer.microbatches": 2})
-        setup = trial.on(MeshConfig(data=1, stage=2))
-        staged = first_steps(setup, trial.steps)
-    except UserError as error:
-        log(f"  not compared, because two stages would be refused: {error}")
+ONE = MeshConfig(data=1)
+WIDE, NARROW = (2.0**-20, 2e-3), (2.0**-8, 5e-2)
+"""The disturbance of the reference, and the accepted share of an array's change. Sums in float32
+differ by a few times 2^-24, and one ReLU at its kink changes a gradient by about 1e-3. With 16
+bits, each result is rounded by up to 2^-8, and a gradient passes through tens of them."""
+
+
+def updates_equal_plain_flax(trial: Trial) -> Iterator[str]:
+    """Compares all arrays in two synchronous updates, on the run's mesh and on stages."""
+    own, wide = replace(trial.original.mesh, replica=1), {"compute.dtype": None}
+    staged = [m for m in (own, replace(ONE, stage=own.stage), replace(ONE, stage=2)) if m.stage > 1]
+    split = wide | {"optimizer.microbatches": max(trial.experiment.optimizer.microbatches, 2)}
+    forms: dict[str, Any] = {
+        "without stages": (wide, [replace(own, stage=1), ONE]),
+        "with stages that skip idle passes": (split | {"pipeline.skip_idle": True}, staged),
+        "with stages in lockstep": (split | {"pipeline.skip_idle": False}, staged),
+    }
+    forms |= {"in mixed precision": ({}, [own, ONE])} if trial.experiment.compute.dtype else {}
+    for form, (settings, meshes) in forms.items():
+        try:
+            setup = trial.synchronous(settings, meshes)
+            form += f" ({describe(setup.mesh)})"
+            if problem := _difference_from(trial.reference, setup):
+                yield f"{form}, {problem} in plain Flax: report this, and avoid these settings"
+                return
+            log(f"  equal {form}")
+        except UserError as error:
+            log(f"  not compared {form}: {error}")
+
+
+@jax.default_matmul_precision("highest")  # accelerators would round to fewer bits
+def _difference_from(reference: Reference, setup: RunSetup) -> str | None:
+    steps, learner = first_steps(setup, 2, keep=True), setup.training.functions.single
+    noise, share = NARROW if reference.has_16_bits or learner.compute.dtype else WIDE
+    with jax.set_mesh(reference.setup.mesh):
+        states = steps.initial, *steps.states
+        first, *found = ((learner.in_order(each.parameters), each.buffers) for each in states)
+        plain = (
+            reference.train(*first, learner.microbatches, noise * (n > 0), n) for n in range(5)
+        )
+        for step, trees in enumerate(zip(found, *plain, strict=True), 1):
+            for start, own, right, *disturbed in zip(first, *trees, strict=True):
+                if problem := first_differing_array(own, right, start, share, disturbed):
+                    return f"after update {step}, {problem}"
+    return None
+
+
+def microbatches_change_nothing(trial: Trial) -> Iterator[str]:
+    """Compares the first loss with that of the whole batch. Some models are meant to change it."""
+    if (parts := (experiment := trial.experiment).optimizer.microbatches) == 1:
         return
-    # One device stacks the blocks too, because an algorithm may draw noise for each array.
-    trial = trial.with_settings({"pipeline.blocks": setup.experiment.pipeline.blocks})
-    if problem := compare(staged, trial.steps_alone, metrics=TOLERANCE)[0]:
-        yield f"on 2 stages, {problem}: train {trial.model_name} without --mesh.stage"
+    try:
+        plain = trial.reference
+    except UserError as error:
+        return log(f"  not compared: {error}")
+    with jax.set_mesh(plain.setup.mesh), jax.default_matmul_precision("highest"):
+        first = plain.model.init()
+        whole, split = (plain.means(first.parameters, first.buffers, n)[1] for n in (1, parts))
+    if abs(split - whole) > (NARROW[0] if plain.has_16_bits else RELATIVE) * max(abs(whole), 1):
+        text = f"{parts} microbatches change the loss from {whole:.6g} to {split:.6g}"
+        is_meant = plain.model.has_batch_statistics or is_shipped(type(experiment.model))
+        if is_meant or experiment.independent_examples is False:
+            log(f"  {text}")
+        else:
+            fix = "use --optimizer.microbatches 1, or accept it with --independent-examples False"
+            yield f"{text}, because {trial.model_name} or its loss mixes examples: {fix}"
 
 
 def first_difference(trial: Trial, setup: RunSetup) -> str | None:

@@ -10,14 +10,16 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from research.algorithms import Synchronous
 from research.data import Dataset, load_data
 from research.data.source import Example, read_rows
 from research.data.user_examples import indexed
 from research.errors import UserError
-from research.experiment import Experiment, MeshConfig, TransformerConfig
+from research.experiment import ComputeConfig, Experiment, MeshConfig, TransformerConfig
 from research.hosts.group.processes import to_host
 from research.privacy.keys import RunSecret
 from research.runs.preparation.setup import RunSetup
+from research.tools.checks.reference import Reference
 
 STEPS = 3
 BATCH = 32
@@ -45,7 +47,8 @@ class Trial:
         self._prepared: Dataset = experiment.algorithm.prepare_data(self.data, experiment.run.seed)
         self._secret = RunSecret.random()
         small: Any = experiment.data
-        small = replace(small, batch=min(small.batch, BATCH))
+        parts = experiment.optimizer.microbatches
+        small = replace(small, batch=min(small.batch, max(BATCH // parts, 1) * parts))
         model = experiment.model
         if isinstance(model, TransformerConfig):  # the trial may run on CPUs
             if model.attention in ("cudnn", "splash"):
@@ -76,9 +79,29 @@ class Trial:
         """Returns this trial with other `settings`, which must not affect the data."""
         other = copy.copy(self)
         other.experiment = self.experiment.replace(settings)
-        for cached in ("alone", "steps_alone"):
+        for cached in ("alone", "steps_alone", "reference"):
             vars(other).pop(cached, None)
         return other
+
+    def synchronous(self, settings: dict[str, Any], meshes: list[MeshConfig]) -> RunSetup:
+        """Returns synchronous training with other `settings` on the first mesh that fits."""
+        changed = replace(self.experiment, algorithm=Synchronous(), mesh=meshes[0]).replace(
+            settings
+        )
+        try:
+            changed.check()
+            return RunSetup(changed, meshes[0].build(), self.data)
+        except UserError:
+            if not meshes[1:]:
+                raise
+        return self.synchronous(settings, meshes[1:])
+
+    @cached_property
+    def reference(self) -> Reference:
+        """The training of the unrewritten module in plain JAX and optax."""
+        plain = {"compute": ComputeConfig(), "pipeline.blocks": None, "sharding.rules": ()}
+        with jax.set_mesh((setup := self.synchronous(plain, [MeshConfig(data=1)])).mesh):
+            return Reference(setup.training)
 
     @cached_property
     def alone(self) -> RunSetup:

@@ -30,10 +30,13 @@ def check(command: str, parser: Parser, rest: list[str]) -> int:
         help="instead, compile at full size for these GPUs or TPUs, such as h100:8 or v5e:2x4, "
         "which need not exist",
     )
+    parser.add_argument("--real-devices", action="store_true", help="use this machine's devices")
     target, options, fields = connected_target(command, parser, rest)
     from research.experiment import Experiment
     from research.hosts.group import processes
 
+    if options.real_devices and (options.topology or options.cpu_devices or processes.count() > 1):
+        raise UserError("--real-devices needs one process, without --topology and --cpu-devices")
     if options.topology is not None:
         if options.cpu_devices:
             raise UserError("--topology defines the devices: leave out --cpu-devices")
@@ -41,12 +44,12 @@ def check(command: str, parser: Parser, rest: list[str]) -> int:
 
         experiment = override(Experiment.load(target), fields, f"research check {target}")
         return 1 if check_topology(experiment, options.topology) else 0
-    if options.cpu_devices is None:
+    if options.cpu_devices is None and not options.real_devices:
         processes.initialize(CHECKED_DEVICES)
     from research.parallel.compilation import optimizations
     from research.tools.checks import check_experiment
 
-    with optimizations(False):  # most of the time is compilation
+    with optimizations(options.real_devices):  # on CPUs, most of the time is compilation
         experiment = override(Experiment.load(target), fields, f"research check {target}")
         return 1 if check_experiment(experiment) else 0
 

@@ -26,7 +26,6 @@ from research.experiment import (
     RunConfig,
     TableConfig,
 )
-from research.tools.cli.options import override
 from tests.laws.models import SMALL
 from tests.own_models.prices import Layers as Normalized
 
@@ -277,34 +276,6 @@ def test_a_comparison_of_no_mesh_is_a_problem(experiment, monkeypatch, capfd):
 def test_the_local_steps_of_clients_are_not_taken_for_needless_messages(experiment):
     trial = Trial(replace(experiment, **SOUND["fedavg"]))
     assert not list(CHECKS["a step sends no more than it needs"](trial))
-
-
-class Repeated(Layers):
-    def __init__(self, specification, rngs):
-        super().__init__(specification, rngs)
-        self.blocks = nnx.Sequential(*(nnx.Linear(16, 16, rngs=rngs) for _ in range(2)))
-
-    def change(self, x, deterministic):
-        return self.blocks(x)
-
-
-def test_a_pipeline_is_compared_if_the_model_has_blocks(experiment, monkeypatch, capfd):
-    check = CHECKS["losses are equal in a pipeline"]
-    assert not list(check(Trial(experiment)))
-    assert "needs repeated blocks" in capfd.readouterr().out
-    trial = Trial(replace(experiment, model=LayersConfig(Repeated)))
-    assert not list(check(trial)) and "not compared" not in capfd.readouterr().out
-    monkeypatch.setattr(jax.lax, "ppermute", lambda x, *_, **__: x)  # no message arrives
-    [problem] = check(trial)
-    assert problem.startswith("on 2 stages, the loss of step 1 is")
-
-
-def test_noise_of_an_algorithm_is_no_problem_of_a_pipeline(experiment, capfd):
-    options = "--algorithm gradient-averaging --algorithm.replicas 4 --algorithm.schedule scan "
-    options += "--algorithm.attack gaussian --algorithm.attack.count 1"
-    noisy = override(replace(experiment, model=LayersConfig(Repeated)), options.split(), "check")
-    assert not list(CHECKS["losses are equal in a pipeline"](Trial(noisy)))
-    assert "not compared" not in capfd.readouterr().out
 
 
 OWN = Path(__file__).parents[2] / "own_models"

@@ -1,0 +1,85 @@
+"""Trains an unrewritten module on one device, with `jax.grad` and optax on its own tree.
+
+It shares with a run only the first arrays, batches and keys, and the way to call the user's code.
+"""
+
+import re
+from functools import partial
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+from flax import nnx
+from flax.nnx.traversals import flatten_mapping, unflatten_mapping
+
+from research.learner.objectives import Turns, totals_of
+from research.losses.objective import at_step
+from research.models.wrapping.any_module import buffers_of
+from research.models.wrapping.batch_invariance import RowKeys
+from research.optimizers.matrix_parameters import with_parameter_layout
+
+
+class Reference:
+    """Two updates of a `training` without stacks or --compute options. Use it within its mesh."""
+
+    def __init__(self, training: Any):
+        self.model, self.setup = model, setup = training.functions.single, training.setup
+        build = setup.loss.optimizer if isinstance(setup.loss, Turns) else lambda o, n: o.build(n)
+        describe = model.descriptions.__getitem__  # LAMB asks for the layers of a user's scan
+        optimizer = build(setup.optimizer, setup.steps)
+        self._optimizer = with_parameter_layout(optimizer, model.shards, describe=describe)
+        self._batches = [batch for _, batch in zip(range(2), training.feed(0), strict=False)]
+        self._gradient = jax.jit(jax.grad(self._total, has_aux=True))
+        self._update = jax.jit(self._updated)
+        self.has_16_bits = bool(re.search("[<x](b?f16>|f8E)", training.lower().as_text()))
+
+    def train(self, parameters: Any, buffers: Any, parts: int, noise: float, seed: int) -> Any:
+        """Yields both trees after each update. Weights and gradients get this relative `noise`."""
+        normal, state = np.random.default_rng(seed).normal, self._optimizer.init(parameters)
+
+        def disturbed(x: Any, scale: Any) -> Any:
+            return (x + scale * (x != 0) * normal(0, noise, x.shape)).astype(x.dtype)
+
+        for step in range(2):
+            weights = jax.tree.map(lambda w: disturbed(w, w), jax.device_get(parameters))
+            gradients, _, loss, buffers = self.means(weights, buffers, parts, step)
+            # A gradient whose terms cancel has the rounding errors of the largest ones.
+            scale = max(np.mean(abs(g) ** 2) ** 0.5 for g in jax.tree.leaves(gradients) if g.size)
+            others = jax.tree.map(partial(disturbed, scale=scale), gradients), state, loss, step
+            (parameters, buffers), state = self._update(parameters, buffers, *others)
+            yield parameters, buffers
+
+    def means(self, parameters: Any, buffers: Any, parts: int, step: int = 0) -> Any:
+        """Returns the gradient, the loss with and without penalties, and the new buffers."""
+        flat, summed, largest = flatten_mapping(buffers), list[Any](), dict[Any, Any]()
+        kinds = nnx.to_flat_state(self.model.structure.buffers)
+        scales = {p: flat[p] for p, x in kinds if type(x).__name__ == "_overwrite_with_gradient"}
+        for part in range(parts):
+            rows = np.arange(part, self.setup.batch_size, parts)
+            others = self.model.frozen.values, step, self._batches[step], rows
+            (own, new), (sums, flat) = self._gradient((parameters, scales), flat, *others)
+            own = jax.device_get([own, *sums])
+            summed = jax.tree.map(np.add, summed, own) if part else own
+            largest = jax.tree.map(np.maximum, largest, new) if part else new  # as in Flax's float8
+        *means, _ = jax.tree.map(lambda x: np.conj(x) / (summed[-1] or 1), summed)
+        return *means, unflatten_mapping(flat | largest)
+
+    def _total(self, trained: Any, flat: Any, frozen: Any, step: Any, batch: Any, rows: Any) -> Any:
+        model, count = self.model, self.setup.batch_size
+        keys = jax.vmap(partial(jax.random.fold_in, model.key(step)))(np.arange(count))
+        if len(rows) < count and (draws := model.draws(True)):
+            batch = batch | {"row_keys": RowKeys.of(keys[0], count, draws)}
+        batch = jax.tree.map(lambda x: x[rows], batch | {"keys": keys})
+        module = model.structure.merge(trained[0], unflatten_mapping(flat | trained[1]), frozen)
+        with at_step(step):
+            totals, extras = totals_of(self.setup.loss, module, batch, train=True)
+        total = totals.loss + sum(extras.penalties.values())
+        return total, ((total, totals.loss, totals.targets), flatten_mapping(buffers_of(module)))
+
+    def _updated(self, parameters: Any, buffers: Any, *others: Any) -> Any:
+        gradients, state, loss, step = others
+        with at_step(step):
+            updates, state = self._optimizer.update(gradients, state, parameters, value=loss)
+            parameters = optax.apply_updates(parameters, updates)
+            return self.model.after_step(self.model.key(step), parameters, buffers), state
