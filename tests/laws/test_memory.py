@@ -124,12 +124,8 @@ def diagnose(run):
         assert len(Probe(loaded.functions)._watch_training(loaded.state, batch)) > 3 * LAYERS
 
 
-@pytest.mark.parametrize(
-    "case",
-    [c if c == "own-stage" else pytest.param(c, marks=pytest.mark.exhaustive) for c in CASES],
-)
-def test_no_device_holds_more_than_twice_its_share(case, tmp_path, monkeypatch):
-    model, matrices, first, second = CASES[case]
+def experiment_of(case, tmp_path, monkeypatch):
+    model, _, first, second = CASES[case]
     for each in (first, second):
         each["microbatches"] = each["mesh"].stage
     monkeypatch.chdir(tmp_path)
@@ -144,6 +140,15 @@ def test_no_device_holds_more_than_twice_its_share(case, tmp_path, monkeypatch):
         experiment = experiment.replace(
             algorithm=research.algorithms.LocalSGD(replicas=2, period=1)
         )
+    return experiment
+
+
+@pytest.mark.parametrize(
+    "case",
+    [c if c == "own-stage" else pytest.param(c, marks=pytest.mark.exhaustive) for c in CASES],
+)
+def test_no_device_holds_more_than_twice_its_share(case, tmp_path, monkeypatch):
+    experiment, second = experiment_of(case, tmp_path, monkeypatch), CASES[case][3]
     phases = {
         "train": lambda: research.train(experiment, directory="run"),
         "evaluate": lambda: research.evaluate("run"),
@@ -157,7 +162,11 @@ def test_no_device_holds_more_than_twice_its_share(case, tmp_path, monkeypatch):
     if case == "own-fsdp":
         changes = second | {"steps": 2, "algorithm": research.algorithms.LocalSGD(replicas=1)}
         phases["branch"] = lambda: research.branch("run", directory="branch", **changes)
-    size, excess = 4 * LAYERS * matrices * WIDTH**2, {}
+    assert_within_the_limit(case, phases)
+
+
+def assert_within_the_limit(case, phases):
+    size, excess = 4 * LAYERS * CASES[case][1] * WIDTH**2, {}
     for phase, action in phases.items():
         with peaks() as found:
             action()

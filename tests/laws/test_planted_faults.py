@@ -11,21 +11,26 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from research import Stepper, train
 from research.algorithms.private.engine import clipping
 from research.communication import Replicas
 from research.errors import UserError
 from research.experiment import Experiment
 from research.learner import learner, stack
+from research.models.parameters import by_name_alone
 from research.parallel import embedding_lookup
 from research.runs.storage.checkpoints import Checkpoints
 from tests.laws import (
     test_communication,
+    test_entry,
     test_errors,
     test_layout,
+    test_memory,
     test_precision,
     test_replica,
     test_resume,
     test_sensitivity,
+    test_structure,
 )
 from tests.laws.algorithms import EXAMPLES
 from tests.laws.run import Step, largest_error
@@ -139,3 +144,36 @@ def test_the_precision_law_catches_a_lookup_in_bfloat16(monkeypatch):
     monkeypatch.setattr(embedding_lookup, "_take_locally", lambda table, tokens: table[tokens])
     with pytest.raises(AssertionError, match=r"scatter adds 256 terms to bf16\[76, 8\]"):
         test_precision.test_a_model_on_one_gpu_sums_in_float32("lstm")
+
+
+def test_the_structure_law_catches_a_list_that_is_taken_for_a_stack_by_its_name(monkeypatch):
+    sound = learner.Learner.descriptions.func
+    by_name = property(lambda model: {name: by_name_alone(name) for name in sound(model)})
+    monkeypatch.setattr(learner.Learner, "descriptions", by_name)
+    monkeypatch.setattr(test_structure, "trained", test_structure.trained.__wrapped__)  # no cache
+    with pytest.raises(AssertionError, match=r"assert \[\d+"):  # the bytes
+        test_structure.test_losses_and_bytes_are_those_of_a_plain_list("powersgd", "renamed")
+
+
+@pytest.mark.long  # `make test` does not run this law
+def test_the_memory_law_catches_an_initialization_of_whole_stacks(plant, tmp_path, monkeypatch):
+    experiment = test_memory.experiment_of("own-stage", tmp_path, monkeypatch)
+    phases = {"start": lambda: Stepper(experiment)}
+    test_memory.assert_within_the_limit("own-stage", phases)
+
+    def gathered(arrays):
+        if jax.sharding.get_abstract_mesh().empty:  # a trace for shapes
+            return arrays
+        return jax.lax.optimization_barrier(jax.lax.with_sharding_constraint(arrays, jax.P()))
+
+    plant(learner.Learner, "start", gathered)
+    with pytest.raises(AssertionError, match=r"'start', 'jit\(_initial\)'"):
+        test_memory.assert_within_the_limit("own-stage", phases)
+
+
+@pytest.mark.long  # `make test` does not run this law
+def test_the_entry_law_catches_a_stepper_that_forgets_a_file(plant, tmp_path):
+    parent = train(test_entry.EXPERIMENT, directory=tmp_path / "parent")
+    plant(Stepper, "save", lambda path: (path / "environment.json").unlink() or path)
+    with pytest.raises(AssertionError, match="environment.json"):
+        test_entry.test_all_leave_the_same_folder(parent, tmp_path)

@@ -76,11 +76,19 @@ def test_a_gpt_with_dropout_has_the_gradients_of_one_device(mesh, schedule):
     assert abs(expected.evaluated - expected.metrics["loss"]) > 1e-3  # dropout was on
 
 
-@pytest.mark.parametrize("schedule", ["interleaved", exhaustive("gpipe"), exhaustive("1f1b")])
-def test_an_unedited_gpt_equals_plain_flax(schedule):
+@pytest.mark.parametrize(
+    ("mesh", "schedule"),
+    [
+        ({"stage": 2}, "gpipe"),
+        *(exhaustive(THREE_AXES, schedule) for schedule in ("interleaved", "gpipe", "1f1b")),
+    ],
+    ids=str,
+)
+def test_an_unedited_gpt_equals_plain_flax(mesh, schedule):
     config, batch = gpt.GPTConfig(dropout=0.0), token_batch()
-    learner = learner_of(config, THREE_AXES, schedule, blocks="blocks", rules=RULES)
-    assert specs(learner)["blocks.up.kernel"][-3:] == ("stage", None, "tensor")
+    learner = learner_of(config, mesh, schedule, blocks="blocks", rules=RULES)
+    columns = "tensor" if "tensor" in mesh else None
+    assert specs(learner)["blocks.up.kernel"][-3:] == ("stage", None, columns)
     result = step_of(learner, batch)
     plain = config.build(TOKENS, nnx.Rngs(0))
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, ("blocks",)))
