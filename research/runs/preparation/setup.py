@@ -51,7 +51,11 @@ from research.models.wrapping.pipeline_stages import stack_of
 from research.optimizers import SOAP, Adagrad, Muon, Optimizer, Shampoo
 from research.optimizers.matrix_parameters import MatrixChoice, hidden_matrices
 from research.optimizers.weight_average import averages_in
-from research.parallel.compilation import allows_determinism, enable_compilation_cache
+from research.parallel.compilation import (
+    allows_determinism,
+    enable_compilation_cache,
+    omit_source_locations,
+)
 from research.parallel.stacked_lists import StackedLists
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
@@ -266,6 +270,7 @@ def tune_process(experiment: Experiment) -> None:
     choose_dispatch(experiment.run.initialize_from)
     if jax.default_backend() == "cpu":
         keep_freed_memory()
+        omit_source_locations()
     group_launches(jax.default_backend(), jax.local_device_count())
     if experiment.run.compilation_cache:
         enable_compilation_cache(cache_folder() / "xla")
