@@ -25,7 +25,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import Literal, Var, jaxpr_as_fun, jaxprs_in_params
 
-from research.hosts.system import jax_internals
 from research.parallel.mesh import platform
 from research.parallel.rewriting import (
     JAX,
@@ -37,6 +36,7 @@ from research.parallel.rewriting import (
     pruned,
     shape_of,
 )
+from research.parallel.side_effects import without_refs
 
 EACH_POSITION = frozenset(
     """abs acos acosh add add_any and asin asinh atan atan2 atanh bessel_i0e bessel_i1e
@@ -83,7 +83,7 @@ def find_mixing(
     Code in the `trusted` folders keeps rows apart. If the programs `may_run`, do not call this
     within a trace.
     """
-    first, second = (pruned(jax_internals.without_refs(each).jaxpr)[0] for each in (small, large))
+    first, second = (pruned(without_refs(each).jaxpr)[0] for each in (small, large))
     constants = {*small.jaxpr.constvars}
     suspects = [
         (kind, equation)

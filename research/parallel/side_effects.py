@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import ClosedJaxpr, jaxpr_as_fun, jaxprs_in_params
 
 from research.base import Tree
 from research.errors import UserError
@@ -36,14 +36,54 @@ def pure_program(
     Raises UserError for an unknown effect, unless its primitive is `allowed` (None: all are).
     """
     program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
-    program = jax_internals.without_refs(program)
+    _check_inner_refs(program)
+    program = without_refs(program)
     for equation in with_effects(program.eqns):
         if allowed is not None and equation.primitive.name not in (*PRINTS, *allowed):
             raise unknown_effect(equation)
     return program, shapes
 
 
-def without_refs(function: Callable[..., Tree], repeats: bool) -> Callable[..., Tree]:
+def without_refs(program: Any) -> Any:
+    """Returns a program, or the branches of a condition, with values in the place of own refs."""
+    if type(program) is tuple:
+        return tuple(map(without_refs, program))
+    effect = jax_internals.effect_of_new_refs()
+    if not hasattr(program, "eqns") or effect not in program.effects:
+        return program
+
+    def inner_first(equation: Any) -> Any:  # so that they keep their custom derivatives
+        if _gets_ref(equation) or not [*jaxprs_in_params(equation.params)]:
+            return equation
+        params = {name: without_refs(value) for name, value in equation.params.items()}
+        return equation.replace(params=params, effects={*equation.effects} - {effect})
+
+    jaxpr = getattr(program, "jaxpr", program)
+    jaxpr = jaxpr.replace(eqns=[*map(inner_first, jaxpr.eqns)])
+    closed = jax_internals.discharged(ClosedJaxpr(jaxpr, getattr(program, "consts", ())))
+    return closed if isinstance(program, ClosedJaxpr) else closed.jaxpr
+
+
+def _gets_ref(equation: Any) -> bool:
+    return any(isinstance(each.aval, jax.ref.AbstractRef) for each in equation.invars)
+
+
+def _check_inner_refs(program: Any, gets_ref: bool = False) -> None:
+    """Raises UserError for a custom derivative in a loop or call that gets a ref."""
+    if not gets_ref and jax_internals.effect_of_new_refs() not in program.effects:
+        return
+    for each in (each for each in program.eqns if each.primitive.name not in KERNELS):
+        has_ref = gets_ref or _gets_ref(each)
+        if has_ref and each.primitive.name in ("custom_jvp_call", "custom_vjp_call"):
+            raise UserError(
+                "a loop or call of the model gets a ref and has a custom derivative, which a scan "
+                "or stage would lose: pass it the ref's value, and return the new one"
+            ).at(place_of(each))
+        for body in jaxprs_in_params(each.params):
+            _check_inner_refs(body, has_ref)
+
+
+def as_scan_body(function: Callable[..., Tree], repeats: bool) -> Callable[..., Tree]:
     """Returns `function` as the body of a scan, whose gradient JAX gets wrong if it creates a ref.
     If a pass `repeats` it, it may have no unknown effect."""
 

@@ -121,16 +121,19 @@ def frames_of(equation: Any) -> Sequence[Any]:
     return getattr(equation.source_info.traceback, "frames", ())
 
 
-def without_refs(program: Any) -> Any:
-    """Returns a closed jaxpr that computes the same with values in the place of its own refs.
-
-    JAX does this only when it compiles a program.
-    """
+def effect_of_new_refs() -> Any:
+    """Returns the effect of a program that creates refs. JAX does not export it."""
     from jax._src import core
+
+    return core.internal_mutable_array_effect
+
+
+def discharged(program: Any) -> Any:
+    """Returns a closed jaxpr with values in the place of its own refs, which JAX does only when it
+    compiles. An inner program that creates or gets a ref loses its custom derivatives."""
     from jax._src.state.discharge import discharge_state
 
-    has_refs = core.internal_mutable_array_effect in program.effects
-    return discharge_state(program) if has_refs else program
+    return discharge_state(program, lower=False)
 
 
 def batching_rule_of(equation: Any) -> Any:

@@ -46,7 +46,7 @@ from research.parallel.layout import constrain, is_split, path_text, with_stated
 from research.parallel.mesh import platform
 from research.parallel.pipelines.pipeline import copies_dominate, one_by_one, unless_dummy
 from research.parallel.sequence_parallel import TOKENS, can_split
-from research.parallel.side_effects import without_refs
+from research.parallel.side_effects import as_scan_body
 
 AS_LIST = "keep the blocks in a plain list, and name it with --pipeline.blocks"
 FIX = f"make all blocks equal, or {AS_LIST}"
@@ -628,7 +628,7 @@ def run_blocks(
     has_stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1
     repeats = remat in REMAT_POLICIES or has_stages or is_split("embed")
     layer: Any = padded if is_padded else one_block
-    layer = with_stated_sharding(without_refs(layer, repeats) if is_own else layer, usual, is_own)
+    layer = with_stated_sharding(as_scan_body(layer, repeats) if is_own else layer, usual, is_own)
     # Without a loop, XLA for CPUs undoes recomputation.
     keeps_loop = platform() == "cpu" and remat != "none"
     unroll = 1 if keeps_loop else min(settings.unroll, count)

@@ -127,8 +127,9 @@ def test_a_program_without_refs_has_the_same_result_and_no_effect():
         ref[1:] = x[:-1]
         return ref[...]
 
-    program = jax_internals.without_refs(jax.make_jaxpr(shifted)(x := jnp.arange(1.0, 4.0)))
-    assert not program.effects
+    traced = jax.make_jaxpr(shifted)(x := jnp.arange(1.0, 4.0))
+    program = jax_internals.discharged(traced)
+    assert jax_internals.effect_of_new_refs() in traced.effects and not program.effects
     assert jax.core.eval_jaxpr(program.jaxpr, program.consts, x)[0].tolist() == [0, 1, 2]
 
 
