@@ -15,7 +15,7 @@ before training starts.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -91,8 +91,9 @@ class StageFunctions(NamedTuple):
         """Returns the stage for stored updates. Attacks, noise and codecs get the module's tree."""
         if self.secret or not (self.name == "attack" or self.charges or self.bytes_sent):
             return self
-        functions: Any = {name: getattr(self, name) for name in ("apply", "init", "bytes_sent")}
-        return self._replace(**{name: f and lists.unstacking(f) for name, f in functions.items()})
+        apply, init = lists.unstacking(self.apply), lists.unstacking(self.init)
+        sent = None if self.bytes_sent is None else lists.unstacking(self.bytes_sent)
+        return self._replace(apply=apply, init=init, bytes_sent=sent)
 
 
 def mean() -> StageFunctions:

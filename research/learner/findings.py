@@ -227,7 +227,7 @@ def _call(learner: Learner) -> str:
 
 def _names(learner: Learner, chosen: Tree) -> dict[str, int]:
     """Returns the sizes of the module's `chosen` parameters by their names."""
-    sizes, leaves = {}, jax.tree.leaves_with_path(learner.abstract_state.parameters)
+    sizes, leaves = dict[str, int](), jax.tree.leaves_with_path(learner.abstract_state.parameters)
     for (path, leaf), mask in zip(leaves, jax.tree.leaves(chosen), strict=True):
         names = learner.lists.names(path)
         sizes |= dict.fromkeys(

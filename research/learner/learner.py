@@ -396,7 +396,7 @@ class Learner(PlacedModel):
     def trained(self, state: Any) -> Tree:
         """Returns the parameters to evaluate. They differ from those in `state` for schedule-free
         optimizers and for moving averages."""
-        return trained_parameters(state.parameters, state.optimizer)
+        return trained_parameters(state.parameters, state.optimizer, self.lists)
 
     @property
     def has_own_objective(self) -> bool:

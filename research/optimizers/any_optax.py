@@ -13,9 +13,10 @@ import inspect
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import optax.contrib
@@ -60,7 +61,7 @@ class OwnOptimizer(_LayerChoice, MatrixChoice, Optimizer):
                 f"the optimizer function `{name}` returns a {type(optimizer).__name__}: return an "
                 "optimizer of optax, such as optax.adamw(0.001)"
             )
-        optimizer = with_clear_errors(optimizer, f"`{name}`")
+        optimizer = _with_slow_weights(with_clear_errors(optimizer, f"`{name}`"))
         return self.with_settings(by_layer(optimizer, self.joins_layers))
 
 
@@ -102,6 +103,29 @@ def with_clear_errors(
             ) from None
 
     return optax.GradientTransformationExtraArgs(accepting.init, update)
+
+
+class _Lookahead(NamedTuple):
+    slow: Tree
+    inner: Tree
+
+
+def _with_slow_weights(optimizer: Any) -> optax.GradientTransformationExtraArgs:
+    """Returns `optimizer`. If it is `optax.lookahead`, its state keeps the slow weights."""
+
+    def init(parameters: Tree) -> Tree:
+        is_pair = isinstance(state := optimizer.init(parameters), optax.LookaheadState)
+        return _Lookahead(jax.tree.map(jnp.copy, parameters), state) if is_pair else state
+
+    def update(updates: Tree, state: Tree, params: Tree = None, **extra: Any) -> Any:
+        if not isinstance(state, _Lookahead):
+            return optimizer.update(updates, state, params, **extra)
+        both, inner = optimizer.update(
+            updates, state.inner, optax.LookaheadParams(params, state.slow)
+        )
+        return both.fast, _Lookahead(optax.apply_updates(state.slow, both.slow), inner)
+
+    return optax.GradientTransformationExtraArgs(init, update)
 
 
 def logged_learning_rate(state: Tree) -> np.ndarray | None:

@@ -91,10 +91,13 @@ def with_rate_factors(
     """
     accepting = optax.with_extra_args_support(optimizer)
 
+    def has_factor(pattern: str, name: str) -> bool:
+        return first_match(factors, name) == pattern
+
     def scaled(updates: Tree, chosen: Mapping[str, float]) -> Tree:
         def of_array(path: tuple[Any, ...], update: jax.Array) -> jax.Array:
             for pattern, factor in chosen.items():
-                rows = lists_in_use().mask(lambda n, p=pattern: first_match(factors, n) == p, path)
+                rows = lists_in_use().mask(partial(has_factor, pattern), path)
                 if rows is not False:
                     new = factor * update if factor else jnp.zeros_like(update)
                     update = new if rows is True else jnp.where(rows, new, update)

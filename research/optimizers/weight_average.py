@@ -22,6 +22,7 @@ from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 
 from research.base import Tree
 from research.errors import UserError
+from research.parallel.stacked_lists import NO_LISTS, StackedLists
 
 
 class AverageState(NamedTuple):
@@ -63,13 +64,16 @@ def with_average(
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def trained_parameters(parameters: Tree, state: Tree) -> Tree:
+def trained_parameters(parameters: Tree, state: Tree, lists: StackedLists = NO_LISTS) -> Tree:
     """Returns the parameters to evaluate, from those that are trained and the optimizer's `state`.
 
     They differ with a moving average, and for schedule-free optimizers.
     """
     for found in averages_in(state):
         return jax.tree.map(lambda a, w: a.astype(w.dtype), found.average, parameters)
+    structures = {jax.tree.structure(each.z) for each in _schedule_free_states(state)}
+    if structures - {jax.tree.structure(parameters)}:  # it may train only some layers of a stack
+        return lists.unstacking(schedule_free_parameters)(parameters, state)
     return schedule_free_parameters(parameters, state)
 
 
@@ -87,9 +91,11 @@ def is_schedule_free(state: Tree) -> bool:
 def schedule_free_parameters(parameters: Tree, state: Tree) -> Tree:
     """Returns the parameters x to evaluate, from the `parameters` y and the optimizer's `state`.
     For other optimizers, these are the `parameters` themselves."""
-    for found in _schedule_free_states(state):
-        parameters = schedule_free_eval_params(found, parameters)
-    return parameters
+    groups = _schedule_free_states(state)
+    own = {path: s._replace(z=z) for s in groups for path, z in jax.tree.leaves_with_path(s.z)}
+    return jax.tree.map_with_path(
+        lambda path, y: schedule_free_eval_params(own[path], y) if path in own else y, parameters
+    )
 
 
 def _schedule_free_states(state: Tree) -> list[ScheduleFreeState]:

@@ -230,6 +230,41 @@ def test_a_subclass_of_our_optimizers_sees_single_layers():
     assert_updates_of(optimizer.transformation(10.0), optimizer, "scan")
 
 
+def lookahead():
+    return optax.lookahead(optax.sgd(0.1), sync_period=2, slow_step_size=0.25)
+
+
+def test_lookahead_keeps_a_share_of_its_fast_steps():
+    def synchronized(updates, steps, _):  # the second step returns to w + (u₁ + u₂) / 4
+        change = jax.tree.map(lambda u, v: (u + v) / 4 - v, updates, steps) if steps else updates
+        return change, updates
+
+    expected = optax.chain(optax.sgd(0.1), optax.GradientTransformation(lambda _: {}, synchronized))
+    assert_updates_of(expected, lookahead, "scan")
+
+
+def test_a_schedule_free_optimizer_evaluates_the_average_of_only_its_layers():
+    settings = {"learning_rate": 0.1, "schedule": "constant", "clip": None}
+    optimizer = research.Optax(name="schedule_free_adamw", rate_factors={"layers/1": 0}, **settings)
+    setup = research.prepare(BASE.replace(SCAN, optimizer=optimizer))
+    learner, plain = setup.training.functions.single, optax.contrib.schedule_free_adamw(0.1)
+
+    def evaluated(state):
+        w = y = learner.in_order(state.parameters)
+        theirs = plain.init(y)
+        for _ in range(2):
+            state = learner.apply_update(state, jax.tree.map(jnp.cos, state.parameters), None)[0]
+            updates, theirs = plain.update(jax.tree.map(jnp.cos, y), theirs, y)
+            y = optax.apply_updates(y, updates)
+        x = optax.contrib.schedule_free_eval_params(theirs, y)
+        x["layers"][1] = w["layers"][1]
+        return learner.parameters(state), x
+
+    with jax.set_mesh(setup.mesh):
+        found, expected = jax.jit(evaluated)(learner.init())
+    jax.tree.map(partial(np.testing.assert_allclose, atol=1e-5), found, expected)
+
+
 def label_without_optimizer():
     return optax.partition({-1: optax.sgd(0.1)}, by_depth(lambda n: n))
 

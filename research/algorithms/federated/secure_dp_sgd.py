@@ -87,10 +87,11 @@ class SecureDPSGD(ExamplePrivacy):
         def noisy(gradients: Tree) -> Tree:
             leaves, structure = jax.tree.flatten(gradients)
             parts = jnp.split(noise, np.cumsum([leaf.size for leaf in leaves])[:-1])
-            return structure.unflatten(
+            sums = [
                 jax.lax.bitcast_convert_type(leaf, jnp.uint32) + part.reshape(leaf.shape)
                 for leaf, part in zip(leaves, parts, strict=True)
-            )
+            ]
+            return jax.tree.unflatten(structure, sums)
 
         x = client.training.model.lists.unstacking(noisy)(s.gradients)
         return ClientUpdate(LocalResult(w, client.buffers, s.metrics), x, state=client.state)
