@@ -450,7 +450,8 @@ IMPORT = "import"
 """Key in JSON for the import path of a function."""
 
 IF_ABSENT = "if_absent"
-"""Key in the metadata of a field, for its value in runs that were stored before it existed."""
+"""Key in the metadata of a field, for its value in runs that were stored before it existed, or a
+function that finds this value from the stored fields."""
 
 
 def to_json(config: Any) -> Any:
@@ -558,7 +559,8 @@ def _record_from_json(
     given = {key: item for key, item in value.items() if key != "type"}
     check_names(given, [field.name for field in dataclasses.fields(kind)], where)
     earlier = [field for field in dataclasses.fields(kind) if IF_ABSENT in field.metadata]
-    given = {field.name: field.metadata[IF_ABSENT] for field in earlier} | given
+    absent = {field.name: field.metadata[IF_ABSENT] for field in earlier}
+    given = {name: old(given) if callable(old) else old for name, old in absent.items()} | given
     create: Any = kind
     return create(
         **{

@@ -476,7 +476,11 @@ def _differences(given: Experiment, stored: Experiment) -> list[str]:
     """Returns a phrase for each setting that makes `given` another run than `stored`."""
 
     def compare(new: Any, old: Any, path: str) -> Iterator[str]:
-        if new in (old, "auto") or path == "callbacks" or may_change(path):
+        if (
+            new in (old, "auto")
+            or path in ("callbacks", "pipeline.joins_layers")
+            or may_change(path)
+        ):
             return
         if not (isinstance(new, dict) and isinstance(old, dict)):
             yield f"{path}={old!r:.40} instead of {new!r:.40}"

@@ -347,7 +347,7 @@ def test_stacking_changes_no_choice_and_no_draw(name, layout):
 
 def test_a_stored_run_draws_its_noise_for_each_stack():
     experiment = BASE.replace(SCAN, algorithm=DPSGD(**PRIVATE))
-    config = research.Experiment().to_json()
+    config = research.Experiment().replace({"pipeline.blocks": "layers"}).to_json()
     del config["pipeline"]["joins_layers"]
     old = experiment.replace(pipeline=research.Experiment.from_json(config).pipeline)
     assert trained(old)["layers/3/bias"][:3] == pytest.approx(NOISY_BIAS, rel=RELATIVE)

@@ -204,7 +204,9 @@ class PipelineConfig:
     """Whether each stage runs its own passes, and an idle one computes nothing. Otherwise all
     stages run the same pass, in lockstep (None: on CPUs, and for schedules that need it)."""
 
-    joins_layers: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    joins_layers: bool = field(
+        default=False, kw_only=True, metadata={IF_ABSENT: lambda old: bool(old.get("blocks"))}
+    )
     """Whether noise, clipping by layer and subclasses of optimizers take the layers that `blocks`
     stacks for one array, as in runs of versions up to 0.7."""
 
