@@ -154,6 +154,10 @@ class BudgetReached(RunError):
     """A private run that ended before the step that would exceed its budget."""
 
 
+class HoldsRun(UserError):
+    """The folder for a new run holds one. Another job may have begun it a moment ago."""
+
+
 class BudgetSpent(UserError):
     """A private run that cannot continue, because its budget allows no further step."""
 

@@ -101,6 +101,8 @@ class ActiveRun(Loop):
         self.on_end: Hooks[ActiveRun] = Hooks()  # the loop has ended or stopped
         self.on_saved: Hooks[ActiveRun] = Hooks()  # the last checkpoint is complete
         self.on_finish: Hooks[ActiveRun] = Hooks()  # old checkpoints are deleted
+        self.on_record.append(lambda _: folder.check_owned())
+        self.on_media.append(lambda *_: folder.check_owned())
 
     def compile(self) -> None:
         """Prepares the steps. Raises UserError if the experiment allows none."""

@@ -73,7 +73,12 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, follow, forget, runs_in
-from research.runs.storage.folder import BatchSizes, RunFolder, create_default_folder
+from research.runs.storage.folder import (
+    BatchSizes,
+    RunFolder,
+    complete_steps,
+    create_default_folder,
+)
 from research.runs.storage.kept_steps import Criterion
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import environment, record_repository
@@ -81,6 +86,7 @@ from research.runs.storage.remote_checkpoints import gather_checkpoints
 from research.runs.storage.remote_runs import (
     address_in,
     check_new,
+    claim_address,
     fetch_checkpoint,
     is_mirror,
     on_other_disks,
@@ -295,11 +301,13 @@ def _new(request: New, check: Callable[[Path | None], None]) -> Iterator[Opening
     given = in_directory(request.experiment, directory)
     print_summary(run_folder=folder.path)
 
-    if is_first():
+    def create() -> None:
         check_new(directory)
         folder.create()
         remove_dead_snapshots()
-    with _locked(folder, directory):
+
+    on_process_0(create)
+    with _locked(folder, directory, is_new=True):
         try:
             choose_dispatch(given.run.initialize_from)
             check(None if is_address(directory) else folder.path)
@@ -404,7 +412,7 @@ def _branch(
         remember_address(folder.path, place)
 
     on_process_0(create)
-    with _locked(folder, place):
+    with _locked(folder, place, is_new=True):
         before = {*folder.path.iterdir()} if is_first() else set()
         inherited = read_file(parent.path / "environment.json")
         try:
@@ -417,7 +425,8 @@ def _branch(
                     on_other_disks(folder.path, lambda: copy_arrays(parent, folder))
             yield
         except BaseException:
-            if is_first() and read_file(folder.path / "environment.json") in (None, inherited):
+            is_unused = read_file(folder.path / "environment.json") in (None, inherited)
+            if is_first() and is_unused and not folder.loss():
                 for path in {*folder.path.iterdir()} - before:
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
                 folder.remove_if_unused()
@@ -425,7 +434,7 @@ def _branch(
 
 
 @contextlib.contextmanager
-def _locked(folder: RunFolder, place: str | None = None) -> Iterator[None]:
+def _locked(folder: RunFolder, place: str | None, is_new: bool = False) -> Iterator[None]:
     """Locks the folder. Process 0 holds the lock, and for an address one process of each disk.
 
     In an elastic launch, a worker of the last generation may still hold it on a host whose
@@ -433,9 +442,20 @@ def _locked(folder: RunFolder, place: str | None = None) -> Iterator[None]:
     minutes, so a job waits as it does for the network.
     """
     patience = max(outages.patience(), ORPHAN_SECONDS + 10.0 if is_elastic() else 0.0)
+
+    def lock() -> None:
+        locks.enter_context(folder.locked(patience, is_new))
+        if is_new:
+            folder.create()  # refuses a run that the last holder of the lock has begun
+            if steps := complete_steps(folder.checkpoints):
+                raise UserError(
+                    f"{folder.path} already has checkpoints/{steps[-1]}, but no config.json: "
+                    "restore that file, or choose another --run.directory"
+                )
+            claim_address(str(place))
+
     with contextlib.ExitStack() as locks:
-        if is_first():
-            locks.enter_context(folder.locked(patience))
+        on_process_0(lock)
         if is_address(place):
             share(folder.path, place)  # may replace a host's folder, so it comes before its lock
             on_other_disks(folder.path, lambda: locks.enter_context(folder.locked(patience)))

@@ -127,7 +127,8 @@ def _storing_outcome(run: ActiveRun, was_finished: bool) -> Iterator[None]:
         raise
     finally:
         if is_first() and not (was_finished and run.step == start):
-            with suppress(OSError):  # the checkpoint explains errors of the disk
+            with suppress(OSError, RunError):  # the checkpoint explains errors of the disk
+                run.folder.check_owned()
                 steps = run.setup.experiment.run.steps
                 Outcome(state, run.step, steps, text).write(run.folder.path)
 
@@ -156,6 +157,7 @@ def open_checkpoints(
     checkpoints = Checkpoints(
         folder.checkpoints, *kept, identity, experiment.run.compress_checkpoints
     )
+    checkpoints.run = folder
     resources.callback(checkpoints.close)
     return checkpoints, identity
 
@@ -182,7 +184,7 @@ def move_data(setup: RunSetup, opening: Opening, step: int) -> int:
 
 def _restore(run: ActiveRun, restoring: bool) -> None:
     """Gives the run its state."""
-    folder = run.folder
+    (folder := run.folder).check_owned()
     check_devices(run.setup.mesh)
     address, state = address_in(folder.path), run.training.functions.abstract_state
     check_disk_space(folder.path, state, count() if address else 1)
@@ -208,6 +210,7 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
     on_explain(lambda: summary(collectives(training.program_text(), mesh.shape)))
     run.resources.callback(on_explain, None)
     if is_first():
+        run.folder.check_owned()
         opening.record_start(experiment, run.step)
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
@@ -231,6 +234,7 @@ def _start(run: ActiveRun, unlogged: Record | None) -> Iterator[bool]:
 def _finish(run: ActiveRun) -> None:
     """Completes the last checkpoint."""
     report_phase("ending")
+    run.folder.check_owned()
     run.on_end(run)
     run.progress.enter("saving")
     run.checkpoints.wait()

@@ -15,7 +15,7 @@ from research.base.configuration import NonNegativeInt, check_range, check_type,
 from research.base.garbage import collecting_rarely
 from research.base.user_code.modules import stop_saved_script
 from research.data import DataConfig
-from research.errors import UserError, is_interactive
+from research.errors import HoldsRun, UserError, is_interactive
 from research.experiment import Change, Experiment
 from research.hosts.group.processes import join_processes, on_process_0
 from research.hosts.group.stopping import StopRequest
@@ -115,7 +115,12 @@ def train(
             return carry_out(Continued(place, change, is_repeated=True), prepare)
         with set_aside(place):
             return train(experiment, name, prepare, config)
-    return carry_out(New(experiment, name, Path(config) if config else None), prepare)
+    try:
+        return carry_out(New(experiment, name, Path(config) if config else None), prepare)
+    except HoldsRun:  # the same job was submitted twice, and the other one has had the lock
+        if if_exists is None or not on_process_0(lambda: has_begun(str(place))):
+            raise
+    return train(experiment, name, prepare, config, if_exists=if_exists)
 
 
 def resume(

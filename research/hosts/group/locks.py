@@ -200,8 +200,8 @@ def try_lock(path: Path, mode: int = 0o666) -> Lock | None:
     with contextlib.ExitStack() as stack:
         lock = Lock(stack.enter_context(open(descriptor, "a")))
         outcome = _flock(lock.file, fcntl.LOCK_EX)
-        if outcome == "busy":
-            return None
+        if outcome == "busy" or not os.path.exists(path) or is_replaced(path, descriptor):
+            return None  # its holder may have removed the file, and nobody else would see this lock
         if outcome == "unsupported" or needs_lease:
             lock.lease = try_lease(_lease_folder(path))
             if lock.lease is None:
@@ -231,6 +231,14 @@ def is_locked(path: Path, wait: bool = False) -> bool:
         return is_leased(_lease_folder(path), wait)
     except OSError:  # there is no such file, or no right to read it
         return False
+
+
+def is_replaced(path: Path, descriptor: int) -> bool:
+    """Returns whether `path` leads to another file or folder than the open one."""
+    try:
+        return not os.path.samestat(os.stat(path), os.fstat(descriptor))
+    except OSError as error:  # NFS forgets an open file that another host has deleted
+        return error.errno == errno.ESTALE and os.path.exists(path)
 
 
 def remove_lock(path: Path) -> None:

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, TypeVar
 
-from research.errors import RunError, UserError
+from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group import failures, ranks
 from research.hosts.launcher.supervision import (
     end_with_launcher,
@@ -403,11 +403,11 @@ def on_process_0(action: Callable[[], Result]) -> Result:
         try:
             outcome["result"] = action()
         except UserError as error:
-            outcome["error"] = str(error)
+            outcome = {"error": str(error), "holds_run": isinstance(error, HoldsRun)}
     barrier("work of process 0", WAITING_SECONDS)
     outcome = json.loads(gather_from_processes("work of process 0", json.dumps(outcome))[0])
     if "error" in outcome:
-        raise UserError(outcome["error"])
+        raise (HoldsRun if outcome["holds_run"] else UserError)(outcome["error"])
     return outcome["result"]
 
 

@@ -39,7 +39,7 @@ from research.runs.loop.pace import Pace
 from research.runs.loop.progress import ProgressReport
 from research.runs.probe import LayerLog, Probe, Sample
 from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import RunFolder
+from research.runs.storage.folder import RunFolder, write_atomically
 from research.runs.storage.metrics import Record, Tracker, kept, remove_records_after
 
 IN_FLIGHT = 2
@@ -250,7 +250,7 @@ class Loop(Steps):
         """Completes the current step. `unlogged` is its record, if it still lacks an evaluation."""
         self._logger = logger
         if unlogged is not None:
-            with kept(unlogged, self.folder.path):
+            with kept(unlogged, self.folder):
                 self._evaluate(unlogged, is_saved=True)
         if self.end == 0:  # to evaluate or export the initial weights
             self.checkpoints.save(0, self.state)
@@ -263,7 +263,7 @@ class Loop(Steps):
 
     def _carry_out(self, agenda: Agenda, record: Record) -> None:
         if agenda.saves and agenda.evaluates:
-            with kept(record, self.folder.path):
+            with kept(record, self.folder):
                 # The first evaluation is the likeliest to exhaust the memory, and kill the
                 # process. Later ones run while the checkpoint is written.
                 self.save(wait=self.step >= self.end or agenda.stops or not self._has_evaluated)
@@ -300,7 +300,7 @@ class Loop(Steps):
             except (UserError, RunError, OSError):
                 if is_saved or count() > 1:
                     raise
-                with kept(record, self.folder.path):  # a resume repeats the evaluation
+                with kept(record, self.folder):  # a resume repeats the evaluation
                     self.save(wait=True)
                     raise
             self.on_results(results, is_saved)
@@ -337,8 +337,9 @@ class Loop(Steps):
             with self._phase("diagnosing"):
                 self.on_divergence(step, found)
         finally:
-            if is_first():
-                report.write_text(json.dumps(content | found | values) + "\n")
+            if is_first() and not self.folder.loss():
+                with errors_as_warnings(f"{report} was not written"):
+                    write_atomically(report, json.dumps(content | found | values) + "\n")
         finding = f"{found['finding']}; " if found else ""
         examples = ", ".join(map(str, indexes[:8])) + (", ..." if len(indexes) > 8 else "")
         return Diverged(

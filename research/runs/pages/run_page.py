@@ -208,6 +208,8 @@ class RunPage:
         self._write(state_at_end(self._folder, step, self._steps))
 
     def _write(self, state: str) -> None:
+        if self._folder.loss():
+            return
         began = time.perf_counter()
         with errors_as_warnings("the page of this run was not written"):
             write_run_page(self._folder, self._curves, state, self._options)

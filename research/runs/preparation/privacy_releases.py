@@ -110,7 +110,7 @@ class Forgetting:
     def close(self) -> None:
         """Forgets the keys of all steps before the oldest complete checkpoint."""
         oldest = min(self._checkpoints.complete(), default=None)
-        if oldest is not None and oldest > self._secret.step:
+        if oldest is not None and oldest > self._secret.step and not self._folder.loss():
             self._secret.forget_before(oldest)
             with contextlib.suppress(OSError):  # a full disk must not end the run: try again later
                 write_secret(self._folder, self._secret)

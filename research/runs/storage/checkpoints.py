@@ -19,6 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ import orbax.checkpoint as ocp
 
 from research.base import Tree
 from research.base.configuration import nearest
+from research.base.durable_files import sync
 from research.errors import RunError, UserError, in_one_line
 from research.hosts.group import failures, processes
 from research.hosts.group.log import warn
@@ -90,6 +92,9 @@ class Checkpoints:
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples, for a save. All processes call it."""
         self._position = ""  # of the last save
+        self.run = RunFolder(folder.parent)
+        """The run. If this object holds its lock, no other folder is ever changed."""
+        self._is_durable = True
         self._retention = Retention(keep, keep_every)
         self._address = address_in(folder.parent)
         self._manager: Any = (
@@ -127,6 +132,7 @@ class Checkpoints:
     def remove_old(self) -> None:
         """Deletes the checkpoint that was the best one until after the last save."""
         self.wait()
+        self.run.check_owned()
         steps = {*self._manager.all_steps()} - self._skipped.keys()
         with self._explained():
             for step in sorted(steps - self._retention.kept(steps)):
@@ -155,6 +161,7 @@ class Checkpoints:
         before.
         """
         self.wait()
+        processes.fail_together("folder", self.run.loss())
         self._saving, self._position = step, self.position() if self.position else ""
         with self._explained():
             while self._skipped:
@@ -162,7 +169,12 @@ class Checkpoints:
             if step in self._manager.all_steps():
                 return
             self._check_disks(state)
-            self._manager.save(step, args=ocp.args.PyTreeSave(state))
+            if self._manager.save(step, args=ocp.args.PyTreeSave(state)) is False:
+                raise RunError(
+                    f"step {step} was not saved, because {self.folder} has the later step "
+                    f"{self.latest()}: continue with `research resume {self.run.place}`"
+                )
+            self._is_durable = False
 
     def _remove_skipped(self, step: int, is_damaged: bool) -> None:
         """Deletes a checkpoint that fails its digests. One without digests is only renamed."""
@@ -182,8 +194,14 @@ class Checkpoints:
     def wait(self) -> None:
         """Waits until the last save is complete. Raises RunError on all processes if one of them
         could not write."""
+        was_durable, self._is_durable = self._is_durable, True
         with self._explained():
             failures.wait_for(self._manager.wait_until_finished)
+            if not was_durable and is_first():  # Orbax adds metadata and the name after the digests
+                checkpoint = self.folder / str(self._saving)
+                for path in (*checkpoint.glob("_*"), checkpoint, self.folder, self.folder.parent):
+                    with contextlib.suppress(FileNotFoundError):  # a callback may have moved it
+                        sync(path)
 
     def close(self) -> None:
         """Waits for the last save, unless a process has failed."""
@@ -285,6 +303,7 @@ class Checkpoints:
     def _write_digests(self) -> None:
         """Writes the digests of a new checkpoint. Orbax calls this on process 0, after all files
         are written and before the folder gets its final name."""
+        self.run.check_owned()  # Orbax would go on to delete the old checkpoints
         written = digests.receive(self._saving)
         for unnamed in self._unnamed():
             self._describe(unnamed, written, digests.write)
@@ -294,11 +313,14 @@ class Checkpoints:
     ) -> None:
         """Writes the digests that all hosts have `written` into this host's part of a new
         checkpoint."""
+        self.run.check_owned()
         if self._position:
             (unnamed / digests.POSITION).write_text(self._position + "\n")
         write(unnamed, self._identity, self._saving, written)
+        with ThreadPoolExecutor(digests.THREADS) as pool:  # or a power cut could damage it
+            list(pool.map(sync, [*unnamed.rglob("*"), unnamed]))
         if self._identity and self._saving is not None and is_first():
-            RunFolder(self.folder.parent).record_checkpoint(self._saving)
+            self.run.record_checkpoint(self._saving)
 
     def _unnamed(self) -> list[Path]:
         """Returns the folder of the last save, as long as it does not have its final name."""
@@ -380,6 +402,8 @@ class Checkpoints:
 
     def _explain(self, error: BaseException) -> str:
         """Returns a sentence about an error in the last save."""
+        if sentence := self.run.loss():
+            return sentence
         if disk_errors.is_disk_full(error):
             return self._explain_full_disk()
         return (

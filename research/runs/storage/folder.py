@@ -34,6 +34,7 @@ raises UserError. `RunFolder.read` also brings a file into the current format.
 """
 
 import contextlib
+import errno
 import itertools
 import json
 import os
@@ -44,10 +45,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from research.base import formats
+from research.base.durable_files import sync
+from research.base.durable_files import write_atomically as write_atomically
 from research.base.paths import is_address
 from research.base.piecewise import Piecewise
-from research.errors import RunError, UserError
-from research.hosts.group.locks import is_locked, remove_lock, wait_for_lock
+from research.errors import HoldsRun, RunError, UserError
+from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait_for_lock
 from research.hosts.group.log import log
 from research.hosts.group.processes import is_first
 from research.hosts.system.outages import may_pass
@@ -98,23 +101,17 @@ def _create(folder: Path, exist_ok: bool) -> None:
         ) from error
 
 
+def _is_gone(path: Path) -> bool:
+    try:
+        path.stat()
+    except OSError as error:
+        return error.errno in (errno.ENOENT, errno.ENOTDIR)
+    return False
+
+
 def complete_steps(checkpoints: Path) -> list[int]:
     """Returns the steps of the complete checkpoints in a folder, in order."""
     return sorted(int(name) for name in disk_errors.names_in(checkpoints) if name.isdecimal())
-
-
-def write_atomically(path: Path, text: str) -> None:
-    """Writes the file atomically: after a crash it has the old or the new text, never a part.
-
-    Several processes can write the same file at the same time.
-    """
-    part = path.with_name(f".{path.name}.{secrets.token_hex(4)}.part")
-    try:
-        part.write_text(text, encoding="utf-8")
-        os.replace(part, path)
-    except BaseException:  # a full disk must not keep the part
-        part.unlink(missing_ok=True)
-        raise
 
 
 RESTORE = "restore it from a copy"
@@ -196,6 +193,7 @@ class RunFolder:
         self.tensorboard = path / "tensorboard"
         self.stacks = path / "stacks"
         self.source = path / "source"
+        self._held: dict[Path, int] = {}  # descriptors of the folder and its lock, while locked
 
     @classmethod
     def existing(cls, path: Path | str) -> "RunFolder":
@@ -231,18 +229,19 @@ class RunFolder:
     def create(self) -> None:
         """Creates the folder. Raises UserError if it holds a run already or cannot be created."""
         if (self.path / "config.json").exists():
-            raise UserError(
+            raise HoldsRun(
                 f"{self.path} already holds a run: continue it with `research resume "
                 f"{self.place}`, or choose another --run.directory"
             )
         _create(self.path, exist_ok=True)
 
     @contextlib.contextmanager
-    def locked(self, patience: float = 0.0) -> Iterator[None]:
+    def locked(self, patience: float = 0.0, is_new: bool = False) -> Iterator[None]:
         """Locks the folder for this process. The lock ends with the process, however it ends.
 
         Waits for a process that is stopping, because it may still save. Raises UserError with the
-        process number if another process still holds the lock after `patience` seconds.
+        process number if another process still holds the lock after `patience` seconds. The
+        folder of a run that `is_new` is created again if that process removes it.
         """
         path, holder = self.path / ".lock", ""
         limit, has_said, is_ending = max(patience, PEEK_SECONDS), False, False
@@ -258,7 +257,14 @@ class RunFolder:
                 log(f"waiting up to {patience:g} s for process {holder.strip()} to unlock this run")
             return seconds <= limit
 
-        if (lock := wait_for_lock(path, keeps_waiting)) is None:
+        try:
+            lock = wait_for_lock(path, keeps_waiting)
+        except FileNotFoundError:
+            if not is_new:
+                raise
+            _create(self.path, exist_ok=True)
+            lock = wait_for_lock(path, keeps_waiting)
+        if lock is None:
             raise UserError(
                 f"{self.path} is in use by process {holder.strip() or 'unknown'}: wait for it or "
                 "stop it, or choose another --run.directory"
@@ -267,12 +273,35 @@ class RunFolder:
             lock.file.truncate(0)
             lock.file.write(str(os.getpid()))
             lock.file.flush()
-            yield
+            self._held = {self.path: os.open(self.path, os.O_RDONLY), path: lock.file.fileno()}
+            try:
+                yield
+            finally:
+                held, self._held = self._held, {}
+                os.close(held[self.path])
+
+    def loss(self) -> str:
+        """Returns a sentence if the path no longer leads to the folder that this object has locked,
+        or else an empty text. Another run may be there now."""
+        reason = "it or its .lock was replaced"
+        if not any(is_replaced(*held) for held in self._held.items()):
+            if not self._held or not _is_gone(self.path):
+                return ""
+            reason = os.strerror(errno.ENOENT)
+        return (
+            f"{self.path} is no longer the folder that this run has locked ({reason}): if it was "
+            "moved, give its new path to `research resume`"
+        )
+
+    def check_owned(self) -> None:
+        """Raises RunError after a `loss`. Call it before writing or deleting anything."""
+        if sentence := self.loss():
+            raise RunError(sentence)
 
     def announce_end(self) -> None:
         """Tells others who want to lock the folder that this process will unlock it soon."""
-        with contextlib.suppress(OSError), open(self.path / ".lock", "a") as lock:
-            lock.write(STOPPING)
+        with contextlib.suppress(OSError, KeyError):
+            os.write(self._held[self.path / ".lock"], STOPPING.encode())
 
     def is_in_use(self, wait: bool = False) -> bool:
         """Returns whether a process trains this run now. `wait` is that of `is_locked`."""
@@ -306,6 +335,8 @@ class RunFolder:
         """Records that the checkpoint of `step` has the present settings, also if it replaces a
         damaged one. Call it before the checkpoint is complete."""
         self.record_first_checkpoint(step)
+        with contextlib.suppress(OSError):  # a log never costs a checkpoint
+            sync(self.metrics)
         history = self.earlier_configs()
         if any(entry["before"] > step for entry in history):
             earlier = [entry | {"before": min(entry["before"], step)} for entry in history]
@@ -356,6 +387,7 @@ class RunFolder:
 
     def write(self, name: str, content: dict[str, Any]) -> None:
         """Writes `<name>.json` atomically, in the current format."""
+        self.check_owned()
         if name in NUMBERED:
             content = NUMBERED[name].numbered(content)
         text = json.dumps(content, indent=2, ensure_ascii=False) + "\n"
@@ -371,7 +403,8 @@ class RunFolder:
 
     def remove_if_unused(self) -> None:
         """Removes the folder and its lock file, unless it holds other files."""
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError, RunError):
+            self.check_owned()
             remove_lock(self.path / ".lock")
             self.path.rmdir()
 

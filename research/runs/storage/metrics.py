@@ -337,14 +337,15 @@ UNLOGGED = "unlogged.json"
 
 
 @contextlib.contextmanager
-def kept(record: Record, folder: Path) -> Iterator[None]:
+def kept(record: Record, folder: RunFolder) -> Iterator[None]:
     """Keeps `record` in the run folder, until the context ends without an error."""
-    if is_first():
+    if is_first() and not folder.loss():
         with contextlib.suppress(OSError):  # the checkpoint explains errors of the disk
-            write_atomically(folder / UNLOGGED, json.dumps(record))
+            write_atomically(folder.path / UNLOGGED, json.dumps(record))
     yield
-    if is_first():
-        (folder / UNLOGGED).unlink(missing_ok=True)
+    if is_first() and not folder.loss():
+        with contextlib.suppress(OSError):  # a resume sees that its step is logged
+            (folder.path / UNLOGGED).unlink()
 
 
 def unlogged_record(folder: Path, step: int) -> Record | None:

@@ -200,6 +200,7 @@ class _Upload:
         return True
 
     def _check_writer(self) -> None:
+        self._folder.check_owned()
         if self._writer and self._store.read(WRITER) not in (None, self._writer):
             address = self._store.address
             raise UserError(

@@ -29,7 +29,7 @@ from pathlib import Path
 from research.base.paths import is_address
 from research.data import cache_folder
 from research.data.files.download import Store, address_of, in_parallel, save_atomically
-from research.errors import UserError
+from research.errors import HoldsRun, UserError
 from research.hosts.group import processes
 from research.hosts.group.locks import is_locked, wait_for_lock
 from research.hosts.group.log import log
@@ -67,18 +67,24 @@ def store_of(folder: Path) -> Store:
 
 
 def check_new(place: str) -> None:
-    """Raises UserError if `place` is an address that holds a run already, or is not writable."""
+    """Raises UserError if `place` is an address that holds a run already."""
     if not is_address(place):
         return
     store = Store(place)
     if store.read("config.json") is not None:
-        raise UserError(
+        raise HoldsRun(
             f"{store.address} already holds a run: continue it with `research resume "
             f"{store.address}`, or choose another --run.directory"
         )
-    store.write(WRITER, b"")
     if address_in(folder := working_folder(place)) and not read_file(folder / WRITER):
         _set_aside(folder)  # a copy of an earlier run at this address
+
+
+def claim_address(place: str) -> None:
+    """Raises UserError if `place` is an address that is not writable. Call it under the lock of a
+    new run, because an earlier writer loses the address."""
+    if is_address(place):
+        Store(place).write(WRITER, b"")
 
 
 def remember_address(folder: Path, place: str) -> None:

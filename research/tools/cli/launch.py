@@ -18,7 +18,7 @@ from research.hosts.launcher.watchdog import (
     heartbeat_seconds,
 )
 from research.tools.cli.options import Parser, number, override, path
-from research.tools.cli.train import changes, continues, read_options
+from research.tools.cli.train import changes, read_options, started
 
 PROCESSES = number(Annotated[PositiveInt, Range("at most 1,024", lambda x: x <= 1024)])
 """Reads a number of processes on one machine."""
@@ -181,9 +181,11 @@ def _launch_engine(options: argparse.Namespace, words: list[str]) -> int:
     prog, place = f"research {command} {target}", Path(target)
     fork = Fork(own.step, own.skip_batches) if command == "branch" else None
     folder, devices = place if fork else resumed_folder(words), own.cpu_devices
-    if folder is not None and continues(command, folder):
-        engine.resume(folder, changes(command, place, fields), engine_options, devices, fork)
-    else:
+
+    def start() -> None:
         experiment = override(Experiment.load(place), fields, prog)
         engine.train(experiment, place.stem, engine_options, devices, place)
+
+    if not started(command, folder, start) and folder is not None:
+        engine.resume(folder, changes(command, place, fields), engine_options, devices, fork)
     return 0

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from research.base.configuration import NonNegativeInt
 from research.base.paths import is_address, with_absolute_paths
 from research.base.run_config import may_change
-from research.errors import UserError
+from research.errors import HoldsRun, UserError
 from research.hosts.group import processes
 from research.hosts.group.log import log, spinner, warn
 from research.hosts.launcher.launch import resumed_folder
@@ -51,21 +51,23 @@ def train(command: str, parser: Parser, rest: list[str]) -> int:
         from research.runs.run_to_end import LateSignal
 
     report_phase(LOADING)  # a config may load data
+
+    def start() -> None:
+        name = target.stem if repeated is None else f"{repeated.resolve().name}-again"
+        with experiment_in(target) as loaded:
+            experiment = override(loaded, fields, f"research train {target}")
+            print_next(runs.train(_on_all_devices(experiment), name=name, config=target))
+
     with contextlib.suppress(LateSignal):
         if command == "branch":
             edit = changes(command, target, fields)
             print_next(runs.branch(target, edit, options.step, skip_batches=options.skip_batches))
-        elif folder is not None and continues(command, folder):
+        elif not started(command, folder, start) and folder is not None:
             apply, has_mesh = changes(command, target, fields), "--mesh." in " ".join(fields)
             check = _on_all_devices if has_mesh else lambda experiment: experiment
             again = Continued(folder, lambda saved: check(apply(saved)), is_repeated=True)
             is_repeated = command == "train"
             print_next(runs.carry_out(again) if is_repeated else runs.resume(folder, again.change))
-        else:
-            name = target.stem if repeated is None else f"{repeated.resolve().name}-again"
-            with experiment_in(target) as loaded:
-                experiment = override(loaded, fields, f"research train {target}")
-                print_next(runs.train(_on_all_devices(experiment), name=name, config=target))
     return 0
 
 
@@ -131,6 +133,20 @@ def read_options(parser: Parser, words: list[str]) -> tuple[Namespace, list[str]
 def continues(command: str, folder: Path) -> bool:
     """Returns whether the command continues a run in `folder`. Process 0 decides for all."""
     return command != "train" or processes.on_process_0(lambda: _holds_run(folder))
+
+
+def started(command: str, folder: Path | None, start: Callable[[], object]) -> bool:
+    """Calls `start` for a new run. Returns False if the command has to continue a run in `folder`,
+    also one that another job has begun while this one was waiting for the lock."""
+    if folder is not None and continues(command, folder):
+        return False
+    try:
+        start()
+    except HoldsRun:
+        if folder is None or not continues(command, folder):
+            raise
+        return False
+    return True
 
 
 def changes(command: str, target: Path, fields: list[str]) -> "Callable[[Experiment], Experiment]":
