@@ -157,7 +157,7 @@ def open_checkpoints(
     checkpoints = Checkpoints(
         folder.checkpoints, *kept, identity, experiment.run.compress_checkpoints
     )
-    checkpoints.run = folder
+    checkpoints.continue_run(folder)
     resources.callback(checkpoints.close)
     return checkpoints, identity
 

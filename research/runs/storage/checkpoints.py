@@ -40,6 +40,7 @@ from research.runs.storage.kept_steps import (
     PREFIX,
     Criterion,
     Retention,
+    kept_for_good,
 )
 from research.runs.storage.kept_steps import Step as Step
 from research.runs.storage.kept_steps import fetch_chosen as fetch_chosen
@@ -92,8 +93,7 @@ class Checkpoints:
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples, for a save. All processes call it."""
         self._position = ""  # of the last save
-        self.run = RunFolder(folder.parent)
-        """The run. If this object holds its lock, no other folder is ever changed."""
+        self._run = RunFolder(folder.parent)
         self._is_durable = True
         self._retention = Retention(keep, keep_every)
         self._address = address_in(folder.parent)
@@ -119,6 +119,11 @@ class Checkpoints:
             item_handlers=tree_handler(use_compression=compress),
         )
 
+    def continue_run(self, run: RunFolder) -> None:
+        """Keeps what `run` has kept for good, and changes no other folder than the one that it has
+        locked. Call it before a save."""
+        self._run, self._retention.earlier = run, kept_for_good(run)
+
     def keep_as_best(self, step: int, is_extra: bool = False) -> None:
         """Keeps the checkpoint of `step`, instead of the best one so far. `is_extra` says that it
         is saved for no other reason."""
@@ -132,7 +137,7 @@ class Checkpoints:
     def remove_old(self) -> None:
         """Deletes the checkpoint that was the best one until after the last save."""
         self.wait()
-        self.run.check_owned()
+        self._run.check_owned()
         steps = {*self._manager.all_steps()} - self._skipped.keys()
         with self._explained():
             for step in sorted(steps - self._retention.kept(steps)):
@@ -161,7 +166,7 @@ class Checkpoints:
         before.
         """
         self.wait()
-        processes.fail_together("folder", self.run.loss())
+        processes.fail_together("folder", self._run.loss())
         self._saving, self._position = step, self.position() if self.position else ""
         with self._explained():
             while self._skipped:
@@ -172,7 +177,7 @@ class Checkpoints:
             if self._manager.save(step, args=ocp.args.PyTreeSave(state)) is False:
                 raise RunError(
                     f"step {step} was not saved, because {self.folder} has the later step "
-                    f"{self.latest()}: continue with `research resume {self.run.place}`"
+                    f"{self.latest()}: continue with `research resume {self._run.place}`"
                 )
             self._is_durable = False
 
@@ -303,7 +308,7 @@ class Checkpoints:
     def _write_digests(self) -> None:
         """Writes the digests of a new checkpoint. Orbax calls this on process 0, after all files
         are written and before the folder gets its final name."""
-        self.run.check_owned()  # Orbax would go on to delete the old checkpoints
+        self._run.check_owned()  # Orbax would go on to delete the old checkpoints
         written = digests.receive(self._saving)
         for unnamed in self._unnamed():
             self._describe(unnamed, written, digests.write)
@@ -313,14 +318,14 @@ class Checkpoints:
     ) -> None:
         """Writes the digests that all hosts have `written` into this host's part of a new
         checkpoint."""
-        self.run.check_owned()
+        self._run.check_owned()
         if self._position:
             (unnamed / digests.POSITION).write_text(self._position + "\n")
         write(unnamed, self._identity, self._saving, written)
         with ThreadPoolExecutor(digests.THREADS) as pool:  # or a power cut could damage it
             list(pool.map(sync, [*unnamed.rglob("*"), unnamed]))
         if self._identity and self._saving is not None and is_first():
-            self.run.record_checkpoint(self._saving)
+            self._run.record_checkpoint(self._saving)
 
     def _unnamed(self) -> list[Path]:
         """Returns the folder of the last save, as long as it does not have its final name."""
@@ -402,7 +407,7 @@ class Checkpoints:
 
     def _explain(self, error: BaseException) -> str:
         """Returns a sentence about an error in the last save."""
-        if sentence := self.run.loss():
+        if sentence := self._run.loss():
             return sentence
         if disk_errors.is_disk_full(error):
             return self._explain_full_disk()

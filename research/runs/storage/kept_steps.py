@@ -4,6 +4,8 @@
 others from the disk with each save. `Checkpoints.remove_old` deletes a former best checkpoint, and
 `Checkpoints.save` deletes damaged ones. `remote_checkpoints` deletes those at the address.
 
+What an earlier `keep_every` has kept stays: `history.json` has the settings of each checkpoint.
+
 A run keeps the checkpoint with the best evaluation beside its newest ones.
 It needs no file of its own: `metrics.jsonl` says which of the kept steps is the best one.
 A user chooses a checkpoint with `--step`: a number, or `best`.
@@ -30,18 +32,29 @@ class Retention:
     best: int | None = None
     extra: set[int] = field(default_factory=set)
     """Steps that were saved only as the best one. They do not count among the newest."""
+    earlier: Sequence[tuple[int, int]] = ()
+    """The result of `kept_for_good`. Later settings do not take back that promise."""
 
     def kept(self, steps: Iterable[int]) -> set[int]:
         """Returns those of `steps` that are kept."""
         ordered = sorted(steps)
         regular = [step for step in ordered if step not in self.extra]
         multiples = [step for step in regular if self.every and step % self.every == 0]
+        multiples += [s for s in ordered for end, n in self.earlier if s < end and s % n == 0]
         return {*regular[-self.newest :], *multiples, *(s for s in ordered if s == self.best)}
 
     def should_preserve(self, checkpoints: Sequence[Any], *, context: Any) -> list[bool]:
         """Answers for each checkpoint, as a preservation policy of Orbax."""
         kept = self.kept(checkpoint.step for checkpoint in checkpoints)
         return [checkpoint.step in kept for checkpoint in checkpoints]
+
+
+def kept_for_good(folder: RunFolder) -> list[tuple[int, int]]:
+    """Returns each `keep_every` that a run has had, after the step before which it has held."""
+    end = max(complete_steps(folder.checkpoints), default=-1) + 1
+    configs = [*folder.earlier_configs(), {"before": end, "config": folder.read("config", True)}]
+    found = [(e["before"], e["config"].get("run", {}).get("keep_every")) for e in configs]
+    return [(min(before, end), every) for before, every in found if every]
 
 
 AUTO = "auto"

@@ -31,7 +31,7 @@ from research.hosts.group.log import errors_as_warnings, log, warn
 from research.hosts.group.processes import Board, barrier, count, index, is_first, on_each_process
 from research.runs.storage import digests, disk_errors
 from research.runs.storage.folder import OUTCOME, RunFolder
-from research.runs.storage.kept_steps import Criterion, Retention
+from research.runs.storage.kept_steps import Criterion, Retention, kept_for_good
 from research.runs.storage.metrics import UNLOGGED, read
 from research.runs.storage.remote_runs import (
     GENERATIONS,
@@ -78,7 +78,7 @@ def copied(
     if not address_in(folder.path):
         yield lambda step: False
         return
-    copy = _Copy(folder, Retention(keep, keep_every), criterion)
+    copy = _Copy(folder, Retention(keep, keep_every, earlier=kept_for_good(folder)), criterion)
     copy.start()
     try:
         yield copy.lacks

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from research import train
+from research import resume, train
 from research.errors import RunError, UserError
 from research.hosts.group import locks
 from research.runs.storage.checkpoints import Checkpoints
@@ -25,7 +25,9 @@ CONFIG = "from tests.runs.test_history import experiment_in\nexperiment = experi
 def trained(tmp_path_factory):
     """A run that has kept the steps 2, 4 and 6 for good."""
     folder = tmp_path_factory.mktemp("accidents") / "run"
-    return train(experiment_in(folder, steps=6, keep_every=2, keep_checkpoints=1)).path
+    return train(
+        experiment_in(folder, steps=6, keep_every=2, keep_checkpoints=1, keep_best=None)
+    ).path
 
 
 @pytest.fixture
@@ -117,6 +119,13 @@ def test_a_run_changes_nothing_in_a_folder_that_has_taken_its_path(accident, ste
     with pytest.raises(RunError, match="no longer the folder that this run has locked"):
         train(experiment_in(path, keep_checkpoints=1), callbacks=[replace_folder])
     assert files_of(path.resolve()) == before
+
+
+def test_steps_that_were_kept_for_good_survive_other_settings(run):
+    resume(run, steps=10, keep_every=3, checkpoint_every=1)
+    assert complete_steps(run / "checkpoints") == [2, 4, 6, 9, 10]
+    train(experiment_in(run, steps=13, keep_checkpoints=1, keep_best=None), if_exists="resume")
+    assert complete_steps(run / "checkpoints") == [2, 4, 6, 9, 13]
 
 
 def test_a_checkpoint_is_on_the_disk_before_it_has_its_name(tmp_path, monkeypatch):

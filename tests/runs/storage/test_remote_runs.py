@@ -273,6 +273,10 @@ def test_checkpoints_at_multiples_of_keep_every_stay_at_the_address(tmp_path: Pa
         with copied(folder, keep_every=4):
             save(folder, step)
     assert steps_at(RUN) == {4, 6}
+    folder.keep_config({"run": {"keep_every": 4}})  # as a resume without the option does
+    with copied(folder, keep_every=None):
+        save(folder, 7)
+    assert steps_at(RUN) == {4, 7}
 
 
 def test_a_run_that_another_machine_continued_is_not_overwritten(
