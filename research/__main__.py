@@ -73,8 +73,10 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
 
 
 def _end(number: int, frame: FrameType | None) -> NoReturn:
-    os.write(2, b"error: interrupted\n")
-    os._exit(INTERRUPTED)
+    try:
+        os.write(2, b"error: interrupted\n")
+    finally:  # the same Ctrl-C may have ended the reader
+        os._exit(INTERRUPTED)
 
 
 if __name__ == "__main__":

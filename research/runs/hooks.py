@@ -217,7 +217,8 @@ def _stop_at_budget(run: ActiveRun) -> None:
 
 def _open_logs(run: ActiveRun) -> None:
     run.records = remove_records_after(run.folder.metrics, run.step)
-    run.track(JsonLines(run.folder.metrics))
+    run.track(lines := JsonLines(run.folder.metrics))
+    run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
     run.on_media.append(MediaFiles(run.folder.path, run.step).show)
     run.track(RunPage(run.folder, run.records, run.setup.experiment))
 
@@ -468,7 +469,7 @@ def _take_snapshots(run: ActiveRun) -> None:
 def plan_snapshot(loop: Loop, snapshots: Snapshots, agenda: Agenda) -> None:
     """Copies the state into host memory when that is due, and before a stop."""
     if snapshots.due(loop.step) or agenda.stops:
-        agenda.tasks.append(lambda: snapshots.save(loop.step, loop.state, loop.warn))
+        agenda.tasks += [loop.on_snapshot, lambda: snapshots.save(loop.step, loop.state, loop.warn)]
         if loop.stop.signal_name == GROWTH:  # to continue with more processes, a snapshot is enough
             agenda.saves = loop.is_due(loop.config.checkpoint_every)
 
@@ -560,10 +561,12 @@ def _sample_text(run: ActiveRun) -> None:
         [text] = texts_of(run.training.functions, run.state, tokenizer, [""], tokens, key)
         run.progress.line(f"\nsample of {tokens} tokens:\n{text.strip()}\n")
         if is_first():
-            (run.folder.path / "sample.txt").write_text(text, encoding="utf-8")
+            with errors_as_warnings("sample.txt was not written"):
+                (run.folder.path / "sample.txt").write_text(text, encoding="utf-8")
 
 
 def _draw_examples(run: ActiveRun) -> None:
     if run.step == run.config.steps and is_first():
         run.progress.enter("drawing")
-        draw_data(run.setup.data, run.folder.path)
+        with errors_as_warnings("clients.svg was not written"):
+            draw_data(run.setup.data, run.folder.path)

@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import os
 import signal
-import stat
 import threading
 from collections.abc import Callable
 
@@ -103,25 +102,15 @@ class StopRequest:
             self._announced = True
             # Not print(): the signal may have interrupted another print().
             erase = "\r\x1b[2K" if os.isatty(2) else ""  # a spinner or a live bar
-            os.write(2, f"{erase}{reason}: stopping after this step\n".encode())
+            with contextlib.suppress(OSError):
+                os.write(2, f"{erase}{reason}: stopping after this step\n".encode())
             self._on_request()
 
     def _on_signal(self, number: int) -> None:
         if self._reason is not None and number == signal.SIGINT:
             raise KeyboardInterrupt
         self.signals.append(number)
-        if number == signal.SIGHUP:
-            _leave_closed_terminal()
         self.ask(signal.Signals(number).name)
-
-
-def _leave_closed_terminal() -> None:
-    """Drops all further output that nobody can read. Writing it would fail before the save."""
-    for descriptor in (1, 2):
-        with contextlib.suppress(OSError):
-            if not stat.S_ISREG(os.fstat(descriptor).st_mode):  # also a pipe, such as to `tee`
-                os.dup2(null := os.open(os.devnull, os.O_WRONLY), descriptor)
-                os.close(null)
 
 
 class _Agreement:

@@ -3,8 +3,10 @@
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
+
+from research.hosts.launcher.output import tolerant_output
 
 WARNINGS = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """Signals of a terminal that closes, and of schedulers."""
@@ -19,10 +21,11 @@ def handled(
     """Calls `handler` at each signal, and yields the handlers that it replaces.
 
     Does nothing outside of the main thread. A warning that is ignored, as under `nohup`, stays so.
+    Output cannot fail meanwhile, because the same signal may have ended its reader.
     """
-    previous = {}
-    with ExitStack() as stack:
-        for number in numbers if threading.current_thread() is threading.main_thread() else ():
+    previous, is_main = {}, threading.current_thread() is threading.main_thread()
+    with tolerant_output() if is_main else nullcontext(), ExitStack() as stack:
+        for number in numbers if is_main else ():
             if number not in WARNINGS or signal.getsignal(number) not in (signal.SIG_IGN, None):
                 previous[number] = signal.signal(number, lambda number, _: handler(number))
                 stack.callback(signal.signal, number, previous[number])

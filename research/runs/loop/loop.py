@@ -231,6 +231,8 @@ class Loop(Steps):
         """An evaluation is computed. Hooks can add results, and learn whether its step is saved."""
         self.on_evaluation: Hooks[Record, bool] = Hooks()
         """An evaluation is logged. Hooks also learn whether its step is saved."""
+        self.on_snapshot: Hooks[[]] = Hooks()
+        """The state is about to be copied into host memory."""
         self.on_divergence: Hooks[int, dict[str, Any]] = Hooks()
         """A step is not finite. Hooks can add the `layer` and a `finding` to its report."""
 

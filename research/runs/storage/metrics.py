@@ -11,11 +11,15 @@ between, the record is in `unlogged.json`. A resumed run repeats the evaluation 
 import contextlib
 import html
 import importlib
+import io
 import json
 import math
+import platform
 import re
 import sys
+import time
 from array import array
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,6 +30,7 @@ import numpy as np
 
 from research.base.optional_packages import install_command
 from research.errors import UserError
+from research.hosts.group.log import errors_as_warnings, warn
 from research.hosts.group.processes import is_first, on_process_0
 from research.runs.storage.folder import RunFolder, read_json, read_lines, write_atomically
 
@@ -39,19 +44,45 @@ class Tracker(Protocol):
     def close(self) -> None: ...
 
 
-class JsonLines:
-    """Writes `metrics.jsonl`, one object per logged step, and flushes each line so that a crash
-    loses none."""
+class LogFile:
+    """A file that grows by one entry at a time. What the disk refuses waits in memory for the next
+    attempt, so that a log never costs a checkpoint."""
 
     def __init__(self, path: Path):
-        self._file = open(path, "a", encoding="utf-8")  # noqa: SIM115 - closed by close()
+        self._path, self._waiting = path, deque[bytes]()
+        self._file: io.FileIO | None = None
+        self.append(b"")
 
-    def log(self, record: Record) -> None:
-        self._file.write(json.dumps(record) + "\n")
-        self._file.flush()
+    def append(self, entry: bytes) -> None:
+        """Writes `entry` at once, so that a crash does not lose it. Warns if that fails."""
+        self._waiting += [entry] if entry else []
+        with errors_as_warnings(f"{self._path} is behind, and the run continues"):
+            self.flush()
+
+    def flush(self) -> None:
+        """Writes the entries that wait. Raises OSError if the disk still refuses them."""
+        if self._file is None:
+            self._path.parent.mkdir(exist_ok=True)
+            self._file = io.FileIO(self._path, "a")
+        while self._waiting:
+            self._waiting[0] = self._waiting[0][self._file.write(self._waiting[0]) :]
+            if not self._waiting[0]:
+                self._waiting.popleft()
 
     def close(self) -> None:
-        self._file.close()
+        if self._file is not None:
+            self.append(b"")
+            with errors_as_warnings(f"{self._path} may be incomplete"):
+                self._file.close()
+        if self._waiting:
+            warn(f"{self._path} lacks its last {len(self._waiting):,} entries: check its disk")
+
+
+class JsonLines(LogFile):
+    """Writes `metrics.jsonl`, one object per logged step."""
+
+    def log(self, record: Record) -> None:
+        self.append(f"{json.dumps(record)}\n".encode())
 
 
 Medium = np.ndarray | str
@@ -112,13 +143,14 @@ class MediaFiles:
     def show(self, step: int, name: str, medium: Medium) -> None:
         from PIL import Image
 
-        (folder := self._folder / name).mkdir(parents=True, exist_ok=True)
-        part = folder / f"{step}.part"
-        if isinstance(medium, str):
-            part.write_text(medium, encoding="utf-8", errors="replace")
-        else:
-            Image.fromarray(medium).save(part, "PNG")
-        part.replace(part.with_suffix(".txt" if isinstance(medium, str) else ".png"))
+        with errors_as_warnings(f"`{name}` of step {step} was not written"):
+            (folder := self._folder / name).mkdir(parents=True, exist_ok=True)
+            part = folder / f"{step}.part"
+            if isinstance(medium, str):
+                part.write_text(medium, encoding="utf-8", errors="replace")
+            else:
+                Image.fromarray(medium).save(part, "PNG")
+            part.replace(part.with_suffix(".txt" if isinstance(medium, str) else ".png"))
 
 
 def _media_files(folder: Path) -> list[Path]:
@@ -135,32 +167,42 @@ def newest_media(folder: Path) -> list[Path]:
     return sorted({file.parent: file for file in files}.values())
 
 
-class TensorBoard:
-    """Writes every number of a record as TensorBoard events."""
+class TensorBoard(LogFile):
+    """Writes every number of a record as TensorBoard events.
+
+    The writer of tensorboardX does not serve: its thread dies on a full disk, and its queue blocks.
+    """
 
     def __init__(self, folder: Path, step: int):
         # tensorboardX would import PyTorch for a type annotation, which takes 2 s, and the
         # clients of buckets, which take 1 s. Only the program's own writers may need those.
         clients = {name: _ImportedAtUse(name) for name in ("boto3", "google.cloud.storage")}
         with _imported_as({"torch": None, **clients}):
-            from tensorboardX import SummaryWriter
+            from tensorboardX import record_writer, summary
+            from tensorboardX.proto import event_pb2
 
-        # Removes what an earlier process logged after `step`: those steps run again.
-        self._writer = SummaryWriter(str(folder), purge_step=step + 1 if step else None)
+        self._summary, self._events, self._crc = summary, event_pb2, record_writer.masked_crc32c
+        # A new file each time, because the last one may end with a part of an event.
+        super().__init__(Path(folder, f"events.out.tfevents.{time.time():.6f}.{platform.node()}"))
+        self._add(file_version="brain.Event:2")
+        if step:  # removes what an earlier process logged after `step`: those steps run again
+            self._add(step=step + 1, session_log={"status": "START"})
 
     def log(self, record: Record) -> None:
-        for name, value in record.items():
-            if name != "step":
-                self._writer.add_scalar(name, value, record["step"])
+        scalars = [self._summary.scalar(n, value) for n, value in record.items() if n != "step"]
+        self._add(step=int(record["step"]), summary={"value": [s.value[0] for s in scalars]})
 
     def show(self, step: int, name: str, medium: Medium) -> None:
         if isinstance(medium, str):
-            self._writer.add_text(name, medium, step)
+            self._add(step=step, summary=self._summary.text(name, medium))
         else:
-            self._writer.add_image(name, medium, step, dataformats="HWC")
+            self._add(step=step, summary=self._summary.image(name, medium, dataformats="HWC"))
 
-    def close(self) -> None:
-        self._writer.close()
+    def _add(self, **fields: Any) -> None:
+        """Appends an event as a TFRecord: its length and its bytes, each with a checksum."""
+        event = self._events.Event(wall_time=time.time(), **fields).SerializeToString()
+        parts = len(event).to_bytes(8, "little"), event
+        self.append(b"".join(part + self._crc(part).to_bytes(4, "little") for part in parts))
 
 
 class _ImportedAtUse(ModuleType):

@@ -20,6 +20,7 @@ from research.base.configuration import nearest
 from research.base.plain_text import printable
 from research.errors import INTERRUPTED, Preempted, RunError, UserError
 from research.hosts.group import failures
+from research.hosts.launcher.output import tolerant_output
 from research.hosts.launcher.supervision import is_elastic, next_command
 from research.hosts.system.private_folders import Trust
 from research.tools.cli.commands import COMMANDS, GROUPS, evaluate, export, inspect, predict, sample
@@ -104,7 +105,8 @@ def _failed(message: str, status: int, is_permanent: bool = True, command: str =
         message, status = failures.agree(message, status)
     if command:
         message += f"\n\n    {printable(command)}"
-    print(f"error: {message}", file=sys.stderr, flush=True)
+    with tolerant_output():  # the status must still say what has happened
+        print(f"error: {message}", file=sys.stderr, flush=True)
     return status
 
 

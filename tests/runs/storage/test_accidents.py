@@ -1,20 +1,26 @@
 """Ordinary accidents lose no saved work: a second job, a moved folder, or a log without room."""
 
 import contextlib
+import io
 import os
+import resource
 import shutil
+import signal
+import struct
+import sys
 import threading
-from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from research import resume, train
-from research.errors import RunError, UserError
+from research.errors import Preempted, RunError, UserError
 from research.hosts.group import locks
+from research.runs.storage import metrics
 from research.runs.storage.checkpoints import Checkpoints
 from research.runs.storage.folder import RunFolder, complete_steps
-from research.runs.storage.metrics import read
+from research.runs.storage.metrics import JsonLines, TensorBoard, read
 from research.tools.cli.main import main
 from tests.runs.test_history import experiment_in, files_of
 
@@ -142,3 +148,97 @@ def test_a_checkpoint_is_on_the_disk_before_it_has_its_name(tmp_path, monkeypatc
     files = [tmp_path / "1/digests.json", *(tmp_path / "1/default").rglob("*")]
     assert {(file.stat().st_ino, False) for file in files} <= {*synced}
     assert (tmp_path.stat().st_ino, True) in synced
+
+
+@pytest.mark.parametrize("place", ["closed pipe", "full disk"])
+def test_a_signal_saves_although_no_output_can_be_written(place, tmp_path, monkeypatch):
+    """The reader ends before the signal arrives, and the user's callback prints too."""
+    reader, writer = os.pipe()
+    errors = os.dup(2)
+
+    def stop(record):
+        if record["step"] == 1:
+            os.close(reader)
+            with open("/dev/full", "w") as full:
+                os.dup2(full.fileno() if place == "full disk" else writer, writer)
+            os.dup2(writer, 2)
+        print("the user's line", flush=True)
+        if record["step"] == 2:
+            signal.raise_signal(signal.SIGTERM)
+
+    with open(writer, "w") as output, monkeypatch.context() as patch:  # closing must not fail
+        patch.setattr(sys, "stdout", output)
+        try:
+            with pytest.raises(Preempted):
+                train(experiment_in(tmp_path / "run", steps=50), callbacks=[stop])
+        finally:
+            os.dup2(errors, 2)
+            os.close(errors)
+        assert sys.stdout is output
+    assert complete_steps(tmp_path / "run/checkpoints") == logged(tmp_path / "run")[-1:]
+
+
+def events_in(folder):
+    """Returns the events of a TFRecord file."""
+    from tensorboardX.proto.event_pb2 import Event
+    from tensorboardX.record_writer import masked_crc32c
+
+    [file] = folder.iterdir()
+    content, events = file.read_bytes(), []
+    while content:
+        size, of_size = struct.unpack_from("<QI", content)
+        event, of_event = struct.unpack_from(f"<{size}sI", content, 12)
+        assert (of_size, of_event) == (masked_crc32c(content[:8]), masked_crc32c(event))
+        events.append(Event.FromString(event))
+        content = content[16 + size :]
+    return events
+
+
+def test_logs_catch_up_after_a_full_disk_with_the_events_of_tensorboards_own_writer(tmp_path):
+    from tensorboardX import SummaryWriter
+
+    records = [{"step": step, "loss": 1 / step, "rate": 0.5} for step in range(4, 40)]
+    image = np.arange(48, dtype=np.uint8).reshape(4, 4, 3)
+    with SummaryWriter(str(tmp_path / "theirs"), purge_step=4) as theirs:
+        for record in records:
+            for name in ("loss", "rate"):
+                theirs.add_scalar(name, record[name], record["step"])
+        theirs.add_text("text", "words", 39)
+        theirs.add_image("image", image, 39, dataformats="HWC")
+
+    board, lines = TensorBoard(tmp_path / "ours", 3), JsonLines(tmp_path / "metrics.jsonl")
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (333, limits[1]))  # in the middle of an entry
+    try:
+        with contextlib.redirect_stderr(io.StringIO()) as warnings:
+            for record in records:
+                board.log(record)
+                lines.log(record)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    board.show(39, "text", "words")
+    board.show(39, "image", image)
+    board.close()
+    lines.close()
+    assert warnings.getvalue().count("is behind") == 2
+    assert read(tmp_path / "metrics.jsonl") == records
+
+    def shown(name):
+        events = events_in(tmp_path / name)
+        starts = [(e.step, e.session_log) for e in events if e.HasField("session_log")]
+        return (
+            events[0].file_version,
+            starts,
+            [(e.step, v) for e in events for v in e.summary.value],
+        )
+
+    assert shown("ours") == shown("theirs")
+
+
+def test_logs_without_room_cost_no_checkpoint(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(
+        metrics, "io", SimpleNamespace(FileIO=lambda *_: io.FileIO("/dev/full", "a"))
+    )
+    run = train(experiment_in(tmp_path / "run", tensorboard=True))
+    assert complete_steps(run / "checkpoints") == [4]
+    assert "metrics.jsonl lacks its last 4 entries" in capsys.readouterr().err
