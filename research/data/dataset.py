@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
 
+from research.data.files.file_digests import PARTIAL
 from research.data.files.finder import Account, Public
 from research.data.privacy_units import (
     CLASSES,
@@ -230,7 +231,7 @@ class Dataset:
     loaded_digest: str = field(default="", kw_only=True)
     """Digest before an algorithm has changed examples, such as by an attack with the run's seed."""
     raw_digest: str = field(default="", kw_only=True)
-    """Digest of the files alone, without any setting. Spaces separate those of several clients."""
+    """Digests of the files alone, without any setting: of all together, and of each one."""
 
     def __post_init__(self) -> None:
         """Adds the couplings that the source of the training examples states, and the schema."""
@@ -274,6 +275,7 @@ class Dataset:
             content["loaded_digest"] = self.loaded_digest
         if self.raw_digest:
             content["raw_digest"] = self.raw_digest
+            content["has_file_digests"] = PARTIAL not in self.raw_digest
         if self.couplings:
             content["couplings"] = [coupling.reason for coupling in self.couplings]
         assert self.schema is not None

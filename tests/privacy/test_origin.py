@@ -3,6 +3,7 @@
 import json
 import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -208,6 +209,71 @@ def test_a_copy_with_other_settings_is_the_same_data(write, change, tmp_path):
     ):
         origin.write((child := recorded(name, units, **change)).path)
         assert violations_of_ancestors(child) == expected
+
+
+def described(path, data, **changes):
+    """Returns the folder of a run on `data`. `changes` replace entries of its data.json."""
+    (folder := RunFolder(path)).create()
+    folder.write("config", {"data": to_json(data)})
+    folder.write("data", data.load().files()["data"] | changes)
+    folder.write("environment", {})
+    return folder
+
+
+def has_seen(parent, child):
+    Origin(ancestors=ancestors_of(parent), is_complete=True).write(child.path)
+    found = violations_of_ancestors(child)
+    (child.path / "parent.json").unlink()  # it may be the next parent
+    return found == [SEEN_BY_PARENT]
+
+
+@pytest.mark.parametrize(
+    "write",
+    [files.table, files.labeled_texts, files.images, files.documents, files.tokens, files.chat],
+)
+def test_some_of_the_files_are_the_same_data(write, tmp_path):
+    """The data lie at different paths, and one has further files."""
+    runs = []
+    for name, units in (("few", range(60)), ("other", range(60, 120)), ("both", range(60))):
+        (place := tmp_path / name).mkdir()
+        data = replace(write(place, units)[0], batch=2)
+        if name == "both":
+            data = with_files_of(data, place, tmp_path / "other")
+        runs.append(described(tmp_path / f"run of {name}", data))
+    few, other, both = runs
+    assert has_seen(both, few) and has_seen(other, both) and not has_seen(few, other)
+
+
+def with_files_of(data, place, other):
+    """Copies the files below `other` beside those of `data`, and returns data that have both."""
+    if hasattr(data, "sources"):
+        return replace(
+            data, sources=(*data.sources, data.sources[0].replace(str(place), str(other)))
+        )
+    for file in [file for file in other.rglob("*") if file.is_file()]:
+        shutil.copy(file, (place / file.relative_to(other)).with_name(f"more-{file.name}"))
+    name = "path" if hasattr(data, "path") else "source"
+    given = Path(getattr(data, name))
+    return data if given.is_dir() else replace(data, **{name: f"{given.parent}/*{given.suffix}"})
+
+
+def test_only_files_that_an_ancestor_has_read_and_a_run_trains_on_break_epsilon(tmp_path):
+    def folder_of(name, rows):
+        (folder := tmp_path / name).mkdir()
+        table_in(folder / "test.csv", 50)
+        return replace(table_in(folder / "train.csv", rows), path=str(folder))
+
+    def on_file(name):
+        return described(tmp_path / f"on {name}", replace(data, path=f"{data.path}/{name}"))
+
+    parent = described(tmp_path / "parent", data := folder_of("data", 200))
+    old = described(tmp_path / "old", data, raw_digest="0" * 64, has_file_digests=False)
+    trained = on_file("train.csv")
+    assert has_seen(parent, trained) and has_seen(old, trained)
+    assert has_seen(parent, on_file("test.csv"))  # its metrics may have chosen the weights
+    assert not has_seen(parent, described(tmp_path / "same test", folder_of("other", 100)))
+    table_in(tmp_path / "data/later.csv", 150)
+    assert not has_seen(parent, on_file("later.csv"))
 
 
 def test_a_private_export_has_no_digest_of_records():

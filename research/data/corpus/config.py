@@ -26,6 +26,7 @@ from research.data.corpus.token_files import (
     read_tokens,
 )
 from research.data.dataset import SPLITS, Dataset
+from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import (
     HELD_OUT,
     OTHER,
@@ -237,7 +238,8 @@ class TokensConfig:
         for form, number in Counter(each.form for each in opened.values() if each.form).items():
             notes.append(f"{number:,} {'file is' if number == 1 else 'files are'} read as {form}")
         name = " ".join(Path(source).name for source in self.sources)
-        raw = hashlib.sha256(digest.encode()).hexdigest()
+        by_split = {s: [f.path for each in own for f in each.files] for s, own in splits.items()}
+        raw = with_file_digests(hashlib.sha256(digest.encode()).hexdigest(), by_split, samples=True)
         digest += str([*roles.values()]) * is_used
         return Corpora(splits, tokenizer, name, digest, raw, notes, count)
 

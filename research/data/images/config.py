@@ -21,6 +21,7 @@ from research.base.paths import FilePath
 from research.data.arrays import InMemory, kept_function, value_of
 from research.data.class_weights import ClassWeights, with_class_weights
 from research.data.dataset import SPLITS, Dataset, NaturalClients
+from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import Count, digest_of_files, subfolders
 from research.data.images import folders
 from research.data.images.folders import Images, LabeledFiles, Persons, list_images, pattern_of
@@ -161,6 +162,8 @@ class ImageFolderConfig:
                 beginnings, wholes = (set(_hashes(files, names, each)) for each in (False, True))
                 is_shuffled = len(beginnings) < len(wholes)  # their order has decided their splits
         every = sorted(str(file) for split in images.splits.values() for file, _ in split)
+        of_sample = digest_of_files([*map(Path, every[:: len(every) // 1000 + 1])])
+        files_of_splits = {name: [file for file, _ in own] for name, own in images.splits.items()}
         return Dataset(
             name=Path(self.path).name,
             train=sources[0],
@@ -171,7 +174,7 @@ class ImageFolderConfig:
             unit="examples",
             tokenizer=None,
             digest=self._digest(splits),
-            raw_digest=digest_of_files([*map(Path, every[:: len(every) // 1000 + 1])]),  # a sample
+            raw_digest=with_file_digests(of_sample, files_of_splits, samples=True),
             labels=tuple(names),
             couplings=(
                 *schema.couplings(),

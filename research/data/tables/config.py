@@ -11,6 +11,7 @@ import numpy as np
 from research.base.configuration import nearest, to_json
 from research.data.class_weights import with_class_weights
 from research.data.dataset import Dataset
+from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import Found, hash_of_bytes
 from research.data.readers.read import find_table, read_chunks, read_with_splits
 from research.data.readers.table import MISSING_VALUES, Column, Decimal, ReadOptions, Table
@@ -230,7 +231,7 @@ class TableFile(TableSettings):
         return [name for name in names if name in read]
 
     def _digests(self, stated: Schema) -> tuple[str, str]:
-        """Returns the SHA-256 of the file: alone, and with the settings that change examples."""
+        """Returns the digests of the files: alone, and with the settings that change examples."""
         settings = to_json(self)
         for each in fields(self):
             is_default = getattr(self, each.name) == each.default
@@ -245,7 +246,7 @@ class TableFile(TableSettings):
         if found.is_used:
             settings["file_splits"] = list(found.roles.values())
         digest = hash_of_bytes(found.names)
-        raw = digest.hexdigest()
+        raw = with_file_digests(digest.hexdigest(), found.by_split())
         digest.update(json.dumps(settings, sort_keys=True).encode() + for_digest(stated))
         return raw, digest.hexdigest()
 

@@ -10,6 +10,7 @@ import numpy as np
 from research.base.configuration import Decay, InnerShare, PositiveInt, nearest
 from research.base.paths import FilePath, PretrainedModel
 from research.data.dataset import Dataset, NaturalClients
+from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import Found, hash_of_bytes
 from research.data.privacy_units import SPLIT, numbered
 from research.data.readers.read import find_table, read_with_splits
@@ -139,6 +140,7 @@ class LabeledTextConfig:
         train, validation, test = (TokenRows(tokens[split], labels[split]) for split in splits)
         classes = targets.names or () if isinstance(targets, Classes) else ()
         order = np.concatenate([[len(split) for split in splits], *splits])
+        found = self._found()
         return Dataset(
             name=Path(self.path).name,
             train=train,
@@ -152,7 +154,9 @@ class LabeledTextConfig:
                 b"".join(x.tobytes() for x in (tokens, labels, order))
                 + (b"" if units is None else units.digest.encode())
             ).hexdigest(),
-            raw_digest=hash_of_bytes(self._found().files).hexdigest(),
+            raw_digest=with_file_digests(
+                hash_of_bytes(found.files).hexdigest(), found.splits(self.file_splits).by_split()
+            ),
             labels=classes,
             clients=None
             if owners is None

@@ -14,6 +14,7 @@ from research.base.configuration import IF_ABSENT, InnerShare, PositiveInt
 from research.base.paths import FilePath, PathOr, PretrainedModel
 from research.data.dataset import SPLITS, Dataset, NaturalClients
 from research.data.files.download import local_data
+from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import (
     HELD_OUT,
     Account,
@@ -193,7 +194,7 @@ class ChatConfig:
             unit="tokens",
             tokenizer=tokenizer,
             digest=digest,
-            raw_digest=hash_of_bytes(files).hexdigest(),
+            raw_digest=with_file_digests(hash_of_bytes(files).hexdigest(), found.by_split()),
             test_is_validation=test is validation,
             clients=clients,
             couplings=tuple(couplings),

@@ -29,6 +29,7 @@ from research.data.files.download import (
     save_atomically,
 )
 from research.data.files.file_contents import ending, marked_encoding, open_bytes
+from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import HELD_OUT, Account, Count, FileSplits, Found, find_files
 from research.data.privacy_units import OVERLAP, VOCABULARY, WINDOWS, Units, hashes_of, numbered
 from research.data.source import Example, RowSource, Source
@@ -355,7 +356,9 @@ class TextConfig:
 
         found, account = self._listing()
         data = self._load(found)
-        raw = finder.hash_of_bytes(found.names).hexdigest() if found else ""
+        raw = ""
+        if found:
+            raw = with_file_digests(finder.hash_of_bytes(found.names).hexdigest(), found.by_split())
         return replace(data, account=account | data.account, raw_digest=raw)
 
     def _load(self, found: FileSplits | None) -> Dataset:

@@ -24,6 +24,7 @@ from typing import Any
 from research.base.formats import has_unchecked_groups
 from research.base.paths import is_address
 from research.data.dataset import OF_SITES
+from research.data.files.file_digests import HELD_OUT_MARK, PARTIAL
 from research.data.privacy_units import MEMBERS, OTHER_SPLIT
 from research.data.schema import Schema
 from research.errors import UserError
@@ -131,7 +132,10 @@ def _as_ancestor(folder: RunFolder, step: int | None, is_best: bool = False) -> 
         return [{"is_private": True, "is_chosen": is_chosen}]
     if _is_of_server(folder):
         return [UNKNOWN_ANCESTOR]
-    return [{"data": _names_of_data(folder)}] if is_run else []
+    if not is_run:
+        return []
+    has_digests = read_json(folder.path / "data.json").get("has_file_digests")
+    return [{"data": _names_of_data(folder)} | ({"has_file_digests": True} if has_digests else {})]
 
 
 def _distillations(folder: RunFolder) -> list[dict[str, Any]]:
@@ -216,25 +220,43 @@ def settings_of_unit(config: Mapping[str, Any], unit: str | None) -> list[Any]:
     return settings
 
 
-def _names_of_data(folder: RunFolder) -> list[str]:
+def _names_of_data(folder: RunFolder, only_trained: bool = False) -> list[str]:
     """Returns digests of the place of a run's data, of its examples, and of its files' bytes."""
-    data, settings = read_json(folder.path / "data.json"), folder.read("config").get("data", {})
-    places = [settings.get(name) for name in ("path", "source", "name", "train")]
-    places += [*settings.get("sources", ())]
-    is_own = ":" in settings.get("type", "")  # its fields may mean something else
-    names = [*(() if is_own else places), data.get("loaded_digest", data.get("digest"))]
-    names += data.get("raw_digest", "").split()
-    return [hashlib.sha256(repr(name).encode()).hexdigest()[:16] for name in names if name]
+    data = read_json(folder.path / "data.json")
+    names = [*_places_of_data(folder), data.get("loaded_digest", data.get("digest"))]
+    for word in data.get("raw_digest", "").split():
+        if word != PARTIAL and not (only_trained and word.startswith(HELD_OUT_MARK)):
+            names.append(word.removeprefix(HELD_OUT_MARK))
+    return [_hashed(name) for name in names if name]
+
+
+def _places_of_data(folder: RunFolder) -> list[Any]:
+    settings = folder.read("config").get("data", {})
+    if ":" in settings.get("type", ""):  # the fields of a user's class may mean something else
+        return []
+    return [*map(settings.get, ("path", "source", "name", "train")), *settings.get("sources", ())]
+
+
+def _hashed(name: Any) -> str:
+    return hashlib.sha256(repr(name).encode()).hexdigest()[:16]
+
+
+def _has_seen(ancestor: Mapping[str, Any], names: set[str], places: list[Any]) -> bool:
+    """Returns whether an ancestor has read data with one of these `names` and `places`. Without a
+    digest for each of its files, it may have read all that is below its folder."""
+    paths = [] if ancestor.get("has_file_digests") else [p for p in places if isinstance(p, str)]
+    folders = {_hashed(p[:end]) for p in paths for end, mark in enumerate(p) if mark == "/"}
+    return not (names | folders).isdisjoint(ancestor.get("data", ()))
 
 
 def violations_of_ancestors(folder: RunFolder, owner: RunFolder | None = None) -> list[str]:
     """Returns why a run's initial weights break ε for its data, or for those of the run `owner`."""
     if not (ancestors := _earlier_runs(folder)):
         return []
-    data = {*_names_of_data(owner or folder)}
+    data = {*_names_of_data(owner or folder, only_trained=True)}, _places_of_data(owner or folder)
     applies = {
         PRIVATE_PARENT: any(run.get("is_private") for run in ancestors),
-        SEEN_BY_PARENT: any(data.intersection(run.get("data", ())) for run in ancestors),
+        SEEN_BY_PARENT: any(_has_seen(run, *data) for run in ancestors),
         CHOSEN_PARENT: any(run.get("is_chosen") for run in ancestors),
         OTHER_UNIT: any(run.get("unit") == "other" for run in ancestors),
         UNKNOWN_UNIT: any(run.get("unit") == "unknown" for run in ancestors),
