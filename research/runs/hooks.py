@@ -5,6 +5,7 @@
 
 import math
 import re
+import sys
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack
@@ -52,7 +53,7 @@ from research.runs.plots.run_pictures import draw_data
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.privacy_guarantee import record_guarantee
 from research.runs.preparation.privacy_releases import Forgetting, begin, write_secret
-from research.runs.preparation.saved_experiment import resume_command
+from research.runs.preparation.saved_experiment import complete_source, resume_command
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.sample import texts_of
 from research.runs.storage.checkpoints import BestCheckpoint, Checkpoints
@@ -145,6 +146,7 @@ def attach_features(run: ActiveRun) -> None:
     if is_first():
         run.on_start += [
             _open_logs,
+            _keep_source,
             _forget_keys,
             _open_tensorboard,
             _open_wandb,
@@ -221,6 +223,19 @@ def _open_logs(run: ActiveRun) -> None:
     run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
     run.on_media.append(MediaFiles(run.folder.path, run.step).show)
     run.track(RunPage(run.folder, run.records, run.setup.experiment))
+
+
+def _keep_source(run: ActiveRun) -> None:
+    """Completes the copy of the user's files now, and after evaluations that import anything."""
+    known = 0
+
+    def complete(*_: Any) -> None:
+        nonlocal known
+        if known != (known := len(sys.modules)):
+            complete_source(run.folder)
+
+    complete()
+    run.on_evaluation.append(complete)
 
 
 def _bytes_at_last_change(run: ActiveRun) -> tuple[int, float] | None:

@@ -23,7 +23,7 @@ import sysconfig
 import traceback
 from collections.abc import Collection, Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass, field, fields, is_dataclass
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
@@ -87,6 +87,20 @@ def running_script(namespace: dict[str, Any], text: str, names: Collection[str])
     )
 
 
+def is_as_it_was(namespace: dict[str, Any], content: bytes, script: Script | None) -> bool:
+    """Returns whether a module with this `content` still has all that its run needed then."""
+    if script is None:
+        return True
+    tree, at_end = ast.parse(content), replace(script, line=sys.maxsize)
+    then, now = (_Slice(tree, each) for each in (script, at_end))
+    values = script.variables()
+    return (
+        all(repr(namespace.get(name)) == repr(value) for name, value in values.items())
+        and not then.needed & then.of_loop - {*values}
+        and all(node.lineno < script.line for node in now.changes_of(then.needed - {*values}))
+    )
+
+
 def is_guarded(tree: ast.Module, script: Script) -> bool:
     """Returns whether the run began below `if __name__ == "__main__":`, and was defined above."""
     defined = {node.name for node in tree.body if isinstance(node, DEFINITIONS)}
@@ -133,7 +147,7 @@ class _Slice:
         for node in 2 * statements:  # a function may call a later one
             if isinstance(node, ast.FunctionDef):
                 self._functions[node.name] = self._effects(node)
-        changes = {node: _bound(node) | self._changed(node) for node in statements}
+        changes = self._changes = {node: _bound(node) | self._changed(node) for node in statements}
         loops = [n for n in statements if isinstance(n, ast.For | ast.While) and self._encloses(n)]
         self.of_loop: set[str] = {
             name
@@ -159,6 +173,10 @@ class _Slice:
                     self._kept |= {n for n in self._before([node]) if _is_jump(n)}
             for node in self._kept:
                 self.needed |= _read(_head(node)) | self._changed(node) & {RANDOM}
+
+    def changes_of(self, names: set[str]) -> list[ast.stmt]:
+        """Returns the statements that may set or change one of these variables."""
+        return [node for node, changed in self._changes.items() if changed & names]
 
     def pruned(self, block: list[Any]) -> list[Any]:
         """Returns the kept statements of a block. Those around the line give way to their body."""

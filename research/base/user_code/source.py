@@ -1,9 +1,9 @@
 """Keeps the source of the user's own classes and functions in the run folder.
 
-The copy also has the modules that the user's files import from the user's own folders. Installed
-packages are not copied: environment.json names their versions. The copy has the text that Python
-has imported, also if the file was edited since. Compiled modules fit only one kind of machine, so
-they stay at their own place.
+The copy also has the modules that the user's files import from the user's own folders, by a
+statement or by name. Installed packages are not copied: environment.json names their versions. The
+copy has the text that Python has imported, also if the file was edited since. Compiled modules fit
+only one kind of machine, so they stay at their own place. `copies` imports from the copy.
 
 A notebook has no file that the run could copy. So the run keeps a digest of each definition and
 variable that its parts use, and notices if one has changed. A cell that runs again, or in a new
@@ -21,10 +21,9 @@ import inspect
 import json
 import re
 import sys
-import sysconfig
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, is_dataclass, replace
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
@@ -32,10 +31,10 @@ from typing import Any
 import numpy as np
 
 from research.base.configuration import import_path, is_shipped, module_name
+from research.base.durable_files import write_atomically
 from research.base.user_code.modules import (
     DEFINITIONS,
     FileLoader,
-    SavedLoader,
     Script,
     definitions,
     is_installed,
@@ -69,6 +68,16 @@ class SourceFile:
         parts = Path(self.path).with_suffix("").parts
         return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
+    @property
+    def imports(self) -> tuple[str, ...]:
+        """Names of all modules that its statements may import, and of their packages."""
+        return _imported_names(self.content, self.path.rpartition("/")[0].replace("/", "."))
+
+    @cached_property
+    def roots(self) -> tuple[Path, ...]:
+        """The folder from which the original was imported, if its path is long enough for one."""
+        return tuple(Path(self.original).parents[self.path.count("/") :][:1])
+
     def has_changed(self) -> bool:
         """Returns whether the original exists and has other content now."""
         try:
@@ -88,6 +97,41 @@ def source_of(config: Any) -> tuple[SourceFile, ...]:
     for part in sorted(parts, key=lambda part: part.__module__ != "__main__"):
         _collect(_namespace(part), files, parts)
     return tuple(files[name] for name in sorted(files))
+
+
+BY_NAME = re.compile(rb"\b(import_module|__import__|resolve_name|locate|instantiate)\(")
+"""Ways to import a module without an `import` statement."""
+
+
+def with_loaded(files: Sequence[SourceFile]) -> tuple[SourceFile, ...]:
+    """Returns `files` with all loaded modules of their packages, and of the packages that these
+    import. A file that imports by name also needs the loaded modules of its folder.
+
+    The result depends on what else the process has done, so it belongs into no digest.
+    """
+    others = {}
+    for name, module in [*sys.modules.items()] if files else ():
+        namespace = vars(module) if type(module) is ModuleType else {}  # or it may load lazily
+        loader = getattr(namespace.get("__loader__"), "__dict__", {})
+        original, is_own = namespace.get("__file__"), namespace.get("__name__") == name
+        if "content" in loader and original and is_own and not name.startswith("__"):
+            others[name] = _source_file(name, loader["content"], original, loader.get("script"))
+    found, waiting = {file.module: file for file in files}, [*files]
+    while waiting:
+        file = waiting.pop()
+        packages = {name.partition(".")[0] for name in (file.module, *file.imports)}
+        roots = file.roots if BY_NAME.search(file.content) else ()
+        for name, other in others.items():
+            if name not in found and (name.partition(".")[0] in packages or other.roots == roots):
+                waiting.append(found.setdefault(name, other))
+    return tuple(found[name] for name in sorted(found))
+
+
+def _source_file(name: str, content: bytes, original: str, script: Script | None) -> SourceFile:
+    ending = "/__init__.py" if Path(original).name == "__init__.py" else ".py"
+    return SourceFile(
+        name.replace(".", "/") + ending, content, str(Path(original).absolute()), script
+    )
 
 
 def own_parts(value: Any) -> Iterator[Any]:
@@ -130,25 +174,22 @@ def _collect(namespace: dict[str, Any], files: dict[str, SourceFile], parts: lis
     elif is_installed(original):
         return
     else:
-        content = _imported_content(namespace, parts)
+        content = imported_content(namespace, parts)
     text = importlib.util.decode_source(content)
-    is_package = Path(original).name == "__init__.py"
-    path = name.replace(".", "/") + ("/__init__.py" if is_package else ".py")
     names = {
         getattr(part, "__qualname__", type(part).__qualname__).partition(".")[0]
         for part in parts
         if module_name(part.__module__) == name
     }
     script = getattr(loader, "script", None) or running_script(namespace, text, names)
-    files[name] = SourceFile(path, content, str(Path(original).absolute()), script)
-    package = name if is_package else name.rpartition(".")[0]
-    for imported in _imported_names(text, package):
+    files[name] = _source_file(name, content, original, script)
+    for imported in files[name].imports:
         if (module := _module(imported)) is not None:
             _collect(vars(module), files, parts)
 
 
-def _imported_names(text: str | bytes, package: str) -> Iterator[str]:
-    """Yields the names of all modules that a file of `package` may import, and their packages."""
+@lru_cache(1024)
+def _imported_names(text: bytes, package: str) -> tuple[str, ...]:
     names = [package]
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import):
@@ -160,9 +201,8 @@ def _imported_names(text: str | bytes, package: str) -> Iterator[str]:
                 parents = parents[: len(parents) - node.level + 1]
                 base = ".".join([*parents, *([base] if base else [])])
             names += [base, *(f"{base}.{alias.name}" for alias in node.names)]
-    for name in dict.fromkeys(names):
-        parts = name.split(".")
-        yield from (".".join(parts[: end + 1]) for end in range(len(parts)) if name)
+    paths = [name.split(".") for name in names if name]
+    return tuple(dict.fromkeys(".".join(p[: end + 1]) for p in paths for end in range(len(p))))
 
 
 def _module(name: str) -> ModuleType | None:
@@ -185,7 +225,7 @@ def _specification(name: str) -> importlib.machinery.ModuleSpec | None:
     return folders and importlib.machinery.PathFinder.find_spec(name, list(folders))
 
 
-def _imported_content(namespace: dict[str, Any], parts: list[Any]) -> bytes:
+def imported_content(namespace: dict[str, Any], parts: list[Any]) -> bytes:
     """Returns the text from which a module's functions and its `parts` were compiled.
 
     IPython's autoreload replaces functions without an import. Then the file has their text.
@@ -275,11 +315,7 @@ def digest_of_source(
     Comments, docstrings and the experiment in a config do not count. Imported files count whole.
     """
     texts, places = dict(others), [path.partition(":") for path in paths]
-    imported = {
-        name
-        for file in files
-        for name in _imported_names(file.content, file.path.rpartition("/")[0].replace("/", "."))
-    }
+    imported = {name for file in files for name in file.imports}
     for file in files:
         names = {name.partition(".")[0] for module, _, name in places if module == file.module}
         tree, script = ast.parse(file.content), file.script or Script()
@@ -329,15 +365,15 @@ def _has_lost_variables(file: SourceFile) -> bool:
 
 def write_source(files: Sequence[SourceFile], folder: Path) -> None:
     """Writes the copy of the user's files to `folder`."""
-    for file in files:
-        path = folder / file.path
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(file.content)
-    if files:
-        originals = {file.path: file.original for file in files}
-        (folder / ORIGINALS).write_text(json.dumps(originals, indent=2) + "\n", encoding="utf-8")
+    contents = {file.path: file.content for file in files}
     if scripts := {file.path: asdict(file.script) for file in files if file.script}:
-        (folder / SCRIPTS).write_text(json.dumps(scripts, indent=2) + "\n", encoding="utf-8")
+        contents[SCRIPTS] = json.dumps(scripts, indent=2).encode() + b"\n"
+    if originals := {file.path: file.original for file in files}:  # last: it lists the others
+        contents[ORIGINALS] = json.dumps(originals, indent=2).encode() + b"\n"
+    for name, content in contents.items():
+        if not (path := folder / name).is_file() or path.read_bytes() != content:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(path, content)
 
 
 def read_source(folder: Path) -> tuple[SourceFile, ...]:
@@ -364,93 +400,6 @@ def read_source(folder: Path) -> tuple[SourceFile, ...]:
         ) from None
 
 
-class _Finder(importlib.abc.MetaPathFinder):
-    """Finds the modules of a copy, unless they have the name of an installed one."""
-
-    def __init__(self, files: Sequence[SourceFile], folder: Path):
-        own = [file for file in files if not _is_installed_module(file.module.partition(".")[0])]
-        self.files, self.folder = {file.module: file for file in own}, folder
-        self.packages = {name.partition(".")[0] for name in self.files}
-
-    def find_spec(
-        self, fullname: str, path: Any, target: Any = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        if (file := self.files.get(fullname)) is not None:
-            is_package = Path(file.path).name == "__init__.py"
-            loader = SavedLoader(
-                file.content, str(self.folder / file.path), is_package, file.original, file.script
-            )
-            return importlib.util.spec_from_loader(fullname, loader)
-        if any(name.startswith(f"{fullname}.") for name in self.files):  # a folder with modules
-            return importlib.machinery.ModuleSpec(fullname, None, is_package=True)
-        return None
-
-    def take_out(self) -> dict[str, ModuleType]:
-        """Removes the imported modules with the names of the copy, and returns them."""
-        names = [name for name in sys.modules if name.partition(".")[0] in self.packages]
-        return {name: sys.modules.pop(name) for name in names}
-
-
-class _CompiledFinder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """Finds the compiled modules beside the originals of a copy. Many can be loaded only once."""
-
-    def __init__(self, files: Sequence[SourceFile], loaded: dict[str, ModuleType]):
-        above = (Path(file.original).parents[len(Path(file.path).parts) - 1 :] for file in files)
-        self._roots = dict.fromkeys(folders[0] for folders in above if folders)
-        self._loaded = loaded
-
-    def find_spec(
-        self, fullname: str, path: Any, target: Any = None
-    ) -> importlib.machinery.ModuleSpec | None:
-        if _is_compiled(module := self._loaded.get(fullname)):
-            return importlib.machinery.ModuleSpec(fullname, self, origin=vars(module)["__file__"])
-        folders = [str(root.joinpath(*fullname.split(".")[:-1])) for root in self._roots]
-        found = importlib.machinery.PathFinder.find_spec(fullname, folders)
-        is_compiled = found is not None and str(found.origin).endswith(COMPILED)
-        return found if is_compiled else None
-
-    def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType:
-        return self._loaded[spec.name]
-
-    def exec_module(self, module: ModuleType) -> None:
-        """Does nothing, because the module is loaded."""
-
-
-def _is_compiled(module: Any) -> bool:
-    return type(module) is ModuleType and str(vars(module).get("__file__")).endswith(COMPILED)
-
-
-def _is_installed_module(name: str) -> bool:
-    folders = [sysconfig.get_path(kind) for kind in ("purelib", "platlib")]
-    return (
-        name in sys.stdlib_module_names
-        or importlib.machinery.PathFinder.find_spec(name, folders) is not None
-    )
-
-
-@contextlib.contextmanager
-def importable(files: Sequence[SourceFile], folder: Path) -> Iterator[None]:
-    """Makes Python import the modules of the copy in `folder` instead of the originals.
-
-    At the end, the modules that were imported before are back.
-    """
-    finder = _Finder(files, folder)
-    first = sys.meta_path[0]
-    if not finder.files or (isinstance(first, _Finder) and first.files == finder.files):
-        yield
-        return
-    before = finder.take_out()
-    compiled = _CompiledFinder(files, before)
-    sys.meta_path[:] = [finder, *sys.meta_path, compiled]
-    try:
-        yield
-    finally:
-        sys.meta_path.remove(finder)
-        sys.meta_path.remove(compiled)
-        kept = {name: each for name, each in finder.take_out().items() if _is_compiled(each)}
-        sys.modules.update(kept | before)
-
-
 DIGESTS = "notebook.json"
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -460,7 +409,7 @@ def write_digests(parts: Iterable[Any], folder: Path) -> None:
     if digests := _notebook_digests(parts):
         folder.mkdir(exist_ok=True)
         content = {"python": PYTHON, "sha256": digests}
-        (folder / DIGESTS).write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")
+        write_atomically(folder / DIGESTS, json.dumps(content, indent=2) + "\n")
 
 
 def check_digests(parts: Iterable[Any], folder: Path) -> None:

@@ -33,15 +33,16 @@ from research.base.configuration import (
     to_json,
 )
 from research.base.paths import find_config, with_absolute_paths
+from research.base.user_code.copies import importable
 from research.base.user_code.modules import find
 from research.base.user_code.source import (
     SourceFile,
     check_digests,
     code_digest,
-    importable,
     own_parts,
     read_source,
     source_of,
+    with_loaded,
     write_digests,
     write_source,
 )
@@ -52,7 +53,7 @@ from research.data.schema.stated import LEGACY, stated_schema, takes_schema, wit
 from research.data.source import reading
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn, warn_once
+from research.hosts.group.log import errors_as_warnings, log, warn, warn_once
 from research.hosts.system.cpu import create_virtual_devices
 from research.hosts.system.private_folders import Trust, check_private
 from research.runs.preparation.private_schema import without_private_preparation
@@ -160,7 +161,7 @@ def own_source(folder: RunFolder, for_training: bool = False) -> Iterator[None]:
             check_trust(folder)
             files = read_source(folder.source)
     size = _size_in_memory(folder, configs[0])  # for the user's own calls of `own_dataset`
-    with importable(files, folder.source), reading(stored_size=size):
+    with importable(files, folder.source, warn_once), reading(stored_size=size):
         yield
 
 
@@ -248,7 +249,7 @@ def save_experiment(
             f"the run folder does not keep the data in `{'`, `'.join(missing)}`: to resume this "
             "run, give them again, with research.resume(folder, data=...)"
         )
-    files = source_of(experiment)
+    files = with_loaded(source_of(experiment))
     _report_lost_parts(experiment, {file.module for file in files})
     if folder.earlier_configs():  # their checkpoints may need other files
         files = tuple({file.path: file for file in (*read_source(folder.source), *files)}.values())
@@ -258,9 +259,22 @@ def save_experiment(
     record_identity(folder, _code_of(experiment), config, as_given)
     folder.write("config", config)
     if files or has_config:
-        for path in _files_to_trust(folder):
-            with contextlib.suppress(OSError):  # it belongs to another user
-                path.chmod(path.stat().st_mode & ~0o022)
+        _make_private(folder)
+
+
+def complete_source(folder: RunFolder) -> None:
+    """Adds the user's modules to the copy that were loaded since it was written, such as in the
+    first step or evaluation. Warns if it cannot."""
+    with errors_as_warnings(f"{folder.source} may lack a module"):
+        if len(files := with_loaded(kept := read_source(folder.source))) > len(kept):
+            write_source(files, folder.source)
+            _make_private(folder)
+
+
+def _make_private(folder: RunFolder) -> None:
+    for path in _files_to_trust(folder):
+        with contextlib.suppress(OSError):  # it belongs to another user
+            path.chmod(path.stat().st_mode & ~0o022)
 
 
 def save_changes(saved: Experiment, experiment: Experiment, folder: RunFolder) -> None:
@@ -276,7 +290,10 @@ class SentExperiment:
     def __init__(self, experiment: Experiment, folder: RunFolder, *others: Experiment | None):
         """The run folder gets the arrays that exist only in memory. `others` add their files."""
         save_arrays(experiment.data, folder.path)
-        self._content, self._files = experiment.to_json(), source_of((experiment, *others))
+        self._content, self._files = (
+            experiment.to_json(),
+            with_loaded(source_of((experiment, *others))),
+        )
         self._folder, self._is_trusted = folder.path.absolute(), Trust.is_given
         self._imports: contextlib.ExitStack | None = None
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from research.base.user_code.source import importable, source_of
+from research.base.user_code.copies import importable
+from research.base.user_code.source import source_of
 
 CONFIG = """
 import fastmath._pocketfft_umath, fastmath_table

@@ -10,10 +10,10 @@ from dataclasses import replace
 import jax
 import pytest
 
+from research.base.user_code.copies import importable
 from research.base.user_code.modules import find, load_file, stop_saved_script
 from research.base.user_code.source import (
     check_digests,
-    importable,
     read_source,
     source_of,
     write_digests,
@@ -52,8 +52,14 @@ def again(tmp_path, monkeypatch):
         for number, (name, value, files) in enumerate(calls):
             folder = tmp_path / f"source-{number}"
             write_source([f if has_record else replace(f, script=None) for f in files], folder)
-            with importable(read_source(folder), folder):
-                results.append((value, find(f"study:{name}")()))
+            for is_loaded in (False, True):  # in another process, and in the script's own
+                with monkeypatch.context() as patch:
+                    if not is_loaded:
+                        patch.delitem(sys.modules, "study")
+                    with importable(read_source(folder), folder):
+                        found = find(f"study:{name}")()
+                results += [] if is_loaded else [(value, found)]
+                assert found in results[-1]
         assert effects == []
         return results
 
