@@ -445,7 +445,8 @@ def _locked(folder: RunFolder, place: str | None, is_new: bool = False) -> Itera
 
     def lock() -> None:
         locks.enter_context(folder.locked(patience, is_new))
-        if is_new:
+        folder.free_abandoned()
+        if is_new and is_first():
             folder.create()  # refuses a run that the last holder of the lock has begun
             if steps := complete_steps(folder.checkpoints):
                 raise UserError(
@@ -458,7 +459,7 @@ def _locked(folder: RunFolder, place: str | None, is_new: bool = False) -> Itera
         on_process_0(lock)
         if is_address(place):
             share(folder.path, place)  # may replace a host's folder, so it comes before its lock
-            on_other_disks(folder.path, lambda: locks.enter_context(folder.locked(patience)))
+            on_other_disks(folder.path, lock)
         yield
 
 

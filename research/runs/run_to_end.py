@@ -187,7 +187,8 @@ def _restore(run: ActiveRun, restoring: bool) -> None:
     (folder := run.folder).check_owned()
     check_devices(run.setup.mesh)
     address, state = address_in(folder.path), run.training.functions.abstract_state
-    check_disk_space(folder.path, state, count() if address else 1)
+    if not restoring or (run.checkpoints.latest() or 0) < run.end:  # or it saves nothing
+        check_disk_space(folder.path, state, count() if address else 1, restoring)
     send_report(folder=str(folder.path.absolute()), identity=run.identity, address=address)
     dump_stacks_to(folder.stacks)
     report_phase("restoring")

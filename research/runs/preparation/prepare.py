@@ -20,7 +20,7 @@ from research.data.loading import check_splits, known_labels
 from research.data.overlap import held_out_in_training
 from research.data.schema.stated import without_schema_file
 from research.data.streams import Stream
-from research.errors import UserError
+from research.errors import RunError, UserError
 from research.experiment import ChatConfig, Experiment, TransformerConfig
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import barrier, count, gather_from_processes
@@ -142,12 +142,13 @@ def check_devices(mesh: Mesh) -> None:
         )
 
 
-def check_disk_space(folder: Path, state: Any, parts: int = 1) -> None:
+def check_disk_space(folder: Path, state: Any, parts: int = 1, has_begun: bool = False) -> None:
     """Checks that every process has disk space in `folder` for a checkpoint of `state`.
 
     `state` has arrays or only their shapes. A resumed run needs the space too, because a new
     checkpoint is completed before an old one is deleted. Raises UserError with the name of the
-    host. Without a shared disk, a process needs space for one of several `parts`.
+    host, or RunError for a run that `has_begun`, which its scheduler may start again. Without a
+    shared disk, a process needs space for one of several `parts`.
     """
     needed = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(state))
     free = shutil.disk_usage(folder).free
@@ -159,4 +160,4 @@ def check_disk_space(folder: Path, state: Any, parts: int = 1) -> None:
     )
     for error in gather_from_processes("disk space", message if free < needed / parts else ""):
         if error:
-            raise UserError(error)
+            raise (RunError if has_begun else UserError)(error)

@@ -39,6 +39,7 @@ import itertools
 import json
 import os
 import secrets
+import shutil
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
@@ -270,9 +271,9 @@ class RunFolder:
                 "stop it, or choose another --run.directory"
             )
         with lock:
-            lock.file.truncate(0)
-            lock.file.write(str(os.getpid()))
-            lock.file.flush()
+            with contextlib.suppress(OSError):  # a crash may have left the disk full
+                lock.file.truncate(0)
+                os.write(lock.file.fileno(), str(os.getpid()).encode())
             self._held = {self.path: os.open(self.path, os.O_RDONLY), path: lock.file.fileno()}
             try:
                 yield
@@ -297,6 +298,16 @@ class RunFolder:
         """Raises RunError after a `loss`. Call it before writing or deleting anything."""
         if sentence := self.loss():
             raise RunError(sentence)
+
+    def free_abandoned(self) -> None:
+        """Frees the space of the checkpoints that a killed process has not completed. Their empty
+        folders stay, because `check_restart` needs the names. Call it under the lock."""
+        for path in [*self.checkpoints.glob("*.orbax-checkpoint-tmp*/*")]:
+            with contextlib.suppress(OSError):
+                if not path.parent.is_symlink():
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+        for path in self.path.glob(".copying-*"):  # links to the files of an upload
+            shutil.rmtree(path, ignore_errors=True)
 
     def announce_end(self) -> None:
         """Tells others who want to lock the folder that this process will unlock it soon."""
@@ -391,6 +402,8 @@ class RunFolder:
         if name in NUMBERED:
             content = NUMBERED[name].numbered(content)
         text = json.dumps(content, indent=2, ensure_ascii=False) + "\n"
+        if name == "config" and not (self.path / "config.json").exists():
+            self.write("format", formats.RUN.numbered({}))  # or a kill leaves a run of format 2
         write_atomically(self.path / f"{name}.json", text)
         if name == "config":
             self.write("format", formats.RUN.numbered({}))

@@ -242,3 +242,22 @@ def test_logs_without_room_cost_no_checkpoint(tmp_path, monkeypatch, capsys):
     run = train(experiment_in(tmp_path / "run", tensorboard=True))
     assert complete_steps(run / "checkpoints") == [4]
     assert "metrics.jsonl lacks its last 4 entries" in capsys.readouterr().err
+
+
+def test_what_a_crash_has_left_blocks_no_resume(run, monkeypatch):
+    """The disk has room for another checkpoint only without the incomplete one."""
+
+    def size():
+        return sum(file.stat().st_size for file in run.rglob("*") if file.is_file())
+
+    usage, room = shutil.disk_usage(run), size() + 10**6
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=room - size()))
+    (run / "filling").write_bytes(bytes(10**6))
+    with pytest.raises(RunError, match="free some space"):  # status 1: a scheduler tries again
+        resume(run, steps=7)
+    (incomplete := run / "checkpoints/7.orbax-checkpoint-tmp/default").mkdir(parents=True)
+    (run / "filling").rename(incomplete / "array")
+    shutil.rmtree(run / "checkpoints/2/default")  # a kill has interrupted its deletion
+    (run / "checkpoints/6/_CHECKPOINT_METADATA").write_text("")  # a power cut: Orbax writes it last
+    resume(run, steps=7)
+    assert logged(run) == [1, 2, 3, 4, 5, 6, 7] and not incomplete.parent.exists()
