@@ -98,7 +98,8 @@ def report_guarantee(
             "without noise, which ε does not cover: publish the last step, and not the best one"
         )
     if is_first():  # new settings are recorded only when they take a step
-        _correct_record(folder, budget.unit, of_data)
+        with errors_as_warnings(f"{GUARANTEE}.json was not corrected"):  # it may be read-only
+            _correct_record(folder, budget.unit, of_data)
 
 
 def _correct_record(folder: RunFolder, unit: str, of_data: Sequence[str]) -> None:

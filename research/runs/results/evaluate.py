@@ -154,11 +154,12 @@ def evaluate(
         **final_metrics,
     }
     if is_first():
-        draw_evaluation(result, folder.path, log)
-        folder.write("evaluation", result)
-        if not (folder.path / SCHEMA).exists():  # an earlier version began the run
-            folder.write("schema", schema.to_json())
-        with errors_as_warnings("the page of this run was not written"):
+        with errors_as_warnings("the figures were not stored in the run folder"):
+            draw_evaluation(result, folder.path, log)
+        with errors_as_warnings("the results were not stored in the run folder"):
+            folder.write("evaluation", result)
+            if not (folder.path / SCHEMA).exists():  # an earlier version began the run
+                folder.write("schema", schema.to_json())
             write_run_page(folder)
     return _shown_short(result)
 

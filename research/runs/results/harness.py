@@ -1,6 +1,7 @@
 """Scores a language model on the tasks of lm-evaluation-harness, the library `lm_eval`.
 
 import lm_eval
+from research.hosts.group.log import errors_as_warnings
 from research.runs.results.harness import HarnessModel
 
 lm_eval.simple_evaluate(model=HarnessModel("runs/..."), tasks=["hellaswag"])
@@ -94,7 +95,8 @@ def evaluate_tasks(
     scores = json.loads(json.dumps(results["results"], default=float))
     folder = RunFolder.existing(path)  # at an address, all processes take part
     if is_first():
-        folder.write("tasks", {"step": model.step, **scores})
+        with errors_as_warnings("the results were not stored in the run folder"):
+            folder.write("tasks", {"step": model.step, **scores})
     return scores
 
 

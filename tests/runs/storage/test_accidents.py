@@ -7,6 +7,7 @@ import resource
 import shutil
 import signal
 import struct
+import subprocess
 import sys
 import threading
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from research import resume, train
+from research import evaluate, resume, train
 from research.errors import Preempted, RunError, UserError
 from research.hosts.group import locks
 from research.runs.storage import metrics
@@ -261,3 +262,15 @@ def test_what_a_crash_has_left_blocks_no_resume(run, monkeypatch):
     (run / "checkpoints/6/_CHECKPOINT_METADATA").write_text("")  # a power cut: Orbax writes it last
     resume(run, steps=7)
     assert logged(run) == [1, 2, 3, 4, 5, 6, 7] and not incomplete.parent.exists()
+
+
+def test_a_read_only_run_is_evaluated(run, tmp_path, capsys):
+    (place := tmp_path / "read-only").mkdir()
+    if os.geteuid() != 0 or subprocess.run(["mount", "--bind", "-o", "ro", run, place]).returncode:
+        pytest.skip("mounting a read-only disk needs root")
+    try:
+        found = evaluate(place)
+    finally:
+        subprocess.run(["umount", "-l", place], check=True)
+    assert "the results were not stored" in capsys.readouterr().err
+    assert found == evaluate(run)
