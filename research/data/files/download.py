@@ -285,7 +285,8 @@ def load_from_hub(
             f"`{install_command('datasets')}`"
         ) from None
     try:
-        return datasets.load_dataset(name, config, split=split)
+        load = partial(datasets.load_dataset, name, config, split=split)
+        return despite_outages(load, "the Hugging Face Hub")
     except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as error:
         place = name if Path(name).is_dir() else f"https://huggingface.co/datasets/{name}"
         reason = str(error).partition("\n")[0] or type(error).__name__

@@ -28,8 +28,19 @@ ERRNOS = {errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH
 STATUSES = {408, 429, 500, 502, 503, 504}
 """HTTP statuses with which a server asks for another attempt."""
 
-CLASSES = {"ConnectionError", "TimeoutError", "TimeoutException", "ServerDisconnectedError"}
+CLASSES = {
+    *("ConnectionError", "TimeoutError", "IncompleteRead"),  # Python, urllib3 and requests
+    "ChunkedEncodingError",  # requests
+    *("TimeoutException", "NetworkError", "RemoteProtocolError"),  # httpx, as the Hub repeats them
+    *("ServerDisconnectedError", "ClientOSError", "ClientPayloadError"),  # aiohttp
+}
 """Names of base classes. Each HTTP library has its own beside Python's, and most are optional."""
+
+LISTS = {"s3fs.core": "S3_RETRYABLE_ERRORS", "gcsfs.retry": "RETRIABLE_EXCEPTIONS"}
+"""Where the libraries of stores list the errors that they repeat."""
+
+S3_CODES = {"RequestTimeout", "RequestTimeoutException", "PriorRequestNotComplete"}
+"""Codes that botocore repeats, although their status is 400."""
 
 
 def patience() -> int:
@@ -86,12 +97,13 @@ def retried(read: Callable[[], Result]) -> Result:
 def _outage_in(error: BaseException | None) -> BaseException | None:
     """Returns the cause of an error that shows an outage, or None for causes such as HTTP 404."""
     seen = set()
+    listed = tuple(getattr(sys.modules.get(module), name, ()) for module, name in LISTS.items())
     while error is not None and id(error) not in seen:
         seen.add(id(error))
-        if (status := _http_status(error)) is not None:
+        if (status := _http_status(error) or 0) >= 400:
             return error if status in STATUSES else None
         if (
-            isinstance(error, socket.gaierror)
+            isinstance(error, (socket.gaierror, *listed))
             or getattr(error, "errno", None) in ERRNOS
             or not CLASSES.isdisjoint(kind.__name__ for kind in type(error).__mro__)
         ):
@@ -103,6 +115,8 @@ def _outage_in(error: BaseException | None) -> BaseException | None:
 def _http_status(error: BaseException) -> int | None:
     response = getattr(error, "response", None)
     if isinstance(response, dict):  # botocore
+        if response.get("Error", {}).get("Code") in S3_CODES:
+            return 408
         return response.get("ResponseMetadata", {}).get("HTTPStatusCode")
     # requests and httpx, aiohttp, gcsfs
     for owner, name in ((response, "status_code"), (error, "status"), (error, "code")):

@@ -1,15 +1,19 @@
 """A job waits for a server that fails for a while, and never blames its user for that."""
 
+import asyncio
 import hashlib
 import http.server
 import socket
 import threading
+import urllib.request
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
 from research.data.files.download import PublishedFile, Store, find
 from research.errors import RunError, UserError
 from research.hosts.system import outages
+from research.hosts.system.outages import may_pass
 
 CONTENT = b"1,2,3\n"
 
@@ -96,3 +100,62 @@ def test_a_job_waits_for_the_name_service(monkeypatch):
         return "address"
 
     assert outages.despite_outages(look_up, "host") == "address"
+
+
+class CuttingServer(BaseHTTPRequestHandler):
+    """Hangs up without an answer, or in the middle of a file."""
+
+    def do_GET(self):
+        if "middle" in self.path:
+            self.send_response(200)
+            self.send_header("Content-Length", "1000")
+            self.end_headers()
+            self.wfile.write(b"{")
+
+    def log_message(self, *_):
+        pass
+
+
+def read_with_aiohttp(address):
+    async def read():
+        async with pytest.importorskip("aiohttp").ClientSession() as session:
+            await (await session.get(address)).read()
+
+    asyncio.run(read())
+
+
+def read_with_botocore(address):
+    import botocore.config
+    import botocore.session
+
+    root, _, key = address.rpartition("/")
+    options = botocore.config.Config(retries={"total_max_attempts": 1})
+    keys = {"aws_access_key_id": "x", "aws_secret_access_key": "x"}
+    client = botocore.session.Session().create_client(
+        "s3", "us-east-1", endpoint_url=root, config=options, **keys
+    )
+    client.get_object(Bucket="bucket", Key=key)["Body"].read()
+
+
+CLIENTS = {
+    "urllib": lambda address: urllib.request.urlopen(address).read(),
+    "requests": lambda address: pytest.importorskip("requests").get(address),
+    "Hub": lambda address: pytest.importorskip("huggingface_hub").get_session().get(address),
+    "aiohttp": read_with_aiohttp,
+    "botocore": read_with_botocore,
+}
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_a_cut_connection_is_an_outage_for_every_client(client, monkeypatch):
+    pytest.importorskip("s3fs")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with HTTPServer(("127.0.0.1", 0), CuttingServer) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        try:
+            for place in ("start", "middle"):
+                with pytest.raises(Exception) as raised:
+                    CLIENTS[client](f"http://127.0.0.1:{server.server_port}/{place}")
+                assert may_pass(raised.value), repr(raised.value)
+        finally:
+            server.shutdown()
