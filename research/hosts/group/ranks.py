@@ -5,6 +5,7 @@
     SLURM_STEP_NUM_TASKS, SLURM_PROCID, SLURM_STEP_NODELIST       `srun`
     JOB_COMPLETION_INDEX                                          an Indexed Job of Kubernetes
     TPU_WORKER_HOSTNAMES, TPU_WORKER_ID                           the hosts of a TPU slice
+      with MEGASCALE_NUM_SLICES, _SLICE_ID, _COORDINATOR_ADDRESS  and of several slices
 
 The first of these that is set is used. Without any, the run has a single process. Open MPI comes
 before SLURM, because `mpirun` in a job starts its daemons with `srun`. RESEARCH_COORDINATOR alone,
@@ -188,7 +189,21 @@ def _tpu(environment: Mapping[str, str]) -> Placement | None:
             f"TPU_WORKER_ID must be below {len(hosts)}, the number of hosts in "
             f"TPU_WORKER_HOSTNAMES, but is {index}"
         )
-    return Placement(f"{hosts[0]}:{TPU_PORT}", len(hosts), index, hosts[index])
+    first, slices, own = hosts[0], 1, 0
+    if environment.get("MEGASCALE_NUM_SLICES", "1") not in ("", "1"):
+        slices, own = (_number(environment, f"MEGASCALE_{n}") for n in ("NUM_SLICES", "SLICE_ID"))
+        first = environment.get("MEGASCALE_COORDINATOR_ADDRESS", "").partition(":")[0]
+        if own >= slices:
+            raise UserError(
+                f"MEGASCALE_SLICE_ID must be below MEGASCALE_NUM_SLICES = {slices}, but is {own}"
+            )
+        if not first and not _given_address(environment):
+            raise UserError(
+                f"MEGASCALE_NUM_SLICES is {slices}, but no variable names the first host of slice "
+                "0: set MEGASCALE_COORDINATOR_ADDRESS to it"
+            )
+    size = len(hosts)
+    return Placement(f"{first}:{TPU_PORT}", slices * size, own * size + index, hosts[index])
 
 
 def _number(environment: Mapping[str, str], name: str) -> int:

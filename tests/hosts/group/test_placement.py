@@ -121,3 +121,16 @@ def test_jobs_of_open_mpi_get_different_ports():
 def test_rank_0_away_from_mpirun_says_what_to_set(variables):
     with pytest.raises(UserError, match="-x RESEARCH_COORDINATOR="):
         detect_placement(RANK | variables | {"OMPI_COMM_WORLD_RANK": "0"})
+
+
+def test_the_hosts_of_several_tpu_slices_are_numbered_slice_after_slice():
+    """As in `get_process_id` of JAX's cloud_tpu_cluster.py."""
+    common = {"MEGASCALE_NUM_SLICES": "2", "MEGASCALE_COORDINATOR_ADDRESS": "a0:8080"}
+    found = []
+    for number, hosts in enumerate(("a0,a1", "b0,b1")):
+        own = common | {"MEGASCALE_SLICE_ID": str(number), "TPU_WORKER_HOSTNAMES": hosts}
+        found += [detect_placement(own | {"TPU_WORKER_ID": worker}) for worker in "01"]
+    assert found == [Placement("a0:8476", 4, n, h) for n, h in enumerate(["a0", "a1", "b0", "b1"])]
+    for name, value in (("MEGASCALE_SLICE_ID", "2"), ("MEGASCALE_COORDINATOR_ADDRESS", "")):
+        with pytest.raises(UserError, match=name):
+            detect_placement(own | {"TPU_WORKER_ID": "0", name: value})
