@@ -1,7 +1,6 @@
 """Scores a language model on the tasks of lm-evaluation-harness, the library `lm_eval`.
 
 import lm_eval
-from research.hosts.group.log import errors_as_warnings
 from research.runs.results.harness import HarnessModel
 
 lm_eval.simple_evaluate(model=HarnessModel("runs/..."), tasks=["hellaswag"])
@@ -24,7 +23,7 @@ import numpy as np
 from research.base.optional_packages import install_command
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, spinner
+from research.hosts.group.log import errors_as_warnings, log, spinner
 from research.hosts.group.processes import is_first
 from research.losses import CrossEntropy
 from research.models import TransformerConfig
