@@ -25,7 +25,15 @@ from research.errors import INTERRUPTED, Preempted, UserError
 from research.hosts.launcher.child import Child
 from research.hosts.launcher.program import module_command
 from research.hosts.launcher.signals import handled
-from research.hosts.launcher.watchdog import HANG_SECONDS, SAVING_PHASES, TRAINING, Watchdog
+from research.hosts.launcher.watchdog import (
+    HANG_SECONDS,
+    HEARTBEAT_VARIABLE,
+    MAX_HEARTBEAT_SECONDS,
+    SAVING_PHASES,
+    TRAINING,
+    Watchdog,
+    heartbeat_seconds,
+)
 from research.hosts.system.accelerators import process_environments
 from research.hosts.system.cpu import heap_environment
 from research.hosts.system.network import PrivateSocket
@@ -128,7 +136,7 @@ def launch(
     signals = ExitStack()
     signals.enter_context(handled(lambda number: events.put(("signal", number))))
     lifeline, launcher_end = os.pipe()
-    run = _Run(events, grace, Watchdog(hang_seconds, time.monotonic()))
+    run = _Run(events, grace, Watchdog(hang_seconds, 0.0))
     try:
         for index in range(processes):
             environment = devices[index] | heap_environment(processes)
@@ -136,6 +144,8 @@ def launch(
                 "RESEARCH_COORDINATOR": coordinator.address,
                 "RESEARCH_PROCESSES": str(processes),
                 "RESEARCH_PROCESS": str(index),
+                # We see a dead process ourselves. JAX would take a suspended job for dead ones.
+                HEARTBEAT_VARIABLE: str(MAX_HEARTBEAT_SECONDS),
             }
             run.children.append(
                 _Process(index, [*program, *command], environment, lifeline, events)
@@ -157,6 +167,14 @@ class _Run:
         self.children: list[_Process] = []
         self._events, self._grace, self._watchdog = events, grace, watchdog
         self._ended: list[_Process] = []  # in order of time
+        self._seconds, self._looked = 0.0, time.monotonic()
+        self._all_ran, self._patience = 0.0, heartbeat_seconds()  # when none was stopped alone
+
+    def _now(self) -> float:
+        """Returns the seconds of this launch, without those for which it was suspended."""
+        before, self._looked = self._looked, time.monotonic()
+        self._seconds += min(self._looked - before, 2 * TICK_SECONDS)
+        return self._seconds
 
     def wait(self) -> int:
         """Forwards signals until all processes have ended, or one fails or hangs. Returns our exit
@@ -228,12 +246,20 @@ class _Run:
             self._watchdog.collectives = report.get("collectives", self._watchdog.collectives)
             progress = {key: report[key] for key in report.keys() & {"step", "phase", "slow_until"}}
             if progress:
-                self._watchdog.report(child.index, time.monotonic(), **progress)
+                self._watchdog.report(child.index, self._now(), **progress)
 
     def _find_hang(self) -> str | None:
         """Returns a sentence about a process that hangs, or None. A process is watched from its
         first report on."""
-        rank = self._watchdog.find_hang(time.monotonic(), self._write_stacks)
+        now, stopped = self._now(), self._stopped()
+        if len(stopped) in (0, len(self.children)):
+            self._all_ran = now
+        elif now - self._all_ran > self._patience:
+            return (
+                f"process {stopped[0]} of {len(self.children)} was stopped by a signal, so that the "
+                f"others could not continue{self._how_to_resume()}"
+            )
+        rank = self._watchdog.find_hang(now, self._write_stacks)
         if rank is None:
             return None
         text = self._watchdog.describe_hang(rank, f"{self._reported('folder')}/stacks")
@@ -259,7 +285,6 @@ class _Run:
     def _stop_others(self) -> int:
         """Stops the other processes after a failure and reports its cause. Returns our exit
         status."""
-        stopped = self._stopped()
         # A mistake in the command ends all processes: give process 0 time to print it. The same
         # holds for an error on which they agree (see `failures`). After a crash, the others either
         # fail within milliseconds or wait for the dead process.
@@ -284,13 +309,7 @@ class _Run:
             if number is not None:
                 self._signal(number)
         cause = self._find_cause([child for child in ended_before_signal if child.status != 0])
-        if stopped and cause.status == -signal.SIGABRT:
-            _print_error(
-                f"error: process {stopped[0]} of {len(self.children)} was stopped by a signal, so "
-                "that the others could not continue"
-            )
-        else:
-            self._report(cause)
+        self._report(cause)
         return 2 if cause.status == 2 else 1
 
     def _find_cause(self, failed: list[_Process]) -> _Process:

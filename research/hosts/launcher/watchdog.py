@@ -44,11 +44,13 @@ HEARTBEAT_VARIABLE = "RESEARCH_HEARTBEAT_SECONDS"
 HEARTBEAT_SECONDS = 100
 """Default of `HEARTBEAT_VARIABLE`, which is also JAX's default."""
 
+MAX_HEARTBEAT_SECONDS = 86400
+
 STARTING = "starting"
 """Phase of a worker that has not reported one."""
 
 LOADING = "loading data"
-"""Phase without a limit: a download or a tokenizer can take hours. JAX's heartbeats still show if
+"""Phase without a limit: a download or a tokenizer can take hours. A launcher still notices if
 a process dies or is stopped."""
 
 TRAINING = "training"
@@ -67,7 +69,7 @@ def heartbeat_seconds() -> int:
     Raises UserError if `HEARTBEAT_VARIABLE` is invalid.
     """
     text = os.environ.get(HEARTBEAT_VARIABLE) or str(HEARTBEAT_SECONDS)
-    if not (text.isdecimal() and len(text) <= 5 and 1 <= int(text) <= 86400):
+    if not (text.isdecimal() and len(text) <= 5 and 1 <= int(text) <= MAX_HEARTBEAT_SECONDS):
         raise UserError(
             f"{HEARTBEAT_VARIABLE} must be a whole number of seconds from 1 to 86400, but is "
             f"{text}: change it"

@@ -333,3 +333,31 @@ def test_mistakes_are_found_before_any_process_starts(
 ) -> None:
     with pytest.raises(UserError, match=sentence):
         launch(processes, command)
+
+
+SUSPENDED = """
+import sys
+from research.hosts.launcher.launch import launch
+sys.exit(launch(2, [sys.argv[2]], program=[sys.executable, sys.argv[1]]))
+"""
+
+
+@pytest.mark.distributed
+def test_a_suspended_job_continues_but_not_one_stopped_process(tmp_path, monkeypatch):
+    """SLURM suspends a job with SIGSTOP for all its processes."""
+    monkeypatch.setenv("RESEARCH_HEARTBEAT_SECONDS", "2")
+    command = [sys.executable, "-c", SUSPENDED, script(tmp_path, LOOP)[1], tmp_path]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as launcher:
+        try:
+            pids = read(tmp_path, "pid", 2)
+            for number, seconds in ((signal.SIGSTOP, 4), (signal.SIGCONT, 3)):
+                for pid in (launcher.pid, *pids):
+                    os.kill(pid, number)
+                time.sleep(seconds)
+            assert launcher.poll() is None and all(map(is_running, pids))
+            os.kill(pids[1], signal.SIGSTOP)
+            errors = launcher.communicate(timeout=60)[1]
+        finally:
+            launcher.kill()
+    assert launcher.returncode == 1
+    assert errors.splitlines()[-1].startswith("error: process 1 of 2 was stopped by a signal")
