@@ -21,6 +21,7 @@ from research.data.corpus.token_files import (
     TokenUnit,
     digest_of_tokens,
     ends_of_documents,
+    find_mask,
     find_tokens,
     find_units,
     read_tokens,
@@ -235,6 +236,16 @@ class TokensConfig:
         every = [opened[path] for source in sources for path in paths[source]]
         digest = "".join(e.digest for e in every) if self.legacy_files else digest_of_tokens(every)
         notes = describe_roles(named, self.file_splits)
+        if pair := find_mask(
+            [file for each in opened.values() if each.form for file in each.files]
+        ):
+            problem = f"{pair[0]} has a 0 or 1 for each token of {pair[1]}, so it is a mask"
+            if self.token_bits is None:
+                raise UserError(
+                    f"{problem}, which --data tokens cannot apply: name only the files of tokens "
+                    "in --data.sources, or state --data.token-bits to train on it as text"
+                )
+            warn_once(f"{problem}, but it is trained on as text: leave it out of --data.sources")
         for form, number in Counter(each.form for each in opened.values() if each.form).items():
             notes.append(f"{number:,} {'file is' if number == 1 else 'files are'} read as {form}")
         name = " ".join(Path(source).name for source in self.sources)

@@ -301,6 +301,24 @@ def _fits(tokens: np.ndarray, vocabulary: int) -> bool:
     return int(sample.min(initial=0)) >= 0 and int(sample.max(initial=0)) < vocabulary
 
 
+def find_mask(files: Sequence[TokenFile]) -> tuple[Path, Path] | None:
+    """Returns a file that has a 0 or 1 for each token of another one, and that other one."""
+
+    def has_flags(file: TokenFile) -> bool:
+        return bool(_sampled(_map(file.path, "u1", file.offset)).max(initial=0) <= 1)
+
+    by_size: dict[int, list[TokenFile]] = {}
+    for file in files:
+        by_size.setdefault(len(file), []).append(file)
+    for file in files:
+        others = by_size.get(len(file) * file.dtype.itemsize, []) if file.dtype.itemsize > 1 else []
+        if len(file) and (others or len(by_size[len(file)]) > 1) and has_flags(file):
+            others = others + by_size[len(file)] * (len(np.unique(_sampled(file[:]))) == 2)
+            if tokens := next((other for other in others if not has_flags(other)), None):
+                return file.path, tokens.path
+    return None
+
+
 class Chain:
     """The tokens from `start` to `end` of several joined files, which stay on the disk."""
 

@@ -29,7 +29,7 @@ from research.data.tokenizers.tokenizer import (
     write_tokenizer,
 )
 from research.errors import UserError
-from research.hosts.group.log import log
+from research.hosts.group.log import log, warn
 
 SHARD_BYTES = 2**22
 """Maximum size of the files that share a file of tokens."""
@@ -161,6 +161,11 @@ def _finish(
     splits: dict[str, Any] | None = None,
 ) -> int:
     """Writes the tokenizer and, last of all, the description. Returns the number of tokens."""
+    if tokenizer.special("eos_token") is None:
+        warn(
+            "the tokenizer has no end token, so nothing separates the documents: end each one with "
+            "a mark of your own, or use the tokenizer of a pretrained model"
+        )
     write_tokenizer(tokenizer, folder)
     digests = "".join(digest for _, digest in results)
     description = {

@@ -105,7 +105,6 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
     from research.data.corpus import tokenize_files
     from research.data.texts.text import pretrained_tokenizer
     from research.data.tokenizers.tokenizer import ByteTokenizer, Tokenizer
-    from research.hosts.group.log import warn
 
     if options.tokenizer in ("character", "bpe"):
         raise UserError(
@@ -115,8 +114,6 @@ def tokenize(command: str, parser: Parser, rest: list[str]) -> int:
     tokenizer: Tokenizer = ByteTokenizer()
     if options.tokenizer != "byte":
         tokenizer = pretrained_tokenizer(expand_home(options.tokenizer))
-        if tokenizer.special("eos_token") is None:
-            warn(f"{options.tokenizer} has no end token, so nothing separates the documents")
     columns = TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn()
     start = time.monotonic()
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:

@@ -185,6 +185,24 @@ def test_files_of_nanogpt_are_read(tmp_path: Path, corpora: list[str]) -> None:
     np.testing.assert_array_equal(load_data(config).train[100]["targets"], np.arange(101, 105))
 
 
+@pytest.mark.parametrize(("dtype", "has_header"), [("?", False), ("<i4", False), ("u1", True)])
+def test_a_mask_beside_the_tokens_is_refused(dtype, has_header, tmp_path, corpora):
+    (folder := tmp_path / "olmo").mkdir()
+    (np.arange(400, dtype="<u2") % 200).tofile(folder / "input_ids.npy")
+    mask = (np.arange(400) % 10 > 3).astype(dtype)
+    mask[1::2] &= dtype != "?"  # pairs of bytes must fit this small tokenizer
+    np.save(folder / "mask.npy", mask) if has_header else mask.tofile(folder / "mask.npy")
+    config = TokensConfig((str(folder),), context=4, tokenizer=corpora[0], validation_fraction=0.1)
+    with pytest.raises(UserError, match=r"mask\.npy has a 0 or 1 for each token of .*input_ids"):
+        config.load()
+    assert len(replace(config, sources=(f"{folder}/mask.npy",)).load().train)  # it may be text
+
+
+def test_documents_without_an_end_token_get_a_warning(tmp_path, capsys):
+    tokenize_documents(["one", "two"], tmp_path / "to", ByteTokenizer())
+    assert "nothing separates the documents" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(("shard_bytes", "files"), [(2**22, 1), (0, 40)])  # 0: as in version 0.5
 def test_short_files_are_one_text(shard_bytes, files, tmp_path, monkeypatch):
     monkeypatch.setattr(tokenize, "SHARD_BYTES", shard_bytes)
