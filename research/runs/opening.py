@@ -170,6 +170,7 @@ class Opening:
             setup.data.check_unchanged(folder.read, str(parent or folder.path))
         check_storable(experiment.to_json(), "experiment")
         print_changes(saved, experiment)
+        _warn_of_higher_rate(saved, experiment, max(complete_steps(folder.checkpoints), default=0))
         if parent is not None:
             self.saved = adopt(setup, folder, saved)
             # A branch that is killed from now on must not resume with the settings of its parent.
@@ -275,6 +276,20 @@ def _check_repeated_data(run_setup: RunSetup, repeated: RunFolder) -> None:
     digest, data = recorded.get("loaded_digest", recorded.get("digest")), run_setup.data
     if digest not in (None, data.digest, data.loaded_digest, data.earlier_digest):
         warn(f"the data {data.name} are not those of {repeated.path}, so the losses will differ")
+
+
+def _warn_of_higher_rate(saved: Experiment, experiment: Experiment, step: int) -> None:
+    """Warns if more steps stretch a schedule, so that its rate at least doubles after `step`."""
+    old, new = saved.run.steps, experiment.run.steps
+    schedule = getattr(experiment.optimizer, "known_learning_rate", lambda _: None)
+    if step and new > old and experiment.optimizer == saved.optimizer and schedule(old) is not None:
+        before, after = float(schedule(old)(step - 1)), float(schedule(new)(step))
+        if after > 2 * max(before, float(schedule(old)(step))):
+            warn(
+                f"with {new} steps, the learning rate rises from {before:.2g} to {after:.2g} after "
+                f"step {step}: to avoid that, lower --optimizer.learning-rate, or use `research "
+                "branch` from a step before the decay"
+            )
 
 
 def print_changes(saved: Experiment, experiment: Experiment) -> None:

@@ -154,3 +154,12 @@ def test_a_callback_never_keeps_a_run_from_loading(tmp_path, capsys):
 def test_metrics_become_a_data_frame(trained):
     pandas = pytest.importorskip("pandas")
     assert pandas.DataFrame(load(trained).metrics)["step"].tolist() == [1, 2, 3, 4]
+
+
+def test_a_longer_run_warns_if_its_learning_rate_jumps(run, capsys):
+    """A cosine over 4 steps ends at 0.146 of its peak. One over 8 has 0.5 at that step."""
+    peak = load(run).experiment.optimizer.learning_rate
+    resume(run, steps=8)
+    assert f"rises from {0.1464 * peak:.2g} to {0.5 * peak:.2g}" in capsys.readouterr().err
+    resume(run, steps=9)  # from 0.038 to 0.030
+    assert "learning rate" not in capsys.readouterr().err
