@@ -178,7 +178,7 @@ class SubwordTokenizer:
         """
         if size < 256:
             raise UserError(
-                "--data.tokenizer-size must be 256 or more for bpe, to include all bytes, but is "
+                "--data.vocabulary-size must be 256 or more for bpe, to include all bytes, but is "
                 f"{size}"
             )
         text = text[:BYTE_PAIR_TRAINING_CHARACTERS]

@@ -256,8 +256,8 @@ class _Run:
             self._all_ran = now
         elif now - self._all_ran > self._patience:
             return (
-                f"process {stopped[0]} of {len(self.children)} was stopped by a signal, so that the "
-                f"others could not continue{self._how_to_resume()}"
+                f"process {stopped[0]} of {len(self.children)} was stopped by a signal, so that "
+                f"the others could not continue{self._how_to_resume()}"
             )
         rank = self._watchdog.find_hang(now, self._write_stacks)
         if rank is None:

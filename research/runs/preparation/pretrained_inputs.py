@@ -120,6 +120,9 @@ def check_tokenizer(place: str, data: Dataset) -> None:
     if kind == "huggingface":
         if read_classifier(source := huggingface.find_model(place)) is not None:
             return
+        if data.tokenizer is None:  # such as arrays: only their user knows what the numbers mean
+            log(f"the data have no tokenizer, so their numbers are taken to be tokens of {place}")
+            return
         fits = SubwordTokenizer.of_folder(source).has_tokens_of(data.tokenizer)
     else:
         source = source.parent if source.is_file() else working_folder(source)

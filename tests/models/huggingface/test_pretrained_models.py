@@ -175,6 +175,17 @@ def test_another_tokenizer_is_refused(exported: tuple[Path, float], tmp_path: Pa
     assert not (tmp_path / "run").exists()
 
 
+def test_arrays_of_tokens_are_accepted(exported: tuple[Path, float], tmp_path: Path) -> None:
+    """They have the loss of the same tokens as text."""
+    experiment = further(exported[0], tmp_path, steps=0)
+    held_out = experiment.data.load().validation
+    rows = held_out.rows(np.arange(len(held_out)))
+    pair = rows["inputs"], rows["targets"]
+    arrays = research.ArraysConfig(train=pair, validation=pair, batch=8)
+    run = train(experiment, data=arrays, directory=str(tmp_path / "arrays"))
+    assert evaluate(run)["loss"] == pytest.approx(exported[1], rel=1e-5)  # sums in another order
+
+
 def test_data_get_the_tokenizer_in_any_order_of_options(exported: tuple[Path, float]) -> None:
     words = [["--model", f"hf:{exported[0]}"], ["--data", "chat"]]
     for first, second in (words, words[::-1]):
