@@ -5,7 +5,6 @@
 
 import math
 import re
-import sys
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import ExitStack
@@ -226,16 +225,8 @@ def _open_logs(run: ActiveRun) -> None:
 
 
 def _keep_source(run: ActiveRun) -> None:
-    """Completes the copy of the user's files now, and after evaluations that import anything."""
-    known = 0
-
-    def complete(*_: Any) -> None:
-        nonlocal known
-        if known != (known := len(sys.modules)):
-            complete_source(run.folder)
-
-    complete()
-    run.on_evaluation.append(complete)
+    complete_source(run.folder)
+    run.on_evaluation.append(lambda *_: complete_source(run.folder))
 
 
 def _bytes_at_last_change(run: ActiveRun) -> tuple[int, float] | None:

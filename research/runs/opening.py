@@ -281,7 +281,7 @@ def _check_repeated_data(run_setup: RunSetup, repeated: RunFolder) -> None:
 def _warn_of_higher_rate(saved: Experiment, experiment: Experiment, step: int) -> None:
     """Warns if more steps stretch a schedule, so that its rate at least doubles after `step`."""
     old, new = saved.run.steps, experiment.run.steps
-    schedule = getattr(experiment.optimizer, "known_learning_rate", lambda _: None)
+    schedule: Any = getattr(experiment.optimizer, "known_learning_rate", lambda _: None)
     if step and new > old and experiment.optimizer == saved.optimizer and schedule(old) is not None:
         before, after = float(schedule(old)(step - 1)), float(schedule(new)(step))
         if after > 2 * max(before, float(schedule(old)(step))):

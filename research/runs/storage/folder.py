@@ -102,14 +102,6 @@ def _create(folder: Path, exist_ok: bool) -> None:
         ) from error
 
 
-def _is_gone(path: Path) -> bool:
-    try:
-        path.stat()
-    except OSError as error:
-        return error.errno in (errno.ENOENT, errno.ENOTDIR)
-    return False
-
-
 def complete_steps(checkpoints: Path) -> list[int]:
     """Returns the steps of the complete checkpoints in a folder, in order."""
     return sorted(int(name) for name in disk_errors.names_in(checkpoints) if name.isdecimal())
@@ -284,12 +276,10 @@ class RunFolder:
     def loss(self) -> str:
         """Returns a sentence if the path no longer leads to the folder that this object has locked,
         or else an empty text. Another run may be there now."""
-        reason = "it or its .lock was replaced"
-        if not any(is_replaced(*held) for held in self._held.items()):
-            if not self._held or not _is_gone(self.path):
-                return ""
-            reason = os.strerror(errno.ENOENT)
-        return (
+        reason = "it or its .lock was replaced" * any(is_replaced(*e) for e in self._held.items())
+        with contextlib.suppress(OSError):  # a disk that fails proves no loss
+            reason = os.strerror(errno.ENOENT) if self._held and not self.path.exists() else reason
+        return reason and (
             f"{self.path} is no longer the folder that this run has locked ({reason}): if it was "
             "moved, give its new path to `research resume`"
         )
