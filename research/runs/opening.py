@@ -449,7 +449,7 @@ def _branch(
 
 
 @contextlib.contextmanager
-def _locked(folder: RunFolder, place: str | None, is_new: bool = False) -> Iterator[None]:
+def _locked(folder: RunFolder, place: str | None = None, is_new: bool = False) -> Iterator[None]:
     """Locks the folder. Process 0 holds the lock, and for an address one process of each disk.
 
     In an elastic launch, a worker of the last generation may still hold it on a host whose
