@@ -4,6 +4,8 @@ from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from research.base.paths import is_address
 from research.data import (
     Dataset,
@@ -11,10 +13,12 @@ from research.data import (
     SubwordTokenizer,
     TextConfig,
     load_data,
+    read_rows,
 )
 from research.data.schema import ArrayInputs, ImageInputs, Schema, TableInputs, TextInputs
 from research.data.schema.encoding import tokenizer_of
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
+from research.data.streams import Stream
 from research.data.tables.config import TableFile
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.data.texts.chat import ChatConfig
@@ -121,7 +125,7 @@ def check_tokenizer(place: str, data: Dataset) -> None:
         if read_classifier(source := huggingface.find_model(place)) is not None:
             return
         if data.tokenizer is None:  # such as arrays: only their user knows what the numbers mean
-            log(f"the data have no tokenizer, so their numbers are taken to be tokens of {place}")
+            _check_tokens(place, data, read_json(source / "config.json").get("vocab_size"))
             return
         fits = SubwordTokenizer.of_folder(source).has_tokens_of(data.tokenizer)
     else:
@@ -134,6 +138,20 @@ def check_tokenizer(place: str, data: Dataset) -> None:
             f"the weights of {place} belong to its own tokenizer, but the data have another one: "
             f"use --data.tokenizer {place if kind == 'huggingface' else source}"
         )
+
+
+def _check_tokens(place: str, data: Dataset, size: int | None) -> None:
+    """Raises UserError unless a sample of the inputs can be tokens of a vocabulary of `size`."""
+    examples = data.validation if isinstance(data.train, Stream) else data.train
+    rows = read_rows(examples, np.arange(0, len(examples), len(examples) // 256 + 1))
+    if isinstance(tokens := rows.get("inputs"), np.ndarray) and (
+        tokens.dtype.kind not in "iu" or tokens.min() < 0 or tokens.max() >= (size or np.inf)
+    ):
+        raise UserError(
+            f"the inputs are {tokens.dtype} from {tokens.min()} to {tokens.max()}, which are no "
+            f"tokens of {place}: encode your texts with its tokenizer"
+        )
+    log(f"the data have no tokenizer, so their numbers are taken to be tokens of {place}")
 
 
 def with_data_for_model(experiment: Experiment) -> Experiment:

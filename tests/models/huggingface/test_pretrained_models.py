@@ -184,6 +184,12 @@ def test_arrays_of_tokens_are_accepted(exported: tuple[Path, float], tmp_path: P
     arrays = research.ArraysConfig(train=pair, validation=pair, batch=8)
     run = train(experiment, data=arrays, directory=str(tmp_path / "arrays"))
     assert evaluate(run)["loss"] == pytest.approx(exported[1], rel=1e-5)  # sums in another order
+    for inputs in (pair[0] + 270, pair[0] / 2):  # the vocabulary has 270 tokens
+        wrong = research.ArraysConfig(
+            train=(inputs, pair[1]), validation=(inputs, pair[1]), batch=8
+        )
+        with pytest.raises(UserError, match="which are no tokens of"):
+            train(experiment, data=wrong)
 
 
 def test_data_get_the_tokenizer_in_any_order_of_options(exported: tuple[Path, float]) -> None:
