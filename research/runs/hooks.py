@@ -52,7 +52,7 @@ from research.runs.plots.run_pictures import draw_data
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.privacy_guarantee import record_guarantee
 from research.runs.preparation.privacy_releases import Forgetting, begin, write_secret
-from research.runs.preparation.saved_experiment import resume_command
+from research.runs.preparation.saved_experiment import complete_source, resume_command
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.sample import texts_of
 from research.runs.storage.checkpoints import BestCheckpoint, Checkpoints
@@ -101,6 +101,8 @@ class ActiveRun(Loop):
         self.on_end: Hooks[ActiveRun] = Hooks()  # the loop has ended or stopped
         self.on_saved: Hooks[ActiveRun] = Hooks()  # the last checkpoint is complete
         self.on_finish: Hooks[ActiveRun] = Hooks()  # old checkpoints are deleted
+        self.on_record.append(lambda _: folder.check_owned())
+        self.on_media.append(lambda *_: folder.check_owned())
 
     def compile(self) -> None:
         """Prepares the steps. Raises UserError if the experiment allows none."""
@@ -143,6 +145,7 @@ def attach_features(run: ActiveRun) -> None:
     if is_first():
         run.on_start += [
             _open_logs,
+            _keep_source,
             _forget_keys,
             _open_tensorboard,
             _open_wandb,
@@ -215,9 +218,15 @@ def _stop_at_budget(run: ActiveRun) -> None:
 
 def _open_logs(run: ActiveRun) -> None:
     run.records = remove_records_after(run.folder.metrics, run.step)
-    run.track(JsonLines(run.folder.metrics))
+    run.track(lines := JsonLines(run.folder.metrics))
+    run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
     run.on_media.append(MediaFiles(run.folder.path, run.step).show)
     run.track(RunPage(run.folder, run.records, run.setup.experiment))
+
+
+def _keep_source(run: ActiveRun) -> None:
+    complete_source(run.folder)
+    run.on_evaluation.append(lambda *_: complete_source(run.folder))
 
 
 def _bytes_at_last_change(run: ActiveRun) -> tuple[int, float] | None:
@@ -466,7 +475,7 @@ def _take_snapshots(run: ActiveRun) -> None:
 def plan_snapshot(loop: Loop, snapshots: Snapshots, agenda: Agenda) -> None:
     """Copies the state into host memory when that is due, and before a stop."""
     if snapshots.due(loop.step) or agenda.stops:
-        agenda.tasks.append(lambda: snapshots.save(loop.step, loop.state, loop.warn))
+        agenda.tasks += [loop.on_snapshot, lambda: snapshots.save(loop.step, loop.state, loop.warn)]
         if loop.stop.signal_name == GROWTH:  # to continue with more processes, a snapshot is enough
             agenda.saves = loop.is_due(loop.config.checkpoint_every)
 
@@ -558,10 +567,12 @@ def _sample_text(run: ActiveRun) -> None:
         [text] = texts_of(run.training.functions, run.state, tokenizer, [""], tokens, key)
         run.progress.line(f"\nsample of {tokens} tokens:\n{text.strip()}\n")
         if is_first():
-            (run.folder.path / "sample.txt").write_text(text, encoding="utf-8")
+            with errors_as_warnings("sample.txt was not written"):
+                (run.folder.path / "sample.txt").write_text(text, encoding="utf-8")
 
 
 def _draw_examples(run: ActiveRun) -> None:
     if run.step == run.config.steps and is_first():
         run.progress.enter("drawing")
-        draw_data(run.setup.data, run.folder.path)
+        with errors_as_warnings("clients.svg was not written"):
+            draw_data(run.setup.data, run.folder.path)

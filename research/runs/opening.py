@@ -73,7 +73,12 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, follow, forget, runs_in
-from research.runs.storage.folder import BatchSizes, RunFolder, create_default_folder
+from research.runs.storage.folder import (
+    BatchSizes,
+    RunFolder,
+    complete_steps,
+    create_default_folder,
+)
 from research.runs.storage.kept_steps import Criterion
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import environment, record_repository
@@ -81,6 +86,7 @@ from research.runs.storage.remote_checkpoints import gather_checkpoints
 from research.runs.storage.remote_runs import (
     address_in,
     check_new,
+    claim_address,
     fetch_checkpoint,
     is_mirror,
     on_other_disks,
@@ -164,6 +170,7 @@ class Opening:
             setup.data.check_unchanged(folder.read, str(parent or folder.path))
         check_storable(experiment.to_json(), "experiment")
         print_changes(saved, experiment)
+        _warn_of_higher_rate(saved, experiment, max(complete_steps(folder.checkpoints), default=0))
         if parent is not None:
             self.saved = adopt(setup, folder, saved)
             # A branch that is killed from now on must not resume with the settings of its parent.
@@ -271,6 +278,20 @@ def _check_repeated_data(run_setup: RunSetup, repeated: RunFolder) -> None:
         warn(f"the data {data.name} are not those of {repeated.path}, so the losses will differ")
 
 
+def _warn_of_higher_rate(saved: Experiment, experiment: Experiment, step: int) -> None:
+    """Warns if more steps stretch a schedule, so that its rate at least doubles after `step`."""
+    old, new = saved.run.steps, experiment.run.steps
+    schedule: Any = getattr(experiment.optimizer, "known_learning_rate", lambda _: None)
+    if step and new > old and experiment.optimizer == saved.optimizer and schedule(old) is not None:
+        before, after = float(schedule(old)(step - 1)), float(schedule(new)(step))
+        if after > 2 * max(before, float(schedule(old)(step))):
+            warn(
+                f"with {new} steps, the learning rate rises from {before:.2g} to {after:.2g} after "
+                f"step {step}: to avoid that, lower --optimizer.learning-rate, or use `research "
+                "branch` from a step before the decay"
+            )
+
+
 def print_changes(saved: Experiment, experiment: Experiment) -> None:
     """Prints the settings in which a resumed `experiment` differs from the `saved` one."""
     for option, value, before in changed_options(experiment, saved):
@@ -295,11 +316,13 @@ def _new(request: New, check: Callable[[Path | None], None]) -> Iterator[Opening
     given = in_directory(request.experiment, directory)
     print_summary(run_folder=folder.path)
 
-    if is_first():
+    def create() -> None:
         check_new(directory)
         folder.create()
         remove_dead_snapshots()
-    with _locked(folder, directory):
+
+    on_process_0(create)
+    with _locked(folder, directory, is_new=True):
         try:
             choose_dispatch(given.run.initialize_from)
             check(None if is_address(directory) else folder.path)
@@ -404,7 +427,7 @@ def _branch(
         remember_address(folder.path, place)
 
     on_process_0(create)
-    with _locked(folder, place):
+    with _locked(folder, place, is_new=True):
         before = {*folder.path.iterdir()} if is_first() else set()
         inherited = read_file(parent.path / "environment.json")
         try:
@@ -417,7 +440,8 @@ def _branch(
                     on_other_disks(folder.path, lambda: copy_arrays(parent, folder))
             yield
         except BaseException:
-            if is_first() and read_file(folder.path / "environment.json") in (None, inherited):
+            is_unused = read_file(folder.path / "environment.json") in (None, inherited)
+            if is_first() and is_unused and not folder.loss():
                 for path in {*folder.path.iterdir()} - before:
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
                 folder.remove_if_unused()
@@ -425,7 +449,7 @@ def _branch(
 
 
 @contextlib.contextmanager
-def _locked(folder: RunFolder, place: str | None = None) -> Iterator[None]:
+def _locked(folder: RunFolder, place: str | None = None, is_new: bool = False) -> Iterator[None]:
     """Locks the folder. Process 0 holds the lock, and for an address one process of each disk.
 
     In an elastic launch, a worker of the last generation may still hold it on a host whose
@@ -433,12 +457,24 @@ def _locked(folder: RunFolder, place: str | None = None) -> Iterator[None]:
     minutes, so a job waits as it does for the network.
     """
     patience = max(outages.patience(), ORPHAN_SECONDS + 10.0 if is_elastic() else 0.0)
+
+    def lock() -> None:
+        locks.enter_context(folder.locked(patience, is_new))
+        folder.free_abandoned()
+        if is_new and is_first():
+            folder.create()  # refuses a run that the last holder of the lock has begun
+            if steps := complete_steps(folder.checkpoints):
+                raise UserError(
+                    f"{folder.path} already has checkpoints/{steps[-1]}, but no config.json: "
+                    "restore that file, or choose another --run.directory"
+                )
+            claim_address(str(place))
+
     with contextlib.ExitStack() as locks:
-        if is_first():
-            locks.enter_context(folder.locked(patience))
+        on_process_0(lock)
         if is_address(place):
             share(folder.path, place)  # may replace a host's folder, so it comes before its lock
-            on_other_disks(folder.path, lambda: locks.enter_context(folder.locked(patience)))
+            on_other_disks(folder.path, lock)
         yield
 
 

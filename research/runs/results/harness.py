@@ -23,7 +23,7 @@ import numpy as np
 from research.base.optional_packages import install_command
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, spinner
+from research.hosts.group.log import errors_as_warnings, log, spinner
 from research.hosts.group.processes import is_first
 from research.losses import CrossEntropy
 from research.models import TransformerConfig
@@ -94,7 +94,8 @@ def evaluate_tasks(
     scores = json.loads(json.dumps(results["results"], default=float))
     folder = RunFolder.existing(path)  # at an address, all processes take part
     if is_first():
-        folder.write("tasks", {"step": model.step, **scores})
+        with errors_as_warnings("the results were not stored in the run folder"):
+            folder.write("tasks", {"step": model.step, **scores})
     return scores
 
 
