@@ -82,6 +82,7 @@ experiment = Experiment(model=Normalized())
 LISTED_MODEL = """
 from dataclasses import dataclass
 
+import jax
 import optax
 from flax import nnx
 
@@ -108,6 +109,14 @@ class Listed:
 
 def lamb(steps):
     return optax.lamb(0.01)
+
+
+def by_depth(steps):
+    def label(path, _):
+        return {0: "frozen", 1: "slow"}.get(path[1].key, "fast")
+
+    groups = {"fast": optax.adam(0.01), "frozen": optax.set_to_zero(), "slow": optax.adam(0.001)}
+    return optax.multi_transform(groups, lambda tree: jax.tree.map_with_path(label, tree))
 
 
 experiment = Experiment(model=Listed(), optimizer=lamb)
@@ -231,10 +240,12 @@ def runs_since_0_7(table: Experiment) -> dict[str, Experiment]:
 
     own = Experiment.load(Path("listed.py"))
     scanned = replace(table, model=own.model, compute=research.ComputeConfig(remat="full"))
+    by_depth = own.optimizer.function.__globals__["by_depth"]
     attacked = algorithms.FedAvg(**CLIENTS, attack=GaussianNoise(count=2, strength=0.1))
     return {
         "scanned-lamb": replace(scanned, optimizer=own.optimizer),
         "scanned-factors": replace(scanned, optimizer=replace(ADAM, rate_factors={"blocks": 0.5})),
+        "scanned-groups": replace(scanned, optimizer=replace(own.optimizer, function=by_depth)),
         "scanned-attack": replace(scanned, algorithm=attacked, optimizer=SGD),
     }
 

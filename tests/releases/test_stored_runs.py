@@ -31,7 +31,7 @@ CORRECTED = ("scaffold", "powersgd", "demo", "soap")
 SINCE_0_4 = ("average", "chat", "private-text")
 SINCE_0_5 = ("hogwild", "short-files", "split-files")
 SINCE_0_6 = ("listed-powersgd", "listed-streaming", "stacked-int8", "initialized")
-SINCE_0_7 = ("scanned-lamb", "scanned-factors", "scanned-attack")
+SINCE_0_7 = ("scanned-lamb", "scanned-factors", "scanned-groups", "scanned-attack")
 EVERY = (*FAMILIES, *SYNCHRONOUS, *CORRECTED)
 
 # The runs of 3891d6e pass through every migration that those of later releases need.
@@ -67,6 +67,7 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     resume(run, with_run(steps=5))
     said = "".join(capsys.readouterr())
     assert "restored step 2" in said
+    assert ("and 4 start from 0" in said) == (name == "scanned-groups")
     corrected = name if release == "3891d6e" and name in CORRECTED else None
     assert ("resuming does not repair it" in said) == (corrected == "scaffold")
     assert ("--algorithm.find-layers names" in said) == (
@@ -78,6 +79,7 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     # The loss of step 3 comes before its update. Other code draws other noise and other samples.
     is_private = name in ("dp-sgd", "private-text")
     same = 2 if is_private or corrected == "scaffold" else 3 if corrected else 5
+    same = 3 if name == "scanned-groups" else same  # its blocks had the wrong groups
     assert losses[:same] == pytest.approx(expected["losses"][:same], **CLOSE)
     if name == "private-text":
         assert ("ε does not hold, because text examples overlap" in said) == (release == "2c258d5")

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import orbax.checkpoint as ocp
 
 from research.base import Tree
@@ -296,14 +297,26 @@ class Checkpoints:
             return by_path(self._manager.restore(step, args=restore_arguments(stored, wanted)))
 
         translation = Translation(Weights(shapes, read), abstract, model)
-        for name in translation.misfits:
+        for name in (name for name in translation.misfits if name not in translation.regrouped):
             saved, expected = (describe(each.get(name)) for each in (shapes, shapes_of(abstract)))
             raise UserError(
                 f"checkpoint {step} in {self.folder} belongs to another model: {name} {saved} in "
                 f"the checkpoint and {expected} in this config: resume with the config that "
                 "started the run"
             )
-        return rename(translation.read()) if rename else translation.read(needed)
+        wanted = {n: x for n, x in by_path(abstract).items() if needed is None or n in needed}
+        new = {
+            name: jnp.zeros(like.shape, like.dtype, device=like.sharding)
+            for name, like in wanted.items()
+            if name in translation.regrouped
+        }
+        if translation.regrouped and needed is None:
+            report(
+                f"checkpoint {step} has stacked layers in other groups of the optimizer than their "
+                f"names say: {len(translation.regrouped) - len(new)} arrays of its state are left "
+                f"out, and {len(new)} start from 0"
+            )
+        return rename(translation.read()) if rename else translation.read(needed, new)
 
     def _write_digests(self) -> None:
         """Writes the digests of a new checkpoint. Orbax calls this on process 0, after all files
