@@ -3,6 +3,7 @@
 import math
 import os
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import compress
 from typing import Any, NamedTuple
@@ -25,7 +26,6 @@ from research.models.model import inputs_of, num_rows
 from research.models.wrapping.any_module import buffers_of, check_same_buffers, forward
 from research.models.wrapping.batch_invariance import drops_by_example
 from research.models.wrapping.compute import compute_of
-from research.models.wrapping.concrete_values import outside_of_traces
 from research.models.wrapping.effects import (
     count_draws,
     equations_of,
@@ -183,13 +183,15 @@ def mixing_of(
         shapes = frozen.abstract, state.parameters, state.buffers, batch_of(rows)
         return jax.make_jaxpr(call)(*without_shardings(shapes), keys)
 
-    mesh = state.step.sharding.mesh  # type: ignore[attr-defined]
-    with outside_of_traces():
-        with on_one_device(mesh):
-            small, large = traced(2), traced(4)
+    def analyzed() -> Mixing | None:
         device = np.reshape(jax.local_devices()[:1], [1] * len(mesh.axis_names))
         with jax.set_mesh(Mesh(device, mesh.axis_names, mesh.axis_types)):
             return find_mixing(small, large, 2, OUR_LAYERS, may_run)
+
+    with on_one_device(mesh := state.step.sharding.mesh):  # type: ignore[attr-defined]
+        small, large = traced(2), traced(4)
+    with ThreadPoolExecutor(1) as pool:  # a new thread is outside of the caller's trace
+        return pool.submit(analyzed).result()
 
 
 def is_dropout(layer: Any) -> bool:

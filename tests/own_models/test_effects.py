@@ -214,6 +214,17 @@ def test_a_run_names_the_line_that_makes_microbatches_matter():
     assert line("sorted") == line("sorted", TWICE | {"independent_examples": True}) == (None, True)
 
 
+def test_a_sorting_model_is_tested_inside_the_trace_of_replicas():
+    settings, algorithm = TWICE | {"mesh.replica": 2}, algorithms.DiLoCo(replicas=2, period=2)
+    stepper = stepper_of(Model("sorted"), settings, algorithm=algorithm)
+    learner = stepper._training.functions.single
+    learner.mixing.cache_clear()
+    found, specs = [], {"in_specs": (), "out_specs": jax.P(), "axis_names": {"replica"}}
+    with jax.set_mesh(learner.mesh):
+        jax.eval_shape(jax.shard_map(lambda: found.append(learner.mixing(True)), **specs))
+    assert found == [None]
+
+
 def test_private_training_says_that_it_computes_each_example_alone(capfd):
     stepper_of(Model("centered"), algorithm=algorithms.DPSGD(noise_multiplier=1.0))
     assert re.search(r"test_effects.py:\d+, but private training", "".join(capfd.readouterr()))
