@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import sys
 from dataclasses import replace
 
 import numpy as np
@@ -189,6 +190,7 @@ def test_code_does_not_run_before_it_is_approved(tables, tmp_path, mistake, monk
         "prepare", config, "--sites", "a", "b", "--to", tmp_path / "f", "--address", "127.0.0.1:1"
     )
     trace.unlink()
+    del sys.modules["own_rounds"]  # a site is another process, which has no module to reuse
     site = tmp_path / "f/sites/a"
     files = site / "source/own_rounds.py", site / "config.json"
     digests = [hashlib.sha256(file.read_bytes()).hexdigest() for file in files]
