@@ -32,6 +32,7 @@ from research.parallel.rewriting import (
     derivative_of,
     is_custom_gradient,
     is_float,
+    needed_for,
     place_of,
     pruned,
     shape_of,
@@ -107,7 +108,7 @@ def _suspects(
     small: Any, large: Any, rows: int, constants: set[Var], source: Any = None
 ) -> Iterator[tuple[Suspect, Any]]:
     """Yields the suspects in a program, each with the equation that the user has called."""
-    first, second = _with_results(small), _with_results(large)
+    first, second = (needed_for(each.eqns, each.outvars) for each in (small, large))  # no prints
     pairs = [*zip(first, second, strict=False)]
     if others := [a for a, b in pairs if a.primitive != b.primitive] or second[len(first) :]:
         yield Suspect.MOVES, source or others[0]  # a Python loop over the rows
@@ -127,16 +128,6 @@ def _suspects(
             yield from _suspects(body, other, rows, constants, own if is_cached else source)
         if is_custom_gradient(a):
             yield from ((kind, own) for kind in _of_gradient(a, b, rows))
-
-
-def _with_results(jaxpr: Any) -> list[Any]:
-    """Returns the equations that the results need. A print mixes nothing."""
-    needed, kept = {each for each in jaxpr.outvars if isinstance(each, Var)}, []
-    for equation in reversed(jaxpr.eqns):
-        if not needed.isdisjoint(equation.outvars):
-            needed.update(each for each in equation.invars if isinstance(each, Var))
-            kept.append(equation)
-    return kept[::-1]
 
 
 def _of_numbers(small: Any, large: Any, constants: set[Var]) -> Suspect | None:

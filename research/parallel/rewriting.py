@@ -44,6 +44,16 @@ def pruned(jaxpr: Any, outputs: Sequence[bool] | None = None, **options: Any) ->
         return dce_jaxpr(jaxpr, needed, **options)
 
 
+def needed_for(equations: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:
+    """Returns the `equations` on which the `outputs` depend. Unlike `pruned`, it drops effects."""
+    needed, kept = {each for each in outputs if isinstance(each, Var)}, []
+    for equation in reversed(equations):
+        if not needed.isdisjoint(equation.outvars):
+            needed.update(each for each in equation.invars if isinstance(each, Var))
+            kept.append(equation)
+    return kept[::-1]
+
+
 def place_of(equation: Any) -> str | None:
     """Returns the user's file and line that have traced `equation`."""
     frames = jax_internals.frames_of(equation)

@@ -23,6 +23,7 @@ from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.mesh import AXES, platform
+from research.parallel.rewriting import needed_for
 from research.parallel.side_effects import pure_program
 
 MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
@@ -63,7 +64,9 @@ class TwoPasses:
         """For each residual that is an argument, its position among their arrays."""
         self._forward = _part(closed, jaxpr.eqns, jaxpr.invars, [*self._outputs, *self._saved])
         known = [*self._saved, *jaxpr.invars[count:]]
-        self._complete = _part(closed, _needed(constant, self._residuals), known, self._residuals)
+        self._complete = _part(
+            closed, needed_for(constant, self._residuals), known, self._residuals
+        )
 
     def forward(self, *arguments: Tree) -> tuple[Tree, list[jax.Array]]:
         """Returns the result, and the residuals, which have the `shapes`."""
@@ -291,15 +294,6 @@ def _urgent_in_body(equation: Any, outputs: list[bool]) -> list[bool]:
         return outputs
     more = _either(outputs, _urgent_inputs(_body(equation), outputs)[carry])
     return outputs if more == outputs else _urgent_in_body(equation, more)
-
-
-def _needed(equations: list[Any], outputs: Sequence[Any]) -> list[Any]:
-    needed, kept = _variables(outputs), []
-    for equation in reversed(equations):
-        if not needed.isdisjoint(equation.outvars):
-            needed |= _variables(equation.invars)
-            kept.append(equation)
-    return kept[::-1]
 
 
 def _part(
