@@ -34,7 +34,8 @@ from tests.laws.random_models import depth_of
 
 BATCH, STEPS = 24, 2
 TOLERANCE = 2e-3
-"""Of an array's change. Sums in another order differ by 1e-6, which Muon and Adafactor amplify."""
+"""Accepted share of an array's change. Sums in another order differ by 1e-6, which Muon and
+Adafactor amplify."""
 
 
 # Optimizers: each sees the module's own tree ------------------------------------------------------

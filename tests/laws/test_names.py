@@ -354,7 +354,7 @@ def test_a_stored_run_draws_its_noise_for_each_stack():
 
 
 NOISY_BIAS = [-0.0037166488, 0.0062682154, 0.0016394006]
-"""What version 0.7 computes."""
+"""The bias that version 0.7 computes."""
 
 
 def test_personal_layers_that_divide_a_stack_are_refused():

@@ -73,7 +73,7 @@ def compute_of(module: nnx.Module) -> ComputeConfig:
 
 @dataclass(frozen=True)
 class LayerTypes:
-    """What mixed precision does with the `dtype` of a model's layers."""
+    """The effect of mixed precision on the `dtype` of a model's layers."""
 
     pins: bool = False
     """Whether the layers that state float32 keep it."""

@@ -231,7 +231,7 @@ class CutProgram:
         """The values that have a derivative."""
         results = graph.outputs[: len(graph.outputs) - len(others[-1])]
         self._unread = self._varying - _connected(equations, results, backward=True)
-        """Those of them that get no gradient, such as statistics."""
+        """The values that have a derivative but get no gradient, such as statistics."""
         self._owners = self._assigned()
         self._check_effects(runs_once and not graph.remat)
         self._defer_updates(len(others[-1]))

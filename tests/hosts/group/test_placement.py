@@ -124,7 +124,7 @@ def test_rank_0_away_from_mpirun_says_what_to_set(variables):
 
 
 def test_the_hosts_of_several_tpu_slices_are_numbered_slice_after_slice():
-    """As in `get_process_id` of JAX's cloud_tpu_cluster.py."""
+    """The numbers are those of `get_process_id` in JAX's cloud_tpu_cluster.py."""
     common = {"MEGASCALE_NUM_SLICES": "2", "MEGASCALE_COORDINATOR_ADDRESS": "a0:8080"}
     found = []
     for number, hosts in enumerate(("a0,a1", "b0,b1")):

@@ -176,7 +176,7 @@ def test_another_tokenizer_is_refused(exported: tuple[Path, float], tmp_path: Pa
 
 
 def test_arrays_of_tokens_are_accepted(exported: tuple[Path, float], tmp_path: Path) -> None:
-    """They have the loss of the same tokens as text."""
+    """Arrays of tokens have the loss of the same tokens as text."""
     experiment = further(exported[0], tmp_path, steps=0)
     held_out = experiment.data.load().validation
     rows = held_out.rows(np.arange(len(held_out)))
