@@ -56,9 +56,9 @@ from research.cost.step import Passes, Step, passes_of
 from research.models import TransformerConfig
 from research.models.experts.dropless import rows_of_further_round
 from research.models.experts.routing import capacity_of
-from research.models.kernels.elementwise import REMAT_POLICIES
 from research.parallel.layout import axes_of_spec, bytes_per_device
 from research.parallel.optimizer_sharding import Transfer, parameter_layout
+from research.parallel.remat import REMAT_POLICIES
 
 
 def expected(step: Step) -> list[Expected]:

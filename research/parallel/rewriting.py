@@ -4,7 +4,7 @@ import operator
 import os
 from collections.abc import Callable, Sequence
 from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,11 +23,23 @@ Rewrite = Callable[[Any, Nesting], list[Any] | None]
 """`rewrite(equation, nesting)` returns the equations that replace one, or None."""
 
 
-def call_rewritten(function: Callable[[], Any], rewrite: Rewrite) -> Any:
-    """Returns `function()`, computed by its rewritten program."""
+class Note(NamedTuple):
+    """What a rewrite has replaced, or why it has left a pattern as it is."""
+
+    text: str
+    place: str | None
+    """The user's file and line."""
+    is_replaced: bool
+
+
+def call_rewritten(function: Callable[[], Any], *rewrites: Rewrite) -> Any:
+    """Returns `function()`, computed by its program after these `rewrites`, in their order."""
+    if not rewrites:
+        return function()
     traced, shapes = jax.make_jaxpr(function, return_shape=True)()
-    results = jaxpr_as_fun(_rewritten(traced, rewrite, ()))()
-    return jax.tree.unflatten(jax.tree.structure(shapes), results)
+    for rewrite in rewrites:
+        traced = _rewritten(traced, rewrite, ())
+    return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(traced)())
 
 
 def as_call(equation: Any, function: Callable[..., Any]) -> Any:

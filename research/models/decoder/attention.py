@@ -33,7 +33,6 @@ from research.hosts.group.log import warn_once
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.blockwise_attention import (
-    ATTENDED,
     LONGEST_WHOLE,
     SMALLEST_BLOCK,
     blockwise_attention,
@@ -45,6 +44,7 @@ from research.models.model import positions_in
 from research.parallel.compilation import AMPERE, HOPPER, compute_capability, lacks_bfloat16
 from research.parallel.layout import constrain, num_parts
 from research.parallel.mesh import platform
+from research.parallel.remat import ATTENDED
 from research.parallel.sequence_parallel import can_split
 from research.parallel.sharded_attention import (
     attend_by_heads,

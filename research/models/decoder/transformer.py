@@ -46,7 +46,6 @@ from research.models.decoder.matmuls import add_residual, dot_general_of, on_row
 from research.models.decoder.mixture import Mixture, check_capacity
 from research.models.frozen import is_frozen
 from research.models.kernels.elementwise import (
-    REMAT_POLICIES,
     activate,
     add_bias,
     apply_layer,
@@ -68,6 +67,7 @@ from research.parallel.embedding_lookup import take_rows
 from research.parallel.fsdp import are_whole, gather_parameter
 from research.parallel.layout import constrain, is_split
 from research.parallel.mesh import platform
+from research.parallel.remat import REMAT_POLICIES
 from research.parallel.sequence_parallel import can_split, gather_tokens, run_split, scatter_tokens
 
 Norm = nnx.LayerNorm | nnx.RMSNorm

@@ -36,11 +36,11 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import PartitionSpec
 
 from research.models.experts.routing import Routing, SortedAssignments, gather_rows, sort_by_expert
-from research.models.kernels.custom_kernels import SAVED
 from research.models.kernels.elementwise import scale_rows
 from research.models.kernels.grouped_matmul import Choice, block_rows, grouped
 from research.parallel.layout import axes_of_spec, partition_spec
 from research.parallel.mesh import platform, summable
+from research.parallel.remat import SAVED
 from research.parallel.side_by_side import is_side_by_side
 
 AXIS = "expert"

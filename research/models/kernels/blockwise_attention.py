@@ -19,19 +19,17 @@ import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
-from research.models.kernels.custom_kernels import SAVED, stating_work
+from research.models.kernels.custom_kernels import stating_work
 from research.parallel.compilation import lacks_bfloat16
 from research.parallel.layout import is_split, partition_spec
 from research.parallel.mesh import summable
+from research.parallel.remat import ATTENDED, SAVED
 from research.parallel.sharded_attention import AXES, heads_for_all_devices
 
 BLOCK = 128
 """Rows of scores that are in memory at once, per head."""
 LONGEST_WHOLE = 1024
 """Longest sequence whose scores are computed at once, and saved for the backward pass."""
-ATTENDED = "attended"
-"""Name of the result of attention under a checkpoint. A policy around the layer that does not save
-it computes the scores a third time."""
 
 Visible = Callable[[jax.Array, Any], jax.Array]
 """`visible(rows, mask_inputs)` says which keys the queries at the positions `rows` attend to,

@@ -12,9 +12,6 @@ from typing import Any
 import jax
 import numpy as np
 
-SAVED = "result_of_kernel"
-"""Name of the results that `--model.remat dots` saves like those of matmuls."""
-
 TOLERANCE = 2**-5
 """Accepted `difference` of a kernel in bfloat16, which rounds each result by up to 2^-8."""
 

@@ -22,11 +22,10 @@ import jax
 import jax.numpy as jnp
 
 from research.models.frozen import is_frozen
-from research.models.kernels.blockwise_attention import ATTENDED, LONGEST_WHOLE
-from research.models.kernels.custom_kernels import SAVED
-from research.parallel.fsdp import LayerPolicy
+from research.models.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.layout import num_parts
 from research.parallel.mesh import platform
+from research.parallel.remat import REMAT_POLICIES as REMAT_POLICIES
 
 ActivationName = Literal["gelu", "gelu_exact", "swiglu", "geglu"]
 
@@ -59,32 +58,6 @@ def gelu_exact(x: jax.Array) -> jax.Array:
 
 
 Function = Callable[..., jax.Array]
-Policy = Callable[..., bool]
-
-ADAPTED_MATMUL = "adapted matmul"
-"""Name of a layer's output with its adapter. Policies save this sum instead of both matmuls."""
-
-
-def _and_kernels(policy: Policy, *names: str) -> Policy:
-    """Returns a policy that also saves the results of fused attention and of grouped matmuls,
-    every `ADAPTED_MATMUL`, and the arrays with these `names`."""
-    policy = jax.checkpoint_policies.save_from_both_policies(
-        policy, jax.checkpoint_policies.save_only_these_names(ADAPTED_MATMUL, SAVED, *names)
-    )
-
-    def is_saved(primitive: Any, *arguments: Any, **parameters: Any) -> bool:
-        is_attention = primitive.name.startswith("dot_product_attention_fwd")
-        return is_attention or bool(policy(primitive, *arguments, **parameters))
-
-    return is_saved
-
-
-# A policy selects the results that the forward pass saves. The backward pass recomputes the others.
-REMAT_POLICIES: dict[str, Policy] = {
-    "full": jax.checkpoint_policies.nothing_saveable,
-    "dots": LayerPolicy(_and_kernels(jax.checkpoint_policies.dots_saveable, ATTENDED)),
-    "dots_without_batch": _and_kernels(jax.checkpoint_policies.dots_with_no_batch_dims_saveable),
-}
 
 
 def compute_again_in_backward(function: Function, length: int = 0) -> Function:

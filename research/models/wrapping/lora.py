@@ -24,9 +24,9 @@ from jax.ad_checkpoint import checkpoint_name
 from research.base.configuration import PositiveFloat, PositiveInt, choices
 from research.errors import UserError
 from research.models.frozen import freeze
-from research.models.kernels.elementwise import ADAPTED_MATMUL
 from research.models.specification import Specification
 from research.models.wrapping.building import build_module
+from research.parallel.remat import ADAPTED_MATMUL
 
 ADAPTER_MATRICES = ("lora_down", "lora_up")
 """Names of A and B in an adapted layer."""

@@ -1,0 +1,1 @@
+"""Passes that give a plain model our precision and kernels. Each rewrites the forward pass."""
