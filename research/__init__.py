@@ -88,6 +88,7 @@ if TYPE_CHECKING:
     from research.hosts.group.processes import join_processes
     from research.hosts.system.cpu import create_virtual_devices
     from research.models.wrapping.modes import with_modes
+    from research.parallel.shard import shard
     from research.runs.preparation.prepare import prepare
     from research.runs.results.compare_runs import compare_runs
     from research.runs.results.evaluate import evaluate
@@ -164,6 +165,7 @@ __all__ = [
     "prepare",
     "resume",
     "run_table",
+    "shard",
     "step_table",
     "sweep",
     "train",
@@ -208,6 +210,7 @@ _MODULES = {
     "load": "research.deployment.load",
     "branch": "research.runs.train",
     "resume": "research.runs.train",
+    "shard": "research.parallel.shard",
     "sweep": "research.runs.sweep",
     "train": "research.runs.train",
     "with_modes": "research.models.wrapping.modes",

@@ -3,7 +3,7 @@
 Every family of algorithms holds a `Learner`. The family decides only who gets which batch, and what
 is exchanged. So a feature of the learner reaches all families at once.
 
-Start with `Learner.update` in `learner.py`. `gradient_average.py` explains the average over a
+Start with `Learner.update` in `learner.py`. `research.parallel.gradient` explains the average over a
 batch's examples and devices. `research.communication.average` averages over replicas.
 """
 

@@ -17,7 +17,6 @@ forward pass is traced for two sizes of the batch. A dimension that grows with i
 
 import operator
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache, cached_property, partial, wraps
 from typing import Any
@@ -32,15 +31,12 @@ from research.base import Tree
 from research.base.configuration import is_shipped
 from research.errors import UserError, located
 from research.learner.gradient_average import (
-    accumulated_gradient,
-    scattered_gradient,
-    scattered_once,
     screened,
     with_skipped,
     without_gradients,
     zeros_if_fixed,
 )
-from research.learner.model_parts import CutParts
+from research.learner.model_parts import layered, only_changed, with_changed
 from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
@@ -69,16 +65,19 @@ from research.models.wrapping.any_module import (
     check_same_buffers,
     with_overwritten,
 )
-from research.models.wrapping.batch_invariance import NAME, Draw, RowKeys
 from research.models.wrapping.lora import merged
-from research.models.wrapping.pipeline_stages import find_scanned, staged_layers, user_class
+from research.models.wrapping.pipeline_stages import find_scanned, split_at, user_class
 from research.optimizers import trained_parameters, with_parameter_layout
 from research.optimizers.matrix_parameters import scanned_dimensions
-from research.parallel.fsdp import gather_once, placed_like, whole_parameters
+from research.parallel.fsdp import gather_once, placed_like
+from research.parallel.gradient import Division, summed_gradient
 from research.parallel.layout import constrain, into_microbatches
 from research.parallel.mixing import Mixing
 from research.parallel.optimizer_sharding import placed_state
+from research.parallel.pipelines.parts import in_a_scan
+from research.parallel.pipelines.pipeline import on_current_mesh
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.row_keys import NAME, Draw, RowKeys
 
 
 class Learner(PlacedModel):
@@ -194,30 +193,18 @@ class Learner(PlacedModel):
         rows = jnp.arange(num_rows(batch))
         keys = jax.vmap(lambda row: jax.random.fold_in(key, row))(rows)
         batch = self._with_keys(batch, constrain(keys, "batch"), train=True)
-        gradient: Callable[..., Any]
-        if self.pipeline is not None:
-            gradient = self._pipelined_gradient
-        elif self.zero < 3:
-            gradient = partial(
-                scattered_gradient,
-                self.objective,
-                microbatches=self.microbatches,
-                shards=self.shards | self.structure.overwritten(self.abstract_model.buffers),
-            )
-        else:
-            in_bucket = self._sends_bucket and len(rows) % self.mesh.size == 0
-            gradient = partial(
-                accumulated_gradient,
-                self.objective,
-                microbatches=self.microbatches,
-                by_device=in_bucket or (self.mesh.shape["data"] > 1 and self.accumulates_by_device),
-                in_bucket=in_bucket,
-            )
-        if self.zero < 3 and self.accumulates_by_device:
-            gradient = partial(scattered_once, gradient, self.shards)
+        has_bucket = self.zero == 3 and self._sends_bucket and len(rows) % self.mesh.size == 0
+        shards = self.shards
+        if self.pipeline is None:
+            shards = shards | self.structure.overwritten(self.abstract_model.buffers)
+        by_device = (self.zero < 3 or self.mesh.shape["data"] > 1) and self.accumulates_by_device
+        division = Division(self.microbatches, self.zero, shards, by_device, has_bucket)
+        on_stages = self.pipeline and self._pipelined_gradient
         parameters = self.gathered(parameters, self._takes_narrow_weights)
         parameters = parameters | self.structure.overwritten(buffers)
-        total, (sums, buffers) = gradient(parameters, buffers, batch)
+        total, (sums, buffers) = summed_gradient(
+            self.objective, on_stages, division, parameters, buffers, batch
+        )
         total, buffers = with_overwritten(total, buffers)
         scale = 1 / divisor(sums.totals.targets)  # multiplication is faster than division
         # For a complex parameter, JAX's gradient is the conjugate of the steepest ascent.
@@ -229,8 +216,7 @@ class Learner(PlacedModel):
 
     def _pipelined_gradient(self, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
         assert self.pipeline is not None
-        with whole_parameters() if self.zero < 3 else nullcontext():
-            total, (sums, buffers) = self.pipeline.gradients(parameters, buffers, batch)
+        total, (sums, buffers) = self.pipeline.gradients(parameters, buffers, batch)
         total, buffers = with_overwritten(total, buffers)
         total = jax.tree.map(lambda g, shard: g.astype(shard.dtype), total, self.shards)
         return zeros_if_fixed(total, self.fixed), (sums, buffers)
@@ -269,14 +255,19 @@ class Learner(PlacedModel):
                 return *totals_of(self.loss, module, batch, train), buffers_of(module)
 
             return rewritten(forward, self.structure, (parameters, self.frozen.values))
-        path, count = staged_layers(self.shapes) or ((), 0)
         changes = (
             self.traits.changes if train and buffers else jax.tree.map(lambda _: False, buffers)
         )
-        settings = self.loss, buffers, train, 1, None, self.stack, changes, self.shards, count
+        model = layered(self.structure, self.loss, self.shards, buffers, changes, train)
+        (layers, shared), (frozen, _), (_, stored) = (
+            split_at(each, self._blocks) for each in (parameters, self.frozen.values, self.shards)
+        )
+        stacks, changed = jax.tree.map(
+            on_current_mesh, ((layers, frozen), only_changed(buffers, changes))
+        )
         with located(user_class(self.shapes)):
-            parts = CutParts(self.structure, path, *settings, remat=self.compute.remat)
-            return parts.in_a_scan(parameters, batch)
+            (_, report), changed = in_a_scan(model, stacks, (shared, batch, changed), stored)
+        return *report, with_changed(buffers, changes, changed)
 
     @property
     def scans_blocks(self) -> bool:

@@ -41,38 +41,25 @@ OF_THE_LEARNER = ("keys", "row_keys", "padding")
 
 
 def totals_of(
-    objective: Objective,
-    module: Any,
-    batch: Batch,
-    train: bool = False,
-    of_each: bool = False,
-    part: Batch | None = None,
+    objective: Objective, module: Any, batch: Batch, train: bool = False, of_each: bool = False
 ) -> tuple[Totals, Extras]:
-    """Returns the totals of `batch`, or of each of its examples, and the model's extras.
-
-    A loss reads the targets and weights of `part` if the module returns only some of the tokens.
-    """
+    """Returns the totals of `batch`, or of each of its examples, and the model's extras."""
     keys = batch.get("keys")
     if keys is None and (needs_keys(objective) or not isinstance(module, Model)):
         keys = evaluation_keys(batch)
     present = ~batch["padding"] if train and "padding" in batch else None
     context = Context(train, keys, key_of_rows(batch), present)
     if isinstance(objective, Loss):
-        return objective_of_loss(objective, module, _examples(batch), context, of_each, part)
+        return objective_of_loss(objective, module, _examples(batch), context, of_each)
     return objective.compute(module, _examples(batch), context, of_each)
 
 
 def objective_of_loss(
-    loss: Loss,
-    module: Any,
-    batch: Batch,
-    context: Context,
-    of_each: bool = False,
-    part: Batch | None = None,
+    loss: Loss, module: Any, batch: Batch, context: Context, of_each: bool = False
 ) -> tuple[Totals, Extras]:
     """Calls `module` with the inputs, and `loss` with its outputs. Large logits come in chunks."""
     inputs, train, keys, key = inputs_of(module, batch), context.training, context.keys, context.key
-    rows = part or arranged(module, batch)
+    rows = arranged(module, batch)
     if num_chunks(loss, module, rows) > 1:
         x, extras = module.encode(inputs, keys if train else None)
         of_head = totals_of_each_of_head if of_each else totals_of_head
@@ -80,10 +67,6 @@ def objective_of_loss(
             return of_head(loss, module, x, rows), extras
     present = context.present
     outputs, extras = forward(module, inputs, train=train, keys=keys, present=present, key=key)
-    if part and jnp.shape(outputs)[:2] != part["targets"].shape[:2]:
-        raise UserError(
-            "split_loss='tokens' needs an output for each token: use split_loss='examples'"
-        )
     loss = loss.of_model(module, keys)
     if key is not None and loss.uses_key:
         loss = replace(loss, key=key)  # type: ignore[call-arg]

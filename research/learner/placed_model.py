@@ -7,7 +7,6 @@ weights as a first argument that its callers do not see, so they are stored once
 in. It has the options of XLA that suit its devices.
 """
 
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial, wraps
@@ -46,22 +45,18 @@ from research.models.wrapping.pipeline_stages import (
     staged_layers,
     staged_path,
 )
-from research.parallel.compilation import compile_program, compiler_options
-from research.parallel.embedding_lookup import with_whole_tables
+from research.parallel.checked_programs import CheckedProgram, Compilation
 from research.parallel.fsdp import placed_like, without_fsdp
-from research.parallel.fused_attention import with_local_attention
 from research.parallel.layout import abstract, unused_axes
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
-from research.parallel.side_effects import with_callbacks
+from research.parallel.sharded_loss import partitionable
 from research.parallel.stacked_layers import across_stages
 
 
-class Compiler:
+class Compiler(Compilation):
     """Makes the programs of one model."""
 
-    deterministic: bool = False
-    """Whether programs for GPUs give the same bits in every run."""
     tells_step: bool = False
     """Whether a program whose first argument is a state tells its step to a user's functions."""
     has_own_module: bool = False
@@ -72,17 +67,13 @@ class Compiler:
     """Whether sums of bfloat16 are computed in float32, whatever the model has written."""
     renames_axes: bool = False
     """Whether the model may run on a mesh with its own names for our axes."""
-    pipeline: Any = None
-    """The model's `Pipelined`, which has to accept each program in which stages skip passes."""
 
     def __init__(self, frozen: FrozenWeights | None = None):
         self.frozen = frozen or FrozenWeights()
 
     def jit(self, function: Callable[..., Any], **options: Any) -> "Program":
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
-        function = with_callbacks(function) if self.has_own_module and self.may_map else function
-        function = with_whole_tables(function) if self.has_own_module else function
-        function = with_local_attention(function) if self.has_own_module else function
+        function = partitionable(function, self.may_map) if self.has_own_module else function
         function = with_wide_sums(function) if self.widens_sums else function
         function = with_our_axes(function) if self.renames_axes else function
         return Program(self, _telling_step(function) if self.tells_step else function, options)
@@ -98,122 +89,39 @@ def _telling_step(function: Callable[..., Any]) -> Callable[..., Any]:
     return told
 
 
-class Program:
-    """A function that is compiled at its first call, like that of `jax.jit`."""
+class Program(CheckedProgram):
+    """A compiled function that gets the frozen weights before its arguments."""
 
     def __init__(self, compiler: Compiler, function: Callable[..., Any], options: dict[str, Any]):
-        self._compiler, frozen = compiler, compiler.frozen
-        self._stated = options.pop("compiler_options", None)
+        self._frozen = frozen = compiler.frozen
         self._has_weights = bool(jax.tree.leaves(frozen.abstract))
-        self._function, self._options = function, options
+
+        def with_weights(weights: Any, *arguments: Any) -> Any:
+            with frozen.replaced(weights):
+                return function(*arguments)
+
         if self._has_weights:
-
-            def with_weights(weights: Any, *arguments: Any) -> Any:
-                with frozen.replaced(weights):
-                    return function(*arguments)
-
             donated = options.get("donate_argnums", ())
             donated = donated if isinstance(donated, Sequence) else (donated,)
-            self._function = with_weights
-            self._options = options | {"donate_argnums": [number + 1 for number in donated]}
-        self._plain = jax.jit(self._function, **self._options)
-        self._tuned: Any
-        self._checked: set[Any] = set()
-        self._accepted: Any = None  # the program that the last check has compiled, and the seconds
-        self._renew()
-
-    def xla_options(self) -> dict[str, Any] | None:
-        """Returns the options of XLA with which a call compiles for the current mesh."""
-        return self._stated or compiler_options(self._compiler.deterministic)
+            options = options | {"donate_argnums": [number + 1 for number in donated]}
+        super().__init__(compiler, with_weights if self._has_weights else function, options)
 
     def __call__(self, *arguments: Any) -> Any:
-        if self._has_weights:
-            arguments = (self._compiler.frozen.values, *arguments)
-        if self._tuned is None:
-            options = self.xla_options()
-            self._tuned = self._outer
-            if options:
-                self._tuned = jax.jit(self._traced, compiler_options=options, **self._options)
-        # Only the outermost program may have options, and can be checked.
-        if self._tuned is not self._plain and _is_traced(arguments):
-            return self._plain(*arguments)
+        weights = (self._frozen.values,) if self._has_weights else ()
         with own_forms(True):
-            if not self._is_safe(arguments):
-                return self(*arguments[self._has_weights :])
-            return self._tuned(*arguments)
+            return super().__call__(*weights, *arguments)
 
     def lower(self, *arguments: Any) -> Any:
-        """Returns the function, lowered for the shapes of `arguments`. Its `compile` takes the
-        options of XLA."""
-        frozen = self._compiler.frozen
-        arguments = (frozen.abstract, *arguments) if self._has_weights else arguments
         with own_forms(True):
-            self._is_safe(arguments)
-            lowered: Any = self._outer.lower(*arguments)
-        if self._accepted is not None:
-            options = compiler_options(self._compiler.deterministic)
-            lowered = _Precompiled(lowered, options, *self._accepted)
-        return _WithWeights(lowered, frozen) if self._has_weights else lowered
-
-    def _renew(self) -> None:
-        """Forgets the traces of the outermost program."""
-        pipeline, function, checks = self._compiler.pipeline, self._function, list[Any]()
-
-        @wraps(function)
-        def announced(*arguments: Any) -> Any:
-            before, pipeline.checks = pipeline.checks, checks
-            try:
-                return function(*arguments)
-            finally:
-                pipeline.checks = before
-
-        self._traced = announced if pipeline else function
-        self._outer = jax.jit(announced, **self._options) if pipeline else self._plain
-        self._tuned = None
-        self._checks = checks
-
-    def _is_safe(self, arguments: Any) -> bool:
-        """Returns whether the pipeline accepts the program. If not, the next trace differs."""
-        self._accepted = None
-        if (pipeline := self._compiler.pipeline) is None:
-            return True
-        kind = tuple(
-            (jnp.shape(x), getattr(x, "sharding", None)) for x in jax.tree.leaves(arguments)
-        )
-        if kind not in self._checked:
-            traced = self._outer.trace(*arguments)
-            if self._checks:
-                lowered, began = traced.lower(), time.perf_counter()
-                compiled = compile_program(lowered, self._compiler.deterministic)
-                if not pipeline.accepts(compiled.as_text()):
-                    self._renew()
-                    return False
-                self._accepted = compiled, time.perf_counter() - began
-            self._checked.add(kind)
-        return True
+            if not self._has_weights:
+                return super().lower(*arguments)
+            return _WithWeights(super().lower(self._frozen.abstract, *arguments), self._frozen)
 
     def eval_shape(self, *arguments: Any) -> Any:
         """Returns the shapes of the result."""
-        weights = (self._compiler.frozen.abstract,) if self._has_weights else ()
+        weights = (self._frozen.abstract,) if self._has_weights else ()
         with own_forms(True):  # a call then reuses this trace
             return self._plain.eval_shape(*weights, *arguments)
-
-
-class _Precompiled:
-    """A lowered function that has been compiled with these `options`. For absent GPUs, JAX would
-    compile it again."""
-
-    def __init__(self, lowered: Any, options: Any, compiled: Any, seconds: float):
-        self._lowered, self._options, self._compiled = lowered, options, compiled
-        self.compiling_seconds = seconds
-
-    def compile(self, compiler_options: Any = None) -> Any:
-        """Returns the compiled function."""
-        is_same = compiler_options == self._options
-        return self._compiled if is_same else self._lowered.compile(compiler_options)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._lowered, name)
 
 
 class _WithWeights:
@@ -231,10 +139,6 @@ class _WithWeights:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._function, name)
-
-
-def _is_traced(arguments: Any) -> bool:
-    return any(isinstance(leaf, jax.core.Tracer) for leaf in jax.tree.leaves(arguments))
 
 
 class ModelConfig(Protocol):
@@ -390,7 +294,7 @@ class PlacedModel:
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Returns the model's `parameters` in the layout of the state. Inverts `in_order`."""
         stacked = self.stack.stacked(parameters)
-        return into_rounds(stacked, self._rounds, self.mesh.shape["stage"], self._blocks)
+        return into_rounds(stacked, self._rounds, self._blocks)
 
     @property
     def own_shapes(self) -> Tree:

@@ -18,7 +18,6 @@ from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 
 from research import models
 from research.base import Tree
-from research.hosts.system.jax_internals import frames_of
 from research.learner.state import Batch, TrainState, without_shardings
 from research.losses.objective import at_step
 from research.models.frozen import FrozenWeights
@@ -38,7 +37,7 @@ from research.models.wrapping.effects import (
 from research.models.wrapping.pipeline_stages import stack_of, used_inputs
 from research.models.wrapping.sharding_annotations import collecting_names
 from research.parallel.mixing import Mixing, find_mixing
-from research.parallel.rewriting import has_custom_gradient, pruned
+from research.parallel.rewriting import pruned
 
 OUR_LAYERS = (os.path.dirname(models.__file__) + os.sep,)
 """The folder of the layers that the laws have shown to keep examples apart."""
@@ -68,8 +67,6 @@ class Traits(NamedTuple):
     """In mixed precision: the user's line of each matmul or convolution in float32."""
     scores: str | None = None
     """A line at which attention computes all scores of a long sequence."""
-    has_custom_gradient: bool = False
-    """Whether it has a `custom_vjp` of the user outside of its `Blocks`."""
     axis_names: frozenset[str] = frozenset()
     """The names of axes in its constraints and collectives."""
 
@@ -153,10 +150,6 @@ def traits_of(
         mapped_axes(equations),
         wide_matmuls(equations) if any(compute_of(each).dtype for each in layers) else (),
         place_of_scores(equations),
-        any(
-            all(frame.function_name != "run_blocks" for frame in frames_of(each))
-            for each in filter(has_custom_gradient, traced.eqns)
-        ),
         frozenset(names),
     )
 

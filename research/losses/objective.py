@@ -17,7 +17,6 @@ program, and computes nothing.
 """
 
 import inspect
-import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -30,7 +29,6 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 from flax.errors import InvalidRngError, TraceContextError
-from jax.extend.core import Literal
 
 from research.base import Tree
 from research.errors import UserError, in_one_line, place_of_error
@@ -47,6 +45,7 @@ from research.models.wrapping.effects import equations_of as equations_of
 from research.models.wrapping.modes import may_switch_fields
 from research.models.wrapping.pipeline_stages import used_inputs
 from research.models.wrapping.sharding_annotations import call_sharded
+from research.parallel.growth import Growth, growth_of_results
 from research.parallel.side_by_side import side_by_side
 
 _step: ContextVar[jax.Array | None] = ContextVar("step", default=None)
@@ -289,7 +288,7 @@ def traced_objective(
 
     evaluation, training = in_mode(False), in_mode(True)
     larger = traced(True, training.switches, training.streams, 2 * ROWS)
-    _check_sums(function, training.totals, _growth(training.jaxpr, larger.jaxpr))
+    _check_sums(function, training.totals, growth_of_results(training.jaxpr, larger.jaxpr))
     traits = ObjectiveTraits(
         used_inputs(training.jaxpr, [True] * len(training.jaxpr.outvars))[0],
         evaluation.draws + training.draws > 0,
@@ -312,13 +311,6 @@ def traced_objective(
     return FunctionObjective(function, compares_examples=not is_independent, traits=traits)
 
 
-class Growth(NamedTuple):
-    """How a value depends on the number n of examples: it is about n to the power of `degree`."""
-
-    degree: int = 0
-    is_divided: bool = False  # by something that grows with n
-
-
 def _check_sums(function: Any, totals: Totals, growths: list[Growth | None]) -> None:
     loss, *metrics, count = growths
     names = ["its first value", *(f"the metric `{name}`" for name in sorted(totals.metrics))]
@@ -333,52 +325,3 @@ def _check_sums(function: Any, totals: Totals, growths: list[Growth | None]) -> 
             f"the objective {described(function)} returns a count that does not grow with the "
             "batch: return the number of targets in the sum"
         )
-
-
-PASSING = ("convert_element_type", "neg", "reshape", "squeeze", "broadcast_in_dim", "stop_gradient")
-
-
-def _growth(small: Any, large: Any, inputs: Any = ()) -> list[Growth | None]:
-    """Returns the growth of each result, from two traces for n and 2·n examples. It is None where
-    sums, products and quotients do not show it."""
-    if [e.primitive for e in small.eqns] != [e.primitive for e in large.eqns]:
-        return [None] * len(small.outvars)
-    known: dict[Any, Growth | None] = dict(zip(small.invars, inputs, strict=False))
-
-    def read(first: Any, second: Any) -> Growth | None:
-        if not isinstance(first, Literal):
-            return known.get(first, Growth())
-        is_number = np.ndim(first.val) == 0 and np.isrealobj(first.val) and first.val != 0
-        ratio = float(second.val) / float(first.val) if is_number else 1
-        degree = round(math.log2(ratio)) if 0 < ratio < math.inf else 0
-        return Growth(degree, degree < 0)
-
-    for first, second in zip(small.eqns, large.eqns, strict=True):
-        operands = list(map(read, first.invars, second.invars))
-        if first.primitive.name == "jit":
-            results = _growth(first.params["jaxpr"].jaxpr, second.params["jaxpr"].jaxpr, operands)
-        else:
-            results = [_growth_of_equation(first, second, operands)] * len(first.outvars)
-        known.update(zip(first.outvars, results, strict=True))
-    return list(map(read, small.outvars, large.outvars))
-
-
-def _growth_of_equation(first: Any, second: Any, operands: list[Any]) -> Growth | None:
-    name = first.primitive.name
-    if None not in operands:
-        degree, is_divided = sum(o.degree for o in operands), any(o.is_divided for o in operands)
-        if name in PASSING:
-            return operands[0]
-        if name in ("add", "sub", "max", "select_n"):
-            return max(operands)
-        if name == "mul":
-            return Growth(degree, is_divided)
-        if name == "div":
-            above, below = operands
-            return Growth(above.degree - below.degree, is_divided or below.degree > 0)
-        if name in ("reduce_sum", "dot_general"):
-            axes = first.params.get("axes") or first.params.get("dimension_numbers", [[()]])[0][0]
-            small, large = (equation.invars[0].aval.shape for equation in (first, second))
-            return Growth(degree + sum(small[axis] != large[axis] for axis in axes), is_divided)
-    shapes = [[getattr(v.aval, "shape", ()) for v in e.outvars] for e in (first, second)]
-    return Growth() if shapes[0] != shapes[1] else None  # a value of each example

@@ -25,18 +25,6 @@ def is_frozen(_: Any, variable: Any) -> bool:
     return isinstance(variable, nnx.Variable) and variable.get_metadata("frozen", False)
 
 
-def on_current_mesh(weights: jax.Array) -> jax.Array:
-    """Returns `weights` with the type of the current mesh, if a `shard_map` has closed over them.
-
-    JAX would else convert each layer's slice inside of the loop over layers, and save all of them
-    for the backward pass: a second copy of the model.
-    """
-    own, mesh = jax.typeof(weights).sharding.mesh, jax.sharding.get_abstract_mesh()
-    if own.empty or own.manual_axes == mesh.manual_axes:
-        return weights
-    return jax.lax.with_sharding_constraint(weights, jax.P(*[jax.P.UNCONSTRAINED] * weights.ndim))
-
-
 class FrozenWeights:
     """The frozen weights of a model. Most models have none."""
 

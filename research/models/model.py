@@ -155,7 +155,7 @@ def add_extras(first: Extras, second: Extras) -> Extras:
     """Returns the sums by name. A name may be missing on one side."""
     return Extras(
         *(
-            a | {name: a[name] + value if name in a else value for name, value in b.items()}
+            a | {name: a.get(name, 0.0) + value for name, value in b.items()}
             for a, b in zip(first, second, strict=True)
         )
     )

@@ -28,8 +28,9 @@ from jax.sharding import Mesh, PartitionSpec
 from research.base import Tree
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Path, find_blocks
-from research.models.wrapping.pipeline_stages import lists_in, stack_of, staged_path
+from research.models.wrapping.pipeline_stages import stack_of, staged_path
 from research.parallel.layout import array_shardings, path_text
+from research.parallel.repeated_layers import lists_in
 
 
 class Parameter(NamedTuple):

@@ -114,20 +114,46 @@ def _suspects(
         yield Suspect.MOVES, source or others[0]  # a Python loop over the rows
         return
     for a, b in pairs:
-        own, name = source or a, a.primitive.name
-        if (kind := _of_numbers(a, b, constants)) is not None:
-            yield kind, own
-        if name not in (*CALLS, *LOOPS):
-            yield from [] if (kind := _of_operation(a, b, rows)) is None else [(kind, own)]
-            continue
-        if a.params.get("length") != b.params.get("length"):
-            yield Suspect.MOVES, own
-        for body, other in zip(*(jaxprs_in_params(e.params) for e in (a, b)), strict=True):
-            # JAX caches the traces of its own functions, with the lines of an earlier call.
-            is_cached = name == "jit" and JAX in (body.debug_info.func_src_info or "")
-            yield from _suspects(body, other, rows, constants, own if is_cached else source)
-        if is_custom_gradient(a):
-            yield from ((kind, own) for kind in _of_gradient(a, b, rows))
+        yield from _of_equation(a, b, rows, constants, source)
+
+
+def _of_equation(
+    a: Any, b: Any, rows: int, constants: set[Var], source: Any = None
+) -> Iterator[tuple[Suspect, Any]]:
+    own, name = source or a, a.primitive.name
+    if (kind := _of_numbers(a, b, constants)) is not None:
+        yield kind, own
+    if name not in (*CALLS, *LOOPS):
+        yield from [] if (kind := _of_operation(a, b, rows)) is None else [(kind, own)]
+        return
+    if a.params.get("length") != b.params.get("length"):
+        yield Suspect.MOVES, own
+    for body, other in zip(*(jaxprs_in_params(e.params) for e in (a, b)), strict=True):
+        # JAX caches the traces of its own functions, with the lines of an earlier call.
+        is_cached = name == "jit" and JAX in (body.debug_info.func_src_info or "")
+        yield from _suspects(body, other, rows, constants, own if is_cached else source)
+    if is_custom_gradient(a):
+        yield from ((kind, own) for kind in _of_gradient(a, b, rows))
+
+
+def sums_rows(small: Any, large: Any) -> bool:
+    """Returns whether an equation of both programs adds up one term for each row."""
+    name, grown = small.primitive.name, [*map(row_axes, small.invars, large.invars)]
+    if name not in ("reduce_sum", "dot_general") or row_axes(small.outvars[0], large.outvars[0]):
+        return False
+    return all(len(axes) == 1 for axes in grown)
+
+
+def keeps_tokens_apart(small: Any, large: Any, tokens: int) -> bool:
+    """Returns whether an equation treats each token alone, if a part has every n-th token. They may
+    join other dimensions only as their last factor."""
+    pairs = [*zip(small.invars + small.outvars, large.invars + large.outvars, strict=True)]
+    places = [(a.aval.shape, axis) for a, b in pairs for axis in row_axes(a, b)]
+    if small.primitive.name == "reshape" and len(places) == 2:
+        factors = {math.prod(shape[axis + 1 :]) for shape, axis in places}
+        return len(factors) == 1 and all(shape[axis] % tokens == 0 for shape, axis in places)
+    is_one_size = len({shape[axis] for shape, axis in places}) < 2
+    return is_one_size and not any(_of_equation(small, large, tokens, set()))
 
 
 def _of_numbers(small: Any, large: Any, constants: set[Var]) -> Suspect | None:
@@ -188,7 +214,7 @@ def _of_operation(small: Any, large: Any, rows: int) -> Suspect | None:
     elif name.startswith("dot_product_attention"):  # cuDNN
         is_apart = axes == {0}
     else:
-        along = options["dimensions"] if name == "rev" else along
+        along = options["dimensions"] if name in ("rev", "reduce") else along
         is_known = along is not None and not name.startswith(("all_", "pallas"))
         is_apart = is_known and axes.isdisjoint(np.atleast_1d(along).tolist())
     return None if is_apart else Suspect.MOVES

@@ -2,7 +2,8 @@
 
 import operator
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
+from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -17,6 +18,11 @@ from research.hosts.system import jax_internals
 
 JAX = jax.__path__[0] + os.sep
 PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
+CALLS = ("jit", "remat2", "closed_call")
+LINEAR = {
+    *("add", "add_any", "sub", "neg", "reduce_sum", "stop_gradient", "sharding_constraint"),
+    *("reshape", "squeeze", "broadcast_in_dim", "transpose", "slice", "concatenate", "stack"),
+}
 Nesting = tuple[tuple[Any, Any], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
 Rewrite = Callable[[Any, Nesting], list[Any] | None]
@@ -49,6 +55,23 @@ def as_call(equation: Any, function: Callable[..., Any]) -> Any:
     return equation.replace(primitive=call.primitive, params=call.params)
 
 
+def as_function(
+    program: Any, equations: Sequence[Any], inputs: Any, outputs: Any, constants: Any = None
+) -> Callable[..., Any]:
+    """Returns some `equations` as a function, with these `constants` (None: the program's)."""
+    jaxpr = getattr(program, "jaxpr", program)
+    if constants is None:
+        constants = dict(zip(jaxpr.constvars, program.consts, strict=True))
+    part = jaxpr.replace(
+        constvars=[],
+        invars=[*constants, *inputs],
+        outvars=[*outputs],
+        eqns=[*equations],
+        effects=frozenset(effect for each in equations for effect in each.effects),
+    )
+    return partial(jaxpr_as_fun(ClosedJaxpr(part, [])), *constants.values())
+
+
 def pruned(jaxpr: Any, outputs: Sequence[bool] | None = None, **options: Any) -> tuple[Any, Any]:
     """Returns the part of `jaxpr` that these `outputs` need (None: all), and the inputs it uses."""
     needed = [True] * len(jaxpr.outvars) if outputs is None else list(outputs)
@@ -64,6 +87,43 @@ def needed_for(equations: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:
             needed.update(each for each in equation.invars if isinstance(each, Var))
             kept.append(equation)
     return kept[::-1]
+
+
+def connected(equations: Sequence[Any], given: Iterable[Any], backward: bool = False) -> set[Var]:
+    """Returns the floats that a derivative leads to from the `given` ones, or a gradient."""
+    reached, order = {v for v in given if isinstance(v, Var) and is_float(v)}, -1 if backward else 1
+    for each in equations[::order]:
+        sources, targets = (each.invars, each.outvars)[::order]
+        flags = [isinstance(v, Var) and v in reached for v in sources]
+        if not any(flags) or each.primitive.name == "stop_gradient":
+            continue
+        if each.primitive.name in CALLS:
+            [body] = jaxprs_in_params(each.params)
+            inputs, outputs = (body.invars, body.outvars)[::order]
+            inner = connected(body.eqns, compress(inputs, flags), backward)
+            targets = compress(targets, (isinstance(v, Var) and v in inner for v in outputs))
+        reached.update(v for v in targets if isinstance(v, Var) and is_float(v))
+    return reached
+
+
+def is_linear(equation: Any, terms: set[Var], zeros: Container[Var] = ()) -> bool:
+    """Returns whether `equation` is linear in the `terms`, so that they can be added afterwards."""
+    name, flags = equation.primitive.name, [each in terms for each in equation.invars]
+    if name in ("mul", "div"):
+        return flags == [True, False] or (name == "mul" and flags == [False, True])
+    if name == "convert_element_type":
+        return is_float(equation.outvars[0])
+    return name in LINEAR and all(each in terms or each in zeros for each in equation.invars)
+
+
+def scan_inputs(scan: Any, inputs: Sequence[Any]) -> tuple[Any, Any, Any]:
+    """Returns the `inputs` of a scan in three parts: constants, the first carry, and stacks."""
+    body = scan.params["jaxpr"]
+    whole, carried = (
+        sum(a.aval.ndim == b.ndim for a, b in zip(*pair, strict=True))
+        for pair in ((scan.invars, body.in_avals), (scan.outvars, body.out_avals))
+    )
+    return inputs[: whole - carried], inputs[whole - carried : whole], inputs[whole:]
 
 
 def place_of(equation: Any) -> str | None:

@@ -259,11 +259,9 @@ class Built:
 def test_a_head_that_mixes_tokens_is_not_split_by_them():
     tokens = Y.reshape(16, 4)
     data = research.ArraysConfig(train=(tokens, tokens), validation=0.25, batch=4)
-    experiment = research.Experiment(model=Built("pooled"), data=data).replace(
-        STAGES | {"mesh.data": 1}
-    )
-    with pytest.raises(UserError, match=r"test_effects.py:\d+: the model mixes tokens"):
-        research.Stepper(experiment).step()
+    experiment = research.Experiment(model=Built("pooled"), data=data).replace({"mesh.data": 1})
+    losses = [research.Stepper(experiment.replace(each)).step()["loss"] for each in ({}, STAGES)]
+    assert losses[1] == pytest.approx(losses[0], rel=1e-5)
 
 
 # Float8 -------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """A user's model in a pipeline computes what it computes in plain Flax on one device."""
 
 import difflib
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import jax
@@ -317,6 +317,46 @@ def numbered(model, x, *_):
     return x
 
 
+def time_first(model, x, *_):
+    return at_once(model, x[:, :3].swapaxes(0, 1)).swapaxes(0, 1)[:, :1]
+
+
+def at_once_in_remat(model, x, *arguments):
+    return nnx.remat(at_once)(model, x, *arguments)
+
+
+@pytest.mark.parametrize(
+    "run", [collected, *map(exhaustive, (between, numbered, time_first, at_once_in_remat))]
+)
+def test_blocks_on_stages_may_be_called_in_any_way(run):
+    model, batch = Built(lambda rngs: Classifier(rngs, Blocks, run)), token_batch(per_token=False)
+    alone = learner_of(model)
+    alone.microbatches = 2  # with the time first, the blocks mix examples
+    expected, result = step_of(alone, batch), step_of(learner_of(model, {"stage": 2}), batch)
+    assert_same(result, expected.metrics["loss"], expected.gradients)
+
+
+def test_a_loop_over_blocks_on_stages_updates_the_statistics_of_each():
+    model = Built(lambda rngs: Classifier(rngs, Blocks, numbered_rows, lambda r, _: Counting(r)))
+
+    def buffers_on(mesh):
+        learner = learner_of(model, mesh)
+        learner.microbatches = 2
+        with jax.set_mesh(learner.mesh):
+            state, _ = learner.jit(learner.update)(learner.init(), token_batch(per_token=False))
+        return jax.device_get(state.buffers)
+
+    expected = buffers_on({})
+    assert np.abs(expected["encoder"]["layers"]["norm"]["mean"]).min() > 0
+    jax.tree.map(partial(np.testing.assert_allclose, atol=1e-6), buffers_on({"stage": 2}), expected)
+
+
+def numbered_rows(model, x, *_):
+    for number, block in enumerate(model.encoder.layers):
+        x = jnp.sin(block(x, number))
+    return x
+
+
 def shared(rngs, number, first=[]):  # noqa: B006
     first[:] = first if number else [Mixer(rngs)]
     return first[0]
@@ -346,19 +386,11 @@ MISTAKES = {
         {"container": lambda blocks: nnx.List(blocks[:1])},
         r"encoder.layers has too few blocks, 1, for stage 2: use 2 or more",
     ),
-    "between": ({"run": between}, "uses a value between two of encoder.layers"),
-    "collected": ({"run": collected}, "uses a value between two of encoder.layers"),
-    "numbered": ({"run": numbered}, "encoder.layers.1 gets other arguments"),
-    "unused": ({"run": lambda model, x, *_: x}, "does not call all of encoder.layers"),
-    "order": ({"run": lambda m, x, *_: m.encoder.layers[-1](x)}, "calls encoder.layers.3 where"),
+    "unused": ({"run": lambda model, x, *_: x}, "does not depend on block 0 of encoder.layers"),
+    "order": ({"run": lambda m, x, *_: m.encoder.layers[-1](x)}, "does not depend on block 0"),
     "twice": (
         {"run": lambda m, x, *_: at_once(m, at_once(m, x))},
         "uses block 0 of encoder.layers after block 3",
-    ),
-    "remat": ({"run": lambda m, x, *_: nnx.remat(at_once)(m, x)}, "inside a scan, vmap, remat"),
-    "time first": (
-        {"run": lambda m, x, *_: at_once(m, x[:, :3].swapaxes(0, 1)).swapaxes(0, 1)[:, :1]},
-        "keep the batch first",
     ),
     "type": (
         {"run": lambda m, x, *_: at_once(m, x.astype(jnp.bfloat16))},

@@ -113,7 +113,7 @@ def scanned(run):
 
 MISTAKES = {
     "parameters": (
-        scanned(lambda m, x, mask: scan(m, x, mask * m.layer.up.bias[0])),
+        scanned(lambda m, x, mask: scan(m, x, mask * m.layer.up.bias[...].sum(0)[0])),
         "reads parameters of layer outside of their scan",
     ),
     "no scan": (scanned(lambda m, x, mask: jnp.tanh(x)), "does not depend on block 0 of layer"),

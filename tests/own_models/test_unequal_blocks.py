@@ -7,7 +7,6 @@ from flax import nnx
 import research
 from research.cost.flops import matrix_flops
 from research.cost.hlo import parse
-from research.errors import UserError
 from research.layers import Blocks
 from research.models import TransformerConfig
 from research.runs.inspect import data_for_shapes
@@ -85,14 +84,14 @@ def test_our_transformer_takes_uneven_layers(settings):
     assert_same(result, expected.metrics["loss"], expected.gradients)
 
 
-def test_a_model_that_runs_its_own_layers_needs_even_ones():
+def test_a_model_that_runs_its_own_layers_may_have_uneven_ones():
     def make(rngs):
         model = WithOwnParts(rngs)
-        model.blocks = nnx.Param(jax.numpy.ones((3, WIDTH)), axes=(None,))
+        model.blocks = nnx.Param(jax.random.normal(rngs.params(), (3, WIDTH)), axes=(None,))
         return model
 
-    with pytest.raises(UserError, match="layers 3 is not divisible by stage 2"):
-        learner_of(Built(make), {"stage": 2})
+    result = step_of(learner_of(Built(make), {"stage": 2}), batch := token_batch())
+    assert_same(result, *in_plain_flax(make(nnx.Rngs(0)), result.parameters, batch))
 
 
 def two_views(model, x, *arguments):

@@ -352,7 +352,6 @@ class Transformer(Model):
             remat=config.remat,
             unroll=config.unroll,
             dtype=config.dtype,
-            split_loss="tokens",
         )
         change_settings(self.blocks, sequence_parallel=config.sequence_parallel)
         self.final_norm = build_norm(config, rngs)

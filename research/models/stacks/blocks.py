@@ -6,28 +6,17 @@ parameters over `fsdp`, and saves only what `remat` allows.
 
 `Arguments` holds the arguments that all blocks receive, and what each block makes of them.
 
-With `intercept`, a pipeline takes the place of the blocks while the model's own `__call__` runs. A
-stage calls the whole model, and keeps only the part that it needs: the input of the blocks, some of
-the blocks, or what follows them. JAX removes the other computations. So masks, dropout, tied
-embeddings and connections around the blocks need no description.
-
-A loop over these layers on a CPU takes bfloat16 weights as integers with the same bits. XLA's CPU
-backend cannot select from an array of bfloat16. To give a loop the weights of one layer, it
-converts those of all layers to float32. It selects integers as they are.
+A pipeline cuts this scan out of the model's program, as it cuts any other one.
 """
 
 import copy
 import dataclasses
 import functools
-import math
-import operator
 import types
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import partial
-from typing import Any, Literal, NamedTuple, NoReturn
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -38,15 +27,14 @@ from flax.errors import TraceContextError
 from research.base import Tree
 from research.base.configuration import is_shipped
 from research.errors import UserError, located, place_of_error
-from research.models.frozen import is_frozen, on_current_mesh
-from research.models.kernels.elementwise import REMAT_POLICIES
+from research.models.frozen import is_frozen
 from research.models.model import Extras, add_extras, collect_extras, report
-from research.parallel.fsdp import are_whole, gather_again_in_backward, gather_parameter
-from research.parallel.layout import constrain, is_split, path_text, with_stated_sharding
-from research.parallel.mesh import platform
-from research.parallel.pipelines.pipeline import copies_dominate, one_by_one, unless_dummy
-from research.parallel.sequence_parallel import TOKENS, can_split
-from research.parallel.side_effects import as_scan_body
+from research.parallel.fsdp import are_whole, gather_parameter
+from research.parallel.layer_scan import LayerScan
+from research.parallel.layout import is_split, path_text
+from research.parallel.pipelines.graph import layer_scope
+from research.parallel.pipelines.pipeline import on_current_mesh
+from research.parallel.remat import REMAT_POLICIES
 
 AS_LIST = "keep the blocks in a plain list, and name it with --pipeline.blocks"
 FIX = f"make all blocks equal, or {AS_LIST}"
@@ -200,43 +188,6 @@ def from_bits(bits: jax.Array) -> jax.Array:
     return jax.lax.bitcast_convert_type(bits.astype(jnp.uint32) << 16, jnp.float32)
 
 
-def frozen_as_indexes(parameters: Tree) -> tuple[Tree, bool]:
-    """Returns the variables of stacked layers for a loop over them, and whether any has changed.
-
-    On a CPU, the numbers of the layers take the place of each frozen array of bfloat16. Its bits
-    would be a copy of all layers. Weights that `fsdp` gathers stay as they are.
-    """
-    indexes = _map_selected(lambda weights: jnp.arange(len(weights)), parameters)
-    return indexes, any(map(operator.is_not, *map(jax.tree.leaves, (indexes, parameters))))
-
-
-def frozen_at_indexes(parameters: Tree, of_layer: Tree) -> Tree:
-    """Returns the variables of one layer, given its slice of `frozen_as_indexes(parameters)`."""
-
-    def select(weights: jax.Array, index: jax.Array) -> jax.Array:
-        # Without the barrier, differentiation would move `to_bits` out of the loop.
-        weights, index = jax.lax.optimization_barrier((weights, index))
-        bits = jax.lax.dynamic_index_in_dim(to_bits(weights), index, keepdims=False)
-        return jax.lax.bitcast_convert_type(bits, jnp.bfloat16)
-
-    return _map_selected(select, parameters, of_layer)
-
-
-def _map_selected(function: Callable[..., jax.Array], stacked: Tree, *others: Tree) -> Tree:
-    """Applies `function` to the variables that are selected as bits. Others are those of the last
-    tree."""
-    applies = platform() == "cpu" and not is_split("embed")
-
-    def of_variable(*variables: Any) -> Any:
-        if applies and is_frozen((), variables[0]) and variables[0].dtype == jnp.bfloat16:
-            return jax.tree.map(function, *variables)
-        return variables[-1]
-
-    return jax.tree.map(
-        of_variable, stacked, *others, is_leaf=lambda node: isinstance(node, nnx.Variable)
-    )
-
-
 @dataclass(frozen=True)
 class LayerNumber:
     """An argument of `Blocks` that each block receives as its number, int32 [], from `first` on."""
@@ -278,132 +229,6 @@ class Arguments(NamedTuple):
             elif isinstance(argument, nnx.RngStream):
                 argument()
 
-    def are_same(self, other: "Arguments") -> bool:
-        """Returns whether both hold the very same arrays and generators, and equal settings."""
-
-        def is_generator(node: Any) -> bool:
-            return isinstance(node, nnx.Rngs | nnx.RngStream)
-
-        leaves, structure = jax.tree.flatten(self, is_generator)
-        other_leaves, other_structure = jax.tree.flatten(other, is_generator)
-        return structure == other_structure and all(  # type: ignore[operator]
-            a is b or (not hasattr(a, "shape") and not hasattr(b, "shape") and a == b)
-            for a, b in zip(leaves, other_leaves, strict=True)
-        )
-
-
-Replacement = Callable[[Any, Any, Arguments], Any]
-"""`replacement(blocks, x, arguments)` returns what the model receives from all its blocks."""
-
-
-class CalledTwice(BaseException):
-    """Ends an `Interception` whose blocks run again. Only a cut of the program can follow."""
-
-
-class Interception:
-    """One call of a model, in which `replacement` runs instead of the blocks `name`.
-
-    Without a replacement, the blocks may run several times. Each loop over them becomes one scan.
-    """
-
-    def __init__(self, name: str, replacement: Replacement | None):
-        self.name, self._replacement = name, replacement
-        self.is_called = False
-        self._next = 0  # number of the block that a loop must call next
-        self._start: tuple[Any, Arguments] | None = None
-        self._pending = Pending(name)
-
-    def call(self, blocks: Any, x: Any, arguments: Arguments) -> Any:
-        """Returns the result of all blocks."""
-        if self.is_called and self._replacement:
-            raise CalledTwice
-        self.is_called = True
-        if self._replacement is None:
-            return run_blocks(blocks, x, arguments)
-        result = self._replacement(blocks, x, arguments)
-        arguments.advance()  # as after the blocks themselves
-        return result
-
-    def in_loop(self, blocks: Any, number: int, x: Any, arguments: Arguments) -> Any:
-        """Returns the result of block `number` in the model's own loop. The last call runs all."""
-        if number != self._next:
-            raise UserError(
-                f"the model calls {self.name}.{number} where a pipeline needs {self.name}."
-                f"{self._next}: call all blocks in order, or use --mesh.stage 1"
-            )
-        if self._start is None or number == 0:
-            self._start = x, arguments
-        elif x is not self._pending:
-            self._pending.refuse()
-        elif not arguments.are_same(self._start[1]):
-            raise UserError(
-                f"{self.name}.{number} gets other arguments than {self.name}.0, but a pipeline "
-                f"gives all `Blocks` the same: compute them before the loop, or {AS_LIST}"
-            )
-        self._next = (number + 1) % len(blocks)
-        return self._pending if self._next else self.call(blocks, *self._start)
-
-
-@dataclass(frozen=True)
-class AbsentParameter:
-    """A parameter of the blocks, in a part of the model that does not have its values."""
-
-    shape: tuple[int, ...]
-    dtype: Any
-
-    @property
-    def size(self) -> int:
-        return math.prod(self.shape)
-
-    def astype(self, dtype: Any) -> "AbsentParameter":
-        return AbsentParameter(self.shape, dtype)
-
-
-class Pending:
-    """The activations between two blocks, which only one pipeline stage has."""
-
-    def __init__(self, name: str):
-        self._name = name
-
-    def refuse(self, *_: Any, **__: Any) -> NoReturn:
-        """Raises UserError, because the model has used this value."""
-        raise UserError(
-            f"the model uses a value between two of {self._name}, which only one pipeline stage "
-            f"has: move this work into the block, or {AS_LIST}"
-        )
-
-    __getattr__ = __getitem__ = __iter__ = __array__ = __neg__ = refuse
-    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __pow__ = refuse
-    __truediv__ = __rtruediv__ = __matmul__ = __rmatmul__ = refuse
-
-
-_interception: ContextVar[Interception | None] = ContextVar("interception", default=None)
-
-
-def current_interception() -> Interception | None:
-    """Returns the interception of the call that is being traced, if there is one."""
-    return _interception.get()
-
-
-@contextmanager
-def intercept(name: str, replacement: Replacement | None) -> Iterator[None]:
-    """Calls `replacement` instead of the staged blocks. Raises UserError if they do not run."""
-    interception = Interception(name, replacement)
-    token = _interception.set(interception)
-    try:
-        yield
-    except TypeError as error:
-        if Pending.__name__ in str(error):  # JAX has refused it as an array
-            Pending(name).refuse()
-        raise
-    finally:
-        _interception.reset(token)
-    if not interception.is_called:
-        raise UserError(
-            f"the model does not call all of {name}, so a pipeline cannot split them: call "
-            f"`{name}(x)` or each block in a loop, or use --mesh.stage 1"
-        )
-
 
 Path = tuple[Any, ...]
 
@@ -417,12 +242,13 @@ class Settings:
     remat: str
     unroll: int
     dtype: Any
-    split_loss: str
     name: str = "blocks"
     is_staged: bool = True
     """Whether a pipeline would split these blocks. It splits only one of a model's `Blocks`."""
     sequence_parallel: bool = False
     """Whether `tensor` splits the tokens between the blocks."""
+    is_cut: bool = False
+    """Whether a pipeline will cut the traced program, and add remat to the layers itself."""
 
 
 class Blocks(nnx.Module):
@@ -441,9 +267,7 @@ class Blocks(nnx.Module):
             With `auto`, a CPU may run up to 8 blocks with large inputs without a loop.
         unroll: blocks in each iteration of the loop. More may be faster, but compile longer.
         dtype: type in which `fsdp` sends the matrices (None: their own type).
-        split_loss: how pipeline stages share the work after the last block. `examples` is always
-            right. `tokens` also balances microbatches of one example, but the rest of the model
-            must read only `x` [batch, sequence, width], and treat each token separately.
+        split_loss: has no effect. Pipeline stages find out how they can share the loss.
         name: what error messages call the blocks.
 
     Raises:
@@ -489,14 +313,11 @@ class Blocks(nnx.Module):
             elif isinstance(node, Blocks):
                 change_settings(node, is_staged=False)
         vars(self).update(vars(stacked))  # so the paths of parameters have no further part
-        self._settings = Settings(type(stacked), layers, remat, unroll, dtype, split_loss, name)
+        self._settings = Settings(type(stacked), layers, remat, unroll, dtype, name)
 
     def __call__(self, x: Tree, *positional: Any, **named: Any) -> Tree:
         """Returns `x` after all blocks, which all receive the further arguments."""
-        arguments = Arguments(positional, named)
-        if self._settings.is_staged and (interception := current_interception()):
-            return interception.call(self, x, arguments)
-        return run_blocks(self, x, arguments)
+        return run_blocks(self, x, Arguments(positional, named))
 
     def __len__(self) -> int:
         return self._settings.layers
@@ -519,21 +340,13 @@ class OneBlock:
         self._blocks, self._number = blocks, number
 
     def __call__(self, x: Tree, *positional: Any, **named: Any) -> Tree:
-        blocks, arguments = self._blocks, Arguments(positional, named)
-        if blocks._settings.is_staged and (interception := current_interception()):
-            return interception.in_loop(blocks, self._number, x, arguments)
-        return run_blocks(blocks, x, arguments, self._number, 1)
+        return run_blocks(self._blocks, x, Arguments(positional, named), self._number)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
         value = getattr(stacked_block(self._blocks), name)
         if jax.tree.leaves(nnx.state([value])) or callable(value):
-            if self._blocks._settings.is_staged and current_interception():
-                raise UserError(
-                    f"the model reads {self._blocks._settings.name}.{self._number}.{name}, which "
-                    "only one pipeline stage has: only call the blocks, or use --mesh.stage 1"
-                )
             block = jax.tree.map(lambda leaf: leaf[self._number], stacked_block(self._blocks))
             return getattr(block, name)
         return value
@@ -567,36 +380,22 @@ def find_blocks(module: nnx.Module) -> dict[Path, Blocks]:
     }
 
 
-def run_blocks(
-    blocks: Blocks,
-    x: Tree,
-    arguments: Arguments,
-    first: Any = 0,
-    count: int | None = None,
-    is_padded: bool = False,
-) -> Tree:
-    """Returns `x` after `count` blocks from number `first` on (None: all). Reports their extras.
+def layer_scan_of(blocks: Blocks) -> LayerScan:
+    """Returns how the `blocks` run one after another."""
+    own = blocks._settings
+    is_plain = not is_shipped(own.block_class)
+    return LayerScan(own.remat, own.unroll, own.sequence_parallel, may_be_flat=is_plain)
 
-    The parameters may be those of these blocks alone, as on a pipeline stage. If that
-    `is_padded`, blocks past the last one leave `x` as it is.
-    """
-    settings = blocks._settings
-    stacked = stacked_block(blocks)
-    parts: Any = nnx.split(stacked, nnx.Param, ...)
-    graph, of_all_layers, others = parts
-    parameters, has_indexes = frozen_as_indexes(of_all_layers)
-    parameters = jax.tree.map(on_current_mesh, parameters)
-    count = count or next(map(len, jax.tree.leaves(parameters)), settings.layers)
 
-    def part(leaf: jax.Array) -> jax.Array:
-        if is_padded and len(leaf) != count:
-            return jnp.take(leaf, first + jnp.arange(count), axis=0, mode="clip")
-        return leaf if len(leaf) == count else jax.lax.dynamic_slice_in_dim(leaf, first, count)
+def run_blocks(blocks: Blocks, x: Tree, arguments: Arguments, only: int | None = None) -> Tree:
+    """Returns `x` after all blocks, or after `only` one. Reports their extras."""
+    settings, stacked = blocks._settings, stacked_block(blocks)
+    parts: Any = nnx.split(stacked, is_frozen, nnx.Param, ...)
+    graph, frozen, parameters, others = parts
 
-    def one_block(x: Tree, variables: tuple[Tree, Tree, jax.Array]) -> tuple[Tree, Any]:
-        parameters, others, number = variables
-        parameters = frozen_at_indexes(of_all_layers, parameters)
-        block, x = gather_module(nnx.merge(graph, parameters, others, copy=True), x, settings.dtype)
+    def one_block(x: Tree, row: tuple[Tree, Tree, jax.Array], frozen: Tree) -> tuple[Tree, Any]:
+        *variables, number = row
+        block, x = gather_module(nnx.merge(graph, frozen, *variables, copy=True), x, settings.dtype)
         before = variable_values(block)
         positional, named = arguments.of_layer(number)
         with collect_extras() as collector:
@@ -609,51 +408,32 @@ def run_blocks(
         changed = {path: after[path] for path in before if after.get(path) is not before[path]}
         return y, (extras, changed)
 
-    def padded(x: Tree, variables: tuple[Tree, Tree, jax.Array]) -> tuple[Tree, Any]:
-        is_real = variables[2] < settings.layers
-        y, (extras, changed) = unless_dummy(is_real, partial(one_block, x, variables))
-        skipped = x, jax.tree.map(jnp.zeros_like, extras)
-        y, extras = jax.tree.map(partial(jnp.where, is_real), (y, extras), skipped)
-        return y, (extras, changed)
-
-    is_plain = settings.remat == "auto" and not (has_indexes or is_shipped(settings.block_class))
-    remat, is_flat = settings.remat, copies_dominate(x, count, without_stages=is_plain)
-    if isinstance(first, int) and "stage" in jax.sharding.get_abstract_mesh().manual_axes:
-        is_flat = False  # the cut of a program needs the scan
-    if remat == "auto":
-        remat = "none" if platform() == "cpu" and not is_flat else "dots"
-    if has_indexes and remat not in REMAT_POLICIES:
-        remat = "dots_without_batch"  # or the backward pass would keep the converted weights
-    usual, is_own = partial(_split_as_activations, settings), not is_shipped(settings.block_class)
-    has_stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1
-    repeats = remat in REMAT_POLICIES or has_stages or is_split("embed")
-    layer: Any = padded if is_padded else one_block
-    layer = with_stated_sharding(as_scan_body(layer, repeats) if is_own else layer, usual, is_own)
-    # Without a loop, XLA for CPUs undoes recomputation.
-    keeps_loop = platform() == "cpu" and remat != "none"
-    unroll = 1 if keeps_loop else min(settings.unroll, count)
-    if remat in REMAT_POLICIES:
-        # Without a loop between the two passes, XLA would reuse what should be recomputed.
-        is_in_own_loop = count == 1 < settings.layers and current_interception() is None
-        has_no_loop = 2 * unroll > count > 1 or is_in_own_loop
-        layer = jax.checkpoint(layer, policy=REMAT_POLICIES[remat], prevent_cse=has_no_loop)
-    else:
-        layer = gather_again_in_backward(layer)
-    variables = (*jax.tree.map(part, (parameters, others)), first + jnp.arange(count))
+    numbers = range(settings.layers) if only is None else range(only, only + 1)
+    rows, scope = (parameters, others, jnp.arange(settings.layers)), ExitStack()
     try:
-        with located():
-            scan: Any = partial(jax.lax.scan, unroll=unroll)
-            x, (extras, changed) = (one_by_one if is_flat and remat != "full" else scan)(
-                layer, x, variables
-            )
+        with located(), scope:
+            if not settings.is_cut:
+                rows, frozen = jax.tree.map(on_current_mesh, (rows, frozen))
+                x, (extras, changed) = layer_scan_of(blocks)(one_block, x, rows, frozen, numbers)
+            elif only is None:
+                x, (extras, changed) = jax.lax.scan(
+                    lambda x, w: one_block(x, *w), x, (rows, frozen)
+                )
+            else:
+                row = jax.tree.map(
+                    lambda w: jax.lax.index_in_dim(w, only, 0, False), (rows, frozen)
+                )
+                scope.enter_context(layer_scope(only))
+                x, results = one_block(x, *row)
+                extras, changed = jax.tree.map(lambda leaf: jnp.expand_dims(leaf, 0), results)
+            report(jax.tree.map(lambda leaf: jnp.sum(leaf, axis=0), extras))
+            _write_back(stacked, changed, numbers.start)
     except TraceContextError as error:
         raise UserError(
             f"a block of {settings.name} changes a variable that is not its own, such as a cache, "
             f"but `Blocks` run in a scan: {AS_LIST}"
         ).at(place_of_error(error)) from error
-    report(jax.tree.map(lambda leaf: jnp.sum(leaf, axis=0), extras))
-    _write_back(stacked, changed, first)
-    if isinstance(first, int) and first + count == settings.layers:
+    if numbers.stop == settings.layers:
         arguments.advance()
     return x
 
@@ -702,16 +482,8 @@ def _write_back(stacked: nnx.Module, changed: dict[Path, Tree], first: Any) -> N
             old = node.get_raw_value()
             new = changed[path].astype(old.dtype)
             if len(new) < len(old):
-                padded = jnp.concatenate([old, new])  # takes the padding of a pipeline
-                new = jax.lax.dynamic_update_slice_in_dim(padded, new, first, 0)[: len(old)]
+                new = jax.lax.dynamic_update_slice_in_dim(old, new, first, 0)
             node.set_value(new)
-
-
-def _split_as_activations(settings: Settings, x: jax.Array) -> jax.Array:
-    if x.ndim == 3:
-        is_split = settings.sequence_parallel and can_split(x.shape[1])
-        return constrain(x, "batch", TOKENS if is_split else "sequence", None)
-    return constrain(x, "batch", *[None] * (x.ndim - 1)) if x.ndim else x
 
 
 def _check_result(name: str, x: Tree, y: Tree) -> None:

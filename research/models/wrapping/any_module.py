@@ -188,6 +188,10 @@ class Structure:
         """States of Flax with the variables, and their metadata."""
         self.weights = FrozenWeights()
 
+    def shapes(self) -> Any:
+        """Returns the module with the arrays that it was built with."""
+        return self.merge(*map(nnx.to_pure_dict, (self.parameters, self.buffers, self.frozen)))
+
     def overwritten(self, buffers: Any) -> Any:
         """Returns `{OVERWRITTEN: those of the buffers}`, or an empty dict if there are none."""
         flat, variables = flatten_mapping(buffers), nnx.to_flat_state(self.buffers)

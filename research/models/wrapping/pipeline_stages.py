@@ -11,12 +11,11 @@ every stage has a part of each round.
 """
 
 import math
-import operator
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from itertools import cycle, groupby
+from itertools import cycle
 from typing import Any
 
 import jax
@@ -25,7 +24,6 @@ from flax import linen, nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from research.base import Tree
-from research.base.configuration import divisors, multiples_near
 from research.errors import UserError, located
 from research.models.model import LAYERS, Extras, Model, report
 from research.models.stacks.blocks import (
@@ -38,7 +36,8 @@ from research.models.stacks.blocks import (
 )
 from research.models.wrapping.batch_invariance import intercepting
 from research.parallel.layout import path_text
-from research.parallel.pipelines.cutting import layer_scope
+from research.parallel.pipelines.graph import layer_scope
+from research.parallel.repeated_layers import lists_in, longest_repetition, period_of
 from research.parallel.rewriting import pruned
 from research.parallel.stacked_lists import Rows, StackedLists
 
@@ -246,25 +245,23 @@ def staged_layers(module: nnx.Module) -> tuple[Path, int] | None:
     for path, blocks in find_blocks(module).items():
         if settings_of(blocks).is_staged:
             return path, len(blocks)
-    stack = stack_of(module)
-    return (
-        (stack.path, len(stack.members) // len(stack.group))
-        if stack.members
-        else find_scanned(module)
-    )
+    if (stack := stack_of(module)).members:
+        return stack.path, len(stack.members) // len(stack.group)
+    if has_own_parts(module) and (parameters := _parameters(getattr(module, LAYERS))):
+        return (LAYERS,), parameters[0].shape[0]
+    return find_scanned(module)
 
 
 def staged_path(module: nnx.Module) -> Path | None:
     """Returns the path of the blocks that a pipeline splits, or None if there are none."""
-    if staged := staged_layers(module):
-        return staged[0]
-    return (LAYERS,) if has_own_parts(module) else None
+    return (staged_layers(module) or [None])[0]
 
 
 def has_own_parts(module: nnx.Module) -> bool:
     """Returns whether `module` has stacked layers without `Blocks`, and methods to run them."""
     has_methods = all(hasattr(module, name) for name in (LAYERS, "embed", "run", "read"))
-    return isinstance(module, Model) and has_methods and not find_blocks(module)
+    is_named = find_blocks(module) or stack_of(module).members or find_scanned(module)
+    return isinstance(module, Model) and has_methods and not is_named
 
 
 def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
@@ -272,9 +269,6 @@ def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
     staged, found = staged_layers(module), find_blocks(module)
     if stages == 1:
         return
-    if staged is None and has_own_parts(module):  # its method `run` knows no padding
-        for leaf in jax.tree.leaves(nnx.state(module, nnx.Param).get(LAYERS)):
-            _check_even(len(leaf), stages, rounds)
     with located(user_class(module)):
         if staged is None and found:
             raise UserError(
@@ -290,14 +284,6 @@ def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
                 f"{name} has too few {kind}, {layers}, for {product}: use "
                 f"{parts} or more, or a smaller {other}"
             )
-
-
-def _check_even(layers: int, stages: int, rounds: int) -> None:
-    if layers % (parts := stages * rounds):
-        raise UserError(
-            f"--model.layers {layers} is not divisible by stage {stages} × {rounds} rounds = "
-            f"{parts}: use --model.layers {multiples_near(layers, parts)}, or keep them in `Blocks`"
-        )
 
 
 def split_at(tree: Tree, path: Path) -> tuple[Tree, Tree]:
@@ -317,12 +303,11 @@ def join_at(part: Tree, rest: Tree, path: Path) -> Tree:
     return rest | {path[0]: join_at(part, rest.get(path[0], {}), path[1:]) if path[1:] else part}
 
 
-def into_rounds(parameters: Tree, rounds: int, stages: int, blocks: Path = (LAYERS,)) -> Tree:
+def into_rounds(parameters: Tree, rounds: int, blocks: Path = (LAYERS,)) -> Tree:
     """Reshapes the `blocks` from [layers, ...] to [rounds, layers per round, ...]."""
 
     def reshape(leaf: jax.Array) -> jax.Array:
-        _check_even(layers := leaf.shape[0], stages, rounds)
-        return leaf.reshape(rounds, layers // rounds, *leaf.shape[1:])
+        return leaf.reshape(rounds, -1, *leaf.shape[1:])
 
     return parameters if rounds == 1 else _map_at(reshape, parameters, blocks)
 
@@ -357,18 +342,6 @@ def _stacks(nodes: dict[str, tuple[Path, Any]]) -> list[str]:
     return [path_text(path) for path in paths if path[:-1] not in paths]
 
 
-def lists_in(paths: list[Path]) -> dict[Path, tuple[Path, ...]]:
-    """Returns the members of lists of modules, and of groups of numbered ones such as Linen's
-    `Block_0`. `paths` are those of all parameters."""
-    groups: dict[Path, dict[int, Path]] = {}
-    for path in paths:
-        for depth, name in enumerate(path[:-1]):
-            if match := re.fullmatch(r"(.*?)_?(\d+)", str(name)):
-                stack = (*path[:depth], match[1]) if match[1] else path[:depth]
-                groups.setdefault(stack, {})[int(match[2])] = path[: depth + 1]
-    return {path: tuple(group[n] for n in sorted(group)) for path, group in groups.items()}
-
-
 def _lists(nodes: dict[str, tuple[Path, Any]], paths: list[Path]) -> dict[str, Stack]:
     """Returns `lists_in(paths)` by the names that `--pipeline.blocks` takes."""
     found = {}
@@ -398,7 +371,7 @@ def repeated_blocks(module: nnx.Module) -> dict[str, float]:
     nodes, shapes = _nodes(module), _shapes(module)
     found: dict[tuple[Path, ...], str] = {}
     for name, stack in _lists(nodes, [*shapes]).items():
-        run = _longest_repetition([_below(shapes, member) for member in stack.members])
+        run = longest_repetition([_below(shapes, member) for member in stack.members])
         if len(run) == len(stack.members):
             found[stack.members] = name
         elif run and isinstance(stack.path[-1], str):
@@ -422,23 +395,10 @@ def _size(shapes: dict[Path, Any]) -> int:
     return sum(map(math.prod, shapes.values()))
 
 
-def _longest_repetition(forms: list[Any]) -> range:
-    """Returns the most blocks in a row that repeat one block, or a group of them."""
-    runs = [range(0)]
-    for size in range(1, len(forms) // 2 + 1):
-        start = 0
-        for is_repeated, run in groupby(map(operator.eq, forms, forms[size:])):
-            length = len([*run])
-            if is_repeated and length >= size:
-                runs.append(range(start, start + size + length // size * size))
-            start += length
-    return max(runs, key=len)
-
-
 def _in_groups(stack: Stack, first: int, shapes: dict[Path, Any]) -> Stack:
     """Returns `stack` in the smallest groups that repeat. It begins at block `first`."""
     forms = [_below(shapes, member) for member in stack.members]
-    size = next((n for n in divisors(len(forms))[:-1] if forms[n:] == forms[:-n]), 1)
+    size = period_of(forms)
     group = tuple((f"{(first + number) % size}_of_{size}",) for number in range(size))
     return replace(stack, group=group) if size > 1 else stack
 

@@ -1,7 +1,6 @@
 """Cuts the traced program of a model into the parts of a pipeline.
 
-The model runs as it is written, and only names the operations of each layer (`layer_scope`). A scan
-over stacked parameters is unrolled. Every operation then belongs to one of three groups:
+The model runs as it is written. Every operation of its `Graph` belongs to one of three groups:
 
     free     needs no parameter of the layers: embeddings, masks, positions, keys, empty caches.
              Each stage computes those that it needs.
@@ -16,240 +15,96 @@ through a message. A user's `custom_vjp` need not be linear in its cotangent, so
 if it is free, stages send its results, and dummy passes select its gradient away.
 
 Layers with the same operations are of one *kind*, even if their numbers and free inputs differ.
-Each kind is compiled once, and a stage runs its layers in a scan.
+Each kind is compiled once, and a stage runs its layers in a scan. The body of the model's own scan
+is one kind already, so it is unrolled only if more than its carry leads from layer to layer.
 """
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from functools import partial
-from itertools import compress
+from contextlib import nullcontext
+from functools import cached_property, partial
 from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import Var
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.system import jax_internals
-from research.parallel.pipelines.pipeline import unless_dummy
+from research.parallel.pipelines.graph import Graph, Operation, inputs_of, needed_operations
+from research.parallel.pipelines.kinds import form_of, type_of_value
+from research.parallel.pipelines.pipeline import at, unless_dummy
 from research.parallel.rewriting import (
-    derivative_of,
+    connected,
     has_custom_gradient,
     is_float,
+    is_linear,
     place_of,
-    shape_of,
+    scan_inputs,
 )
-from research.parallel.side_effects import PRINTS, pure_program, unknown_effect, with_effects
+from research.parallel.side_effects import PRINTS, unknown_effect, with_effects
 
 Values = tuple[jax.Array, ...]
-_SCOPE = "pipeline_layer_"
-_CALLS = ("jit", "remat2", "closed_call")
 _ENTRY = -1
 """Owner of the operations that only the first stage computes, before its layers."""
-
-
-def layer_scope(number: int) -> AbstractContextManager[Any]:
-    """Returns the context in which the operations of layer `number` are traced."""
-    return jax.named_scope(f"{_SCOPE}{number}")
-
-
-class _Operation(NamedTuple):
-    equation: Any
-    scope: int | None  # number of the layer in whose call it was traced
 
 
 class _Layer(NamedTuple):
     """A program from the sent values, the parameters and the `free` values to the sent values."""
 
-    operations: list[_Operation]
+    operations: list[Operation]
     inputs: list[Var]
     outputs: list[Var]
     free: list[Var]
 
 
-class _Graph:
-    """The operations of `function(layers, others)`, without the calls and scans around layers."""
+def cut(graph: Graph, others: Tree, name: str, runs_once: bool = False) -> "Cut":
+    """Returns the parts of a `graph`, whose layers are at the path `name`.
 
-    def __init__(
-        self, function: Callable[..., Tree], layer: Tree, count: int, is_scan: bool, others: Tree
-    ):
-        stack = jax.tree.map(lambda w: jnp.broadcast_to(w, (count, *w.shape)), layer)
-        layers = stack if is_scan else [layer] * count
-        self._traced, shapes = pure_program(function, layers, others, allowed=("io_callback",))
-        self.result: Any = jax.tree.structure(shapes)
-        self.operations: list[_Operation] = []
-        self.constants: dict[Var, Any] = {}
-        self.remat: dict[str, Any] | None = None
-        """The options of a `jax.checkpoint` that was around layers."""
-        inputs, leaves = self._traced.jaxpr.invars, jax.tree.leaves(layer)
-        size = len(leaves)
-        if is_scan:
-            self.parameters = [[Var(jax.typeof(w)) for w in leaves] for _ in range(count)]
-        else:
-            self.parameters = [inputs[j * size : (j + 1) * size] for j in range(count)]
-        self.layer_of = {w: j for j, own in enumerate(self.parameters) for w in own}
-        columns = zip(inputs, zip(*self.parameters, strict=True), strict=False)
-        self.stacks: dict[Var, Sequence[Var]] = dict(columns) if is_scan else {}
-        self.others = inputs[size if is_scan else size * count :]
-        self.rows: dict[Var, Sequence[Var]] = {}
-        """The part of each layer in a stacked result of the scan."""
-        self.outputs = self._add_program(self._traced, inputs, None)
-        self.operations = _needed(self.operations, self.outputs, keeps_effects=True)
-
-    def evaluate(
-        self, operations: list[_Operation], known: dict[Var, Any], outputs: Sequence[Var]
-    ) -> list[Any]:
-        """Returns the `outputs` of `operations`, whose inputs are `known` or constants."""
-        inputs = _inputs(operations, outputs)
-        equations = [each.equation for each in operations]
-        effects = frozenset(effect for each in equations for effect in each.effects)
-        jaxpr = self._traced.jaxpr.replace(
-            constvars=[], invars=inputs, outvars=list(outputs), eqns=equations, effects=effects
-        )
-        values = (known[each] if each in known else self.constants[each] for each in inputs)
-        mesh, run = jax.sharding.get_abstract_mesh(), jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
-        # A literal has no mesh, and gets that of the operation which reads it.
-        readers = {v: jax_internals.mesh_of(each) for each in equations for v in each.invars}
-        meshes = [_mesh_of(each) for each in inputs]
-        meshes = [readers.get(v, m) if m.empty else m for v, m in zip(inputs, meshes, strict=True)]
-        others = (jax_internals.mesh_of(each) for each in equations)
-        if not any(_are_different(other, mesh) for other in (*meshes, *others)):
-            return list(run(*values))
-        return _as_one_operation(
-            lambda *values: [_on_mesh(y, mesh) for y in run(*map(_on_mesh, values, meshes))]
-        )(*map(jnp.asarray, values))
-
-    def _add_program(self, program: Any, inputs: Sequence[Var], scope: int | None) -> list[Var]:
-        jaxpr = getattr(program, "jaxpr", program)
-        names = dict(zip(jaxpr.invars, inputs, strict=True))
-        for variable, value in zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True):
-            names[variable] = self._constant(variable.aval, value)
-
-        def read(atom: Any) -> Var:
-            return self._constant(atom.aval, atom.val) if isinstance(atom, Literal) else names[atom]
-
-        for equation in jaxpr.eqns:
-            own = _scope_of(equation) if scope is None else scope
-            outputs = self._add(equation, list(map(read, equation.invars)), own)
-            names.update(zip(equation.outvars, outputs, strict=True))
-        return list(map(read, jaxpr.outvars))
-
-    def _constant(self, aval: Any, value: Any) -> Var:
-        self.constants[variable := Var(aval)] = value
-        return variable
-
-    def _add(self, equation: Any, inputs: list[Var], scope: int | None) -> list[Var]:
-        name, reads_stack = equation.primitive.name, any(each in self.stacks for each in inputs)
-        if name in _CALLS:
-            inner = equation.params.get("jaxpr") or equation.params["call_jaxpr"]
-            layers = {self.layer_of[each] for each in inputs if each in self.layer_of}
-            if reads_stack or len(layers) > 1 or _has_scopes(inner):
-                if name == "remat2":
-                    self.remat = {"policy": equation.params["policy"]}
-                return self._add_program(inner, inputs, scope)
-        if name == "scan" and reads_stack and (unrolled := self._unrolled(equation, inputs)):
-            return unrolled
-        outputs: list[Any] = [Var(each.aval) for each in equation.outvars]
-        self.operations.append(_Operation(equation.replace(invars=inputs, outvars=outputs), scope))
-        if name == "reshard" and reads_stack:
-            move = partial(_on_mesh, mesh=outputs[0].aval.sharding.mesh)
-            layers_before = enumerate(self.stacks[inputs[0]])
-            self.stacks[outputs[0]] = [self._call(move, [w], j) for j, w in layers_before]
-        if name == "convert_element_type" and reads_stack:
-            convert = partial(jax.lax.convert_element_type, new_dtype=outputs[0].aval.dtype)
-            layers_before = enumerate(self.stacks[inputs[0]])
-            self.stacks[outputs[0]] = [self._call(convert, [w], j) for j, w in layers_before]
-        return outputs
-
-    def _unrolled(self, scan: Any, inputs: list[Any]) -> list[Var] | None:
-        """Adds each iteration of a scan as a layer. Returns None if it is no scan over layers."""
-        body, length = scan.params["jaxpr"], scan.params["length"]
-        whole = sum(a.aval.ndim == b.ndim for a, b in zip(inputs, body.in_avals, strict=True))
-        pairs = zip(scan.outvars, body.out_avals, strict=True)
-        carried = sum(a.aval.ndim == b.ndim for a, b in pairs)
-        if any(each in self.stacks for each in inputs[:whole]):
-            return None
-        fixed, carry, ys = inputs[: whole - carried], inputs[whole - carried : whole], {}
-        parts = self.stacks | self.rows  # a second call reads the buffers of the first one
-        with jax_internals.context_of(scan):
-            for j in range(length)[:: -1 if scan.params["reverse"] else 1]:
-                select = partial(jax.lax.index_in_dim, index=j, keepdims=False)
-                xs = [
-                    parts[x][j] if x in parts else self._call(select, [x], None)
-                    for x in inputs[whole:]
-                ]
-                outputs = self._add_program(body, [*fixed, *carry, *xs], j)
-                carry, ys[j] = outputs[:carried], outputs[carried:]
-            columns = zip(*(ys[j] for j in range(length)), strict=True)
-            rows = {self._call(lambda *y: jnp.stack(y), each, None): each for each in columns}
-        self.rows |= rows
-        return [*carry, *rows]
-
-    def _call(self, function: Callable[..., Any], inputs: Sequence[Var], scope: int | None) -> Var:
-        traced = jax.make_jaxpr(function)(*(shape_of(each) for each in inputs))
-        return self._add_program(traced, inputs, scope)[0]
-
-
-class CutProgram:
-    """The parts of `function(layers, others)`, for `count` layers with the arrays of `layer`.
-
-    `layers` is a list, or one tree of arrays [count, ...] if the function `is_scan`. `name` is the
-    path of the layers. The first of the `others` are the shared parameters. The last is a tuple of
-    buffers, and the function returns a result and their new values. A layer that `runs_once` may
-    call `io_callback`. Raises UserError if the layers do not run one after another.
+    The first of its `others` are the shared parameters. The last is a tuple of buffers, and the
+    function returns a result and their new values. A layer that `runs_once` may call `io_callback`.
+    Raises UserError if the layers do not run one after another.
     """
+    graph.flatten(unrolls=not graph.stacks)
+    if graph.stacks:
+        readers = [e for e, _ in graph.operations if e.primitive.name == "scan"]
+        scans = [each for each in readers if not graph.stacks.keys().isdisjoint(each.invars)]
+        if len(scans) == 1 and (parts := _OfScan(graph, others, scans[0])).is_exact():
+            return parts
+        graph.flatten(unrolls=True)
+    return _OfLayers(graph, others, name, runs_once)
 
-    def __init__(
-        self,
-        function: Callable[..., Tree],
-        layer: Tree,
-        count: int,
-        is_scan: bool,
-        others: Tree,
-        name: str,
-        runs_once: bool = False,
-    ):
-        self._graph = graph = _Graph(function, layer, count, is_scan, others)
-        self._name, self._count, self.remat = name, count, graph.remat
-        self._limit, self._way_out = (
-            "a pipeline stage has only its own blocks",
-            "use --mesh.stage 1",
-        )
-        if jax.sharding.get_abstract_mesh().shape.get("stage", 1) == 1:
-            self._limit = "a scan has one block at a time"
-            self._way_out = "leave out --compute.scan and --compute.remat"
-        self._written = self._take_buffers(len(others[-1]))
-        """For each layer, the new values of its buffers, by their numbers."""
-        equations = [each.equation for each in graph.operations]
+
+class Cut:
+    """A function in three parts: `enter`, a `layer_function`, and `leave`."""
+
+    keeps_scan = False
+    """Whether the layers are the iterations of the function's own scan."""
+    sent: Sequence[Var]
+    """The variables of the `rest` that it gets from the layers."""
+    _slots: list[Any]
+    """An example of each value that stages send."""
+    _written: list[dict[int, Var]]
+    """For each layer, the new values of its buffers, by their numbers."""
+    rest: list[Operation]
+    """The operations from which `leave` takes those that the `results` need."""
+    results: list[Var | None]
+    """The outputs of the function. Those that the layers `report` themselves are None."""
+
+    def __init__(self, graph: Graph, others: Tree):
+        self.graph, self._count, self._buffers = graph, len(graph.parameters), len(others[-1])
+        self._shared = graph.others[: len(jax.tree.leaves(others[0]))]
+
+    def _follow_gradients(self) -> None:
+        graph, equations = self.graph, [each.equation for each in self.graph.operations]
         traced = (v for v, value in graph.constants.items() if isinstance(value, jax.core.Tracer))
-        shared = graph.others[: len(jax.tree.leaves(others[0]))]
-        self._varying = _connected(equations, [*graph.layer_of, *shared, *traced])
+        sources = *graph.layer_of, *graph.stacks, *self._shared, *traced
+        self._varying = connected(equations, sources)
         """The values that have a derivative."""
-        results = graph.outputs[: len(graph.outputs) - len(others[-1])]
-        self._unread = self._varying - _connected(equations, results, backward=True)
+        results = graph.outputs[: len(graph.outputs) - self._buffers]
+        self._unread = self._varying - connected(equations, results, backward=True)
         """The values that have a derivative but get no gradient, such as statistics."""
-        self._owners = self._assigned()
-        self._check_effects(runs_once and not graph.remat)
-        self._defer_updates(len(others[-1]))
-        cuts = self._cuts()
-        places = [_places(cut) for cut in cuts]
-        slots = {place: each for cut in places for place, each in cut.items()}
-        self._slots: list[Any] = list(slots.values())
-        """An example of each value that stages send."""
-        self._sent = [[cut.get(place) for place in slots] for cut in places]
-        """The values in the slots before each layer, and after the last (None: it is unused)."""
-        self._sent[0] = self._first_values()
-        self._layers = [self._layer(j) for j in range(count)]
-        forms = [
-            (_form([o.equation for o in each.operations], *each[1:3]), self._are_unread(j + 1))
-            for j, each in enumerate(self._layers)
-        ]
-        self.kinds = np.array([forms.index(form) for form in forms])
-        """For each layer, the number of the first layer of its kind."""
 
     @property
     def shapes(self) -> list[tuple[int, ...]]:
@@ -258,17 +113,274 @@ class CutProgram:
 
     def enter(self, others: Tree) -> Values:
         """Returns the input of the first layer."""
-        values = self._free(others, [each for each in self._sent[0] if each is not None])
-        x = map(_to_send, (each and values[each] for each in self._sent[0]), self._slots)
-        return _stopped(x, self._are_unread(0))
+        raise NotImplementedError
 
     def layer_function(
         self, others: Tree, size: int, is_padded: bool = False
     ) -> Callable[..., Any]:
         """Returns `layer(x, parameters, first, position)`, which runs layer `first + position` on a
-        stage with `size` layers. It returns the new `x`, and arrays for `write`. If the stage
-        `is_padded`, layers past the last one leave `x` as it is."""
-        free = self._free(others, [each for layer in self._layers for each in layer.free])
+        stage with `size` layers. It returns the new `x`, and arrays for `write` and `report`. If
+        the stage `is_padded`, layers past the last one leave `x` as it is."""
+        layer = self._layer_function(others, size)
+
+        def padded(x: Values, parameters: Tree, first: jax.Array, position: jax.Array) -> Any:
+            is_real = first + position < self._count
+            y, written = unless_dummy(is_real, partial(layer, x, parameters, first, position))
+            return jax.tree.map(partial(jnp.where, is_real), y, x), written
+
+        return padded if is_padded else layer
+
+    def _layer_function(self, others: Tree, size: int) -> Callable[..., Any]:
+        raise NotImplementedError
+
+    def report(self, others: Tree, written: list[jax.Array], first: jax.Array) -> Tree:
+        """Returns the share of the layers from `first` on in the result, with None for what `leave`
+        returns."""
+        return self.graph.result.unflatten([None] * len(self.results))
+
+    def received(self, x: Values) -> dict[Var, Any]:
+        """Returns the variables of the `rest` that the output `x` of the last layer has."""
+        raise NotImplementedError
+
+    def leave(self, x: Values, others: Tree) -> Tree:
+        """Returns the result of the function, given the output `x` of the last layer."""
+        outputs = [*filter(None, self.results)]
+        needed = needed_operations(self.rest, outputs, keeps_effects=True)
+        values = iter(self.graph.evaluate(needed, self._known(others) | self.received(x), outputs))
+        return self.graph.result.unflatten([each and next(values) for each in self.results])
+
+    def after_layers(self) -> list[Operation] | None:
+        """Returns the operations of the `rest` that depend on the layers (None: it prints)."""
+        reached, found = {*self.sent}, []
+        for each in needed_operations(self.rest, filter(None, self.results), keeps_effects=True):
+            if any(with_effects([each.equation])):
+                return None
+            if not reached.isdisjoint(each.equation.invars):
+                reached.update(each.equation.outvars)
+                found.append(each)
+        return found
+
+    def _all_operations(self) -> list[Operation]:
+        return self.graph.operations
+
+    def states_sharding(self) -> bool:
+        """Returns whether the model itself splits an array over `tensor`."""
+        stated = (each.params.get("sharding") for each, _ in self._all_operations())
+        return any("tensor" in jax.tree.leaves(tuple(getattr(s, "spec", ()))) for s in stated)
+
+    def types_in_use(self) -> tuple[list[Any], list[Any]]:
+        """Returns the types in which the program computes with the parameters of a layer, and with
+        the `others`. A type has 16 bits if every use converts the array first.
+
+        A conversion after a lookup or inside a loop does not count. Moved before them, it would
+        sum their gradients in 16 bits.
+        """
+        readers = defaultdict(list)
+        for equation, _ in self._all_operations():
+            for variable in equation.invars:
+                readers[variable].append(equation)
+
+        def type_of(*variables: Any) -> Any:
+            types = {
+                type_of(each.outvars[0])
+                if each.primitive.name in ("reshape", "transpose")
+                else each.params.get("new_dtype", "float32")
+                for variable in variables
+                for each in readers[variable]
+            }
+            return types.pop() if [*types] == [jnp.bfloat16] else variables[0].aval.dtype
+
+        return [*map(type_of, *self.graph.parameters)], [*map(type_of, self.graph.others)]
+
+    def write(self, buffers: Values, written: list[jax.Array], first: jax.Array) -> Values:
+        """Returns `buffers` with what the layers from `first` on have `written`, [size, ...]."""
+        new = [*buffers]
+        for layer, numbers in enumerate(self._written):
+            for number, rows in zip(numbers, written, strict=False):
+                old, value = new[number], rows[layer % len(rows)]
+                value = old.at[layer].set(value) if old.ndim > value.ndim else value
+                new[number] = jnp.where(layer - layer % len(rows) == first, value, old)
+        return tuple(new)
+
+    def _known(self, others: Tree) -> dict[Var, Any]:
+        return dict(zip(self.graph.others, jax.tree.leaves(others), strict=True))
+
+    def free(self, others: Tree, variables: Iterable[Var]) -> dict[Var, Any]:
+        """Returns the values of `variables` that depend on no layer."""
+        graph, variables = self.graph, list(dict.fromkeys(variables))
+        operations = needed_operations(graph.operations, variables)
+        values = graph.evaluate(operations, self._known(others), variables)
+        return dict(zip(variables, values, strict=True))
+
+    def _has_own_gradient(self, equation: Any) -> bool:
+        return not self._varying.isdisjoint(equation.invars) and has_custom_gradient(equation)
+
+
+class _OfScan(Cut):
+    """The parts of a function whose layers are the iterations of one `scan`.
+
+    Stages send its carry. Its stacked results are buffers, or terms of a sum such as a penalty.
+    """
+
+    keeps_scan = True
+
+    def __init__(self, graph: Graph, others: Tree, scan: Any):
+        super().__init__(graph, others)
+        self._follow_gradients()
+        self._scan, self._terms = scan, list[Operation]()
+        self._fixed, self._start, self._stacks = scan_inputs(scan, scan.invars)
+        self._slots, ys = scan.outvars[: len(self._start)], scan.outvars[len(self._start) :]
+        self.sent, self.rest, self._of_rows = self._slots, [], {*ys}
+        for each in (each for each in graph.operations if each.equation is not scan):
+            is_term = not self._of_rows.isdisjoint(each.equation.invars)
+            self._of_rows.update(each.equation.outvars if is_term else ())
+            (self._terms if is_term else self.rest).append(each)
+        buffers = {n: graph.outputs[n] for n in range(-self._buffers, 0) if graph.outputs[n] in ys}
+        self._written, outputs = [buffers] * self._count, [*graph.outputs]
+        for number in buffers:
+            outputs[number] = graph.others[number]
+        self.results = [None if each in self._of_rows else each for each in outputs]
+        self._reported = [each for each in outputs if each in self._of_rows]
+        read = inputs_of(self._terms, self._reported)
+        self._stacked = [*buffers.values(), *(each for each in ys if each in read)]
+
+    def is_exact(self) -> bool:
+        """Returns whether these parts compute the function, with its gradients and effects."""
+        graph, scan = self.graph, self._scan
+        numbers = (v for v, x in graph.constants.items() if not isinstance(x, jax.Array))
+        zeros = {each for each in numbers if not np.any(graph.constants[each])}
+
+        def sources(variables: Iterable[Var]) -> tuple[list[Operation], set[Var]]:
+            operations = needed_operations(self.rest, variables := [*variables])
+            return operations, {*inputs_of(operations, variables)}
+
+        factors = {*inputs_of(self._terms, ())} - self._of_rows
+        buffers = {*graph.others[len(graph.others) - self._buffers :]}
+        written = {graph.others[number] for number in self._written[0]}
+        of_layers = {*self._fixed, *self._stacks, *factors} - graph.stacks.keys() - written
+        in_layers, read_by_layers = sources(of_layers)
+        first, read_first = sources(self._start)
+        last, read_last = sources(filter(None, self.results))
+        repeated = {id(each) for each in first} & {id(each) for each in last}
+        twice = [*in_layers, *(each for each in first if id(each) in repeated)]
+        reports = [each.equation for each in self.rest if _is_report(each)]
+        read = {*read_last, *(v for each in reports for v in each.invars)}
+        return (
+            scan.params["length"] == self._count
+            and not scan.params["reverse"]
+            and None not in self.results[len(self.results) - self._buffers :]
+            and written <= {*self._stacks} - {*self._fixed}
+            and (read | read_first | {*self._fixed}).isdisjoint(graph.stacks)
+            and read_by_layers.isdisjoint({*graph.stacks, *self._slots})
+            and (read_by_layers | read_first).isdisjoint(buffers)
+            and all(is_linear(each.equation, self._of_rows, zeros) for each in self._terms)
+            and not any(is_float(each) and each in self._unread for each in self._slots)
+            and not any(self._has_own_gradient(each.equation) for each in twice)
+            and all(
+                e.primitive.name in PRINTS for e in with_effects(o[0] for o in graph.operations)
+            )
+        )
+
+    @cached_property
+    def _body(self) -> _Layer:
+        """An iteration. Its `free` values are the rows of stacks that are no parameters."""
+        graph, body = self.graph, self._scan.params["jaxpr"]
+        _, carry, rows = scan_inputs(self._scan, [*map(Var, body.in_avals)])
+        pairs = [*zip(self._stacks, rows, strict=True)]
+        rows = [graph.stacks[stack][0] if stack in graph.stacks else row for stack, row in pairs]
+        operations, outputs = graph.body_of(self._scan, [*self._fixed, *carry, *rows])
+        of_stack = dict(zip(self._scan.outvars, outputs, strict=True))
+        outputs = [*outputs[: len(carry)], *(of_stack[each] for each in self._stacked)]
+        free = [row for stack, row in pairs if stack not in graph.stacks]
+        operations = needed_operations(operations, outputs, keeps_effects=True)
+        return _Layer(operations, [*carry, *graph.parameters[0], *free], outputs, free)
+
+    def _all_operations(self) -> list[Operation]:
+        return [*self.graph.operations, *self._body.operations]
+
+    def enter(self, others: Tree) -> Values:
+        values = self.free(others, self._start)
+        return tuple(map(_to_send, map(values.get, self._start), self._slots))
+
+    def _layer_function(self, others: Tree, size: int) -> Callable[..., Any]:
+        body, stacks = self._body, [each for each in self._stacks if each not in self.graph.stacks]
+        free = self.free(others, [*self._fixed, *stacks])
+
+        def layer(x: Values, parameters: Tree, first: jax.Array, position: jax.Array) -> Any:
+            rows = at([jnp.asarray(free[each]) for each in stacks], first + position)
+            values = *map(_received, x, self._slots), *jax.tree.leaves(parameters), *rows
+            known = free | dict(zip(body.inputs, values, strict=True))
+            y = self.graph.evaluate(body.operations, known, body.outputs)
+            return tuple(map(_to_send, y, self._slots)), y[len(self._slots) :]
+
+        return layer
+
+    def report(self, others: Tree, written: list[jax.Array], first: jax.Array) -> Tree:
+        def among_zeros(rows: jax.Array) -> jax.Array:
+            zeros = jnp.zeros((self._count + len(rows), *rows.shape[1:]), rows.dtype)
+            return jax.lax.dynamic_update_slice_in_dim(zeros, rows, first, 0)[: self._count]
+
+        known = self.free(others, (v for v in inputs_of(self._terms, ()) if v not in self._of_rows))
+        known |= dict(zip(self._stacked, map(among_zeros, written), strict=True))
+        values = iter(self.graph.evaluate(self._terms, known, self._reported))
+        return self.graph.result.unflatten([None if v else next(values) for v in self.results])
+
+    def received(self, x: Values) -> dict[Var, Any]:
+        return dict(zip(self._slots, map(_received, x, self._slots), strict=True))
+
+
+class _OfLayers(Cut):
+    """The parts of a function whose layers have operations of their own."""
+
+    def __init__(self, graph: Graph, others: Tree, name: str, runs_once: bool):
+        super().__init__(graph, others)
+        self._name = name
+        self._limit, self._way_out = (
+            "a pipeline stage has only its own blocks",
+            "use --mesh.stage 1",
+        )
+        if jax.sharding.get_abstract_mesh().shape.get("stage", 1) == 1:
+            self._limit = "a scan has one block at a time"
+            self._way_out = "leave out --compute.scan and --compute.remat"
+        self._written = self._take_buffers(len(others[-1]))
+        self._follow_gradients()
+        self._owners = self._assigned()
+        self._check_effects(runs_once and not graph.remat)
+        self._defer_updates(len(others[-1]))
+        cuts = self._cuts()
+        places = [_places(cut) for cut in cuts]
+        slots = {place: each for cut in places for place, each in cut.items()}
+        self._slots = list(slots.values())
+        self._sent = [[cut.get(place) for place in slots] for cut in places]
+        """The values in the slots before each layer, and after the last (None: it is unused)."""
+        self._sent[0] = self._first_values()
+        self.sent, self.results = cuts[-1], [*graph.outputs]
+        self.rest = [
+            each
+            for each, owner in zip(graph.operations, self._owners, strict=True)
+            if owner in (None, self._count) and (each.scope is None or not _is_report(each))
+        ]
+
+    @cached_property
+    def _layers(self) -> list[_Layer]:
+        return [*map(self._layer, range(self._count))]
+
+    @cached_property
+    def kinds(self) -> np.ndarray:
+        """For each layer, the number of the first layer of its kind."""
+        forms = [
+            (form_of([o.equation for o in each.operations], *each[1:3]), self._are_unread(j + 1))
+            for j, each in enumerate(self._layers)
+        ]
+        return np.array([forms.index(form) for form in forms])
+
+    def enter(self, others: Tree) -> Values:
+        values = self.free(others, [each for each in self._sent[0] if each is not None])
+        x = map(_to_send, (each and values[each] for each in self._sent[0]), self._slots)
+        return _stopped(x, self._are_unread(0))
+
+    def _layer_function(self, others: Tree, size: int) -> Callable[..., Any]:
+        free = self.free(others, [each for layer in self._layers for each in layer.free])
         kinds, numbers = np.unique(self.kinds, return_inverse=True)
         is_repeated = (numbers == np.resize(numbers[:size], self._count)).all()
         mesh = jax.sharding.get_abstract_mesh()
@@ -281,7 +393,7 @@ class CutProgram:
             values = [*self._inputs(x, np.flatnonzero(is_alike)), *jax.tree.leaves(parameters)]
             values += [self._chosen(rank, each, free) for each in choices]
             known = dict(zip(own.inputs, values, strict=True))
-            y = self._graph.evaluate(own.operations, known, own.outputs)
+            y = self.graph.evaluate(own.operations, known, own.outputs)
             sent = _stopped(map(_to_send, y, self._slots), self._are_unread(kind + 1))
             return sent, y[len(self._slots) :]
 
@@ -300,60 +412,16 @@ class CutProgram:
             ]
             return jax.tree.map(partial(jax.lax.select_n, index), *results)
 
-        def padded(x: Values, parameters: Tree, first: jax.Array, position: jax.Array) -> Any:
-            is_real = first + position < self._count
-            y, written = unless_dummy(is_real, partial(layer, x, parameters, first, position))
-            return jax.tree.map(partial(jnp.where, is_real), y, x), written
-
-        return padded if is_padded else layer
-
-    def states_sharding(self) -> bool:
-        """Returns whether the model itself splits an array over `tensor`."""
-        stated = (each.params.get("sharding") for each, _ in self._graph.operations)
-        return any("tensor" in jax.tree.leaves(tuple(getattr(s, "spec", ()))) for s in stated)
-
-    def types_in_use(self) -> tuple[list[Any], list[Any]]:
-        """Returns the types in which the program computes with the parameters of a layer, and with
-        the `others`. A type has 16 bits if every use converts the array first.
-
-        A conversion after a lookup or inside a loop does not count. Moved before them, it would
-        sum their gradients in 16 bits.
-        """
-        readers = defaultdict(list)
-        for equation, _ in self._graph.operations:
-            for variable in equation.invars:
-                readers[variable].append(equation)
-
-        def type_of(*variables: Any) -> Any:
-            types = {
-                type_of(each.outvars[0])
-                if each.primitive.name in ("reshape", "transpose")
-                else each.params.get("new_dtype", "float32")
-                for variable in variables
-                for each in readers[variable]
-            }
-            return types.pop() if [*types] == [jnp.bfloat16] else variables[0].aval.dtype
-
-        return [*map(type_of, *self._graph.parameters)], [*map(type_of, self._graph.others)]
-
-    def write(self, buffers: Values, written: list[jax.Array], first: jax.Array) -> Values:
-        """Returns `buffers` with what the layers from `first` on have `written`, [size, ...]."""
-        new = [*buffers]
-        for layer, numbers in enumerate(self._written):
-            for number, rows in zip(numbers, written, strict=True):
-                old, value = new[number], rows[layer % len(rows)]
-                value = old.at[layer].set(value) if old.ndim > value.ndim else value
-                new[number] = jnp.where(layer - layer % len(rows) == first, value, old)
-        return tuple(new)
+        return layer
 
     def _take_buffers(self, count: int) -> list[dict[int, Var]]:
         """Takes the buffers that layers write out of the result, so that no stage sends them."""
-        graph, written = self._graph, [dict[int, Var]() for _ in range(self._count)]
+        graph, written = self.graph, [dict[int, Var]() for _ in range(self._count)]
         scopes = {v: each.scope for each in graph.operations for v in each.equation.outvars}
         read = {
             v for each in graph.operations if each.scope is not None for v in each.equation.invars
         }
-        of_layers = {*_inputs(_needed(graph.operations, read), [*read])}
+        of_layers = {*inputs_of(needed_operations(graph.operations, read), [*read])}
         for number in range(-count, 0):
             old, new = graph.others[number], graph.outputs[number]
             if old in of_layers:
@@ -362,10 +430,10 @@ class CutProgram:
                     if (layer := scopes.get(part)) is None:
                         raise self._unequal_buffers()
                     written[layer][number] = part
-        if len({tuple(map(_type_of, own.values())) for own in written}) > 1:
+        if len({tuple(map(type_of_value, own.values())) for own in written}) > 1:
             raise self._unequal_buffers()
         results = [*graph.outputs, *(each for own in written for each in own.values())]
-        graph.operations = _needed(graph.operations, results, keeps_effects=True)
+        graph.operations = needed_operations(graph.operations, results, keeps_effects=True)
         return written
 
     def _unequal_buffers(self) -> UserError:
@@ -374,18 +442,9 @@ class CutProgram:
             f"implemented for stages and scans: give each block its own, or {self._way_out}"
         )
 
-    def leave(self, x: Values, others: Tree) -> Tree:
-        """Returns the result of the function, given the output `x` of the last layer."""
-        graph, known = self._graph, self._known(others)
-        for each, value in zip(self._sent[-1], self._inputs(x, [-1]), strict=True):
-            known |= {} if each is None else {each: value}
-        operations = [
-            each
-            for each, owner in zip(graph.operations, self._owners, strict=True)
-            if owner in (None, self._count) and (each.scope is None or not _is_report(each))
-        ]
-        needed = _needed(operations, graph.outputs, keeps_effects=True)
-        return graph.result.unflatten(graph.evaluate(needed, known, graph.outputs))
+    def received(self, x: Values) -> dict[Var, Any]:
+        pairs = zip(self._sent[-1], self._inputs(x, [-1]), strict=True)
+        return {each: value for each, value in pairs if each is not None}
 
     def _inputs(self, x: Values, readers: Iterable[int]) -> list[Any]:
         """Returns the values of a message `x` for one of these layers."""
@@ -394,15 +453,6 @@ class CutProgram:
 
     def _are_unread(self, cut: int) -> list[bool]:
         return [each in self._unread for each in self._sent[cut]]
-
-    def _known(self, others: Tree) -> dict[Var, Any]:
-        return dict(zip(self._graph.others, jax.tree.leaves(others), strict=True))
-
-    def _free(self, others: Tree, variables: list[Var]) -> dict[Var, Any]:
-        graph, variables = self._graph, list(dict.fromkeys(variables))
-        operations = _needed(graph.operations, variables)
-        values = graph.evaluate(operations, self._known(others), variables)
-        return dict(zip(variables, values, strict=True))
 
     def _chosen(self, rank: jax.Array, variables: Sequence[Any], free: dict[Var, Any]) -> Any:
         """Returns the value of `variables[rank]`. A number that all have in common stays one."""
@@ -413,12 +463,12 @@ class CutProgram:
 
     def _assigned(self) -> list[int | None]:
         """Returns the layer of each operation: None if it is free, and `count` for the rest."""
-        graph, last = self._graph, self._count - 1
+        graph, last = self.graph, self._count - 1
         layer_of, of_data = dict(graph.layer_of), set(graph.others)
         owners: list[int | None] = []
         operations = (o.equation for o in graph.operations)
         of_layers = (v for e in operations if graph.layer_of.keys() & e.invars for v in e.outvars)
-        for_layers = {id(each.equation) for each in _needed(graph.operations, of_layers)}
+        for_layers = {id(each.equation) for each in needed_operations(graph.operations, of_layers)}
         for equation, scope in graph.operations:
             if any(each in graph.stacks for each in equation.invars):
                 self._refuse(
@@ -467,12 +517,9 @@ class CutProgram:
                     owners[number] = self._count
         return owners
 
-    def _has_own_gradient(self, equation: Any) -> bool:
-        return not self._varying.isdisjoint(equation.invars) and has_custom_gradient(equation)
-
     def _check_effects(self, runs_once: bool) -> None:
         """Raises UserError for an `io_callback` that several parts or passes might call."""
-        for operation, owner in zip(self._graph.operations, self._owners, strict=True):
+        for operation, owner in zip(self.graph.operations, self._owners, strict=True):
             is_once = runs_once and (owner not in (None, _ENTRY) or _is_report(operation))
             for each in with_effects([operation.equation]):
                 if not is_once and each.primitive.name not in PRINTS:
@@ -481,7 +528,7 @@ class CutProgram:
     def _defer_updates(self, count: int) -> None:
         """Moves the updates of buffers between the layers to the rest. Only the last stage has the
         current values of these buffers. The last `count` inputs are buffers."""
-        graph = self._graph
+        graph = self.graph
         of_buffers, in_layers = set(graph.others[len(graph.others) - count :]), set[Var]()
         for equation, _ in graph.operations:
             if not of_buffers.isdisjoint(equation.invars):
@@ -503,8 +550,8 @@ class CutProgram:
     def _cuts(self) -> list[list[Var]]:
         """Returns the values that are sent before each layer, and after the last one."""
         made: dict[Var, int] = {}
-        last_use: dict[Var, int] = dict.fromkeys(self._graph.outputs, self._count)
-        for (equation, _), owner in zip(self._graph.operations, self._owners, strict=True):
+        last_use: dict[Var, int] = dict.fromkeys(self.graph.outputs, self._count)
+        for (equation, _), owner in zip(self.graph.operations, self._owners, strict=True):
             if owner is not None:
                 made.update(dict.fromkeys(equation.outvars, owner))
                 last_use.update({v: max(last_use.get(v, _ENTRY), owner) for v in equation.invars})
@@ -514,11 +561,11 @@ class CutProgram:
                 cut.append(variable)
         return cuts
 
-    def _operations(self, layer: int) -> list[_Operation]:
-        pairs = zip(self._graph.operations, self._owners, strict=True)
+    def _operations(self, layer: int) -> list[Operation]:
+        pairs = zip(self.graph.operations, self._owners, strict=True)
         own = [each for each, owner in pairs if layer == (each.scope if owner is None else owner)]
         results = [*filter(None, self._sent[layer + 1]), *self._written[layer].values()]
-        return _needed(own, results, keeps_effects=True)
+        return needed_operations(own, results, keeps_effects=True)
 
     def _first_values(self) -> list[Var | None]:
         """Returns the free values that the first layer reads where the second reads sent ones.
@@ -526,14 +573,14 @@ class CutProgram:
         Any choice gives the same result. This one lets both layers be of one kind.
         """
         first, second = (
-            [each for each in _inputs(self._operations(j), ()) if each not in self._graph.layer_of]
+            [each for each in inputs_of(self._operations(j), ()) if each not in self.graph.layer_of]
             for j in (0, min(1, self._count - 1))
         )
         chosen = [*self._sent[0]]
         for number, (each, slot) in enumerate(zip(self._sent[1], self._slots, strict=True)):
             position = second.index(each) if each in second else 0
             choices = (v for v in (*first[position : position + 1], *first) if v not in chosen)
-            fitting = (v for v in choices if _type_of(v) == _type_of(slot))
+            fitting = (v for v in choices if type_of_value(v) == type_of_value(slot))
             chosen[number] = chosen[number] or next(fitting, None)
         return chosen
 
@@ -541,53 +588,16 @@ class CutProgram:
         operations, (before, after) = self._operations(number), self._sent[number : number + 2]
         inputs = [each or Var(slot.aval) for each, slot in zip(before, self._slots, strict=True)]
         outputs = [each or unchanged for each, unchanged in zip(after, inputs, strict=True)]
-        inputs += self._graph.parameters[number]
+        inputs += self.graph.parameters[number]
         outputs += self._written[number].values()
         given = set(inputs)
-        free = [each for each in _inputs(operations, outputs) if each not in given]
+        free = [each for each in inputs_of(operations, outputs) if each not in given]
         return _Layer(operations, inputs + free, outputs, free)
 
 
-def _needed(
-    operations: list[_Operation], outputs: Iterable[Var], keeps_effects: bool = False
-) -> list[_Operation]:
-    """Returns the `operations` on which the `outputs` depend, and possibly those that print."""
-    needed, kept = set(outputs), []
-    for each in reversed(operations):
-        is_needed = not needed.isdisjoint(each.equation.outvars)
-        if is_needed or (keeps_effects and any(with_effects([each.equation]))):
-            needed.update(each.equation.invars)
-            kept.append(each)
-    return kept[::-1]
-
-
-def _inputs(operations: list[_Operation], outputs: Sequence[Var]) -> list[Var]:
-    """Returns the values that `operations` do not compute, in the order of their first use."""
-    made = {variable for each in operations for variable in each.equation.outvars}
-    read = (*(variable for each in operations for variable in each.equation.invars), *outputs)
-    return [variable for variable in dict.fromkeys(read) if variable not in made]
-
-
-def _is_report(operation: _Operation) -> bool:
+def _is_report(operation: Operation) -> bool:
     """Returns whether an operation has only an effect, such as a print."""
     return not operation.equation.outvars
-
-
-def _connected(equations: Sequence[Any], given: Iterable[Any], backward: bool = False) -> set[Var]:
-    """Returns the floats that a derivative leads to from the `given` ones, or a gradient."""
-    reached, order = {v for v in given if isinstance(v, Var) and is_float(v)}, -1 if backward else 1
-    for each in equations[::order]:
-        sources, targets = (each.invars, each.outvars)[::order]
-        flags = [isinstance(v, Var) and v in reached for v in sources]
-        if not any(flags) or each.primitive.name == "stop_gradient":
-            continue
-        if each.primitive.name in _CALLS:
-            [body] = jaxprs_in_params(each.params)
-            inputs, outputs = (body.invars, body.outvars)[::order]
-            inner = _connected(body.eqns, compress(inputs, flags), backward)
-            targets = compress(targets, (isinstance(v, Var) and v in inner for v in outputs))
-        reached.update(v for v in targets if isinstance(v, Var) and is_float(v))
-    return reached
 
 
 def _stopped(values: Iterable[Any], stops: Iterable[bool]) -> Values:
@@ -595,53 +605,7 @@ def _stopped(values: Iterable[Any], stops: Iterable[bool]) -> Values:
     return tuple(jax.lax.stop_gradient(value) if stop else value for value, stop in pairs)
 
 
-def _scope_of(equation: Any) -> int | None:
-    match = re.search(rf"{_SCOPE}(\d+)", jax_internals.scopes_of(equation))
-    return int(match[1]) if match else None
-
-
-def _has_scopes(program: Any) -> bool:
-    return any(
-        _scope_of(each) is not None
-        or (each.primitive.name in _CALLS and _has_scopes(each.params.get("jaxpr")))
-        for each in getattr(program, "eqns", ())
-    )
-
-
 # Values that stages send --------------------------------------------------------------------------
-
-
-def _type_of(variable: Any) -> Any:
-    aval = variable.aval
-    return aval.shape, aval.dtype, tuple(aval.sharding.spec) if any(aval.sharding.spec) else ()
-
-
-def _mesh_of(variable: Any) -> Any:
-    return variable.aval.sharding.mesh
-
-
-def _are_different(first: Any, second: Any) -> bool:
-    return not (first.empty or second.empty) and first.axis_names != second.axis_names
-
-
-def _as_one_operation(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `function`, whose backward pass computes it again. So a scan keeps none of its inner
-    values, which JAX refuses if they are on another mesh."""
-    # Without the checkpoint, a scan would move what is the same in all layers out of its loop.
-    whole = jax.custom_vjp(jax.checkpoint(function, prevent_cse=False))
-    whole.defvjp(
-        lambda *inputs: (whole(*inputs), inputs),
-        lambda inputs, gradients: jax.vjp(function, *inputs)[1](gradients),
-    )
-    return whole
-
-
-def _on_mesh(value: Any, mesh: Any) -> Any:
-    """Moves `value` to or from the own mesh of a model with explicit sharding."""
-    if not _are_different(jax.typeof(value).sharding.mesh, mesh):
-        return value
-    with jax.sharding.use_abstract_mesh(mesh):
-        return jax.sharding.reshard(value, jax.NamedSharding(mesh, jax.P()))
 
 
 def _places(cut: list[Var]) -> dict[Any, Var]:
@@ -649,8 +613,8 @@ def _places(cut: list[Var]) -> dict[Any, Var]:
     counts: Counter[Any] = Counter()
     places = {}
     for each in cut:
-        counts[_type_of(each)] += 1
-        places[_type_of(each), counts[_type_of(each)]] = each
+        counts[type_of_value(each)] += 1
+        places[type_of_value(each), counts[type_of_value(each)]] = each
     return places
 
 
@@ -674,59 +638,3 @@ def _received(value: jax.Array, slot: Any) -> jax.Array:
 def _are_equal(first: Any, second: Any) -> bool:
     has_values = not any(isinstance(each, jax.Array) for each in (first, second))
     return has_values and np.array_equal(first, second)
-
-
-# Kinds of layers ----------------------------------------------------------------------------------
-
-
-def _form(equations: Sequence[Any], inputs: Any, outputs: Any, is_derivative: bool = False) -> Any:
-    """Returns a value that is equal for two programs only if they compute the same."""
-    numbers = {each: number for number, each in enumerate(inputs)}
-
-    def of_atom(atom: Any) -> Any:
-        return (_bytes(atom.val), _type_of(atom)) if isinstance(atom, Literal) else numbers[atom]
-
-    def of_setting(value: Any) -> Any:
-        if hasattr(value, "eqns"):
-            jaxpr, constants = getattr(value, "jaxpr", value), getattr(value, "consts", ())
-            own = _form(jaxpr.eqns, [*jaxpr.constvars, *jaxpr.invars], jaxpr.outvars, is_derivative)
-            return own, list(map(_bytes, constants))
-        if type(value).__name__ in ("GridMapping", "BlockMapping"):  # with Pallas' index maps
-            return {name: of_setting(getattr(value, name)) for name in value.__dataclass_fields__}
-        if type(value) in (tuple, list):
-            return list(map(of_setting, value))
-        return _bytes(value) if isinstance(value, np.ndarray | jax.Array) else value
-
-    form: list[Any] = [list(map(_type_of, inputs))]
-    for equation in equations:
-        settings = equation.params
-        if equation.primitive.name in ("custom_jvp_call", "custom_vjp_call"):
-            derivative = None if is_derivative else _form_of_derivative(equation)
-            settings = {"call": settings["call_jaxpr"], "derivative": derivative}
-        elif equation.primitive.name == "custom_vmap_call":
-            settings = settings | {"rule": jax_internals.batching_rule_of(equation)}
-        elif equation.primitive.name == "run_scoped":  # its constants are the equation's inputs
-            body = settings["jaxpr"]
-            own = _form(body.eqns, [*body.constvars, *body.invars], body.outvars, is_derivative)
-            settings = settings | {"jaxpr": own}
-        settings = {name: of_setting(value) for name, value in settings.items()}
-        form.append((equation.primitive, settings, list(map(of_atom, equation.invars))))
-        for each in equation.outvars:
-            numbers[each] = len(numbers)
-    return form, list(map(of_atom, outputs))
-
-
-def _form_of_derivative(equation: Any) -> Any:
-    """Returns the form of a custom derivative, whose Python functions cannot be compared."""
-    if (traced := derivative_of(equation)) is None:
-        return object()  # equal to no other one
-    jaxpr = traced.jaxpr
-    form = _form(jaxpr.eqns, [*jaxpr.constvars, *jaxpr.invars], jaxpr.outvars, is_derivative=True)
-    return form, list(map(_bytes, traced.consts))
-
-
-def _bytes(value: Any) -> Any:
-    is_hidden = isinstance(value, jax.core.Tracer) or jnp.issubdtype(
-        jnp.result_type(value), jax.dtypes.prng_key
-    )
-    return id(value) if is_hidden else np.asarray(value).tobytes()

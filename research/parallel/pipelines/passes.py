@@ -18,12 +18,12 @@ from operator import or_
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr, Literal, jaxpr_as_fun
+from jax.extend.core import Literal
 
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.mesh import AXES, platform
-from research.parallel.rewriting import needed_for
+from research.parallel.rewriting import as_function, needed_for, scan_inputs
 from research.parallel.side_effects import pure_program
 
 MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
@@ -62,9 +62,11 @@ class TwoPasses:
         """The shapes of the residuals."""
         self.unchanged = [inputs.index(each) if each in inputs else None for each in self._saved]
         """For each residual that is an argument, its position among their arrays."""
-        self._forward = _part(closed, jaxpr.eqns, jaxpr.invars, [*self._outputs, *self._saved])
+        self._forward = as_function(
+            closed, jaxpr.eqns, jaxpr.invars, [*self._outputs, *self._saved]
+        )
         known = [*self._saved, *jaxpr.invars[count:]]
-        self._complete = _part(
+        self._complete = as_function(
             closed, needed_for(constant, self._residuals), known, self._residuals
         )
 
@@ -182,7 +184,7 @@ class _Split:
         is_ours = jax_internals.mesh_of(equation).axis_names[len(AXES) :] == ()
         waits = any(late) or (name in MATMULS and is_ours and not any(urgent))
         reads = [*dict.fromkeys(each for each in inputs if not isinstance(each, Literal))]
-        step = _Step(_part(self._jaxpr, [equation], reads, outputs, {}), reads, outputs)
+        step = _Step(as_function(self._jaxpr, [equation], reads, outputs, {}), reads, outputs)
         if waits and _transposes_a_factor(equation):
             step = _Step(_in_context(equation, partial(_on_rows, equation.params)), inputs, outputs)
         (self._second if waits else self._first).append(step)
@@ -261,12 +263,8 @@ def _carry_of(equation: Any) -> slice:
     """Returns the positions of a scan's carry among its inputs."""
     if equation.primitive.name != "scan":
         return slice(0, 0)
-    body = _body(equation)
-    end, size = (
-        sum(a.aval.ndim == b.ndim for a, b in zip(*pair, strict=True))
-        for pair in ((equation.invars, body.in_avals), (equation.outvars, body.out_avals))
-    )
-    return slice(end - size, end)
+    fixed, carry, _ = scan_inputs(equation, equation.invars)
+    return slice(len(fixed), len(fixed) + len(carry))
 
 
 def _urgent(program: Any, outputs: Sequence[bool]) -> set[Any]:
@@ -294,23 +292,6 @@ def _urgent_in_body(equation: Any, outputs: list[bool]) -> list[bool]:
         return outputs
     more = _either(outputs, _urgent_inputs(_body(equation), outputs)[carry])
     return outputs if more == outputs else _urgent_in_body(equation, more)
-
-
-def _part(
-    program: Any, equations: Sequence[Any], inputs: Any, outputs: Any, constants: Any = None
-) -> Callable[..., Any]:
-    """Returns some `equations` as a function, with these `constants` (None: the program's)."""
-    jaxpr = getattr(program, "jaxpr", program)
-    if constants is None:
-        constants = dict(zip(jaxpr.constvars, program.consts, strict=True))
-    part = jaxpr.replace(
-        constvars=[],
-        invars=[*constants, *inputs],
-        outvars=[*outputs],
-        eqns=[*equations],
-        effects=frozenset(effect for each in equations for effect in each.effects),
-    )
-    return partial(jaxpr_as_fun(ClosedJaxpr(part, [])), *constants.values())
 
 
 def _in_context(equation: Any, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
 from research.parallel.layout import constrain, into_microbatches
-from research.parallel.mesh import platform, summable
+from research.parallel.mesh import summable
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.sequence_parallel import TOKENS, can_split
 
@@ -24,9 +24,6 @@ Batch = dict[str, jax.Array]
 Own = Callable[[jax.Array], jax.Array]
 """Selects this stage's part of an array [rows, ...], with padding if the parts are unequal."""
 
-
-LARGE_ACTIVATIONS = 2**15
-"""Number of values in a microbatch from which a faster step is worth a longer compilation."""
 
 OVERWRITTEN = "_overwrite_with_gradient"
 """Flax's collection of variables whose gradient is their next value, such as the scales of float8.
@@ -95,30 +92,6 @@ class StageContext(NamedTuple):
             return jax.lax.dynamic_index_in_dim(parts, self.stage, axis + 1, keepdims=False)
 
         return select
-
-
-def copies_dominate(x: Tree, layers: int, without_stages: bool = False) -> bool:
-    """Returns whether this is a stage on a CPU, with large activations `x` and few `layers`.
-
-    A scan over them would copy each residual twice more, on its way into a slot and out of it. So
-    such a stage runs them `one_by_one`, and saves only the results of matmuls. The scan's own
-    copies count `without_stages` too, if that is asked for and the mesh splits only the batch.
-    """
-    mesh = jax.sharding.get_abstract_mesh()
-    applies = "stage" in mesh.manual_axes or (
-        without_stages and mesh.shape.get("data") == mesh.size
-    )
-    size = sum(map(jnp.size, jax.tree.leaves(x)))
-    return applies and platform() == "cpu" and layers <= 8 and size >= LARGE_ACTIVATIONS
-
-
-def one_by_one(layer: Callable[[Tree, Tree], Any], x: Tree, rows: Tree) -> tuple[Tree, Tree]:
-    """Returns `jax.lax.scan(layer, x, rows)`, without a loop in the program."""
-    (leaves, structure), results = jax.tree.flatten(rows), []
-    for row in zip(*map(jnp.unstack, leaves), strict=True):
-        x, result = layer(x, jax.tree.unflatten(structure, row))
-        results.append(result)
-    return x, jax.tree.map(lambda *each: jnp.stack(each), *results)
 
 
 def as_activations(x: Tree) -> Tree:
@@ -258,6 +231,18 @@ class Gradients(NamedTuple):
 
 
 SPECS = Gradients(layers=P(None, "stage"), shared=P())
+
+
+def on_current_mesh(weights: jax.Array) -> jax.Array:
+    """Returns `weights` with the type of the current mesh, if a `shard_map` has closed over them.
+
+    JAX would else convert each layer's slice inside of the loop over layers, and save all of them
+    for the backward pass: a second copy of the model.
+    """
+    own, mesh = jax.typeof(weights).sharding.mesh, jax.sharding.get_abstract_mesh()
+    if own.empty or own.manual_axes == mesh.manual_axes:
+        return weights
+    return jax.lax.with_sharding_constraint(weights, jax.P(*[jax.P.UNCONSTRAINED] * weights.ndim))
 
 
 def changed_on_any_stage(old: jax.Array, of_stages: jax.Array) -> jax.Array:

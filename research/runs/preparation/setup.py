@@ -34,7 +34,6 @@ from research.hosts.group.log import warn_once
 from research.hosts.system.accelerators import group_launches
 from research.hosts.system.cpu import keep_freed_memory, run_in_calling_thread
 from research.learner.findings import check_module
-from research.learner.gradient_average import batch_gradient
 from research.learner.objectives import Turns, totals_of
 from research.learner.traits import on_one_device
 from research.losses import CrossEntropy, Loss, Objective, ObjectiveFunction, fitting_loss
@@ -56,6 +55,7 @@ from research.parallel.compilation import (
     enable_compilation_cache,
     omit_source_locations,
 )
+from research.parallel.gradient import batch_gradient
 from research.parallel.stacked_lists import StackedLists
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings

@@ -16,8 +16,8 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from research.learner.objectives import Turns, totals_of
 from research.losses.objective import at_step
 from research.models.wrapping.any_module import buffers_of
-from research.models.wrapping.batch_invariance import RowKeys
 from research.optimizers.matrix_parameters import with_parameter_layout
+from research.parallel.row_keys import RowKeys
 
 
 class Reference:

@@ -31,6 +31,7 @@ from research.data.user_examples import indexed, leaves
 from research.errors import Preempted, UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import log
+from research.parallel.comparison import first_differing_array
 from research.parallel.mesh import describe
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.restore import LoadedRun
@@ -38,7 +39,7 @@ from research.runs.preparation.saved_experiment import own_source
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.train import resume, train
-from research.tools.checks.laws import RELATIVE, compare, first_differing_array
+from research.tools.checks.laws import RELATIVE, compare
 from research.tools.checks.reference import Reference
 from research.tools.checks.trial import Trial, first_steps, same_bits
 

@@ -99,7 +99,7 @@ def compile_gradients(
     batch = {"inputs": rows, "targets": rows, "keys": keys}
     with jax.set_mesh(mesh):
         step = jax.jit(lambda p, batch: pipelined.gradients(p, {}, batch))
-        stored = partial(into_rounds, rounds=config.rounds_of(STAGES), stages=STAGES)
+        stored = partial(into_rounds, rounds=config.rounds_of(STAGES))
         parameters = jax.eval_shape(stored, nnx.to_pure_dict(structure.parameters))
         return step.lower(parameters, batch).compile()
 

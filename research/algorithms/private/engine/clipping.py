@@ -42,18 +42,14 @@ from jax.sharding import PartitionSpec as P
 from research.base import Tree
 from research.data.privacy_units import SIZES
 from research.learner import Batch, Learner, Sums
-from research.learner.gradient_average import (
-    Objective,
-    scattered_once,
-    without_gradients,
-    zeros_if_fixed,
-)
+from research.learner.gradient_average import without_gradients, zeros_if_fixed
 from research.learner.objectives import totals_of
 from research.losses import Loss, Totals
 from research.losses.loss import divisor
 from research.models.kernels.convolution import patches
 from research.models.model import Extras, Model
 from research.models.wrapping.any_module import Structure
+from research.parallel.gradient import Objective, scattered_once
 from research.parallel.layout import LAYOUT, into_microbatches
 from research.parallel.side_by_side import side_by_side
 from research.parallel.stacked_lists import NO_LISTS, StackedLists

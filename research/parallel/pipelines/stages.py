@@ -1,0 +1,138 @@
+"""Runs a `Layered` function on the pipeline stages of a mesh, by a schedule that cannot hang.
+
+If the chunks do not divide the layers, each stage stores a part of every layer. A step sends the
+layers to their stages, pads the last chunks, and sends the gradients back.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import Mesh
+
+from research.base import Tree
+from research.hosts.group.log import warn_once
+from research.parallel.layout import axes_of_dimension
+from research.parallel.pipelines import executor
+from research.parallel.pipelines.parts import Layered, joined, on_stage
+from research.parallel.pipelines.pipeline import (
+    Batch,
+    Gradients,
+    StageContext,
+    changed_on_any_stage,
+    on_current_mesh,
+    on_stages,
+)
+from research.parallel.pipelines.schedules import PipelineConfig, Schedule, in_lockstep
+
+SMALL_ENDS = 0.1
+"""Share of a stage's parameters below which the head is not worth a meeting of all stages."""
+
+
+class Stages:
+    """Forward and backward passes through `count` layers."""
+
+    def __init__(
+        self,
+        config: PipelineConfig,
+        mesh: Mesh,
+        microbatches: int,
+        count: int,
+        has_full_remat: bool,
+        warn: Callable[[str], None] = warn_once,
+    ):
+        """Raises UserError if the number of stages does not fit `microbatches`."""
+        stages, config = mesh.shape["stage"], config.on(mesh.devices.flat[0].platform)
+        self.schedule = config.build(stages, microbatches, has_full_remat)
+        """The schedule of training. `accepts` may replace it."""
+        self.checks: list[Schedule] | None = None
+        """While a program is traced that will be shown to `accepts`: the schedules that need it."""
+        self.shares_loss = True
+        """Whether all stages have computed a part of the loss, in the last trace of training."""
+        self.padding = -count % (stages * self.schedule.rounds)
+        """Number of further layers, which do nothing, with which all chunks have the same size."""
+        self._forward_schedule = config.forward(stages, microbatches)
+        self._count, self._warn = count, warn
+
+    def run(
+        self,
+        model: Layered,
+        layers: tuple[Tree, Tree],
+        others: tuple[Tree, Batch, Tree],
+        by_device: bool,
+        backward: bool,
+    ) -> tuple[Gradients, Tree, Tree]:
+        """Returns the gradients and the report of `model`, summed over the batch, and its buffers.
+
+        The `layers` are [rounds, layers per round, ...]. See `on_stages` for `by_device`.
+        """
+        shared, batch, buffers = others
+        schedule = self._safe_schedule(by_device) if backward else self._forward_schedule
+        in_layers, in_ends = (sum(w.size for w in jax.tree.leaves(x)) for x in (layers[0], shared))
+        is_small = schedule.skips_idle and SMALL_ENDS * in_layers > schedule.stages * in_ends
+
+        def on_device(place: StageContext) -> tuple[Gradients, Any]:
+            place = place._replace(buffers=jax.tree.map(on_current_mesh, buffers))
+            parts = on_stage(model, place, not is_small)
+            self.shares_loss = parts.loss_axis is not None if backward else self.shares_loss
+            return executor.run(parts, place)
+
+        gradients, (*reports, new) = on_stages(
+            on_device, schedule, *layers, shared, batch, by_device
+        )
+        return gradients, joined(*reports), jax.tree.map(changed_on_any_stage, buffers, new)
+
+    def accepts(self, program: str) -> bool:
+        """Returns whether stages can skip the passes of a compiled `program`. If not, it warns, and
+        later traces are in lockstep."""
+        if not executor.may_hang(program):
+            return True
+        asked, self.schedule = self.schedule, self._in_lockstep()
+        self._warn(
+            f"the schedule {asked.name} is replaced by {self.schedule.name} in lockstep, in which "
+            "idle stages compute too: on this mesh, a pass has a collective-permute, which waits "
+            f"for all stages; --pipeline.schedule {self.schedule.name} --pipeline.skip-idle False "
+            "saves a compilation"
+        )
+        return False
+
+    def _in_lockstep(self) -> Schedule:
+        own = self.schedule
+        table = in_lockstep(own.name, own.stages, own.microbatches, own.rounds)
+        return replace(table, recomputes=own.recomputes)
+
+    def _safe_schedule(self, by_device: bool) -> Schedule:
+        """Returns the schedule for the current trace. If XLA partitions the passes, stages skip
+        them only in a program that is checked."""
+        mesh, own = jax.sharding.get_abstract_mesh(), ("stage", "data")[: 1 + by_device]
+        if self.schedule.skips_idle and any(mesh.shape[a] > 1 for a in {*mesh.auto_axes} - {*own}):
+            if self.checks is None:
+                return self._in_lockstep()
+            self.checks.append(self.schedule)
+        return self.schedule
+
+    def in_rounds(self, stack: jax.Array, stored: Any) -> jax.Array:
+        """Returns a `stack` [layers, ...] in rounds. Copies of its last layer keep the padding
+        finite. `stored` has its shape and sharding."""
+        if not self.padding and self.schedule.rounds == 1:
+            return stack[None]
+        padded = jnp.concatenate([stack, *[stack[-1:]] * self.padding])
+        return _as_stored(padded.reshape(self.schedule.rounds, -1, *stack.shape[1:]), stored)
+
+    def in_order(self, rounds: jax.Array, stored: Any) -> jax.Array:
+        """Inverts `in_rounds`."""
+        if not self.padding and self.schedule.rounds == 1:
+            return rounds[0]
+        return _as_stored(rounds, stored).reshape(-1, *rounds.shape[2:])[: self._count]
+
+
+def _as_stored(rounds: jax.Array, stored: Any) -> jax.Array:
+    """Returns layers in `rounds` that `stage` splits like the `stored` ones. XLA then exchanges the
+    parts of the layers, and gathers no stack."""
+    free = jax.P.UNCONSTRAINED
+    entries = (
+        entry if "stage" in axes_of_dimension(entry) else free for entry in stored.sharding.spec
+    )
+    return jax.lax.with_sharding_constraint(rounds, jax.P(free, *entries))

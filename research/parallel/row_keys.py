@@ -1,0 +1,226 @@
+"""Random numbers that do not depend on how a batch is divided.
+
+With `RowKeys`, a part of a batch draws its part of the whole batch's random numbers. JAX's
+generator computes entry n of an array from the key and n alone (Salmon et al. 2011, *Parallel
+random numbers: as easy as 1, 2, 3*). Such a key also holds the numbers that its rows have in the
+whole batch. For an array with a dimension of examples, it computes only their entries. So noise
+does not depend on how microbatches and devices divide a batch.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial
+from itertools import accumulate, groupby, pairwise
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Literal, Var, jaxprs_in_params
+from jax.extend.random import define_prng_impl, threefry2x32_p
+
+from research.errors import UserError
+from research.hosts.group.log import warn_once
+from research.parallel.layout import constrain
+from research.parallel.rewriting import CALLS, as_function, place_of, scan_inputs
+
+NAME = "rows"
+Shape = tuple[int, ...]
+
+
+class Draw(NamedTuple):
+    """An array of random bits or keys that a model draws."""
+
+    is_split: bool  # whether it has keys
+    shape: Shape  # for a batch of one example
+    axis: int | None  # the dimension that grows with the batch, if there is one
+
+    def shape_for(self, rows: int) -> Shape:
+        return tuple(n * rows if axis == self.axis else n for axis, n in enumerate(self.shape))
+
+
+@jax.tree_util.register_dataclass
+@dataclass(frozen=True)
+class RowKeys:
+    """An entry of a batch that is divided with it, and gives each part its key."""
+
+    words: jax.Array  # [batch, 3] uint32: the key of the whole batch, and the number of the row
+    total: int = field(metadata={"static": True})  # rows of the whole batch
+    draws: frozenset[Draw] = field(metadata={"static": True})
+
+    @classmethod
+    def of(cls, key: jax.Array, rows: int, draws: frozenset[Draw]) -> "RowKeys":
+        """Returns the entry for a whole batch, whose model draws from `key`."""
+        words = jnp.broadcast_to(jax.random.key_data(key), (rows, 2))
+        return cls(jnp.column_stack([words, jnp.arange(rows, dtype=jnp.uint32)]), rows, draws)
+
+    def key(self) -> jax.Array:
+        """Returns the key of these rows."""
+        data = jnp.concatenate([self.words[0, :2], self.words[:, 2]])
+        generator = _generator(len(self.words), self.total, self.draws)
+        return jax.random.wrap_key_data(data, impl=generator)
+
+
+def ambiguous_shape(draws: frozenset[Draw], rows: int) -> Shape | None:
+    """Returns a shape that two different `draws` have in a part with this number of `rows`."""
+    seen: set[tuple[bool, Shape]] = set()
+    for draw in sorted(draws, key=str):
+        if (form := (draw.is_split, draw.shape_for(rows))) in seen:
+            return form[1]
+        seen.add(form)
+    return None
+
+
+@cache
+def _generator(rows: int, total: int, draws: frozenset[Draw]) -> Any:
+    """Returns a generator whose keys are [2 + rows] words: JAX's key, and the numbers of rows."""
+    if (shape := ambiguous_shape(draws, rows)) is not None:
+        warn_once(
+            f"the model draws two kinds of random arrays {list(shape)} in a microbatch of {rows} "
+            "examples, so they depend on the microbatches: use another --optimizer.microbatches "
+            "for the numbers of one device"
+        )
+    axes = {(d.is_split, d.shape_for(rows)): d.axis for d in draws if d.axis is not None}
+
+    def words(key: jax.Array, shape: Shape, axis: int | None) -> tuple[jax.Array, jax.Array]:
+        """Returns two random words for each entry, from its position in the whole batch's array."""
+        position = jnp.zeros(shape, jnp.uint32)
+        for dimension, size in enumerate(shape):
+            indexes = jnp.arange(size, dtype=jnp.uint32)
+            if dimension == axis:  # the entries of an example are next to each other
+                each = size // rows
+                # After a slice, XLA would shard the key, and read its words by collective-permutes.
+                indexes, size = key[2 + indexes // each] * each + indexes % each, total * each
+            indexes = indexes.reshape(-1, *[1] * (len(shape) - dimension - 1))
+            position = position * jnp.uint32(size) + indexes
+        return _encrypted(key, position)
+
+    def random_bits(key: jax.Array, width: int, shape: Shape) -> jax.Array:
+        high, low = words(key, shape, axes.get((False, tuple(shape))))
+        if width == 64:
+            return high.astype(jnp.uint64) << 32 | low.astype(jnp.uint64)
+        return (high ^ low).astype(f"uint{width}")
+
+    def split(key: jax.Array, shape: Shape) -> jax.Array:
+        axis = axes.get((True, tuple(shape)))
+        numbers = key[2:] if axis is None else jnp.arange(rows, dtype=jnp.uint32)
+        parts = jnp.stack(words(key, shape, axis), -1), jnp.broadcast_to(numbers, (*shape, rows))
+        return jnp.concatenate(parts, axis=-1)
+
+    def fold_in(key: jax.Array, data: Any) -> jax.Array:
+        return jnp.concatenate([jnp.stack(_encrypted(key, jnp.asarray(data, jnp.uint32))), key[2:]])
+
+    def seed(number: jax.Array) -> jax.Array:
+        own = jax.random.key_data(jax.random.key(number))
+        return jnp.concatenate([own, jnp.arange(rows, dtype=jnp.uint32)])
+
+    return define_prng_impl(
+        key_shape=(2 + rows,),
+        seed=seed,
+        split=split,
+        random_bits=random_bits,
+        fold_in=fold_in,
+        name=NAME,
+        tag=NAME,
+    )
+
+
+def _encrypted(key: jax.Array, counters: jax.Array) -> tuple[jax.Array, jax.Array]:
+    return threefry2x32_p.bind(key[0], key[1], jnp.zeros_like(counters), counters)
+
+
+def draws_in(equations: Any) -> list[Any]:
+    """Returns the operations that draw random bits or keys, also those in loops and calls."""
+    found = []
+    for each in equations:
+        found += [each] * (each.primitive.name in ("random_bits", "random_split"))
+        found += [x for body in jaxprs_in_params(each.params) for x in draws_in(body.eqns)]
+    return found
+
+
+def draw_by_rows(
+    jaxpr: Any, inputs: Sequence[Any], axes: Sequence[int | None], rows: jax.Array, total: int
+) -> list[Any]:
+    """Returns the results of a program for the examples with the numbers `rows`, with the random
+    numbers that they have in a batch of `total`. Its `draws_in` have examples along the `axes`."""
+    known, remaining = dict(zip(jaxpr.invars, inputs, strict=True)), iter(axes)
+
+    def read(atoms: Any) -> list[Any]:
+        return [each.val if isinstance(each, Literal) else known[each] for each in atoms]
+
+    steps = [(each, [next(remaining) for _ in draws_in([each])]) for each in jaxpr.eqns]
+    for is_plain, group in groupby(steps, lambda step: {*step[1]} <= {None}):
+        if is_plain:
+            equations = [each for each, _ in group]
+            results = [v for each in equations for v in each.outvars]
+            reads = [
+                *{v: 0 for e in equations for v in e.invars if isinstance(v, Var) and v in known}
+            ]
+            values = as_function(jaxpr, equations, reads, results, {})(*read(reads))
+            known.update(zip(results, values, strict=True))
+        for each, own in () if is_plain else group:
+            values = _drawn(each, read(each.invars), own, rows, total)
+            known.update(zip(each.outvars, values, strict=True))
+    return read(jaxpr.outvars)
+
+
+def _drawn(equation: Any, values: list[Any], axes: Any, rows: jax.Array, total: int) -> list[Any]:
+    name, options = equation.primitive.name, equation.params
+
+    def body(program: Any, axes: Any, *values: Any) -> list[Any]:
+        jaxpr, constants = getattr(program, "jaxpr", program), getattr(program, "consts", ())
+        opened = jaxpr.replace(constvars=[], invars=[*jaxpr.constvars, *jaxpr.invars])
+        return draw_by_rows(opened, [*constants, *values], axes, rows, total)
+
+    if name in ("random_bits", "random_split"):
+        draw: Any = partial(_rows_of_draw, equation, axes[0], rows, total)
+        for _ in range(values[0].ndim):
+            draw = jax.vmap(draw)
+        return [draw(values[0])]
+    if name == "cond":
+        ends = accumulate((len(draws_in(each.eqns)) for each in options["branches"]), initial=0)
+        pairs = zip(options["branches"], pairwise(ends), strict=True)
+        return jax.lax.switch(
+            values[0], [partial(body, b, axes[i:j]) for b, (i, j) in pairs], *values[1:]
+        )
+    if name not in (*CALLS, "scan"):
+        raise UserError(
+            f"the loss draws random numbers for each example inside of a {name}, which "
+            "microbatches cannot divide: draw them before it"
+        ).at(place_of(equation))
+    call = partial(body, options.get("jaxpr") or options["call_jaxpr"], axes)
+    if name == "remat2":
+        return jax.checkpoint(call, prevent_cse=options["prevent_cse"], policy=options["policy"])(
+            *values
+        )
+    if name != "scan":
+        return call(*values)
+    fixed, start, stacks = scan_inputs(equation, values)
+
+    def step(carry: list[Any], row: list[Any]) -> Any:
+        results = call(*fixed, *carry, *row)
+        return results[: len(start)], results[len(start) :]
+
+    settings = {each: options[each] for each in ("length", "reverse", "unroll")}
+    carry, stacked = jax.lax.scan(step, start, stacks, **settings)
+    return [*carry, *stacked]
+
+
+def _rows_of_draw(equation: Any, axis: int, rows: jax.Array, total: int, key: jax.Array) -> Any:
+    shape, is_split = tuple(equation.params["shape"]), equation.primitive.name == "random_split"
+    has_entries = (
+        jax.random.key_impl(key) == "threefry2x32" and jax.config.jax_threefry_partitionable
+    )
+    draw: Any = partial(jax.random.split, num=shape)
+    if not is_split:
+        draw = partial(jax.random.bits, shape=shape, dtype=equation.outvars[0].aval.dtype)
+    if not has_entries or shape[axis] % len(rows):  # each part gets other numbers
+        return draw(jax.random.fold_in(key, rows[0]))
+    form = Draw(is_split, (*shape[:axis], shape[axis] // len(rows), *shape[axis + 1 :]), axis)
+    words = jnp.concatenate([jax.random.key_data(key), rows.astype(jnp.uint32)])
+    words = constrain(words, None)  # XLA can end the process at a lookup in split words
+    result = draw(
+        jax.random.wrap_key_data(words, impl=_generator(len(rows), total, frozenset({form})))
+    )
+    if not is_split:
+        return result
+    return jax.random.wrap_key_data(jax.random.key_data(result)[..., :2], impl="threefry2x32")

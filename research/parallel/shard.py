@@ -1,0 +1,430 @@
+"""`research.shard`: any loss of JAX on any mesh, for a training loop of the user's own."""
+
+import inspect
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cached_property, partial, wraps
+from itertools import compress
+from typing import Any, Literal
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstract_mesh
+
+from research.base import Tree
+from research.base.configuration import check, multiples_near
+from research.errors import RunError, UserError, located
+from research.hosts.group.log import warn_once
+from research.hosts.group.processes import to_host
+from research.parallel.checked_programs import CheckedProgram, Compilation, is_traced
+from research.parallel.comparison import first_differing_array
+from research.parallel.embedding_lookup import OWN_MODULE
+from research.parallel.fsdp import placed_like, without_fsdp
+from research.parallel.gradient import Division
+from research.parallel.layer_scan import LayerScan
+from research.parallel.layout import LAYOUT, abstract
+from research.parallel.mesh import AXES, MeshConfig, describe
+from research.parallel.optimizer_sharding import state_shardings
+from research.parallel.pipelines.orders import Order
+from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.pipelines.stages import Stages
+from research.parallel.remat import REMAT_POLICIES
+from research.parallel.repeated_layers import find_layers
+from research.parallel.sharded_loss import ShardedLoss, partitionable
+from research.parallel.trees import ARRAYS, Stacks, hidden, names_of, shardings_for, shown
+
+USUAL_NAMES = {
+    **dict.fromkeys(("model", "tp", "mp"), "tensor"),
+    **dict.fromkeys(("batch", "dp"), "data"),
+    **dict.fromkeys(("pipeline", "pp"), "stage"),
+}
+USED_AXES = ("stage", "data", "fsdp", "tensor")
+
+
+def shard(
+    loss: Callable[..., Any],
+    parameters: Tree,
+    batch: Tree,
+    *others: Tree,
+    mesh: Mapping[str, int] | Mesh,
+    has_aux: bool = False,
+    rules: Mapping[str, Any] | None = None,
+    zero: Literal[1, 2, 3] = 3,
+    microbatches: int | None = None,
+    blocks: str | None = None,
+    remat: str | None = None,
+    dtype: Literal["bfloat16"] | None = None,
+    schedule: str | Order = "1f1b",
+    rounds: int = 2,
+    recompute: bool = False,
+    skip_idle: bool | None = None,
+) -> "Sharded":
+    """Returns `loss(parameters, batch, *others)` on a mesh, with the results of one device.
+
+    Args:
+        loss: a pure function that returns a scalar, or with `has_aux` a scalar and any arrays.
+        parameters: any pytree, as arrays or shapes. Its floats get gradients.
+        batch: any pytree of arrays or shapes [examples, ...].
+        *others: examples of further arguments, such as a state. A single key can be left out.
+        mesh: the sizes of `data`, `fsdp`, `tensor` and `stage`, of which one may be -1 for all
+            remaining devices. Or a `jax.sharding.Mesh` with these names.
+        has_aux: as in `jax.value_and_grad`. Return a state that changes in this way.
+        rules: mesh axes by the end of a parameter's path, as in `{"up.kernel": (None, "tensor")}`.
+            If none names `tensor`, those for it are derived.
+        zero: the stage of ZeRO over `fsdp`.
+        microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
+        blocks: the path of the repeated blocks, if there are several lists of them.
+        remat: `full`, `dots`, `dots_without_batch` or `none`. The blocks then run in a scan.
+        dtype: the type in which matmuls and convolutions compute (None: as written).
+        schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1`, `zb-v`, or a function of your own.
+        rounds: the chunks of layers on each stage, for `interleaved`.
+        recompute: whether a stage saves only its input.
+        skip_idle: whether an idle stage computes nothing (None: on CPUs, and if `schedule` must).
+
+    Raises:
+        UserError: if the loss is no scalar, or if the mesh does not fit the batch or the model.
+
+    Example:
+        >>> import jax.numpy as jnp
+        >>> import research
+        >>> def loss(weights, x):
+        ...     for w in weights:
+        ...         x = jnp.tanh(x @ w)
+        ...     return (x**2).mean()
+        >>> weights, x = [jnp.eye(16)] * 4, jnp.ones((32, 16))
+        >>> sharded = research.shard(loss, weights, x, mesh={"fsdp": -1})
+        >>> value, gradients = sharded.value_and_grad(sharded.place(weights), x)
+        >>> round(float(value), 4), gradients[0].shape
+        (0.2628, (16, 16))
+    """
+    with _as_arguments():
+        for name, value, choices in (
+            ("zero", zero, (1, 2, 3)),
+            ("remat", remat, (None, "none", *REMAT_POLICIES)),
+            ("dtype", dtype, (None, "bfloat16")),
+        ):
+            if value not in choices:
+                raise UserError(f"{name}={value!r} is unknown: use one of {[*choices]}")
+        pipeline = PipelineConfig(schedule, rounds, blocks, recompute, skip_idle)  # type: ignore[arg-type]
+        check(pipeline, "experiment.pipeline")
+        settings = _as_mesh(mesh), rules or {}, zero, microbatches, remat, dtype, pipeline
+        return Sharded(loss, has_aux, (parameters, batch, *(others or _key_for(loss))), *settings)
+
+
+class Sharded:
+    """A loss on a mesh, as `research.shard` returns it."""
+
+    def __init__(
+        self,
+        loss: Callable[..., Any],
+        has_aux: bool,
+        example: tuple[Tree, ...],
+        mesh: Mesh,
+        rules: Mapping[str, Any],
+        zero: int,
+        microbatches: int | None,
+        remat: str | None,
+        dtype: str | None,
+        pipeline: PipelineConfig,
+    ):
+        self.mesh: Mesh = mesh
+        """The mesh of all arrays. It has every axis of a run, most of them with one device."""
+        self._plain, self._has_aux, self._dtype = loss, has_aux, dtype
+        stages, leaves = mesh.shape["stage"], jax.tree.leaves_with_path(example[0])
+        self._settings = frozenset(path for path, leaf in leaves if not isinstance(leaf, ARRAYS))
+        parameters = hidden(example[0], self._settings)
+        leaves, self._tree = jax.tree.flatten_with_path(parameters)
+        self._is_weight = [jnp.issubdtype(leaf.dtype, jnp.inexact) for _, leaf in leaves]
+        self._paths = [*compress((path for path, _ in leaves), self._is_weight)]
+        self._count = (2 * stages if stages > 1 else 1) if microbatches is None else microbatches
+        weights, batch, others = _shapes(self._arguments(*example))
+        self._check_batch(batch)
+        with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
+            jaxpr = jax.make_jaxpr(lambda *x: self._loss(*x)[0])(weights, batch, others).jaxpr
+        names, layers = [*map(names_of, self._paths)], None
+        if stages > 1 or remat is not None:
+            layers = find_layers(names, jaxpr, pipeline.blocks)
+        self._shards = abstract(weights, shardings_for(names, jaxpr, mesh, rules, layers))
+        zero, stacks = zero if mesh.shape["fsdp"] > 1 else 3, Stacks(layers, len(weights))
+        self._stored = without_fsdp(self._shards) if zero == 1 else self._shards
+        self._compilation = Compilation()
+        if layers and stages > 1:
+            if layers.count < (chunks := stages * pipeline.rounds_of(stages, self._count)):
+                raise UserError(
+                    f"{layers.name or 'the model'} has {layers.count} blocks, too few for {chunks} "
+                    "chunks on the stages: use fewer stages, or another schedule"
+                )
+            sizes = self._count, layers.count, remat == "full"
+            self._compilation.pipeline = Stages(pipeline, mesh, *sizes, _warn)
+        division = Division(self._count, zero, stacks.stacked(self._shards), False)
+        passes = LayerScan(remat or "auto"), self._compilation.pipeline, [], _warn
+        self._sharded = ShardedLoss(self._loss, self._stored, stacks, division, *passes)
+
+    def value_and_grad(self, parameters: Tree, batch: Tree, *others: Tree) -> tuple[Any, Tree]:
+        """Returns the same as `jax.value_and_grad(loss, has_aux=has_aux)`, with sharded gradients.
+
+        A leaf that is no array of floats gets None.
+        """
+        if not is_traced((parameters, batch, others)):
+            return self._programs[True](parameters, batch, *others)
+        result, found = self._run(True, parameters, batch, *others)
+        own = iter(found)
+        gradients = self._tree.unflatten(next(own) if each else None for each in self._is_weight)
+        return result, shown(gradients, as_none=True)
+
+    def __call__(self, parameters: Tree, batch: Tree, *others: Tree) -> Any:
+        """Returns the result of the loss without a backward pass, for an evaluation."""
+        if not is_traced((parameters, batch, others)):
+            return self._programs[False](parameters, batch, *others)
+        return self._run(False, parameters, batch, *others)[0]
+
+    def init(self, function: Callable[..., Tree], *arguments: Tree) -> Tree:
+        """Returns `function(*arguments)`, such as parameters or the state of an optimizer, with its
+        `shardings`. Each device computes only its own shards."""
+
+        def create(*arguments: Tree) -> Tree:
+            return hidden(function(*shown(arguments)), self._settings)
+
+        with jax.set_mesh(self.mesh):
+            arguments = hidden(arguments, self._settings)
+            shardings = self.shardings(jax.eval_shape(create, *arguments))
+            return shown(jax.jit(create, out_shardings=shardings)(*arguments))
+
+    def place(self, tree: Tree) -> Tree:
+        """Returns existing arrays with their `shardings`. All processes must have the same ones."""
+
+        def placed(leaf: Any, sharding: NamedSharding) -> jax.Array:
+            is_global = isinstance(leaf, jax.Array) and not leaf.is_fully_addressable
+            if sharding.is_fully_addressable or is_global:
+                return jax.device_put(leaf, sharding)
+            array = leaf if isinstance(leaf, ARRAYS) else np.asarray(leaf)
+            return jax.make_array_from_callback(array.shape, sharding, array.__getitem__)  # type: ignore[union-attr]
+
+        tree = hidden(tree, self._settings)
+        return shown(jax.tree.map(placed, tree, self.shardings(tree)))
+
+    def shardings(self, tree: Tree) -> Tree:
+        """Returns the sharding of each array or shape in `tree`, as a checkpoint needs it.
+
+        An array is split like the parameter whose path ends its own. Others lie on all devices.
+        """
+        return self._shardings(tree, NamedSharding(self.mesh, jax.P()))
+
+    @property
+    def batch_sharding(self) -> NamedSharding:
+        """The sharding of a batch, for `jax.make_array_from_process_local_data`."""
+        return NamedSharding(self.mesh, jax.P(LAYOUT["batch"].mesh_axes))
+
+    def jit(self, function: Callable[..., Any], **options: Any) -> Callable[..., Any]:
+        """Returns `jax.jit(function, **options)` on the mesh, for arguments by position.
+
+        Its results keep their `shardings`. It searches the compiled program for messages that
+        could hang, so that idle stages can skip their passes on every mesh.
+        """
+        free = NamedSharding(self.mesh, jax.P())
+
+        def placed(leaf: Any, sharding: NamedSharding) -> Any:
+            return leaf if sharding is free else jax.lax.with_sharding_constraint(leaf, sharding)
+
+        @wraps(function)
+        def traced(*arguments: Tree) -> Tree:
+            result = hidden(function(*shown(arguments)), self._settings)
+            return jax.tree.map(placed, result, self._shardings(result, free))
+
+        program = CheckedProgram(self._compilation, traced, options)
+
+        def on_mesh(method: Callable[..., Any], *arguments: Tree) -> Any:
+            is_inner = is_traced(arguments)
+            with (
+                use_abstract_mesh(self.mesh.abstract_mesh) if is_inner else jax.set_mesh(self.mesh)
+            ):
+                return method(*hidden(arguments, self._settings))
+
+        @wraps(function)
+        def call(*arguments: Tree) -> Tree:
+            return shown(on_mesh(program, *arguments))
+
+        call.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
+        return call
+
+    def check(self, parameters: Tree, batch: Tree, *others: Tree) -> None:
+        """Compares the loss, its further results and its gradients with plain JAX on one device.
+
+        Raises RunError with the first array that differs by more than rounding explains.
+        """
+        result, gradients = self.value_and_grad(parameters, batch, *others)
+        found = *(result if self._has_aux else (result, None)), jax.tree.leaves(gradients)
+        is_exact = self._dtype is None and self.mesh.devices.flat[0].platform == "cpu"
+        share, rounding = (1e-4, 2**-22) if is_exact else (5e-2, 2**-8)
+        random, compute = (
+            np.random.default_rng(0),
+            jax.jit(jax.value_and_grad(self._loss, has_aux=True)),
+        )
+
+        def named(loss: Any, aux: Tree, gradients: list[Any]) -> Tree:
+            names = (".".join(names_of(path)) for path in self._paths)
+            by_name = dict(zip(names, gradients, strict=True))
+            return to_host({"a loss": loss, "aux": aux, "gradient": by_name})
+
+        def plain(noise: float) -> Tree:
+            own = [w * random.normal(1, noise, w.shape).astype(w.dtype) for w in weights]
+            result, gradients = compute(own, *rest)
+            return named(*result, gradients)
+
+        with jax.set_mesh(None):
+            weights, *rest = to_host(self._arguments(parameters, batch, *others))
+            expected, disturbed = plain(0), plain(rounding)
+            zeros = jax.tree.map(jnp.zeros_like, expected)
+            problem = first_differing_array(named(*found), expected, zeros, share, [disturbed])
+        if problem:
+            cause = problem.removeprefix("a ").replace("right change", "right norm")
+            raise RunError(f"on {describe(self.mesh)}, the {cause}")
+
+    @cached_property
+    def _programs(self) -> dict[bool, Callable[..., Any]]:
+        return {True: self.jit(self.value_and_grad), False: self.jit(self.__call__)}
+
+    def _shardings(self, tree: Tree, otherwise: NamedSharding) -> Tree:
+        shapes = _shapes(hidden(tree, self._settings))
+        shards, stored = (
+            state_shardings(shapes, self._tree.unflatten(self._leaves(each)), otherwise)
+            for each in (self._shards, self._stored)
+        )
+
+        def chosen(path: Any, shard: NamedSharding, whole: NamedSharding) -> NamedSharding:
+            """Only the parameters themselves are whole in stage 1 of ZeRO."""
+            end = next((n for n in range(len(path) + 1) if path[n:] in paths), len(path))
+            names = (name for name in names_of(path[:end]) if not name.isdigit())
+            return whole if {*names} <= {"params", "parameters", "model"} else shard
+
+        paths = {*self._paths}
+        return jax.tree.map_with_path(chosen, shards, stored)
+
+    def _leaves(self, weights: list[Any], fixed: list[Any] | None = None) -> list[Any]:
+        own, others = iter(weights), iter(fixed or [None] * len(self._is_weight))
+        return [next(own if is_weight else others) for is_weight in self._is_weight]
+
+    def _arguments(self, parameters: Tree, batch: Tree, *others: Tree) -> tuple[Any, Tree, Tree]:
+        """Returns the arrays that get gradients, the batch, and all other arrays."""
+        leaves, tree = jax.tree.flatten(hidden(parameters, self._settings))
+        if len(leaves) != len(self._is_weight):
+            raise UserError(
+                f"the parameters have {len(leaves)} arrays, but those given to `shard` had "
+                f"{len(self._is_weight)}: call `shard` again for another model"
+            )
+        fixed = [x for x, is_weight in zip(leaves, self._is_weight, strict=True) if not is_weight]
+        return [*compress(leaves, self._is_weight)], batch, hidden((tree, fixed, others))
+
+    def _loss(self, weights: list[Any], batch: Tree, others: Tree) -> tuple[jax.Array, Tree]:
+        tree, fixed, others = shown(others)
+        with jax.named_scope(OWN_MODULE):
+            parameters = shown(tree.unflatten(self._leaves(weights, fixed)))
+            result = self._plain(parameters, batch, *others)
+        is_pair = isinstance(result, tuple | list) and len(result) == 2
+        loss, aux = result if is_pair and self._has_aux else (result, None)
+        is_scalar = isinstance(loss, jax.Array) and not loss.shape and is_pair == self._has_aux
+        if not (is_scalar and jnp.issubdtype(loss.dtype, jnp.floating)):
+            shapes = jax.tree.map(lambda x: f"{jnp.result_type(x)}{[*jnp.shape(x)]}", result)
+            fix = "return a mean or a sum of floats"
+            fix = f"use has_aux={is_pair}" if is_pair != self._has_aux else fix
+            raise UserError(f"the loss must be a scalar, but the function returns {shapes}: {fix}")
+        return loss, aux
+
+    def _run(self, backward: bool, *arguments: Tree) -> tuple[Any, Tree]:
+        with _as_arguments(), located(), use_abstract_mesh(self.mesh.abstract_mesh):
+            weights, batch, others = jax.tree.map(jnp.asarray, self._arguments(*arguments))
+            self._check_batch(batch)
+            if [w.shape for w in weights] != [w.shape for w in self._stored]:
+                raise UserError(
+                    "the parameters have other shapes than those given to `shard`: call `shard` "
+                    "again for another model"
+                )
+            run = partitionable(partial(self._sharded, backward), self.mesh.size > 1)
+            result, gradients = run(weights, batch, others)
+            gradients = gradients and placed_like(gradients, self._shards)
+        return result if self._has_aux else result[0], gradients
+
+    def _check_batch(self, batch: Tree) -> None:
+        sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
+        if len(sizes) != 1 or () in sizes:
+            raise UserError(
+                f"the batch has the shapes {jax.tree.map(jnp.shape, batch)}, but all its arrays "
+                "need the examples first: pass the others as further arguments of the loss"
+            )
+        if not isinstance(self._count, int) or self._count < 1:
+            raise UserError(f"microbatches must be 1 or more, but is {self._count!r}")
+        parts = {axis: self.mesh.shape[axis] for axis in ("data", "fsdp")}
+        parts = {name: n for name, n in (parts | {"microbatches": self._count}).items() if n > 1}
+        if (size := sizes.pop()[0]) % (total := math.prod(parts.values())) or not size:
+            product = " × ".join(f"{name} {count}" for name, count in parts.items())
+            raise UserError(
+                f"a batch of {size} examples does not divide over {product or 'one device'}: use "
+                f"{multiples_near(size, total)} examples"
+            )
+
+
+def _shapes(tree: Tree) -> Tree:
+    """Returns the shapes and types that JAX gives the leaves, without their shardings."""
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)), tree)
+
+
+def _key_for(loss: Callable[..., Any]) -> tuple[Any, ...]:
+    """Returns the shape of a key if the loss needs exactly one further argument."""
+    own = inspect.signature(loss).parameters.values()
+    needed = [p for p in own if p.default is p.empty and p.kind <= p.POSITIONAL_OR_KEYWORD]
+    if len(needed) == 3 and re.search("key|rng|seed|^k$", needed[2].name, re.IGNORECASE):
+        return (jax.eval_shape(lambda: jax.random.key(0)),)
+    if len(needed) > 2:
+        names = ", ".join(each.name for each in needed[2:])
+        raise UserError(f"the loss also needs {names}: give `shard` examples after the batch")
+    return ()
+
+
+def _as_mesh(mesh: Mapping[str, int] | Mesh) -> Mesh:
+    """Returns a mesh with all our axes. That of a user keeps the order of its devices."""
+    given = mesh.shape if isinstance(mesh, Mesh) else mesh
+    sizes = {USUAL_NAMES.get(name, name): size for name, size in given.items()}
+    unknown = [
+        name for name, size in sizes.items() if name not in (USED_AXES if size != 1 else AXES)
+    ]
+    if unknown or len(sizes) < len(given):
+        raise UserError(
+            f"mesh has the axes {', '.join(map(str, given))}: name each one of "
+            f"{', '.join(USED_AXES)} at most once, and no others"
+        )
+    if not isinstance(mesh, Mesh):
+        return MeshConfig(**{"data": 1} | sizes).build()
+    names = (*sizes, *(axis for axis in AXES if axis not in sizes))
+    devices = mesh.devices.reshape([sizes.get(name, 1) for name in names])
+    return Mesh(devices, names, axis_types=(AxisType.Auto,) * len(names))
+
+
+def _with_arguments(message: str) -> str:
+    """Returns a `message` with the arguments of `shard` in the place of a run's options."""
+    for pattern, argument in (
+        (r"--compute.scan and --compute.remat", "remat"),
+        (r"--cpu-devices (\d+)", r"research.create_virtual_devices(\1)"),
+        (r"--mesh\.(\w+) (-?\d+)", r'mesh["\1"] = \2'),
+        (r"skip-idle", "skip_idle"),
+        (r"--\w+\.(\w+) (\d+\b|True|False)", r"\1=\2"),
+        (r"--pipeline\.(schedule) (gpipe|interleaved|1f1b|zb-\w+)", r'\1="\2"'),
+        (r"--\w+\.(\w+)", r"\1"),
+    ):
+        message = re.sub(pattern, argument, message)
+    return message
+
+
+def _warn(message: str) -> None:
+    warn_once(_with_arguments(message))
+
+
+@contextmanager
+def _as_arguments() -> Iterator[None]:
+    try:
+        yield
+    except UserError as error:
+        error.args = (_with_arguments(error.args[0]),)
+        raise

@@ -1,0 +1,324 @@
+"""`research.shard` gives the results of `jax.value_and_grad` on one device, for plain functions."""
+
+import subprocess
+import sys
+from functools import cache, partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import research
+from research.errors import RunError, UserError
+from research.hosts.group.log import warn_once
+from research.parallel.pipelines import parts
+
+VOCABULARY, WIDTH, LAYERS = 24, 8, 4
+KEY = jax.random.key(3)
+TOKENS = np.random.default_rng(0).integers(0, VOCABULARY, (8, 9))
+THREE_AXES = {"fsdp": 2, "tensor": 2, "stage": 2}
+
+
+def exhaustive(*values):
+    return pytest.param(*values, marks=pytest.mark.exhaustive)
+
+
+def init(key, form="list", layers=LAYERS):
+    keys = iter(jax.random.split(key, 2 * layers + 1))
+
+    def normal(*shape):
+        return jax.random.normal(next(keys), shape) * shape[0] ** -0.5
+
+    blocks = [{"up": normal(WIDTH, 32), "down": normal(32, WIDTH)} for _ in range(layers)]
+    if form in ("scan", "rows"):
+        blocks = jax.tree.map(lambda *w: jnp.stack(w), *blocks)
+    if form == "names":
+        blocks = {f"block_{number}": block for number, block in enumerate(blocks)}
+    return {"embed": normal(VOCABULARY, WIDTH), "blocks": blocks}
+
+
+def block(x, w, key):
+    mixed = jnp.cumsum(x, 1) * jax.lax.rsqrt(jnp.mean(x * x, -1, keepdims=True) + 1)
+    update = jnp.tanh(mixed @ w["up"]) @ w["down"]
+    return x + update * jax.random.bernoulli(key, 0.8, x.shape)
+
+
+def logits_of(parameters, tokens, key, form):
+    x, blocks = parameters["embed"][tokens[:, :-1]], parameters["blocks"]
+    if form == "scan":
+        keys = jax.random.split(key, len(blocks["up"]))
+        x, _ = jax.lax.scan(lambda x, row: (block(x, *row), None), x, (blocks, keys))
+    else:
+        if form == "rows":
+            blocks = [jax.tree.map(lambda w, n=n: w[n], blocks) for n in range(len(blocks["up"]))]
+        for w in blocks.values() if form == "names" else blocks:
+            key, own = jax.random.split(key)
+            x = block(x, w, own)
+    return x @ parameters["embed"].T
+
+
+def language_model(parameters, tokens, key, form="list"):
+    """A tied head, dropout, and a mean over the targets that are no padding."""
+    logits, targets = logits_of(parameters, tokens, key, form), tokens[:, 1:]
+    losses = optax.softmax_cross_entropy_with_integer_labels(logits, targets)
+    return jnp.sum(losses * (targets > 5)) / jnp.sum(targets > 5)
+
+
+def assert_close(found, expected):
+    """Sums of float32 in another order differ by about 1e-6 of the largest entry."""
+    assert jax.tree.structure(found) == jax.tree.structure(expected)
+    for own, right in zip(*map(jax.tree.leaves, (found, expected)), strict=True):
+        assert (own.shape, own.dtype) == (right.shape, right.dtype)
+        right = np.asarray(right, float)
+        np.testing.assert_allclose(np.asarray(own, float), right, 0, 2e-5 * abs(right).max())
+
+
+@cache
+def on_one_device(form, layers=LAYERS):
+    parameters = init(KEY, form, layers)
+    compute = jax.jit(jax.value_and_grad(partial(language_model, form=form)))
+    return parameters, compute(parameters, TOKENS, KEY)
+
+
+@pytest.fixture(autouse=True)
+def fresh_warnings():
+    warn_once.cache_clear()
+
+
+@pytest.mark.parametrize(
+    ("form", "mesh", "options"),
+    [
+        ("list", THREE_AXES, {"schedule": "zb-h1"}),
+        ("scan", {"data": 2, "stage": 2}, {"schedule": "zb-v"}),
+        ("rows", {"stage": 2}, {"remat": "full", "microbatches": 8}),
+        ("names", {"data": 2, "fsdp": 2}, {"zero": 1, "microbatches": 2}),
+        ("list", {"fsdp": 2, "tensor": 2}, {"remat": "full"}),
+        exhaustive("list", {"data": 2, "fsdp": 2, "tensor": 2}, {}),
+        exhaustive("list", {"data": 2, "stage": 2}, {"schedule": "interleaved"}),
+        exhaustive("list", {"stage": 3}, {"microbatches": 4, "skip_idle": False}),
+        exhaustive("names", THREE_AXES, {"zero": 2, "schedule": "gpipe"}),
+        exhaustive("scan", THREE_AXES, {"zero": 1, "recompute": True}),
+        exhaustive("scan", {"stage": 3, "tensor": 2}, {"microbatches": 4}),
+        exhaustive("scan", {"fsdp": 4}, {"remat": "dots", "microbatches": 2}),
+        exhaustive("rows", {"fsdp": 2}, {"zero": 2}),
+    ],
+    ids=str,
+)
+def test_dropout_and_a_masked_mean_have_the_numbers_of_one_device(form, mesh, options, capsys):
+    parameters, expected = on_one_device(form)
+    loss = partial(language_model, form=form)
+    sharded = research.shard(loss, parameters, TOKENS, mesh=mesh, **options)
+    placed = sharded.place(parameters)
+    assert_close(sharded.value_and_grad(placed, TOKENS, KEY), expected)
+    assert "mix" not in capsys.readouterr().err
+    if form != "list":
+        assert_close(sharded(placed, TOKENS, KEY), expected[0])
+
+
+def test_a_loop_with_its_own_optimizer_keeps_its_tree_and_its_shardings():
+    optimizer, (parameters, _) = optax.adam(0.01), on_one_device("list")
+
+    def step(value_and_grad, parameters, state, key):
+        loss, gradients = value_and_grad(parameters, TOKENS, key)
+        updates, state = optimizer.update(gradients, state, parameters)
+        return optax.apply_updates(parameters, updates), state, loss
+
+    def losses(step, parameters, state):
+        for number in range(3):
+            parameters, state, loss = step(parameters, state, jax.random.key(number))
+            yield loss
+        kept.append((parameters, state))
+
+    kept, shapes = [], jax.eval_shape(init, KEY)
+    mesh = jax.make_mesh((2, 2), ("model", "pp"), devices=jax.devices()[:4][::-1])
+    sharded = research.shard(language_model, shapes, TOKENS, mesh=mesh)
+    assert [*sharded.mesh.devices.flat] == [*mesh.devices.flat]
+    first = sharded.init(init, KEY)
+    state = sharded.init(optimizer.init, first)
+    for tree in (first, state[0].mu):
+        assert tree["blocks"][3]["up"].addressable_shards[0].data.size == WIDTH * 32 // 4
+    found = [*losses(sharded.jit(partial(step, sharded.value_and_grad)), first, state)]
+    plain = jax.jit(partial(step, jax.value_and_grad(language_model)))
+    assert_close(found, [*losses(plain, parameters, optimizer.init(parameters))])
+    for before, after in zip(*map(jax.tree.leaves, ((first, state), kept[0])), strict=True):
+        assert after.sharding.is_equivalent_to(before.sharding, after.ndim)
+
+
+def traced(loss, parameters, mesh, monkeypatch, **options):
+    """Returns the cuts of a step inside a plain `jax.jit`, and its `Sharded`."""
+    cuts, original = [], parts.cut
+    monkeypatch.setattr(parts, "cut", lambda *x: cuts.append(original(*x)) or cuts[-1])
+    sharded = research.shard(loss, parameters, TOKENS, mesh=mesh, **options)
+    program = jax.make_jaxpr(sharded.value_and_grad)(parameters, TOKENS, KEY)
+    return cuts, sharded._compilation.pipeline, str(program)
+
+
+@pytest.mark.parametrize("form", ["list", "rows", "scan"])
+def test_blocks_without_markers_are_of_one_kind_and_send_one_array(form, monkeypatch):
+    loss, parameters = partial(language_model, form=form), on_one_device(form)[0]
+    (whole, of_tokens), stages, _ = traced(loss, parameters, {"stage": 2}, monkeypatch)
+    assert whole.keeps_scan if form == "scan" else whole.kinds.tolist() == [0] * LAYERS
+    assert (whole.shapes, of_tokens.shapes) == ([(2, 8, WIDTH)], [(2, 4, WIDTH)])
+    assert stages.shares_loss
+
+
+def test_inside_a_plain_jit_no_stage_skips_a_pass_that_could_hang(monkeypatch):
+    parameters = on_one_device("list")[0]
+    for mesh, skips in ({"stage": 2, "data": 2}, True), ({"stage": 2, "fsdp": 2}, False):
+        program = traced(language_model, parameters, mesh, monkeypatch, schedule="zb-h1")[2]
+        assert ("while[" in program) == skips
+
+
+X = np.random.default_rng(1).normal(size=(8, WIDTH)).astype("float32")
+BATCH = {"x": X, "label": np.arange(8) % WIDTH, "mask": np.float32([1, 0, 1, 1, 0, 0, 1, 0])}
+WEIGHTS = [np.random.default_rng(n).normal(size=(WIDTH, WIDTH)).astype("f4") / 3 for n in range(2)]
+
+
+def of_rows(formula):
+    def loss(weights, batch, key):
+        x = batch["x"]
+        for w in weights:
+            x = jnp.tanh(x @ w)
+        return formula(weights, x, batch, key)
+
+    return loss
+
+
+def noise_of_each(weights, x, batch, key):
+    noise = jax.vmap(jax.random.normal)(jax.random.split(key, len(x)))
+    shared = jax.random.normal(key, (4, WIDTH))  # as large as a microbatch
+    return jnp.mean(x * noise[:, None] * shared.sum(0) * jax.random.uniform(key, x.shape)), {}
+
+
+FORMULAS = {
+    "sum and penalty": lambda w, x, b, _: (jnp.sum(x**2) + jnp.sum(w[0] ** 2), {}),
+    "two denominators": lambda w, x, b, _: (
+        jnp.mean(x[:, 0], where=b["mask"] > 0) + jnp.average(x[:, 1], weights=1 - b["mask"]),
+        {"count": jnp.sum(x > 0), "share": jnp.mean(x > 0), "targets": b["mask"].sum()},
+    ),
+    "scaled examples": lambda w, x, b, _: (
+        jnp.sum(x[:, 0] * (b["mask"] / b["mask"].sum())) + jnp.sum(jnp.where(x > 0, x / len(x), 0)),
+        {"outputs": x.T, "positive": x > 0, "flat": x.ravel(), "all": jnp.all(x > -0.9)},
+    ),
+    "root and maximum": lambda w, x, b, _: (jnp.sqrt(jnp.mean(x**2)) + x.max(), x.min(0)),
+    "indexes": lambda w, x, b, _: (jax.jit(jnp.mean)(x[jnp.arange(len(x)), b["label"]]), {}),
+    "product of means": lambda w, x, b, _: (jnp.sum(x.mean(0) * (x**2).mean(0)), x.T @ x),
+    "noise": noise_of_each,
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "mesh", "microbatches"),
+    [
+        *((name, {"data": 2}, 2) for name in FORMULAS),
+        ("scaled examples", {"stage": 2}, 2),
+        *(exhaustive(name, {"stage": 2, "data": 2}, 4) for name in FORMULAS),
+    ],
+    ids=str,
+)
+def test_microbatches_change_no_formula_of_sums(name, mesh, microbatches, capsys):
+    loss = of_rows(FORMULAS[name])
+    options = {"mesh": mesh, "microbatches": microbatches, "has_aux": True}
+    found = research.shard(loss, WEIGHTS, BATCH, **options).value_and_grad(WEIGHTS, BATCH, KEY)
+    assert_close(found, jax.jit(jax.value_and_grad(loss, has_aux=True))(WEIGHTS, BATCH, KEY))
+    assert capsys.readouterr().err == ""
+
+
+def normalized(weights, batch, state):
+    mean = (x := batch["x"] @ weights[0]).mean(0)
+    return jnp.mean(((x - mean) @ weights[1]) ** 3), 0.9 * state + 0.1 * mean
+
+
+def test_a_loss_that_mixes_examples_is_named_and_computes_whole_microbatches(capsys):
+    state, options = jnp.ones(WIDTH), {"mesh": {"data": 2}, "microbatches": 2, "has_aux": True}
+    sharded = research.shard(normalized, WEIGHTS, BATCH, state, **options)
+
+    def by_hand(weights):
+        halves = [normalized(weights, {"x": X[start::2]}, state) for start in range(2)]
+        return jax.tree.map(lambda a, b: (a + b) / 2, *halves)
+
+    expected = jax.value_and_grad(by_hand, has_aux=True)(WEIGHTS)
+    assert_close(sharded.value_and_grad(WEIGHTS, BATCH, state), expected)
+    line = normalized.__code__.co_firstlineno + 1
+    assert f"test_shard.py:{line}: the loss may mix examples" in capsys.readouterr().err
+    with pytest.raises(RunError, match="on data 2, the loss differs"):
+        sharded.check(WEIGHTS, BATCH, state)
+    research.shard(normalized, WEIGHTS, BATCH, state, **options | {"microbatches": 1}).check(
+        WEIGHTS, BATCH, state
+    )
+
+
+def test_leaves_that_are_no_floats_pass_through_and_get_no_gradient():
+    def loss(model, x):
+        x = model["activation"](x @ model["w"])[:, model["order"]]
+        return jnp.mean(x[:, : model["kept"]] ** 2)
+
+    model = {"w": WEIGHTS[0], "activation": jnp.sin, "kept": 3, "order": np.arange(WIDTH)[::-1]}
+    sharded = research.shard(loss, model, X, mesh={"fsdp": 2})
+    placed = sharded.init(lambda: model)
+    assert (placed["activation"], placed["kept"]) == (jnp.sin, 3)
+    for x in X, X[:4]:  # another shape compiles again
+        value, gradient = jax.value_and_grad(lambda w, x=x: loss(model | {"w": w}, x))(model["w"])
+        expected = value, dict.fromkeys(model) | {"w": gradient}
+        assert_close(sharded.value_and_grad(placed, x), expected)
+
+
+def test_a_rule_places_a_parameter_and_derived_rules_complete_it():
+    shapes, mesh = jax.eval_shape(init, KEY), {"fsdp": 2, "tensor": 2}
+    specs = [
+        research.shard(language_model, shapes, TOKENS, mesh=mesh, rules=rules)
+        .shardings(shapes)["blocks"][0]["up"]
+        .spec
+        for rules in ({}, {"up": ("tensor", None)}, {"up": (None, "fsdp")})
+    ]
+    assert [*map(tuple, specs)] == [
+        ("fsdp", "tensor"),
+        ("tensor", "fsdp"),
+        (None, ("tensor", "fsdp")),
+    ]
+
+
+def mean_of(weights, x):
+    return jnp.mean(jnp.tanh(x @ weights[0]) @ weights[1])
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"loss": lambda w, x: x @ w[0]}, r"must be a scalar, but .* float32\[8, 8\]: return a"),
+        ({"loss": lambda w, x: (mean_of(w, x), x)}, "use has_aux=True"),
+        ({"loss": lambda w, x, state: 0}, "also needs state: give `shard` examples"),
+        ({"batch": X[:6]}, "6 examples does not divide over microbatches 4: use 4 or 8"),
+        ({"batch": (X, 1.0)}, "need the examples first"),
+        ({"parameters": {0: WEIGHTS[0], 1: WEIGHTS[1][:, :3]}}, "need repeated blocks"),
+        ({"blocks": "layers"}, "layers is no list of equal blocks"),
+        ({"mesh": {"stage": 4}}, "2 blocks, too few for 4 chunks"),
+        ({"mesh": {"rows": 2}}, "name each one of stage, data, fsdp, tensor"),
+        ({"mesh": {"data": 1024}}, r"research\.create_virtual_devices\(1024\)"),
+        ({"mesh": {"tensor": 3}}, "finds no matmul to split"),
+        ({"microbatches": 1}, r'use microbatches=2 or more, or mesh\["stage"\] = 1'),
+        ({"schedule": "zb"}, "schedule"),
+        ({"remat": "all"}, "remat='all' is unknown"),
+        ({"rules": {"kernel": (None, "tensor")}}, "the rule kernel needs the end of a"),
+    ],
+)
+def test_a_mistake_gets_one_sentence_without_flags(changes, message):
+    given = {"loss": mean_of, "parameters": WEIGHTS, "batch": X, "mesh": {"stage": 2}} | changes
+    with pytest.raises(UserError, match=message) as error:
+        research.shard(**given)
+    assert "--" not in str(error.value) and "\n" not in str(error.value)
+
+
+def test_the_library_imports_no_framework():
+    program = (
+        "import sys, numpy as np, research\n"
+        "w, x = [np.eye(2, dtype='f4')] * 2, np.ones((2, 2), 'f4')\n"
+        "loss = lambda w, x: (x @ w[0] @ w[1]).mean()\n"
+        "sharded = research.shard(loss, w, x, mesh={}, microbatches=2, remat='full')\n"
+        "assert sharded.value_and_grad(w, x)[0] == 1\n"
+        "print({*sys.modules} & {'flax', 'optax', 'grain', 'orbax', 'pandas', 'transformers'})"
+    )
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (result.stdout, result.returncode) == ("set()\n", 0), result.stderr
