@@ -1,6 +1,7 @@
 """Turns a Flax module and an objective into the pure function that a scan or a pipeline cuts."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from itertools import compress
 from typing import Any
@@ -31,6 +32,8 @@ from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import path_text
 from research.parallel.pipelines.parts import Layered
 from research.parallel.pipelines.pipeline import Own, on_current_mesh
+from research.parallel.repeated_layers import outer_lists
+from research.parallel.stacked_lists import keys_of
 
 
 def layered(
@@ -80,7 +83,11 @@ def layered(
     elif not has_own_parts(shapes):
         stored = tuple(split_at(each, path)[0] for each in (shards, structure.weights.abstract))
     known = head if reads_single_tokens(shapes, loss) else None
-    return Layered(function, path_text(path), count, not stack.members, scan, stored, head=known)
+    model = Layered(function, path_text(path), count, not stack.members, scan, stored, head=known)
+    if structure.compute.remat is None or shards is None:
+        return model
+    shared = dict(jax.tree.leaves_with_path(split_at(shards, path)[1]))
+    return replace(model, further_lists=outer_lists([*map(keys_of, shared)], [*shared.values()]))
 
 
 def reads_single_tokens(module: Any, loss: Objective) -> bool:

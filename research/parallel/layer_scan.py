@@ -60,7 +60,7 @@ class LayerScan:
         )
         count, remat = len(numbers), self.remat
         is_flat = _copies_dominate(x, count, self.may_be_flat and remat == "auto" and not has_bits)
-        is_flat &= remat != "full" and isinstance(remat, str)
+        is_flat &= remat in ("auto", "none", "attention", "dots", "dots_without_batch")
         if remat == "auto":
             remat = "none" if platform() == "cpu" and not is_flat else "dots"
         # Without a loop, XLA for CPUs undoes recomputation.

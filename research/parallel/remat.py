@@ -1,13 +1,17 @@
 """Activation checkpointing: which results a layer saves for its backward pass."""
 
+import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 import jax
 
 from research.parallel.fsdp import LayerPolicy
 
 Policy = Callable[..., bool]
+
+Level = Literal["none", "full", "attention_output", "narrow_dots", "dots", "dots_without_batch"]
+"""The names of `REMAT_POLICIES`, and `none`."""
 
 ADAPTED_MATMUL = "adapted matmul"
 """Name of a layer's output with its adapter. Policies save this sum instead of both matmuls."""
@@ -32,9 +36,25 @@ def _and_kernels(policy: Policy, *names: str) -> Policy:
     return is_saved
 
 
+def _is_attention(primitive: Any, *_: Any, **parameters: Any) -> bool:
+    is_named = primitive.name == "name" and parameters["name"] == ATTENDED
+    return is_named or primitive.name.startswith("dot_product_attention_fwd")
+
+
+def _is_narrow(primitive: Any, *inputs: Any, **parameters: Any) -> bool:
+    """Returns whether this is attention, or a matmul whose result is no wider than its input."""
+    if primitive.name != "dot_general":
+        return _is_attention(primitive, **parameters)
+    (_, summed), (mapped, _) = parameters["dimension_numbers"]
+    width = math.prod(inputs[1].shape[axis] for axis in summed)
+    return not mapped and math.prod(inputs[1].shape) <= width**2
+
+
 # A policy selects the results that the forward pass saves. The backward pass recomputes the others.
 REMAT_POLICIES: dict[str, Policy] = {
     "full": jax.checkpoint_policies.nothing_saveable,
+    "attention_output": _is_attention,
+    "narrow_dots": _is_narrow,
     "dots": LayerPolicy(_and_kernels(jax.checkpoint_policies.dots_saveable, ATTENDED)),
     "dots_without_batch": _and_kernels(jax.checkpoint_policies.dots_with_no_batch_dims_saveable),
 }

@@ -2,7 +2,8 @@
 
 import operator
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import groupby, takewhile
 from typing import Any, NamedTuple
 
@@ -29,19 +30,15 @@ class Repeated(NamedTuple):
         return {number for column in self.columns for number in column}
 
 
-def find_layers(paths: list[Path], jaxpr: Any, name: str | None) -> Repeated:
+def find_layers(paths: list[Path], jaxpr: Any, name: str | None, takes_largest: bool) -> Repeated:
     """Returns the layers with this `name` (None: the only large ones). The first inputs of `jaxpr`
-    are the leaves at these `paths`. Raises UserError if there are none, or several."""
+    are the leaves at these `paths`. Raises UserError if there are none, or several large ones,
+    unless it `takes_largest`."""
     shapes = [each.aval for each in jaxpr.invars[: len(paths)]]
 
-    def size(layers: Repeated) -> int:
-        return sum(shapes[number].size for number in layers.leaves)
-
-    found = sorted([*_lists(paths, shapes), *_stacks(paths, jaxpr)], key=size, reverse=True)
-    outer = [
-        a for n, a in enumerate(found) if all(a.leaves.isdisjoint(b.leaves) for b in found[:n])
-    ]
-    large = [each for each in outer if 10 * size(each) >= size(found[0])]
+    found = _by_size([*_lists(paths, shapes), *_stacks(paths, jaxpr)], shapes)
+    large = [a for a in _outer(found) if 10 * _size(shapes, a) >= _size(shapes, found[0])]
+    large = large[:1] if takes_largest else large
     chosen = large if name is None else [each for each in found if each.name == name]
     if not found:
         raise UserError(
@@ -57,6 +54,23 @@ def find_layers(paths: list[Path], jaxpr: Any, name: str | None) -> Repeated:
         )
         raise UserError(f"{cause}: use {' or '.join(f'blocks={each.name!r}' for each in large)}")
     return chosen[0]
+
+
+def outer_lists(paths: list[Path], shapes: list[Any]) -> list[Repeated]:
+    """Returns all lists of equal layers among some leaves, without those inside of others."""
+    return _outer(_by_size(_lists(paths, shapes), shapes))
+
+
+def _size(shapes: list[Any], layers: Repeated) -> int:
+    return sum(shapes[number].size for number in layers.leaves)
+
+
+def _by_size(found: Iterable[Repeated], shapes: list[Any]) -> list[Repeated]:
+    return sorted(found, key=partial(_size, shapes), reverse=True)
+
+
+def _outer(found: list[Repeated]) -> list[Repeated]:
+    return [a for n, a in enumerate(found) if all(a.leaves.isdisjoint(b.leaves) for b in found[:n])]
 
 
 def _lists(paths: list[Path], shapes: list[Any]) -> Iterator[Repeated]:

@@ -77,7 +77,7 @@ def shard(
         zero: the stage of ZeRO over `fsdp`.
         microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
         blocks: the path of the repeated blocks, if there are several lists of them.
-        remat: `full`, `dots`, `dots_without_batch` or `none`. The blocks then run in a scan.
+        remat: a level of `--compute.remat`, such as `full`. The blocks then run in a scan.
         dtype: the type in which matmuls and convolutions compute (None: as written).
         schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1`, `zb-v`, or a function of your own.
         rounds: the chunks of layers on each stage, for `interleaved`.
@@ -146,9 +146,9 @@ class Sharded:
             jaxpr = jax.make_jaxpr(lambda *x: self._loss(*x)[0])(weights, batch, others).jaxpr
         names, layers = [*map(names_of, self._paths)], None
         if stages > 1 or remat is not None:
-            layers = find_layers(names, jaxpr, pipeline.blocks)
+            layers = find_layers(names, jaxpr, pipeline.blocks, takes_largest=stages == 1)
         self._shards = abstract(weights, shardings_for(names, jaxpr, mesh, rules, layers))
-        zero, stacks = zero if mesh.shape["fsdp"] > 1 else 3, Stacks(layers, len(weights))
+        zero, stacks = zero if mesh.shape["fsdp"] > 1 else 3, Stacks(layers, names, weights)
         self._stored = without_fsdp(self._shards) if zero == 1 else self._shards
         self._compilation = Compilation()
         if layers and stages > 1:

@@ -122,9 +122,8 @@ class ShardedLoss:
             return jax.tree.map(own, part) if separates and len(part["rows"]) % count == 0 else None
 
         name, count, _, is_stacked = stacks.layers or ("", 0, (), True)
-        model = Layered(
-            rewritten, name, count, is_stacked, self.scan, (shards[0], ()), own_examples
-        )
+        settings = self.scan, (shards[0], ()), own_examples, None, stacks.further_lists
+        model = Layered(rewritten, name, count, is_stacked, *settings)
 
         def objective(parameters: Tree, _: Tree, part: Batch) -> Any:
             layers, others = (parameters[0], ()), (parameters[1], part, ())

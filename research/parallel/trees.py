@@ -13,7 +13,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.parallel.derived_rules import split_dimensions
 from research.parallel.layout import Axes, array_shardings, path_text, rule_of
-from research.parallel.repeated_layers import Repeated
+from research.parallel.repeated_layers import Repeated, outer_lists
 from research.parallel.sharding_rules import ShardingConfig, matches
 from research.parallel.stacked_lists import Path
 
@@ -112,11 +112,13 @@ def _axes(paths: list[Path], shapes: list[Any], rules: list[tuple[str, Axes]]) -
 class Stacks:
     """Converts between a list of weights and a pair: the stacks of its `layers`, and the rest."""
 
-    def __init__(self, layers: Repeated | None, count: int):
-        self.layers, self._count = layers, count
+    def __init__(self, layers: Repeated | None, paths: list[Path], shapes: list[Any]):
+        self.layers, self._count = layers, len(paths)
         self._columns = layers.columns if layers else []
         self._is_listed = bool(layers and not layers.is_stacked)
-        self._rest = [n for n in range(count) if not (layers and n in layers.leaves)]
+        self._rest = [n for n in range(len(paths)) if not (layers and n in layers.leaves)]
+        self.further_lists = outer_lists(*([own[n] for n in self._rest] for own in (paths, shapes)))
+        """The lists of layers in the rest."""
 
     def stacked(self, weights: Sequence[Any]) -> tuple[list[Any], list[Any]]:
         """Returns the pair, also for abstract `weights`."""

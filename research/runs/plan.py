@@ -287,7 +287,8 @@ def configured_plan(experiment: Experiment, setting: Setting, devices: int) -> P
     if not is_possible(setting, mesh):
         return None
     # On a GPU, attention saves no scores: `attention` saves as much as `none`.
-    saved: dict[str, Saved] = {"full": "full", "none": "none", "attention": "none"}
+    saved: dict[str, Saved] = {"none": "none", "attention": "none"}
+    saved |= dict.fromkeys(("full", "attention_output", "narrow_dots"), "full")
     assert isinstance(experiment.model, TransformerConfig)
     return estimate(setting, mesh, saved.get(experiment.model.remat, "dots_without_batch"))
 

@@ -1,7 +1,8 @@
 """Plans a model that the formulas do not cover, by compiling a few candidates as `inspect` does.
 
-A mesh gets more remat, and then more microbatches, until its step fits. The other meshes are
-compiled with the settings of the fastest plan so far. Stages 1 and 2 of ZeRO come last.
+A mesh gets more remat, and then more microbatches, until its step fits. If there is room left,
+it saves the outputs of attention and narrow matmuls again. The other meshes are compiled with the
+settings of the fastest plan so far. Stages 1 and 2 of ZeRO come last.
 """
 
 import math
@@ -146,6 +147,13 @@ class CompilingSearch:
                 lighter, plan = plan, self._compile(mesh, self._with_remat(form, remat)) or plan
         while plan and not self._fitting():
             plan = self._compile(self._smaller(plan), self._with_remat(form, plan.remat))
+        if plan and plan.remat == "full" and "none" in form.values():
+            for remat in "attention_output", "narrow_dots":  # each saves more than the one before
+                if (
+                    self._compile(plan.division, self._with_remat(form, remat))
+                    not in self._fitting()
+                ):
+                    break
         if lighter and self._fitting():  # microbatches may be faster than the last degree of remat
             self._compile(self._smaller(lighter), self._with_remat(form, lighter.remat))
         return True

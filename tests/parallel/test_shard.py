@@ -9,11 +9,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from jax.ad_checkpoint import checkpoint_name
 
 import research
 from research.errors import RunError, UserError
 from research.hosts.group.log import warn_once
 from research.parallel.pipelines import parts
+from research.parallel.remat import ATTENDED
 
 VOCABULARY, WIDTH, LAYERS = 24, 8, 4
 KEY = jax.random.key(3)
@@ -322,3 +324,36 @@ def test_the_library_imports_no_framework():
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert (result.stdout, result.returncode) == ("set()\n", 0), result.stderr
+
+
+def two_towers(parameters, tokens, key, form):
+    left, right = (logits_of(parameters[side], tokens, key, each) for side, each in enumerate(form))
+    return jnp.mean(left * right)
+
+
+@pytest.mark.parametrize("form", [("scan", "list"), ("list", "scan")], ids=str)
+def test_remat_takes_every_list_and_every_scan(form):
+    parameters, loss = [init(KEY, form[0]), init(KEY, form[1], 3)], partial(two_towers, form=form)
+    sharded = research.shard(loss, parameters, TOKENS, KEY, mesh={}, remat="full")
+    program = jax.make_jaxpr(sharded.value_and_grad)(parameters, TOKENS, KEY)
+    layers = 1 + (3 if form[1] == "list" else 1)  # the body of a scan stands once
+    assert str(program).count(" tanh ") == 2 * layers
+    expected = jax.jit(jax.value_and_grad(loss))(parameters, TOKENS, KEY)
+    assert_close(sharded.value_and_grad(parameters, TOKENS, KEY), expected)
+
+
+def test_each_level_of_remat_repeats_only_what_it_does_not_save():
+    def loss(weights, x):
+        for w in weights:
+            x = checkpoint_name(jnp.cos(x @ w["narrow"]), ATTENDED)
+            x = jnp.tanh(x @ w["up"]) @ w["down"]
+        return x.sum()
+
+    def counts(remat):
+        weights = [each | {"narrow": WEIGHTS[0]} for each in init(KEY)["blocks"]]
+        sharded = research.shard(loss, weights, X, mesh={}, remat=remat)
+        program = str(jax.make_jaxpr(sharded.value_and_grad)(weights, X))
+        return program.count(" dot_general["), program.count(" cos ")
+
+    levels = "full", "attention_output", "narrow_dots", "dots"
+    assert [*map(counts, levels)] == [(11, 2), (11, 1), (10, 1), (9, 1)]

@@ -14,7 +14,9 @@ LOW_FREQUENCY, HIGH_FREQUENCY = 1.0, 4.0
 """Turns over the trained context below which Llama 3 scales a rotary frequency as a whole, and
 above which not at all."""
 
-Remat = Literal["none", "full", "dots", "dots_without_batch", "attention"]
+Remat = Literal[
+    "none", "full", "dots", "dots_without_batch", "attention", "attention_output", "narrow_dots"
+]
 
 
 @dataclass(frozen=True)
@@ -134,7 +136,7 @@ class TransformerSettings:
     remat: Remat = "none"
     """Results that the backward pass recomputes to save memory. full: all; dots: all but matmuls;
     dots_without_batch: all but matmuls with weights; attention: only the attention scores. Above
-    1,024 tokens, those are never saved."""
+    1,024 tokens, those are never saved. attention_output and narrow_dots: as in --compute.remat."""
 
     max_logits: PositiveInt = 2**29
     """Number of logits that a device holds at most. With more, the head and the cross-entropy run

@@ -34,7 +34,7 @@ from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import is_split, path_text
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.pipelines.pipeline import on_current_mesh
-from research.parallel.remat import REMAT_POLICIES
+from research.parallel.remat import REMAT_POLICIES, Level
 
 AS_LIST = "keep the blocks in a plain list, and name it with --pipeline.blocks"
 FIX = f"make all blocks equal, or {AS_LIST}"
@@ -291,7 +291,7 @@ class Blocks(nnx.Module):
         self,
         blocks: Iterable[nnx.Module] | nnx.Module,
         *,
-        remat: Literal["auto", "none", "full", "dots", "dots_without_batch", "attention"] = "auto",
+        remat: Level | Literal["auto", "attention"] = "auto",
         unroll: int = 1,
         dtype: Any = None,
         split_loss: Literal["examples", "tokens"] = "examples",

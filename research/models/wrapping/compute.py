@@ -30,6 +30,7 @@ from research.models.wrapping.effects import (
     place_of_rounded_positions,
 )
 from research.parallel.layout import path_text
+from research.parallel.remat import Level
 from research.parallel.rewriting import Nesting, as_call, call_rewritten
 
 DEFAULT_SHARE = 0.75
@@ -51,10 +52,11 @@ class ComputeConfig:
     gathers one block at a time. If there are several candidates, name one with --pipeline.blocks.
     """
 
-    remat: Literal["none", "full", "dots", "dots_without_batch"] | None = None
+    remat: Level | None = None
     """Activation checkpointing of the repeated blocks, which then run in a loop. full saves only a
-    block's input, dots also the results of matmuls, and dots_without_batch those with weights
-    (None: as the model states)."""
+    block's input. attention_output also saves the result of fused attention, and narrow_dots also
+    those of matmuls that do not widen their input. dots saves the results of all matmuls, and
+    dots_without_batch those with weights (None: as the model states)."""
 
     dtype: Literal["bfloat16"] | None = None
     """Type in which the layers compute (mixed precision). Parameters, long sums and the model's

@@ -18,6 +18,7 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.repeated_layers import Repeated
 from research.parallel.rewriting import CALLS, is_float, scan_inputs, shape_of
 from research.parallel.side_effects import pure_program, with_effects
 
@@ -66,6 +67,9 @@ class Graph:
         self.others = inputs[size if is_stacked else size * count :]
         self.rows: dict[Var, Sequence[Var]] = {}
         """The part of each layer in a stacked result of the layers."""
+        self._shared = {*self.others[: len(jax.tree.leaves(others[0]))]}
+        self.further_layers: tuple[Any, Sequence[Repeated]] | None = None
+        """A policy of remat for the layers among the shared parameters, and their lists."""
         self.operations: list[Operation] = []
         self.outputs: list[Var] = []
 
@@ -80,7 +84,47 @@ class Graph:
         ]
         self.operations = needed_operations(self.operations, results, keeps_effects=True)
         if unrolls and not self._has_scopes and len(self.parameters) > 1:
-            self.operations = _with_scopes(self.operations, self.layer_of, self.others)
+            equations = [each.equation for each in self.operations]
+            if bounds := _bounds(equations, self.layer_of, self.others):
+                self.operations = _with_scopes(equations, bounds)
+        if self.further_layers is not None:
+            self._checkpoint(*self.further_layers)
+
+    def _checkpoint(self, policy: Any, lists: Sequence[Repeated]) -> None:
+        """Puts a checkpoint around each layer in some `lists` and in the scans over shared
+        parameters. Their leaves count among the `others`."""
+        for layers in lists:
+            numbers = {self.others[n]: j for own in layers.columns for j, n in enumerate(own)}
+            bounds = _bounds([each.equation for each in self.operations], numbers, self.others)
+            limits = [bounds.start, *(end + 1 for end in bounds.ends)] if bounds else []
+            for start, end in reversed([*pairwise(limits)]):
+                own, later = self.operations[start:end], self.operations[end:]
+                if all(each.scope is None for each in own) and not self._reads_layers(own):
+                    self.operations[start:end] = [self._as_checkpoint(policy, own, later)]
+        for number, (each, scope) in enumerate(self.operations):
+            if each.primitive.name == "scan" and not self._reads_layers([Operation(each, scope)]):
+                body, stacks = each.params["jaxpr"], scan_inputs(each, each.invars)[2]
+                is_plain = all(inner.primitive.name != "remat2" for inner in body.eqns)
+                if scope is None and is_plain and not self._shared.isdisjoint(stacks):
+                    again = jax.checkpoint(jaxpr_as_fun(body), policy=policy, prevent_cse=False)
+                    with jax_internals.context_of(each):
+                        options = {**each.params, "jaxpr": jax.make_jaxpr(again)(*body.in_avals)}
+                    self.operations[number] = Operation(each.replace(params=options), scope)
+
+    def _reads_layers(self, operations: list[Operation]) -> bool:
+        return any(v in self.layer_of or v in self.stacks for v in inputs_of(operations, ()))
+
+    def _as_checkpoint(
+        self, policy: Any, own: list[Operation], later: list[Operation]
+    ) -> Operation:
+        read, inputs = {*inputs_of(later, self.outputs)}, inputs_of(own, ())
+        outputs = [v for each in own for v in each.equation.outvars if v in read]
+
+        def run(*values: Any) -> list[Any]:
+            return self.evaluate(own, dict(zip(inputs, values, strict=True)), outputs)
+
+        [call] = jax.make_jaxpr(jax.checkpoint(run, policy=policy))(*map(shape_of, inputs)).eqns
+        return Operation(call.replace(invars=inputs, outvars=outputs), None)
 
     def body_of(self, scan: Any, inputs: Sequence[Var]) -> tuple[list[Operation], list[Var]]:
         """Returns the operations and the outputs of one iteration of a `scan` over the layers."""
@@ -233,15 +277,22 @@ def inputs_of(operations: list[Operation], outputs: Sequence[Var]) -> list[Var]:
     return [variable for variable in dict.fromkeys(read) if variable not in made]
 
 
-def _with_scopes(
-    operations: list[Operation], parameters: dict[Var, int], others: Sequence[Var]
-) -> list[Operation]:
-    """Returns the `operations` of a plain function with the numbers of their layers, if these run
-    one after another."""
-    equations = [each.equation for each in operations]
-    layer_of, of_data = dict(parameters), {*others}
+class _Bounds(NamedTuple):
+    """The places of a plain function's layers among its equations."""
+
+    start: int
+    ends: list[int]
+    layer_of: dict[Var, int]  # for the values that follow from one layer's parameters alone
+    made: dict[Var, int]  # the place of each activation, from the first layer on
+
+
+def _bounds(
+    equations: list[Any], parameters: dict[Var, int], others: Iterable[Var]
+) -> _Bounds | None:
+    """Returns the bounds of the layers with these `parameters`, if they run one after another."""
+    layer_of, of_data = dict(parameters), {*others} - parameters.keys()
     uses: list[list[int]] = [[] for _ in {*parameters.values()}]
-    made: dict[Var, int] = {}  # the activations from the first layer on
+    made: dict[Var, int] = {}
     last_use: dict[Var, int] = {}
     for number, equation in enumerate(equations):
         layers = {layer_of[each] for each in equation.invars if each in layer_of}
@@ -255,7 +306,7 @@ def _with_scopes(
         if layers or not made.keys().isdisjoint(equation.invars):
             made.update(dict.fromkeys(equation.outvars, number))
     if not all(uses) or any(before[-1] >= after[0] for before, after in pairwise(uses)):
-        return operations
+        return None
     changes = np.zeros(len(equations) + 1)
     for variable, number in made.items():
         changes[number] += (size := getattr(variable.aval, "size", 0))
@@ -276,6 +327,11 @@ def _with_scopes(
 
     start = like_neighbor(uses[0][0], uses[1][0], ends[0] + 1, -1)
     ends.append(like_neighbor(uses[-1][-1], uses[-2][-1], ends[-1], 1))
+    return _Bounds(start, ends, layer_of, made)
+
+
+def _with_scopes(equations: list[Any], bounds: _Bounds) -> list[Operation]:
+    start, ends, layer_of, made = bounds
 
     def scope(number: int, equation: Any) -> int | None:
         results = equation.outvars
@@ -283,7 +339,7 @@ def _with_scopes(
             return layer_of[results[0]]
         is_key = results and all(v.aval.size <= SMALL and not is_float(v) for v in results)
         is_row = equation.primitive.name == "slice" and results[0].aval.shape[0] == 1
-        is_row = is_row and equation.invars[0].aval.shape[0] == len(uses)
+        is_row = is_row and equation.invars[0].aval.shape[0] == len(ends)
         is_given = (is_key or is_row) and results[0] not in made  # or the layers would differ
         is_inside = start <= number <= ends[-1] and not is_given
         return int(np.searchsorted(ends, number)) if is_inside else None

@@ -7,7 +7,7 @@ slowest. They split it by tokens if it treats each token alone, and else by exam
 examples sends more, because `fsdp` splits the examples too.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -33,6 +33,8 @@ from research.parallel.pipelines.pipeline import (
     as_activations,
     at,
 )
+from research.parallel.remat import REMAT_POLICIES
+from research.parallel.repeated_layers import Repeated
 from research.parallel.rewriting import is_linear
 
 Leave = Callable[[Tree, Tree, Batch, Own, Tree], Tree]
@@ -58,6 +60,9 @@ class Layered:
     """Returns a stage's part of a microbatch, if its examples can be computed separately."""
     head: Leave | None = None
     """The function after its scan over the layers, for some of the tokens, if it is known."""
+    further_lists: Sequence[Repeated] | None = None
+    """The lists of layers among the shared parameters. They get remat too, and so do the scans over
+    these parameters (None: neither)."""
 
     def cut(self, layer: Tree, others: tuple[Tree, Batch, Tree]) -> Cut:
         """Returns the function, cut at layers with the arrays of `layer`."""
@@ -66,6 +71,8 @@ class Layered:
             self.scan.remat != "auto" or has_stages or is_split("embed") or platform() != "cpu"
         )
         graph = Graph(self.function, layer, self.count, self.is_stacked, others)
+        if self.scan.remat in REMAT_POLICIES and self.further_lists is not None:
+            graph.further_layers = REMAT_POLICIES[self.scan.remat], self.further_lists
         return cut(graph, others, self.name, not repeats)
 
 

@@ -79,7 +79,7 @@ def _only_blocks(module: nnx.Module, option: str) -> str:
             f"{option} needs repeated blocks with equal parameters, and this model has no such "
             f"list: name the blocks with --pipeline.blocks, or leave out {option}"
         )
-    if len(found) > 1:
+    if len(found) > 1 and option != "--compute.remat":  # the largest runs in the scan
         shares = ", ".join(f"{name} ({share:.0%} of the weights)" for name, share in found.items())
         raise UserError(
             f"{option} takes one list of repeated blocks, but this model has {shares}: choose one "
