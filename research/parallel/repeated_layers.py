@@ -39,7 +39,7 @@ def find_layers(paths: list[Path], jaxpr: Any, name: str | None, takes_largest: 
     found = _by_size([*_lists(paths, shapes), *_stacks(paths, jaxpr)], shapes)
     large = [a for a in _outer(found) if 10 * _size(shapes, a) >= _size(shapes, found[0])]
     large = large[:1] if takes_largest else large
-    chosen = large if name is None else [each for each in found if each.name == name]
+    chosen = large if name is None else [each for each in found if each.name == name][:1]
     if not found:
         raise UserError(
             "stages and remat need repeated blocks with equal parameters, and the loss has none: "

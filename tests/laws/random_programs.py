@@ -1,6 +1,6 @@
 """Draws programs, and compares their training with that in plain JAX and optax on one device.
 
-    python -m tests.laws.random_programs SEED COUNT [--first N] [--shrink]
+    python -m tests.laws.random_programs SEED COUNT [--first N] [--shrink] [--library]
     python -m tests.laws.random_programs --cases 'x0+unet zb-v' 'integers+linen 1f1b+data clip 5'
 
 A draw is a set of idioms, a layout, an optimizer and a number of blocks. The reference shares only
@@ -29,6 +29,7 @@ from flax import nnx
 
 import research
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from tests.laws import random_models as models
 from tests.laws.random_models import depth_of
 
@@ -241,6 +242,54 @@ def judge(program):
     return "right" if is_right else "wrong", detail
 
 
+def judge_library(program):
+    """Returns the same for one gradient of `research.shard`, beside that of the whole batch. A loss
+    that mixes examples is `refused` if the library warns."""
+    has = tuple(each for each in program.idioms if each != "psum")
+    built, batch = (
+        models.Model(has, program.layers).build(None, nnx.Rngs(0)),
+        models.examples(24, 0),
+    )
+    inputs = {name: batch[name] for name in ("tokens", "noise")}
+    if "linen" in has:
+        statistics = built.init(jax.random.key(0), **inputs)
+        parameters = statistics.pop("params")
+    else:
+        graph, parameters, statistics, rest = nnx.split(built, nnx.Param, models.Statistic, ...)
+
+    def loss(parameters, batch, statistics):
+        inputs = batch["tokens"], batch["noise"]
+        if "linen" in has:
+            given = {"params": parameters, **statistics}
+            outputs, statistics = built.apply(given, *inputs, mutable=["statistics"])
+        else:
+            module = nnx.merge(graph, parameters, statistics, rest, copy=True)
+            outputs, statistics = module(*inputs), nnx.state(module, models.Statistic)
+        function = models.penalized_loss if "penalty" in has else models.loss
+        total, count, metrics = function(outputs, batch, *[parameters] * ("penalty" in has))
+        return total / count, (metrics, statistics)
+
+    settings = {k: v for name in program.layout for k, v in LAYOUTS[name].items()}
+    mesh = {name[5:]: settings.pop(name) for name in [*settings] if name.startswith("mesh.")}
+    options = {name.split(".")[1]: value for name, value in settings.items()} | {"blocks": "blocks"}
+    options = ({"remat": "none"} if options.pop("scan", False) else {}) | options
+    warn_once.cache_clear()
+    try:
+        with contextlib.redirect_stderr(io.StringIO()) as warnings:
+            arguments = parameters, batch, statistics
+            sharded = research.shard(loss, *arguments, mesh=mesh, has_aux=True, **options)
+            found = jax.device_get(sharded.value_and_grad(*arguments))
+    except UserError as error:
+        return "refused", str(error)
+    except Exception:
+        return "crash", traceback.format_exc(-12)
+    expected = jax.device_get(jax.jit(jax.value_and_grad(loss, has_aux=True))(*arguments))
+    error, name = largest_error(jax.tree.map(np.zeros_like, expected), found, expected)
+    is_named = "mix examples" in warnings.getvalue() and {*has} & {"capacity", "spread", "balance"}
+    verdict = "right" if error < TOLERANCE else "refused" if is_named else "wrong"
+    return verdict, f"{error:.1e} in {name}; {warnings.getvalue().strip()}"
+
+
 def smallest(program, verdict, judge=judge):
     """Returns `program` without the idioms and settings that its `verdict` does not need."""
     for field in ("idioms", "layout"):
@@ -258,6 +307,7 @@ def main():
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--cases", nargs="*", type=Program.parse, default=[])
     parser.add_argument("--shrink", action="store_true")
+    parser.add_argument("--library", action="store_true", help="use research.shard, and no run")
     given, counts = parser.parse_args(), collections.Counter()
     research.create_virtual_devices(8)
     gc.set_threshold(200_000, 50, 100)  # tracing is faster with fewer collections
@@ -265,9 +315,10 @@ def main():
     for program in [*given.cases, *draws]:
         began = time.process_time()
         with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-            verdict, detail = judge(program)
+            own = judge_library if given.library else judge
+            verdict, detail = own(program)
             if given.shrink and verdict in ("wrong", "crash"):
-                detail += f"; smallest: {smallest(program, verdict)}"
+                detail += f"; smallest: {smallest(program, verdict, own)}"
             jax.effects_barrier()
         counts[verdict] += 1
         print(
