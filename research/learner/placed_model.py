@@ -2,9 +2,8 @@
 
 `place` decides where the parameters are stored, and checks that the model can use the mesh.
 
-This file has the only `jax.jit` of functions that call a model. A program gets the model's frozen
-weights as a first argument that its callers do not see, so they are stored once and never compiled
-in. It has the options of XLA that suit its devices.
+`Compiler` makes all programs that call a model. A program gets the model's frozen weights as a first
+argument that its callers do not see, so they are stored once and never compiled in.
 """
 
 from collections.abc import Callable, Sequence

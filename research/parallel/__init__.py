@@ -2,4 +2,6 @@
 
 Models do not depend on the devices. `MeshConfig` arranges the devices in a mesh. `LAYOUT` maps the
 logical axes of arrays to mesh axes, and XLA's partitioner inserts the communication.
+
+Start with `sharded_loss.py`, which has all transformations in their order.
 """
