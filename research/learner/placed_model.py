@@ -2,8 +2,8 @@
 
 `place` decides where the parameters are stored, and checks that the model can use the mesh.
 
-`Compiler` makes all programs that call a model. A program gets the model's frozen weights as a first
-argument that its callers do not see, so they are stored once and never compiled in.
+`Compiler` makes all programs that call a model. A program gets the model's frozen weights as a
+first argument that its callers do not see, so they are stored once and never compiled in.
 """
 
 from collections.abc import Callable, Sequence

@@ -87,9 +87,9 @@ class BatchSums:
         """The sums without parameters that the examples read, such as a number of targets."""
         self.inexact: str | None = None
         """The line, if any, at which the parts of a batch differ from the whole."""
-        self._shares = self._analyzed(shared, self._with_factors(large))
         reached = connected(self._tail.eqns, self._tail.outvars[:1], backward=True)
         self._in_loss = [each in reached for each in shared]
+        self._shares = self._analyzed(shared, self._with_factors(large))
         # The gradient of a maximum goes to the part that had it, so both passes need equal parts.
         has_extreme = any(each.extreme for each in compress(self._shares, self._in_loss))
         self.separates = not (self.inexact or has_extreme)
@@ -236,6 +236,12 @@ class BatchSums:
             extreme = None if axes else EXTREMES.get(equation.primitive.name)
             if not (axes or extreme or growth == Growth(1)) or axes[1:]:
                 self.inexact = self.inexact or place_of(equation) or "an unknown line"
+            if not (axes or extreme or growth) and self._in_loss[len(shares)]:
+                raise UserError(
+                    f"the loss combines the examples by a {equation.primitive.name}, which "
+                    "microbatches cannot divide: compute a value for each example, and take their "
+                    "sum or mean"
+                ).at(place_of(equation))
             degree = 1 if axes or extreme else (growth or Growth()).degree
             shares.append(_Share(variable, *axes[:1] or [None], extreme, degree))
         closed = [

@@ -4,7 +4,7 @@ import jax.numpy as jnp
 import pytest
 
 from research.parallel.pipelines import executor
-from tests.laws.random_programs import Program, draw, judge, smallest
+from tests.laws.random_programs import Program, draw, judge, judge_library, smallest
 
 DRAWS_IN_A_TEST = 20
 
@@ -48,6 +48,17 @@ def test_random_programs_are_right_and_few_are_refused(seed, count):
         assert verdict in ("right", "refused"), f"{smallest(program, verdict)}: {detail}"
         refused += [f"{program}: {detail}"] * (verdict == "refused")
     assert len(refused) <= 0.05 * count, refused
+
+
+@pytest.mark.parametrize(
+    ("seed", "count"),
+    [(0, 1), *(pytest.param(seed, 8, marks=pytest.mark.exhaustive) for seed in range(1, 5))],
+)
+def test_the_library_computes_the_whole_batch_or_names_the_line_that_mixes_it(seed, count):
+    for program in (draw(seed, number) for number in range(count)):
+        verdict, detail = judge_library(program)
+        assert verdict == "right" or "may mix examples" in detail, f"{program}: {detail}"
+        assert verdict != "wrong", f"{program}: {detail}"
 
 
 def test_the_law_catches_a_dummy_pass_that_adds_its_gradient(monkeypatch):

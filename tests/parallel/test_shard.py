@@ -207,6 +207,7 @@ FORMULAS = {
     "root and maximum": lambda w, x, b, _: (jnp.sqrt(jnp.mean(x**2)) + x.max(), x.min(0)),
     "indexes": lambda w, x, b, _: (jax.jit(jnp.mean)(x[jnp.arange(len(x)), b["label"]]), {}),
     "product of means": lambda w, x, b, _: (jnp.sum(x.mean(0) * (x**2).mean(0)), x.T @ x),
+    "chunks": lambda w, x, b, _: (jax.lax.map(jax.checkpoint(jnp.sum), jnp.sin(x.T)).mean(), {}),
     "noise": noise_of_each,
 }
 
@@ -250,6 +251,14 @@ def test_a_loss_that_mixes_examples_is_named_and_computes_whole_microbatches(cap
     research.shard(normalized, WEIGHTS, BATCH, state, **options | {"microbatches": 1}).check(
         WEIGHTS, BATCH, state
     )
+
+
+def test_a_loop_that_adds_up_examples_is_refused_rather_than_averaged():
+    def loss(weights, x):
+        return jax.lax.scan(lambda total, y: (total + y.sum(), None), 0.0, x @ weights[0])[0]
+
+    with pytest.raises(UserError, match=r"test_shard.py:\d+: .* combines the examples by a scan"):
+        research.shard(loss, WEIGHTS, X, mesh={}, microbatches=2).value_and_grad(WEIGHTS, X)
 
 
 def test_leaves_that_are_no_floats_pass_through_and_get_no_gradient():
