@@ -1,6 +1,7 @@
 """Describes the facts that a learner has inferred about a user's module and loss."""
 
 import operator
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import compress
 from typing import Any
@@ -26,6 +27,7 @@ from research.models.wrapping.pipeline_stages import staged_layers
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
 from research.parallel.layout import path_text
+from research.parallel.rewrites.precision import STAYS_WIDE
 
 LISTED = 3
 """Number of paths that a line names."""
@@ -40,6 +42,7 @@ def findings(learner: Learner) -> dict[str, str]:
     lines |= {
         "frozen": _parameters(learner, learner.fixed),
         "precision": _precision(learner),
+        "rewritten": "; ".join(f"{text} at {at}" for text, (_, at) in _noted(learner).items()),
         "loss": _loss(learner),
         "objective": _objective(learner),
         "after step": _after_step(learner),
@@ -80,11 +83,14 @@ def check_module(learner: Learner) -> None:
 
 def unreached(learner: Learner) -> Iterator[str]:
     """Yields a sentence for each part of a user's model that the options or the mesh leave out."""
-    if places := learner.traits.wide_matmuls:
+    for text, (count, lines) in _noted(learner, is_replaced=False).items():
+        if text != STAYS_WIDE:
+            yield f"{text} (at {lines})"
+            continue
         yield (
-            f"--compute.dtype bfloat16 leaves {len(places)} matmuls in float32, at "
-            f"{listed([*dict.fromkeys(places)], LISTED, 'lines')}: if you do not need their bits, "
-            "state no type or precision there, or convert both operands to bfloat16"
+            f"--compute.dtype {learner.compute.dtype} leaves {count} matmuls in float32, at "
+            f"{lines}: if you do not need their bits, state no type or precision there, or convert "
+            "both operands to bfloat16"
         )
     if (types := types_of(learner.shapes)).overridden:
         yield (
@@ -109,6 +115,15 @@ def unreached(learner: Learner) -> Iterator[str]:
             "the model looks for its mesh in `thread_resources`, which is empty, so it may skip "
             "its sharding constraints: use jax.sharding.get_abstract_mesh()"
         )
+
+
+def _noted(learner: Learner, is_replaced: bool = True) -> dict[str, tuple[int, str]]:
+    """Returns the number and the lines of the patterns that rewrites replace or leave, by kind."""
+    places = defaultdict[str, list[str]](list)
+    for note in learner.notes:
+        if note.is_replaced == is_replaced:
+            places[note.text].append(note.place or "a library")
+    return {k: (len(v), listed([*dict.fromkeys(v)], LISTED, "lines")) for k, v in places.items()}
 
 
 def _blocks(learner: Learner) -> str:

@@ -44,7 +44,7 @@ from research.learner.model_parts import CutParts
 from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
-from research.learner.rewrites import rewritten
+from research.learner.rewrites import notes_of, rewritten
 from research.learner.state import Batch, StepMetrics, Sums, TrainState, without_shardings
 from research.learner.traits import (
     Traits,
@@ -79,6 +79,7 @@ from research.parallel.layout import constrain, into_microbatches
 from research.parallel.mixing import Mixing
 from research.parallel.optimizer_sharding import placed_state
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.rewriting import Note
 
 
 class Learner(PlacedModel):
@@ -442,6 +443,12 @@ class Learner(PlacedModel):
             return super().traits
         run, batch = partial(totals_of, self.loss, train=True), self.specification.batch(ROWS)
         return traits_of(self.module, self.abstract_model, self.frozen, batch, run=run)
+
+    @cached_property
+    def notes(self) -> list[Note]:
+        """The patterns that rewrites replace in the model, and those that they leave."""
+        objective = partial(totals_of, self.loss, train=True)
+        return notes_of(self, objective if self.has_own_objective else call_in_training)
 
     @cached_property
     def descriptions(self) -> dict[str, Parameter]:

@@ -35,7 +35,7 @@ from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure, forward
 from research.models.wrapping.building import abstract_module, concrete_module, traced_module
 from research.models.wrapping.code_words import words_in
-from research.models.wrapping.compute import compute_of, with_wide_sums
+from research.models.wrapping.compute import compute_of
 from research.models.wrapping.concrete_values import NeedsValues
 from research.models.wrapping.explicit_sharding import with_our_axes
 from research.models.wrapping.pipeline_stages import (
@@ -53,6 +53,7 @@ from research.parallel.fused_attention import with_local_attention
 from research.parallel.layout import abstract, unused_axes
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
+from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.side_effects import with_callbacks
 from research.parallel.stacked_layers import across_stages
 

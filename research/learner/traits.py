@@ -25,7 +25,6 @@ from research.models.frozen import FrozenWeights
 from research.models.model import inputs_of, num_rows
 from research.models.wrapping.any_module import buffers_of, check_same_buffers, forward
 from research.models.wrapping.batch_invariance import drops_by_example
-from research.models.wrapping.compute import compute_of
 from research.models.wrapping.effects import (
     count_draws,
     equations_of,
@@ -33,7 +32,6 @@ from research.models.wrapping.effects import (
     place_of_noise,
     place_of_scores,
     recording_layers,
-    wide_matmuls,
 )
 from research.models.wrapping.pipeline_stages import stack_of, used_inputs
 from research.models.wrapping.sharding_annotations import collecting_names
@@ -64,8 +62,6 @@ class Traits(NamedTuple):
     """If it changes any buffers: the paths of those on which its results depend."""
     mapped_axes: frozenset[str] | None = None
     """The names by which its own `shard_map`s split arrays (None: it has none)."""
-    wide_matmuls: tuple[str, ...] = ()
-    """In mixed precision: the user's line of each matmul or convolution in float32."""
     scores: str | None = None
     """A line at which attention computes all scores of a long sequence."""
     has_custom_gradient: bool = False
@@ -151,7 +147,6 @@ def traits_of(
         any(map(_is_batch_norm, layers)),
         reads,
         mapped_axes(equations),
-        wide_matmuls(equations) if any(compute_of(each).dtype for each in layers) else (),
         place_of_scores(equations),
         any(
             all(frame.function_name != "run_blocks" for frame in frames_of(each))

@@ -2,7 +2,8 @@
 
 import operator
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -40,6 +41,69 @@ def call_rewritten(function: Callable[[], Any], *rewrites: Rewrite) -> Any:
     for rewrite in rewrites:
         traced = _rewritten(traced, rewrite, ())
     return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(traced)())
+
+
+def with_rewrites(
+    function: Callable[[], Any], parameters: Any, rewrites: Sequence[Rewrite], notes: list[Note]
+) -> Callable[[], Any]:
+    """Returns `function` after these `rewrites`, or `function` itself if they change nothing.
+
+    The `parameters` that it closes over are the inputs of the program that the rewrites see.
+    """
+    if not rewrites:
+        return function
+    traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    values = dict(zip(traced.jaxpr.constvars, traced.consts, strict=True))
+    known = set(map(id, jax.tree.leaves(parameters)))
+    inputs = {each: values.pop(each) for each in [*values] if id(values[each]) in known}
+    jaxpr = traced.jaxpr.replace(constvars=[*values], invars=[*inputs])
+    program = written = ClosedJaxpr(jaxpr, [*values.values()])
+    for rewrite in rewrites:
+        program = _rewritten(program, rewrite, ())
+    if program is written:
+        return function
+    for equation in _closed_derivatives(jaxpr):
+        text = "nothing is rewritten, because a custom derivative closes over a traced array"
+        notes[:] = [Note(text, place_of(equation), False)]
+        return function
+    run = partial(jaxpr_as_fun(program), *inputs.values())
+    return lambda: jax.tree.unflatten(jax.tree.structure(shapes), run())
+
+
+def _closed_derivatives(jaxpr: Any) -> Iterator[Any]:
+    """Yields the custom derivatives that JAX cannot compute after their trace has ended."""
+    for equation in jaxpr.eqns:
+        if equation.primitive.name not in ("custom_jvp_call", "custom_vjp_call"):
+            for body in jaxprs_in_params(equation.params):
+                yield from _closed_derivatives(body)
+        elif not is_from(equation.params["call_jaxpr"], JAX, PACKAGE):
+            traced = derivative_of(equation)
+            if traced is None or any(isinstance(x, jax.core.Tracer) for x in traced.consts):
+                yield equation
+
+
+def is_from(program: Any, *folders: str) -> bool:
+    """Returns whether the function of a traced program is defined in one of these `folders`."""
+    source = getattr(program, "jaxpr", program).debug_info.func_src_info or ""
+    return any(folder in source for folder in folders)
+
+
+def inlined(
+    equation: Any, function: Callable[..., Any], inputs: Sequence[Any], outputs: Sequence[Any] = ()
+) -> list[Any]:
+    """Returns the equations of `outputs = function(*inputs)`, with the scopes and the source line
+    of `equation`. Without `outputs`, the results are new variables."""
+    with jax_internals.context_of(equation):
+        jaxpr = jax.make_jaxpr(lambda *x: function(*x))(*(each.aval for each in inputs)).jaxpr
+    names = dict(zip([*jaxpr.invars, *jaxpr.outvars], [*inputs, *outputs], strict=False))
+
+    def renamed(atoms: Any) -> list[Any]:
+        return [names.get(each, each) if isinstance(each, Var) else each for each in atoms]
+
+    source = equation.source_info
+    return [
+        e.replace(renamed(e.invars), renamed(e.outvars), source_info=source) for e in jaxpr.eqns
+    ]
 
 
 def as_call(equation: Any, function: Callable[..., Any]) -> Any:
@@ -83,8 +147,7 @@ def is_custom_gradient(equation: Any) -> bool:
     cotangent. Those of JAX and of this package are linear."""
     if equation.primitive.name != "custom_vjp_call":
         return False
-    source = equation.params["call_jaxpr"].jaxpr.debug_info.func_src_info or ""
-    return JAX not in source and PACKAGE not in source
+    return not is_from(equation.params["call_jaxpr"], JAX, PACKAGE)
 
 
 def has_custom_gradient(equation: Any) -> bool:

@@ -1,5 +1,6 @@
 """`--compute.dtype bfloat16` keeps a model's parameters, and the types that it states."""
 
+from dataclasses import replace
 from typing import Any
 
 import jax
@@ -9,7 +10,8 @@ import pytest
 from flax import linen, nnx
 
 from research import ComputeConfig
-from research.learner.findings import unreached
+from research.base.configuration import from_json, to_json
+from research.learner.findings import findings, unreached
 from research.learner.traits import call_in_training
 from research.models.wrapping.effects import equations_of
 from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch, trace
@@ -125,3 +127,54 @@ def test_a_model_that_needs_16_bits_runs_and_its_rounded_positions_are_named():
     trace(learner := mixed(lambda _: WithKernel()), token_batch())
     [sentence] = unreached(learner)
     assert "test_stated_types.py" in sentence and "positions or angles in bfloat16" in sentence
+
+
+class Projection(nnx.Module):
+    def __init__(self, rngs, columns=WIDTH, dtype=None):
+        self.w, self.dtype = nnx.Param(jax.random.normal(rngs.params(), (WIDTH, columns))), dtype
+
+    def project(self, x):
+        return jnp.einsum("bti,io->bto", x, self.w[...])
+
+    def __call__(self, x):
+        return jnp.tanh(self.project(x))
+
+
+class OwnNet(nnx.Module):
+    def __init__(self, rngs):
+        self.table = nnx.Param(jax.random.normal(rngs.params(), (VOCABULARY, WIDTH)))
+        self.layers = nnx.List([Projection(rngs), Projection(rngs)])
+        self.head = Projection(rngs, VOCABULARY, jnp.float32)
+
+    def __call__(self, tokens):
+        x = self.table[...][tokens]
+        for layer in self.layers:
+            x = layer(x)
+        return self.head.project(x)
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, ["bfloat16", "bfloat16", "float32"]),
+        ({"scan": True}, ["bfloat16", "float32"]),  # both blocks are of one kind
+        ({"own_matmuls": False}, ["float32"] * 3),
+    ],
+    ids=str,
+)
+def test_own_matmuls_are_narrow_except_in_a_layer_that_states_float32(settings, expected):
+    blocks = "layers" if "scan" in settings else None
+    learner = learner_of(Built(OwnNet), blocks=blocks, compute=replace(MIXED, **settings))
+    state = learner.abstract_state
+    with jax.set_mesh(learner.mesh):
+        traced = jax.make_jaxpr(learner.totals)(state.parameters, state.buffers, token_batch())
+    matmuls = (e for e in equations_of(traced.jaxpr) if e.primitive.name == "dot_general")
+    assert [each.invars[1].aval.dtype.name for each in matmuls] == expected
+    assert (__file__ in findings(learner).get("rewritten", "")) == ("bfloat16" in expected)
+
+
+def test_a_stored_run_keeps_its_matmuls():
+    stored = to_json(MIXED)
+    assert from_json(ComputeConfig, stored) == MIXED
+    del stored["own_matmuls"]
+    assert not from_json(ComputeConfig, stored).own_matmuls

@@ -1,8 +1,8 @@
 """How an unedited model computes: its blocks in a scan, with remat, and in mixed precision.
 
 In mixed precision, the module is built as it is written. Then its layers get the `dtype` bfloat16,
-and the model's outputs return to float32. JAX differentiates a broadcast or a lookup into a sum of
-the same type, so `with_wide_sums` gives these sums 32 bits in the finished program.
+and the model's outputs return to float32. `research.parallel.rewrites.precision` narrows the
+matmuls that are left, except in the layers that this file marks as pinned.
 
 A layer that states float32 keeps it, unless nearly all layers do: that is the default of a config.
 
@@ -11,16 +11,18 @@ A layer that states float32 keeps it, unless nearly all layers do: that is the d
 
 import copy
 import dataclasses
+import inspect
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
-from functools import partial, wraps
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
+from research.base.configuration import IF_ABSENT
 from research.errors import UserError
 from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
@@ -30,7 +32,7 @@ from research.models.wrapping.effects import (
     place_of_rounded_positions,
 )
 from research.parallel.layout import path_text
-from research.parallel.rewriting import Nesting, as_call, call_rewritten
+from research.parallel.rewrites.precision import pinned, widened
 
 DEFAULT_SHARE = 0.75
 """Share of the layers with matrices from which a stated float32 is the model's default."""
@@ -59,6 +61,11 @@ class ComputeConfig:
     dtype: Literal["bfloat16"] | None = None
     """Type in which the layers compute (mixed precision). Parameters, long sums and the model's
     outputs have 32 bits (None: as the model states)."""
+
+    own_matmuls: bool = field(
+        default=True, kw_only=True, metadata={IF_ABSENT: lambda old: not old.get("dtype")}
+    )
+    """Whether bfloat16 also reaches the matmuls and convolutions outside of Flax's layers."""
 
     @property
     def runs_blocks(self) -> bool:
@@ -152,14 +159,26 @@ def _with_types(module: Any, types: LayerTypes) -> Any:
 
 @contextmanager
 def in_precision(module: nnx.Module) -> Iterator[None]:
-    """Gives Linen layers their `LayerTypes`, and widens the outputs."""
+    """Gives Linen layers their `LayerTypes`, marks the pinned layers, and widens the outputs."""
     with ExitStack() as stack:
         if types := vars(module).get("to_nnx__types"):
             stack.enter_context(linen.intercept_methods(partial(_linen_call, types)))
+            for layer in layers_of(module) if types.pins else ():
+                if _is_wide(_dtype_of(layer)) and layer is not module:
+                    stack.callback(object.__setattr__, layer, "__class__", own := type(layer))
+                    object.__setattr__(layer, "__class__", _pinned_class(own))
             if callable(module):
                 stack.enter_context(intercepting(module, _with_wide_outputs))
             stack.callback(_keep_wide, module, _variables(module, jnp.float32))
         yield
+
+
+@cache
+def _pinned_class(base: type) -> type:
+    """Returns a subclass whose methods are `pinned`."""
+    members = {n: inspect.getattr_static(base, n) for n in {*dir(base)} - {*dir(nnx.Module)}}
+    methods = {name: pinned(each) for name, each in members.items() if inspect.isfunction(each)}
+    return type(base)(base.__name__, (base,), methods)  # type: ignore[misc]
 
 
 def _variables(module: nnx.Module, dtype: Any) -> dict[Path, Any]:
@@ -171,12 +190,14 @@ def _keep_wide(module: nnx.Module, wide: dict[Path, Any]) -> None:
     """Restores the type of the variables in float32 to which a call has assigned an activation."""
     for path, variable in _variables(module, jnp.bfloat16).items():
         if path in wide:
-            variable.set_value(_widened(variable.get_raw_value()))
+            variable.set_value(widened(variable.get_raw_value()))
 
 
 def _linen_call(types: LayerTypes, call: Any, arguments: Any, options: Any, context: Any) -> Any:
     if (layer := context.module).scope is not None:
         _set_type(layer, types.pins)  # a bound module is a copy
+        if _is_wide(_dtype_of(layer)) and (layer.path or _is_of_flax(layer)):
+            call = pinned(call)
     return call(*arguments, **options)
 
 
@@ -221,37 +242,5 @@ def _is_wide(dtype: Any) -> bool:
     return isinstance(dtype, str | type | jnp.dtype) and dtype in ("float32", jnp.float32)
 
 
-def _widened(leaf: Any) -> Any:
-    is_narrow = isinstance(leaf, jax.Array) and leaf.dtype == jnp.bfloat16
-    return leaf.astype(jnp.float32) if is_narrow else leaf
-
-
 def _with_wide_outputs(call: Any, _: Any, *arguments: Any, **options: Any) -> Any:
-    return jax.tree.map(_widened, call(*arguments, **options))
-
-
-def with_wide_sums(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `function`, whose sums of bfloat16 are computed in float32 and rounded once."""
-
-    @wraps(function)
-    def widened(*arguments: Any) -> Any:
-        return call_rewritten(partial(function, *arguments), _wide_sum)
-
-    return widened
-
-
-def _wide_sum(equation: Any, _: Nesting) -> list[Any] | None:
-    name, options = equation.primitive.name, equation.params
-    is_sum = name in ("reduce_sum", "reduce_window_sum", "cumsum", "scatter-add")
-    if not is_sum or equation.outvars[0].aval.dtype != jnp.bfloat16:
-        return None
-    add = partial(equation.primitive.bind, **options)
-    if name == "scatter-add":  # its options have a program that adds in bfloat16
-        add = partial(
-            jax.lax.scatter_add, **{n: x for n, x in options.items() if "update" not in n}
-        )
-
-    def wide_sum(*operands: jax.Array) -> jax.Array:
-        return add(*map(_widened, operands)).astype(jnp.bfloat16)
-
-    return [as_call(equation, wide_sum)]
+    return jax.tree.map(widened, call(*arguments, **options))

@@ -86,17 +86,6 @@ def mapped_axes(equations: list[Any]) -> frozenset[str] | None:
     return frozenset(names) if specs else None
 
 
-def wide_matmuls(equations: list[Any]) -> tuple[str, ...]:
-    """Returns the user's line of each matmul or convolution with an operand in float32."""
-    return tuple(
-        place_of(each) or "a library"
-        for each in equations
-        if each.primitive.name in ("dot_general", "ragged_dot_general", "conv_general_dilated")
-        and any(operand.aval.dtype == "float32" for operand in each.invars)
-        and each.params.get("dimension_numbers", [None])[0] != ((), ())  # no outer product
-    )
-
-
 def place_of_rounded_positions(equations: list[Any]) -> str | None:
     """Returns the user's line of an angle in bfloat16, or of a range that bfloat16 cannot count."""
     iotas = (each.outvars[0] for each in equations if each.primitive.name == "iota")

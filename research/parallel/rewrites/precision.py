@@ -1,0 +1,183 @@
+"""Mixed precision, as rewrites of a program whose inputs are the parameters (`with_rewrites`).
+
+Micikevicius et al. 2018, *Mixed precision training*, arXiv:1710.03740. `in_bfloat16` rounds the
+operands of matmuls and convolutions and widens their results, so all other values keep their types.
+A matmul stays in float32 if it:
+
+- states a `precision`, or lies in a `pinned` function, a custom derivative or a kernel;
+- has an operand that the program has just converted from bfloat16 to float32;
+- is an outer product or depends on no parameter, like the angles of positions;
+- is the last one before a sine, a cosine or a matrix factorization.
+
+JAX differentiates a broadcast or a lookup into a sum of the same type. So `with_wide_sums` gives
+these sums 32 bits in the finished program.
+"""
+
+import math
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Var, jaxprs_in_params
+
+from research.hosts.system.jax_internals import scopes_of
+from research.parallel.rewriting import (
+    Nesting,
+    Note,
+    Rewrite,
+    as_call,
+    call_rewritten,
+    inlined,
+    is_float,
+    place_of,
+)
+
+_PINNED = "pinned_to_float32"
+STAYS_WIDE = "a matmul stays in float32"
+MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
+_OPEN = ("jit", "closed_call", "remat2", "scan", "while", "cond", "shard_map")
+_MOVES = ("reshape", "transpose", "squeeze", "broadcast_in_dim", "slice", "dynamic_slice", "split")
+_SENSITIVE = ("sin", "cos", "cholesky", "solve", "inv", "slogdet", "eigh", "svd", "qr")
+
+
+class _Roles(NamedTuple):
+    """The variables of one program, by their origins and their uses."""
+
+    learned: set[Var]  # floats that depend on a parameter
+    widened: set[Var]  # converted from bfloat16
+    sensitive: set[Var]  # a _SENSITIVE operation follows before any matmul does
+    last: set[Var]  # a result of the whole program follows before any matmul does
+
+
+def pinned(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns `function`, whose matmuls keep their types."""
+
+    @wraps(function)
+    def in_scope(*arguments: Any, **options: Any) -> Any:
+        with jax.named_scope(_PINNED):
+            return function(*arguments, **options)
+
+    return in_scope
+
+
+def in_bfloat16(notes: list[Note]) -> Rewrite:
+    """Returns the rewrite that computes the matmuls and convolutions of float32 in bfloat16."""
+    roles_in = _finder_of_roles()
+
+    def rewrite(equation: Any, nesting: Nesting) -> list[Any] | None:
+        factors = equation.invars[:2] if equation.primitive.name in MATMULS else ()
+        types = {each.aval.dtype.name for each in factors}
+        if "float32" not in types or _summed_size(equation) == 1:
+            return None
+        roles, result = roles_in(nesting), equation.outvars[0]
+        is_free = result in roles.learned and result not in roles.sensitive
+        is_free &= types <= {"float32", "bfloat16"} and roles.widened.isdisjoint(_vars(factors))
+        if not is_free or _is_stated(equation, nesting):
+            notes.append(Note(STAYS_WIDE, _place(nesting), False))
+            return None
+
+        def narrow(left: jax.Array, right: jax.Array, *sizes: jax.Array) -> jax.Array:
+            options = equation.params | {"preferred_element_type": jnp.dtype(jnp.bfloat16)}
+            left, right = left.astype(jnp.bfloat16), right.astype(jnp.bfloat16)
+            return equation.primitive.bind(left, right, *sizes, **options).astype(result.aval.dtype)
+
+        notes.append(Note("matmuls in bfloat16", _place(nesting), True))
+        return inlined(equation, narrow, equation.invars, equation.outvars)
+
+    return rewrite
+
+
+def _is_stated(equation: Any, nesting: Nesting) -> bool:
+    """Returns whether the author has chosen how a matmul is computed."""
+    precision = jax.tree.leaves(equation.params["precision"])
+    return (
+        any(each != jax.lax.Precision.DEFAULT for each in precision)
+        or any(_PINNED in scopes_of(each) for _, each in nesting)
+        or any(call.primitive.name not in _OPEN for _, call in nesting[:-1])
+    )
+
+
+def _place(nesting: Nesting) -> str | None:
+    return next(filter(None, (place_of(each) for _, each in reversed(nesting))), None)
+
+
+def _summed_size(equation: Any) -> int | None:
+    if equation.primitive.name != "dot_general":
+        return None
+    summed = equation.params["dimension_numbers"][0][0]
+    return math.prod(equation.invars[0].aval.shape[axis] for axis in summed)
+
+
+def _finder_of_roles() -> Callable[[Nesting], _Roles]:
+    """Returns a function that finds the roles in the innermost program, once for each call."""
+
+    @cache
+    def find(program: Any, outer: Nesting) -> _Roles:
+        roles = _Roles({*program.invars}, set(), set(), {*_vars(program.outvars)})
+        if outer:
+            call, around = outer[-1][1], find(outer[-1][0], outer[:-1])
+            pairs = [*zip(call.invars[::-1], program.invars[::-1], strict=False)]
+            pairs += zip(call.outvars, program.outvars, strict=False)
+            pairs = [pair for pair in pairs if len(_vars(pair)) == 2]
+            roles = _Roles(*({b for a, b in pairs if a in role} for role in around))
+            roles.learned.intersection_update(program.invars)
+        for each in program.eqns:
+            name, operands = each.primitive.name, _vars(each.invars)
+            if not roles.learned.isdisjoint(operands):
+                roles.learned.update(filter(is_float, each.outvars))
+            widens = name == "convert_element_type" and each.invars[0].aval.dtype == jnp.bfloat16
+            if widens or (name in _MOVES and not roles.widened.isdisjoint(operands)):
+                roles.widened.update(each.outvars)
+        for each in reversed(program.eqns):
+            if str(each.params.get("name", each.primitive.name)).lstrip("_") in _SENSITIVE:
+                roles.sensitive.update(_vars(each.invars))
+            for role in roles.sensitive, roles.last:
+                if not role.isdisjoint(each.outvars) and not _multiplies(each):
+                    role.update(filter(is_float, _vars(each.invars)))
+        return roles
+
+    return lambda nesting: find(nesting[-1][0], nesting[:-1])
+
+
+def _vars(atoms: Any) -> list[Var]:
+    return [each for each in atoms if isinstance(each, Var)]
+
+
+def _multiplies(equation: Any) -> bool:
+    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
+    return equation.primitive.name in MATMULS or any(map(_multiplies, inner))
+
+
+def widened(leaf: Any) -> Any:
+    """Returns an array of bfloat16 in float32, and anything else as it is."""
+    is_narrow = isinstance(leaf, jax.Array) and leaf.dtype == jnp.bfloat16
+    return leaf.astype(jnp.float32) if is_narrow else leaf
+
+
+def with_wide_sums(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns `function`, whose sums of bfloat16 are computed in float32 and rounded once."""
+
+    @wraps(function)
+    def rewritten(*arguments: Any) -> Any:
+        return call_rewritten(partial(function, *arguments), _wide_sum)
+
+    return rewritten
+
+
+def _wide_sum(equation: Any, _: Nesting) -> list[Any] | None:
+    name, options = equation.primitive.name, equation.params
+    is_sum = name in ("reduce_sum", "reduce_window_sum", "cumsum", "scatter-add")
+    if not is_sum or equation.outvars[0].aval.dtype != jnp.bfloat16:
+        return None
+    add = partial(equation.primitive.bind, **options)
+    if name == "scatter-add":  # its options have a program that adds in bfloat16
+        add = partial(
+            jax.lax.scatter_add, **{n: x for n, x in options.items() if "update" not in n}
+        )
+
+    def wide_sum(*operands: jax.Array) -> jax.Array:
+        return add(*map(widened, operands)).astype(jnp.bfloat16)
+
+    return [as_call(equation, wide_sum)]
