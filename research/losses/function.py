@@ -41,6 +41,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.losses.loss import Batch, Loss, Totals, checked_totals, scaled
 from research.models.specification import with_positions
+from research.parallel.rewrites.precision import pinned
 
 LossFunction = Callable[..., tuple[Any, Any, dict[str, Any]]]
 PARAMETERS, KEYS = ("parameters", "params"), ("key", "rng")
@@ -126,6 +127,7 @@ class FunctionLoss(Loss):
         """Returns the function's parameters and key, for a batch that begins with `row`."""
         return {}
 
+    @pinned
     def totals(self, outputs: Any, batch: Batch) -> Totals:
         weights = batch.get("weights")
         if self.takes_weights or weights is None:
