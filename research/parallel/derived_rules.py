@@ -38,6 +38,7 @@ def split_dimensions(jaxpr: Any, count: int, devices: int) -> list[int | None]:
     """Returns the dimension that `devices` should split in each of the first `count` inputs."""
     groups = _Groups(devices)
     weights = [groups.array(variable) for variable in jaxpr.invars[:count]]
+    groups.stored = [dimension for array in weights for dimension in array]
     groups.follow(jaxpr, weights, 1)
     chosen = groups.choose(weights)
     return [next((n for n, d in enumerate(w) if groups.of(d) in chosen), None) for w in weights]
@@ -73,6 +74,10 @@ class _Groups:
         """A dimension, an array that is sent if it is split, and how often."""
         self.tables: list[int] = []
         """The rows of large embeddings."""
+        self.stored: list[int] = []
+        """The dimensions of the parameters."""
+        self.fused: list[int] = []
+        """The dimensions in which a parameter has its gate beside its value."""
 
     def array(self, variable: Any) -> Dimensions:
         start = len(self.sizes)
@@ -237,6 +242,13 @@ class _Groups:
         )
         for start in before.keys() & after.keys():
             self.parents[self.of(before.pop(start))] = self.of(after.pop(start))
+        for (i, a), (j, b) in product([*before.items()], [*after.items()]):
+            # [2, hidden] becomes one dimension of a parameter, and two again in the result.
+            fuses = i == 2 * j and {*map(self.of, x)} <= {*map(self.of, self.stored)}
+            parts = j == 2 * i and self.of(a) in map(self.of, self.fused)
+            if (fuses or parts) and i * self.sizes[a] == j * self.sizes[b]:
+                self.fused += [b] * fuses
+                self.parents[self.of(before.pop(i))] = self.of(after.pop(j))
         return [*before.values(), *after.values()]
 
 

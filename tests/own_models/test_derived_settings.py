@@ -64,10 +64,18 @@ def test_convolutions_in_a_scan_are_split_by_their_hidden_channels(stages):
     assert split(setup) == {"blocks.Conv_1": -1, "blocks.Conv_0": -2}
 
 
-def split_of(function, *shapes):
+def split_of(function, *shapes, devices=2):
     """Returns the split dimension of each weight. The last shape is that of the input."""
     jaxpr = jax.make_jaxpr(function)(*(jax.ShapeDtypeStruct(each, "float32") for each in shapes))
-    return split_dimensions(jaxpr.jaxpr, len(shapes) - 1, 2)
+    return split_dimensions(jaxpr.jaxpr, len(shapes) - 1, devices)
+
+
+def test_a_gate_that_is_fused_with_its_value_is_split_by_its_hidden_units():
+    def model(fused, down, x):
+        gate, value = jnp.unstack((x @ fused.reshape(256, -1)).reshape(-1, 2, 512), axis=1)
+        return (jax.nn.gelu(gate) * value) @ down
+
+    assert split_of(model, (256, 2, 512), (512, 256), (64, 256), devices=4) == [2, 0]
 
 
 def test_thin_layers_of_a_wide_model_stay_whole():
