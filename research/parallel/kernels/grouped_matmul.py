@@ -64,7 +64,7 @@ def grouped_matmul(
 
 def choose_kernel(choice: Choice, weights: jax.Array) -> Kernel:
     """Returns the kernel for `weights` [group, in, out]. Warns once if `auto` falls back."""
-    if choice == "xla":
+    if choice == "xla" or (choice == "auto" and platform() == "cpu"):  # also a trace without a mesh
         return TILES
     if (obstacle := _obstacle(weights)) is None:
         return MEGABLOX if platform() == "tpu" else MOSAIC_GPU
