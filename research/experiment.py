@@ -343,7 +343,7 @@ class Experiment:
         if self.compute != ComputeConfig() and is_shipped(type(self.model)):
             raise UserError(
                 f"--compute is for a model of your own, and --model is {option_name(self.model)}: "
-                "use the model's settings, such as --model.dtype"
+                "use the model's settings, such as --model.dtype, or --model.products for float8"
             )
         is_random = self.run.initialize_from is None and is_shipped(type(self.model))
         if self.adapter is not None and is_random:  # a user's `build` can load weights itself

@@ -88,7 +88,7 @@ class Step:
     def itemsize(self) -> int:
         """Bytes per number when devices send parameters, activations or gradients."""
         stated = getattr(self.model, "dtype", "float32")
-        dtype = self.single.compute.dtype or stated
+        dtype = "bfloat16" if self.single.compute.dtype else stated
         return 4 if self.platform == "cpu" else jnp.dtype(dtype).itemsize
 
     @property

@@ -27,7 +27,7 @@ from research.models.wrapping.pipeline_stages import staged_layers
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
 from research.parallel.layout import path_text
-from research.parallel.rewrites.precision import STAYS_WIDE
+from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
 
 LISTED = 3
 """Number of paths that a line names."""
@@ -92,11 +92,13 @@ def unreached(learner: Learner) -> Iterator[str]:
             f"{lines}: if you do not need their bits, state no type or precision there, or convert "
             "both operands to bfloat16"
         )
+    if learner.compute.dtype == "float8" and IN_FLOAT8 not in _noted(learner):
+        yield "--compute.dtype float8 finds no matmul with large weights: use bfloat16"
     if (types := types_of(learner.shapes)).overridden:
         yield (
-            "--compute.dtype bfloat16 overrides the float32 that the model states for "
-            f"{listed(types.overridden, LISTED, 'layers')}: to keep it in some layers, give the "
-            "others the dtype bfloat16"
+            f"--compute.dtype {learner.compute.dtype} overrides the float32 that the model states "
+            f"for {listed(types.overridden, LISTED, 'layers')}: to keep it in some layers, give "
+            "the others the dtype bfloat16"
         )
     if types.rounded_positions:
         yield (

@@ -13,7 +13,7 @@ from research.learner.traits import on_one_device
 from research.losses.objective import ROWS, at_step
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.compute import ComputeConfig
-from research.parallel.rewrites.precision import in_bfloat16
+from research.parallel.rewrites.precision import in_bfloat16, in_float8
 from research.parallel.rewriting import Note, Rewrite, with_rewrites
 
 
@@ -22,6 +22,8 @@ def rewrites_of(compute: ComputeConfig, is_built_in: bool, notes: list[Note]) ->
     rewrites: list[Rewrite] = []
     if compute.dtype and compute.own_matmuls:
         rewrites.append(in_bfloat16(notes))
+    if compute.dtype == "float8":
+        rewrites.append(in_float8(notes))
     return rewrites
 
 
@@ -40,7 +42,6 @@ def rewritten(
 def notes_of(model: PlacedModel, run: Callable[[Any, Batch], Any]) -> list[Note]:
     """Returns what the rewrites replace and leave in `run(module, batch)`."""
     structure, notes = model.structure, list[Note]()
-    rewrites = rewrites_of(structure.compute, structure.is_model, notes)
 
     def trace(parameters: Tree, frozen: Tree, buffers: Tree, batch: Batch) -> None:
         def forward() -> Any:
@@ -53,7 +54,7 @@ def notes_of(model: PlacedModel, run: Callable[[Any, Batch], Any]) -> list[Note]
 
     state, batch = model.abstract_model, model.specification.batch(ROWS)
     shapes = state.parameters, model.frozen.abstract, state.buffers, batch
-    if rewrites:
-        with on_one_device(model.mesh):
+    with on_one_device(model.mesh):
+        if rewrites := rewrites_of(structure.compute, structure.is_model, notes):
             jax.eval_shape(trace, *without_shardings(shapes))
     return notes

@@ -9,6 +9,7 @@ from research.errors import UserError
 from research.models.kernels.elementwise import ActivationName
 from research.models.model import DropoutRate
 from research.models.specification import Specification
+from research.parallel.kernels.float8 import SMALLEST
 
 LOW_FREQUENCY, HIGH_FREQUENCY = 1.0, 4.0
 """Turns over the trained context below which Llama 3 scales a rotary frequency as a whole, and
@@ -127,9 +128,10 @@ class TransformerSettings:
     dtype: Literal["float32", "bfloat16"] = "float32"
     """Type of the computation. Parameters, normalization, softmax and loss are always float32."""
 
-    products: Literal["float32", "bfloat16", "auto"] | None = None
+    products: Literal["float32", "bfloat16", "float8", "auto"] | None = None
     """Type of the factors in the linear layers of attention and MLP, which then sum in float32.
-    auto: bfloat16 on a single CPU device with AVX512-BF16 or AMX (None: --model.dtype)."""
+    float8 needs an H100 or a later GPU. auto: bfloat16 on a single CPU device with AVX512-BF16 or
+    AMX (None: --model.dtype)."""
 
     remat: Remat = "none"
     """Results that the backward pass recomputes to save memory. full: all; dots: all but matmuls;
@@ -184,6 +186,11 @@ class TransformerSettings:
             raise UserError(
                 f"--model.products float32 needs --model.dtype float32, but it is {self.dtype}: "
                 "change it, or use --model.products None"
+            )
+        if self.products == "float8" and (self.dtype != "bfloat16" or self.width < SMALLEST):
+            raise UserError(
+                f"--model.products float8 needs --model.dtype bfloat16 and a --model.width of at "
+                f"least {SMALLEST}, but they are {self.dtype} and {self.width}: change them"
             )
         if self.window is None and self.full_attention_every is not None:
             raise UserError(

@@ -19,6 +19,7 @@ import math
 import operator
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import jax
@@ -27,6 +28,7 @@ from jax.experimental.layout import Layout, with_layout_constraint
 
 from research.models.decoder.config import TransformerSettings
 from research.parallel.compilation import processor
+from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
 from research.parallel.layout import is_split
 from research.parallel.mesh import platform
 from research.parallel.sequence_parallel import splits_tokens
@@ -52,7 +54,15 @@ def with_chosen_matmuls(model: Any, mesh: jax.sharding.Mesh) -> Any:
 
 def dot_general_of(config: TransformerSettings) -> Callable[..., jax.Array]:
     """Returns the matmul for the linear layers of a transformer."""
-    return bfloat16_dot_general if config.products == "bfloat16" else dot_general
+    narrow: dict[Any, Any] = {"bfloat16": bfloat16_dot_general, "float8": float8_dot_general}
+    return narrow.get(config.products, dot_general)
+
+
+def float8_dot_general(left: jax.Array, right: jax.Array, numbers: Any, **_: Any) -> jax.Array:
+    """Computes `jax.lax.dot_general` in float8, if the weights `right` are large."""
+    check_float8()
+    dot = partial(jax.lax.dot_general, dimension_numbers=numbers)
+    return in_8_bits(dot, left, right) if is_large(right.shape, numbers[0][1]) else dot(left, right)
 
 
 def dot_general(

@@ -58,9 +58,10 @@ class ComputeConfig:
     block's input, dots also the results of matmuls, and dots_without_batch those with weights
     (None: as the model states)."""
 
-    dtype: Literal["bfloat16"] | None = None
+    dtype: Literal["bfloat16", "float8"] | None = None
     """Type in which the layers compute (mixed precision). Parameters, long sums and the model's
-    outputs have 32 bits (None: as the model states)."""
+    outputs have 32 bits. float8 is bfloat16 with 8 bits in the matmuls of large weights, for the
+    H100 and later GPUs (None: as the model states)."""
 
     own_matmuls: bool = field(
         default=True, kw_only=True, metadata={IF_ABSENT: lambda old: not old.get("dtype")}

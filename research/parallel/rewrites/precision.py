@@ -9,6 +9,8 @@ A matmul stays in float32 if it:
 - is an outer product or depends on no parameter, like the angles of positions;
 - is the last one before a sine, a cosine or a matrix factorization.
 
+`in_float8` follows it, and takes the matmuls with large weights except the model's last one.
+
 JAX differentiates a broadcast or a lookup into a sum of the same type. So `with_wide_sums` gives
 these sums 32 bits in the finished program.
 """
@@ -23,6 +25,7 @@ import jax.numpy as jnp
 from jax.extend.core import Var, jaxprs_in_params
 
 from research.hosts.system.jax_internals import scopes_of
+from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
 from research.parallel.rewriting import (
     Nesting,
     Note,
@@ -36,6 +39,7 @@ from research.parallel.rewriting import (
 
 _PINNED = "pinned_to_float32"
 STAYS_WIDE = "a matmul stays in float32"
+IN_FLOAT8 = "matmuls in float8"
 MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 _OPEN = ("jit", "closed_call", "remat2", "scan", "while", "cond", "shard_map")
 _MOVES = ("reshape", "transpose", "squeeze", "broadcast_in_dim", "slice", "dynamic_slice", "split")
@@ -46,6 +50,7 @@ class _Roles(NamedTuple):
     """The variables of one program, by their origins and their uses."""
 
     learned: set[Var]  # floats that depend on a parameter
+    weights: set[Var]  # a parameter or a part of it, possibly converted or rescaled
     widened: set[Var]  # converted from bfloat16
     sensitive: set[Var]  # a _SENSITIVE operation follows before any matmul does
     last: set[Var]  # a result of the whole program follows before any matmul does
@@ -89,6 +94,32 @@ def in_bfloat16(notes: list[Note]) -> Rewrite:
     return rewrite
 
 
+def in_float8(notes: list[Note]) -> Rewrite:
+    """Returns the rewrite that computes the large matmuls of bfloat16 in float8.
+
+    Raises UserError if the devices lack it.
+    """
+    check_float8()
+    roles_in = _finder_of_roles()
+
+    def rewrite(equation: Any, nesting: Nesting) -> list[Any] | None:
+        arrays = *equation.invars, *equation.outvars
+        if equation.primitive.name != "dot_general" or _is_stated(equation, nesting):
+            return None
+        roles, (summed, mapped) = roles_in(nesting), equation.params["dimension_numbers"]
+        pairs = zip(equation.invars, summed, strict=True)
+        large = [is_large(w.aval.shape, axes) for w, axes in pairs if roles.weights & {*_vars([w])}]
+        is_free = arrays[2] not in roles.last and arrays[2] not in roles.sensitive and not mapped[0]
+        is_free &= all(each.aval.dtype == jnp.bfloat16 for each in arrays)
+        if not (is_free and large and all(large)):
+            return None
+        notes.append(Note(IN_FLOAT8, _place(nesting), True))
+        multiply = partial(in_8_bits, partial(equation.primitive.bind, **equation.params))
+        return inlined(equation, multiply, equation.invars, equation.outvars)
+
+    return rewrite
+
+
 def _is_stated(equation: Any, nesting: Nesting) -> bool:
     """Returns whether the author has chosen how a matmul is computed."""
     precision = jax.tree.leaves(equation.params["precision"])
@@ -115,18 +146,24 @@ def _finder_of_roles() -> Callable[[Nesting], _Roles]:
 
     @cache
     def find(program: Any, outer: Nesting) -> _Roles:
-        roles = _Roles({*program.invars}, set(), set(), {*_vars(program.outvars)})
+        roles = _Roles(
+            {*program.invars}, {*program.invars}, set(), set(), {*_vars(program.outvars)}
+        )
         if outer:
             call, around = outer[-1][1], find(outer[-1][0], outer[:-1])
             pairs = [*zip(call.invars[::-1], program.invars[::-1], strict=False)]
             pairs += zip(call.outvars, program.outvars, strict=False)
             pairs = [pair for pair in pairs if len(_vars(pair)) == 2]
             roles = _Roles(*({b for a, b in pairs if a in role} for role in around))
-            roles.learned.intersection_update(program.invars)
+            for role in roles.learned, roles.weights:
+                role.intersection_update(program.invars)
         for each in program.eqns:
             name, operands = each.primitive.name, _vars(each.invars)
             if not roles.learned.isdisjoint(operands):
                 roles.learned.update(filter(is_float, each.outvars))
+            if sizes := {v.aval.size for v in roles.weights.intersection(operands)}:
+                kept = (v for v in each.outvars if name in _MOVES or v.aval.size in sizes)
+                roles.weights.update(() if name in MATMULS else kept)
             widens = name == "convert_element_type" and each.invars[0].aval.dtype == jnp.bfloat16
             if widens or (name in _MOVES and not roles.widened.isdisjoint(operands)):
                 roles.widened.update(each.outvars)

@@ -1,0 +1,98 @@
+"""float8 rounds as NumPy's types do, takes only large weights, and needs an H100."""
+
+from dataclasses import replace
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+from research import ComputeConfig, TransformerConfig
+from research.errors import UserError
+from research.learner.findings import unreached
+from research.models.wrapping.effects import equations_of
+from research.parallel.compilation import assume_gpus
+from research.parallel.kernels.float8 import in_8_bits
+from research.parallel.rewrites.precision import in_bfloat16, in_float8
+from research.parallel.rewriting import with_rewrites
+from tests.laws.run import largest_error
+from tests.own_models import gpt
+from tests.own_models.axes import TOKENS, learner_of, step_of, token_batch
+
+FLOAT8 = ComputeConfig(dtype="float8")
+
+
+def rounded(x, dtype):
+    x = x.astype(np.float64)
+    scale = 2 ** (np.floor(np.log2(np.abs(x).max() / float(jnp.finfo(dtype).max))) + 1)
+    return (x / scale).astype(dtype).astype(np.float64) * scale
+
+
+@pytest.mark.parametrize("size", [1e-9, 1e5])  # float8 holds neither without a scale
+def test_a_matmul_and_its_gradients_have_the_roundings_of_numpy(size):
+    x, w, g = (size * np.random.default_rng(0).normal(size=(3, 16, 16))).astype(jnp.bfloat16)
+
+    @jax.jit
+    def with_gradients(x, w, g):
+        y, backward = jax.vjp(lambda x, w: in_8_bits(jnp.matmul, x, w), x, w)
+        return jnp.stack([y, *backward(g)]).astype(jnp.float32)
+
+    a, b, c = map(rounded, (x, w, g), (jnp.float8_e4m3fn, jnp.float8_e4m3fn, jnp.float8_e5m2))
+    expected = np.stack([a @ b, c @ b.T, a.T @ c])
+    np.testing.assert_allclose(with_gradients(x, w, g), expected, rtol=2**-8)  # of bfloat16
+    assert not with_gradients(0 * x, w, 0 * g).any()
+
+
+def test_only_large_weights_before_the_last_matmul_get_float8():
+    def function(w, x):
+        x = jnp.einsum("io,bi->bo", w["square"], x) @ w["fused"][0]
+        x = x + x @ w["thin"] @ w["thin"].T + jnp.matmul(x, w["square"], precision="highest")
+        return jax.nn.log_softmax(x @ x.T @ x @ w["square"])
+
+    def lines(w, x):
+        with_rewrites(lambda: function(w, x), w, [in_bfloat16([]), in_float8(notes)], notes)
+
+    shapes = {"square": (128, 128), "fused": (2, 128, 128), "thin": (128, 16)}
+    notes = []
+    jax.eval_shape(lines, {k: np.ones(v) for k, v in shapes.items()}, np.ones((256, 128)))
+    first = f"{__file__}:{function.__code__.co_firstlineno + 1}"
+    assert [note.place for note in notes] == [first, first]
+
+
+def test_a_step_with_remat_on_a_mesh_is_near_that_of_bfloat16():
+    model, batch = gpt.GPTConfig(width=128, layers=2, dropout=0.0), token_batch()
+    narrow, wide = (
+        learner_of(model, {"fsdp": 2}, blocks="blocks", compute=ComputeConfig(True, "full", dtype))
+        for dtype in ("float8", "bfloat16")
+    )
+    assert not [*unreached(narrow)]
+    error, _ = largest_error(*(step_of(each, batch).gradients for each in (narrow, wide)))
+    assert 2**-7 < error < 2**-2  # between the steps of bfloat16 and those of E5M2
+
+
+def test_a_model_without_large_weights_is_told_so():
+    [sentence] = unreached(learner_of(gpt.GPTConfig(), compute=FLOAT8))
+    assert "finds no matmul with large weights" in sentence
+
+
+OURS = TransformerConfig(width=128, layers=1, heads=2, dtype="bfloat16", products="float8")
+
+
+def test_our_transformer_rounds_the_factors_of_its_layers():
+    def traced(config):
+        return jax.make_jaxpr(lambda x: config.build(TOKENS, nnx.Rngs(0))(x))(batch["inputs"])
+
+    batch = token_batch()
+    types = [e.params.get("new_dtype") for e in equations_of(traced(OURS).jaxpr)]
+    assert types.count(jnp.float8_e4m3fn) == 2 * (4 + 2 + OURS.gated)
+    with pytest.raises(UserError, match=r"needs --model\.dtype bfloat16"):
+        traced(replace(OURS, dtype="float32"))
+
+
+def test_gpus_before_the_h100_are_refused(monkeypatch):
+    monkeypatch.setattr("research.parallel.kernels.float8.platform", lambda: "gpu")
+    with assume_gpus(9):
+        in_float8([])
+    with assume_gpus(8), pytest.raises(UserError, match="needs NVIDIA's H100"):
+        in_float8([])
