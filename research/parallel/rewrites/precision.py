@@ -15,7 +15,6 @@ JAX differentiates a broadcast or a lookup into a sum of the same type. So `with
 these sums 32 bits in the finished program.
 """
 
-import math
 from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import Any, NamedTuple
@@ -42,7 +41,8 @@ STAYS_WIDE = "a matmul stays in float32"
 IN_FLOAT8 = "matmuls in float8"
 MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 _OPEN = ("jit", "closed_call", "remat2", "scan", "while", "cond", "shard_map")
-_MOVES = ("reshape", "transpose", "squeeze", "broadcast_in_dim", "slice", "dynamic_slice", "split")
+_MOVES = {"reshape", "transpose", "squeeze", "broadcast_in_dim"}
+_MOVES |= {"slice", "dynamic_slice", "split", "unstack"}
 _SENSITIVE = ("sin", "cos", "cholesky", "solve", "inv", "slogdet", "eigh", "svd", "qr")
 
 
@@ -74,7 +74,7 @@ def in_bfloat16(notes: list[Note]) -> Rewrite:
     def rewrite(equation: Any, nesting: Nesting) -> list[Any] | None:
         factors = equation.invars[:2] if equation.primitive.name in MATMULS else ()
         types = {each.aval.dtype.name for each in factors}
-        if "float32" not in types or _summed_size(equation) == 1:
+        if "float32" not in types or _is_outer_product(equation):
             return None
         roles, result = roles_in(nesting), equation.outvars[0]
         is_free = result in roles.learned and result not in roles.sensitive
@@ -134,11 +134,9 @@ def _place(nesting: Nesting) -> str | None:
     return next(filter(None, (place_of(each) for _, each in reversed(nesting))), None)
 
 
-def _summed_size(equation: Any) -> int | None:
-    if equation.primitive.name != "dot_general":
-        return None
-    summed = equation.params["dimension_numbers"][0][0]
-    return math.prod(equation.invars[0].aval.shape[axis] for axis in summed)
+def _is_outer_product(equation: Any) -> bool:
+    shape, numbers = equation.invars[0].aval.shape, equation.params.get("dimension_numbers", ())
+    return equation.primitive.name == "dot_general" and all(shape[n] == 1 for n in numbers[0][0])
 
 
 def _finder_of_roles() -> Callable[[Nesting], _Roles]:
@@ -146,17 +144,15 @@ def _finder_of_roles() -> Callable[[Nesting], _Roles]:
 
     @cache
     def find(program: Any, outer: Nesting) -> _Roles:
-        roles = _Roles(
-            {*program.invars}, {*program.invars}, set(), set(), {*_vars(program.outvars)}
-        )
+        inputs = program.invars
+        roles = _Roles({*inputs}, {*inputs}, set(), set(), {*_vars(program.outvars)})
         if outer:
             call, around = outer[-1][1], find(outer[-1][0], outer[:-1])
-            pairs = [*zip(call.invars[::-1], program.invars[::-1], strict=False)]
+            pairs = [*zip(call.invars[::-1], inputs[::-1], strict=False)]  # `cond` has one more
             pairs += zip(call.outvars, program.outvars, strict=False)
             pairs = [pair for pair in pairs if len(_vars(pair)) == 2]
-            roles = _Roles(*({b for a, b in pairs if a in role} for role in around))
-            for role in roles.learned, roles.weights:
-                role.intersection_update(program.invars)
+            learned, weights, *others = ({b for a, b in pairs if a in role} for role in around)
+            roles = _Roles(learned & {*inputs}, weights & {*inputs}, *others)
         for each in program.eqns:
             name, operands = each.primitive.name, _vars(each.invars)
             if not roles.learned.isdisjoint(operands):

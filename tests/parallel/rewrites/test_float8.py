@@ -61,7 +61,7 @@ def test_only_large_weights_before_the_last_matmul_get_float8():
 
 
 def test_a_step_with_remat_on_a_mesh_is_near_that_of_bfloat16():
-    model, batch = gpt.GPTConfig(width=128, layers=2, dropout=0.0), token_batch()
+    model, batch = gpt.GPTConfig(width=128, layers=2, dropout=0.0, dtype=None), token_batch()
     narrow, wide = (
         learner_of(model, {"fsdp": 2}, blocks="blocks", compute=ComputeConfig(True, "full", dtype))
         for dtype in ("float8", "bfloat16")
@@ -72,7 +72,7 @@ def test_a_step_with_remat_on_a_mesh_is_near_that_of_bfloat16():
 
 
 def test_a_model_without_large_weights_is_told_so():
-    [sentence] = unreached(learner_of(gpt.GPTConfig(), compute=FLOAT8))
+    [sentence] = unreached(learner_of(gpt.GPTConfig(dtype=None), compute=FLOAT8))
     assert "finds no matmul with large weights" in sentence
 
 
