@@ -25,9 +25,11 @@ from research.errors import UserError
 from research.parallel.growth import Growth, growth_of_results
 from research.parallel.mixing import find_mixing, row_axes
 from research.parallel.rewriting import (
+    JAX,
     as_function,
     connected,
     is_float,
+    is_from,
     needed_for,
     place_of,
     pruned,
@@ -178,8 +180,8 @@ class BatchSums:
     def _depends_on_size(self) -> UserError:
         return UserError(
             f"the loss does other things for a batch of {self._rows} examples than for another, so "
-            "microbatches cannot divide it: take the number of examples from the batch's shape, "
-            "and use `jax.vmap` for a loop over them"
+            "microbatches cannot divide it: put all that belongs to an example into the batch, "
+            "take the number of examples from its shape, and use `jax.vmap` for a loop over them"
         )
 
     def _has_rows(self, *variables: Any) -> bool:
@@ -320,7 +322,7 @@ def _inlined(program: Any) -> Any:
     constants: dict[Var, Any] = {}
     equations: list[Any] = []
 
-    def add(closed: Any, inputs: Sequence[Any]) -> list[Any]:
+    def add(closed: Any, inputs: Sequence[Any], source: Any = None) -> list[Any]:
         own = [Var(each.aval) for each in closed.jaxpr.constvars]
         constants.update(zip(own, closed.consts, strict=True))
         names = dict(
@@ -332,10 +334,11 @@ def _inlined(program: Any) -> Any:
 
         for each in closed.eqns:
             if each.primitive.name == "jit" and _has_sum(each):
-                results = add(each.params["jaxpr"], read(each.invars))
+                call = each.source_info if is_from(each.params["jaxpr"], JAX) else None
+                results = add(each.params["jaxpr"], read(each.invars), source or call)
             else:
                 results = [Var(v.aval) for v in each.outvars]
-                equations.append(each.replace(invars=read(each.invars), outvars=results))
+                equations.append(each.replace(read(each.invars), results, source_info=source))
             names.update(zip(each.outvars, results, strict=True))
         return read(closed.jaxpr.outvars)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property, partial, wraps
 from itertools import compress
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -24,8 +24,9 @@ from research.parallel.comparison import first_differing_array
 from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.fsdp import placed_like, without_fsdp
 from research.parallel.gradient import Division
+from research.parallel.hooks import CONSTRAINT
 from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import LAYOUT, abstract
+from research.parallel.layout import LAYOUT, abstract, axes_of_dimension, constrain
 from research.parallel.mesh import AXES, MeshConfig, describe
 from research.parallel.optimizer_sharding import state_shardings
 from research.parallel.pipelines.orders import Order
@@ -231,7 +232,15 @@ class Sharded:
 
         @wraps(function)
         def traced(*arguments: Tree) -> Tree:
-            result = hidden(function(*shown(arguments)), self._settings)
+            own = shown(arguments)
+            before = {*map(id, jax.tree.leaves(arguments))}
+            result = hidden(function(*own), self._settings)
+            known = before | {*map(id, jax.tree.leaves(result))}
+            if any(isinstance(x, jax.Array) and id(x) not in known for x in jax.tree.leaves(own)):
+                raise UserError(
+                    "the function changes its arguments in place, which a `jit` forgets: return "
+                    "them, such as a model and an optimizer of NNX, and pass them to the next call"
+                )
             return jax.tree.map(placed, result, self._shardings(result, free))
 
         program = CheckedProgram(self._compilation, traced, options)
@@ -320,7 +329,7 @@ class Sharded:
 
     def _loss(self, weights: list[Any], batch: Tree, others: Tree) -> tuple[jax.Array, Tree]:
         tree, fixed, others = shown(others)
-        with jax.named_scope(OWN_MODULE):
+        with jax.named_scope(OWN_MODULE), CONSTRAINT.replaced(_constrained):
             parameters = shown(tree.unflatten(self._leaves(weights, fixed)))
             result = self._plain(parameters, batch, *others)
         is_pair = isinstance(result, tuple | list) and len(result) == 2
@@ -343,7 +352,7 @@ class Sharded:
                     "again for another model"
                 )
             run = partitionable(partial(self._sharded, backward), self.mesh.size > 1)
-            result, gradients = run(weights, batch, others)
+            result, gradients = run(*_undifferentiated((weights, batch, others)))
             gradients = gradients and placed_like(gradients, self._shards)
         return result if self._has_aux else result[0], gradients
 
@@ -362,13 +371,38 @@ class Sharded:
             product = " × ".join(f"{name} {count}" for name, count in parts.items())
             raise UserError(
                 f"a batch of {size} examples does not divide over {product or 'one device'}: use "
-                f"{multiples_near(size, total)} examples"
+                f"{multiples_near(size, total)} examples, and mask any padding in the loss"
             )
 
 
 def _shapes(tree: Tree) -> Tree:
     """Returns the shapes and types that JAX gives the leaves, without their shardings."""
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)), tree)
+
+
+def _constrained(x: Tree, shardings: Tree) -> Tree:
+    """Stands for a user's `with_sharding_constraint`. Their `data` means all axes of the batch."""
+
+    def of_array(spec: Any, array: jax.Array) -> jax.Array:
+        entries = (axes_of_dimension(None if e is jax.P.UNCONSTRAINED else e) for e in spec)
+        names = ([USUAL_NAMES.get(name, name) for name in entry] for entry in entries)
+        axes = [tuple("batch" if n == "data" else n for n in own if n in AXES) for own in names]
+        return constrain(array, *axes, *[None] * (array.ndim - len(axes)))
+
+    def of_part(sharding: Any, part: Tree) -> Tree:
+        return jax.tree.map(partial(of_array, getattr(sharding, "spec", sharding)), part)
+
+    return jax.tree.map(of_part, shardings, x)
+
+
+@jax.custom_jvp
+def _undifferentiated(arguments: Tree) -> Tree:
+    return arguments
+
+
+@_undifferentiated.defjvp
+def _refuse_derivative(*_: Tree) -> NoReturn:
+    raise UserError("a sharded loss computes its own gradient: call its `value_and_grad` instead")
 
 
 def _key_for(loss: Callable[..., Any]) -> tuple[Any, ...]:

@@ -28,12 +28,14 @@ class _Setting:
 
 def hidden(tree: Tree, settings: frozenset[Path] = frozenset()) -> Tree:
     """Returns `tree` without the leaves that JAX cannot trace, such as the functions in a module of
-    Equinox. Numbers are left out too if their paths end like one of these `settings`."""
+    Equinox. It lacks flags too, and numbers whose paths end like one of the `settings`."""
 
     def hide(path: Path, leaf: Any) -> Any:
         if isinstance(leaf, ARRAYS):
             return leaf
-        is_setting = any(path[start:] in settings for start in range(len(path)))
+        is_setting = isinstance(leaf, bool) or any(
+            path[start:] in settings for start in range(len(path))
+        )
         return (
             leaf if isinstance(leaf, int | float | complex) and not is_setting else _Setting(leaf)
         )

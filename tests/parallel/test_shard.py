@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from jax.ad_checkpoint import checkpoint_name
 
 import research
@@ -259,6 +260,40 @@ def test_a_loop_that_adds_up_examples_is_refused_rather_than_averaged():
 
     with pytest.raises(UserError, match=r"test_shard.py:\d+: .* combines the examples by a scan"):
         research.shard(loss, WEIGHTS, X, mesh={}, microbatches=2).value_and_grad(WEIGHTS, X)
+
+
+def test_a_gradient_around_the_sharded_loss_is_refused_rather_than_zero():
+    sharded = research.shard(mean_of, WEIGHTS, X, mesh={}, microbatches=2)
+    with pytest.raises(UserError, match="call its `value_and_grad`"):
+        jax.eval_shape(jax.grad(sharded), WEIGHTS, X)
+
+
+def test_a_step_must_return_the_objects_that_it_changes():
+    def step(model, optimizer):
+        optimizer.update(model, sharded.value_and_grad(nnx.state(model), X)[1])
+        return model, optimizer
+
+    graph, state = nnx.split(model := nnx.Linear(WIDTH, 1, rngs=nnx.Rngs(0)))
+    sharded = research.shard(lambda w, x: nnx.merge(graph, w)(x).sum(), state, X, mesh={"data": 2})
+    optimizer = nnx.Optimizer(model, optax.sgd(1.0), wrt=nnx.Param)
+    with pytest.raises(UserError, match="changes its arguments in place"):
+        sharded.jit(lambda *both: step(*both) and 0)(model, optimizer)
+    assert sharded.jit(step)(model, optimizer)[0].bias[0] == -len(X)
+
+
+def test_a_loss_keeps_its_own_constraints_and_flags():
+    mesh = jax.sharding.Mesh(np.reshape(jax.devices(), (2, 2, 2)), ("data", "model", "stage"))
+
+    def loss(weights, x, train):
+        for w, sharding in zip(weights, (spec, jax.NamedSharding(mesh, spec)), strict=True):
+            x = jax.lax.with_sharding_constraint(jnp.tanh(x @ w), sharding) if train else x @ w
+        return x.mean()
+
+    spec = jax.P("data", "model")
+    sharded = research.shard(loss, WEIGHTS, X, True, mesh=mesh)
+    with jax.set_mesh(mesh):
+        expected = jax.jit(jax.value_and_grad(loss), static_argnums=2)(WEIGHTS, X, True)
+    assert_close(sharded.value_and_grad(WEIGHTS, X, True), expected)
 
 
 def test_leaves_that_are_no_floats_pass_through_and_get_no_gradient():

@@ -20,7 +20,7 @@ import jax
 from flax import nnx
 
 from research.errors import UserError
-from research.models.wrapping.sharding_annotations import INSTALLED
+from research.parallel.hooks import INSTALLED
 
 _Cache = type(lru_cache(int))
 

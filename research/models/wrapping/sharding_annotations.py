@@ -16,13 +16,10 @@ these two functions, only while the module is being called.
 
 import difflib
 import sys
-import sysconfig
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial, wraps
-from types import ModuleType
+from functools import partial
 from typing import Any
 
 import jax
@@ -48,6 +45,7 @@ from research.models.wrapping.own_collectives import (
     unbound_axis,
     with_axes,
 )
+from research.parallel.hooks import CONSTRAINT, Hook
 from research.parallel.layout import LAYOUT, Axes, Name, partition_spec, path_text, rule_of
 from research.parallel.mesh import AXES
 from research.parallel.sharding_rules import ShardingConfig, matches
@@ -221,68 +219,10 @@ def _matches_nothing(pattern: str, paths: list[str]) -> str:
 # Constraints of activations -----------------------------------------------------------------------
 
 
-class Hook:
-    """A function of JAX or Flax whose calls from a user's module can be redirected.
-
-    It is replaced only while a context of `replaced` is open, also where a module has imported it
-    by name. Other threads and the code of this package still get the original's result.
-    """
-
-    def __init__(self, original: Callable[..., Any]):
-        self.original = original
-        self._replacement: ContextVar[Callable[..., Any] | None] = ContextVar("hook", default=None)
-        self._lock, self._num_open = threading.Lock(), 0
-        self._unrelated: set[str] = set()  # installed modules that do not have the function
-
-        @wraps(original)
-        def redirected(*arguments: Any, **options: Any) -> Any:
-            replacement = self._replacement.get()
-            if replacement is None or _is_excepted(sys._getframe(1).f_globals.get("__name__", "")):
-                return original(*arguments, **options)
-            return replacement(*arguments, **options)
-
-        self._redirected = redirected
-
-    @contextmanager
-    def replaced(self, replacement: Callable[..., Any] | None) -> Iterator[None]:
-        """Calls `replacement` instead of the function in this context (None: the function)."""
-        token = self._replacement.set(replacement)
-        with self._lock:
-            self._num_open += 1
-            if self._num_open == 1:
-                self._exchange(self.original, self._redirected)
-        try:
-            yield
-        finally:
-            self._replacement.reset(token)
-            with self._lock:
-                self._num_open -= 1
-                if self._num_open == 0:
-                    self._exchange(self._redirected, self.original)
-
-    def _exchange(self, old: Any, new: Any) -> None:
-        for module_name in sys.modules.copy().keys() - self._unrelated:
-            if type(module := sys.modules.get(module_name)) is not ModuleType:
-                continue
-            namespace = vars(module)
-            names = [name for name, value in namespace.copy().items() if value is old]
-            if names and not _is_excepted(module_name):
-                namespace.update(dict.fromkeys(names, new))
-            elif old is self.original and str(namespace.get("__file__")).startswith(INSTALLED):
-                self._unrelated.add(module_name)
-
-
-INSTALLED = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
-
-
-def _is_excepted(module_name: str) -> bool:
-    return module_name.startswith(("research.models.", "research.parallel.", "jax._src."))
-
-
 OF_ACTIVATIONS = {"data": "batch", "context": "sequence"}
 SEQUENCE = ("sequence", "seq", "length")
 
-_OF_JAX, _OF_LINEN = Hook(jax.lax.with_sharding_constraint), Hook(linen.with_logical_constraint)
+_OF_LINEN = Hook(linen.with_logical_constraint)
 _seen: ContextVar[set[str]] = ContextVar("seen")
 
 
@@ -304,7 +244,7 @@ def translating_constraints(table: Mapping[str, Name]) -> Iterator[None]:
         specs = options.get("logical_axis_resources", shardings)
         return jax.tree.map(of_part, specs, x, is_leaf=_is_spec)
 
-    with _OF_JAX.replaced(constrained), _OF_LINEN.replaced(constrained):
+    with CONSTRAINT.replaced(constrained), _OF_LINEN.replaced(constrained):
         yield
 
 
@@ -434,4 +374,4 @@ def _constrain(spec: Any, table: dict[str, Name], array: Any) -> Any:
     split = tuple(partition_spec(tuple(axes), shape, mesh, strict=False))
     entries = zip(jax.tree.map(lambda axis: own.get(axis, axis), split), free, strict=True)
     ours = PartitionSpec(*(PartitionSpec.UNCONSTRAINED if f else entry for entry, f in entries))
-    return _OF_JAX.original(array, ours)
+    return CONSTRAINT.original(array, ours)

@@ -1,0 +1,74 @@
+"""Redirects a user's calls of a function, such as a sharding constraint that names their axes."""
+
+import sys
+import sysconfig
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import wraps
+from types import ModuleType
+from typing import Any
+
+import jax
+
+
+class Hook:
+    """A function of JAX or Flax whose calls from a user's module can be redirected.
+
+    It is replaced only while a context of `replaced` is open, also where a module has imported it
+    by name. Other threads and the code of this package still get the original's result.
+    """
+
+    def __init__(self, original: Callable[..., Any]):
+        self.original = original
+        self._replacement: ContextVar[Callable[..., Any] | None] = ContextVar("hook", default=None)
+        self._lock, self._num_open = threading.Lock(), 0
+        self._unrelated: set[str] = set()  # installed modules that do not have the function
+
+        @wraps(original)
+        def redirected(*arguments: Any, **options: Any) -> Any:
+            replacement = self._replacement.get()
+            if replacement is None or _is_excepted(sys._getframe(1).f_globals.get("__name__", "")):
+                return original(*arguments, **options)
+            return replacement(*arguments, **options)
+
+        self._redirected = redirected
+
+    @contextmanager
+    def replaced(self, replacement: Callable[..., Any] | None) -> Iterator[None]:
+        """Calls `replacement` instead of the function in this context (None: the function)."""
+        token = self._replacement.set(replacement)
+        with self._lock:
+            self._num_open += 1
+            if self._num_open == 1:
+                self._exchange(self.original, self._redirected)
+        try:
+            yield
+        finally:
+            self._replacement.reset(token)
+            with self._lock:
+                self._num_open -= 1
+                if self._num_open == 0:
+                    self._exchange(self._redirected, self.original)
+
+    def _exchange(self, old: Any, new: Any) -> None:
+        for module_name in sys.modules.copy().keys() - self._unrelated:
+            if type(module := sys.modules.get(module_name)) is not ModuleType:
+                continue
+            namespace = vars(module)
+            names = [name for name, value in namespace.copy().items() if value is old]
+            if names and not _is_excepted(module_name):
+                namespace.update(dict.fromkeys(names, new))
+            elif old is self.original and str(namespace.get("__file__")).startswith(INSTALLED):
+                self._unrelated.add(module_name)
+
+
+INSTALLED = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
+
+
+def _is_excepted(module_name: str) -> bool:
+    return module_name.startswith(("research.models.", "research.parallel.", "jax._src."))
+
+
+CONSTRAINT = Hook(jax.lax.with_sharding_constraint)
