@@ -125,3 +125,11 @@ def test_each_kind_of_block_counts_as_often_as_it_runs():
         return matrix_flops(parse(setup.training.lower().compile().as_text()))
 
     assert flops(scan=True) == flops(scan=False)
+
+
+def test_the_stages_of_our_transformer_read_a_teachers_probabilities():
+    model, batch = TransformerConfig(layers=2, width=16, heads=2), token_batch()
+    shape = *batch["targets"].shape, VOCABULARY
+    batch["soft"] = jax.nn.softmax(jax.random.normal(jax.random.key(0), shape))
+    result, expected = (step_of(learner_of(model, mesh), batch) for mesh in ({"stage": 2}, {}))
+    assert_same(result, expected.metrics["loss"], expected.gradients)
