@@ -166,7 +166,8 @@ def in_precision(module: nnx.Module) -> Iterator[None]:
             stack.enter_context(linen.intercept_methods(partial(_linen_call, types)))
             for layer in layers_of(module) if types.pins else ():
                 if _is_wide(_dtype_of(layer)) and layer is not module:
-                    stack.callback(object.__setattr__, layer, "__class__", own := type(layer))
+                    own: Any = type(layer)
+                    stack.callback(object.__setattr__, layer, "__class__", own)
                     object.__setattr__(layer, "__class__", _pinned_class(own))
             if callable(module):
                 stack.enter_context(intercepting(module, _with_wide_outputs))

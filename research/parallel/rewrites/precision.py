@@ -50,7 +50,7 @@ class _Roles(NamedTuple):
     """The variables of one program, by their origins and their uses."""
 
     learned: set[Var]  # floats that depend on a parameter
-    weights: set[Var]  # a parameter or a part of it, possibly converted or rescaled
+    weights: set[Any]  # a parameter or a part of it, possibly converted or rescaled
     widened: set[Var]  # converted from bfloat16
     sensitive: set[Var]  # a _SENSITIVE operation follows before any matmul does
     last: set[Var]  # a result of the whole program follows before any matmul does
@@ -174,7 +174,7 @@ def _finder_of_roles() -> Callable[[Nesting], _Roles]:
     return lambda nesting: find(nesting[-1][0], nesting[:-1])
 
 
-def _vars(atoms: Any) -> list[Var]:
+def _vars(atoms: Any) -> list[Any]:
     return [each for each in atoms if isinstance(each, Var)]
 
 
