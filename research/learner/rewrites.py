@@ -13,6 +13,7 @@ from research.learner.traits import on_one_device
 from research.losses.objective import ROWS, at_step
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.compute import ComputeConfig
+from research.parallel.rewrites.experts import with_local_experts
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
 from research.parallel.rewriting import Note, Rewrite, with_rewrites
 
@@ -24,6 +25,8 @@ def rewrites_of(compute: ComputeConfig, is_built_in: bool, notes: list[Note]) ->
         rewrites.append(in_bfloat16(notes))
     if compute.dtype == "float8":
         rewrites.append(in_float8(notes))
+    if compute.local_experts and not is_built_in:
+        rewrites.append(with_local_experts(notes))
     return rewrites
 
 

@@ -515,6 +515,7 @@ def _differences(given: Experiment, stored: Experiment) -> list[str]:
         if (
             new in (old, "auto")
             or path in ("callbacks", "pipeline.joins_layers", "compute.own_matmuls")
+            or path == "compute.local_experts"
             or may_change(path)
         ):
             return

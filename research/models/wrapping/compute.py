@@ -68,6 +68,9 @@ class ComputeConfig:
     )
     """Whether bfloat16 also reaches the matmuls and convolutions outside of Flax's layers."""
 
+    local_experts: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    """Whether a mixture with `jax.lax.ragged_dot` sorts on each device, and gets our kernel."""
+
     @property
     def runs_blocks(self) -> bool:
         """Whether these settings need the repeated blocks."""

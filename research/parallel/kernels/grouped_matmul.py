@@ -66,7 +66,7 @@ def choose_kernel(choice: Choice, weights: jax.Array) -> Kernel:
     """Returns the kernel for `weights` [group, in, out]. Warns once if `auto` falls back."""
     if choice == "xla" or (choice == "auto" and platform() == "cpu"):  # also a trace without a mesh
         return TILES
-    if (obstacle := _obstacle(weights)) is None:
+    if (obstacle := obstacle_to_kernel(weights)) is None:
         return MEGABLOX if platform() == "tpu" else MOSAIC_GPU
     if choice == "pallas":
         raise UserError(f"--model.expert-kernel pallas {obstacle}: use --model.expert-kernel auto")
@@ -78,7 +78,8 @@ def choose_kernel(choice: Choice, weights: jax.Array) -> Kernel:
     return TILES
 
 
-def _obstacle(weights: jax.Array) -> str | None:
+def obstacle_to_kernel(weights: jax.Array) -> str | None:
+    """Returns why no kernel from Pallas can multiply by `weights`, or None."""
     if platform() != "tpu" and (platform() != "gpu" or compute_capability() != HOPPER):
         return "runs only on TPUs and on GPUs of the H100's generation"
     if weights.dtype != jnp.bfloat16:
