@@ -70,6 +70,9 @@ class ComputeConfig:
     )
     """Whether bfloat16 also reaches the matmuls and convolutions outside of Flax's layers."""
 
+    local_experts: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    """Whether a mixture with `jax.lax.ragged_dot` sorts on each device, and gets our kernel."""
+
     @property
     def runs_blocks(self) -> bool:
         """Whether these settings need the repeated blocks."""
@@ -168,7 +171,8 @@ def in_precision(module: nnx.Module) -> Iterator[None]:
             stack.enter_context(linen.intercept_methods(partial(_linen_call, types)))
             for layer in layers_of(module) if types.pins else ():
                 if _is_wide(_dtype_of(layer)) and layer is not module:
-                    stack.callback(object.__setattr__, layer, "__class__", own := type(layer))
+                    own: Any = type(layer)
+                    stack.callback(object.__setattr__, layer, "__class__", own)
                     object.__setattr__(layer, "__class__", _pinned_class(own))
             if callable(module):
                 stack.enter_context(intercepting(module, _with_wide_outputs))
