@@ -11,7 +11,7 @@ import re
 import numpy as np
 
 from research.cost.hlo import Array, Computation, Instruction, Program, Visit, pass_of
-from research.models.kernels.custom_kernels import stated_work
+from research.parallel.kernels.custom_kernels import stated_work
 
 
 def matrix_flops(program: Program, trips: float = 1, branches: bool = True) -> float:

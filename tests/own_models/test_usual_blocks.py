@@ -13,8 +13,8 @@ from flax import nnx
 
 import research
 from research.errors import UserError
-from research.models.kernels.grouped_matmul import MOSAIC_GPU, multiply
 from research.models.parameters import Parameter
+from research.parallel.kernels.grouped_matmul import MOSAIC_GPU, multiply
 from research.parallel.pipelines.cutting import CutProgram, layer_scope
 from research.runs.storage.checkpoints import Checkpoints
 from tests.own_models.axes import VOCABULARY, Built, assert_same, learner_of, step_of, token_batch

@@ -30,8 +30,8 @@ from research.models.decoder.config import TransformerSettings
 from research.models.experts import dropless, routing
 from research.models.experts.routing import Routing, assign_slots, capacity_of, gather_rows
 from research.models.kernels.elementwise import activate, scale_rows
-from research.models.kernels.grouped_matmul import batched
 from research.models.model import Extras
+from research.parallel.kernels.grouped_matmul import batched
 from research.parallel.layout import constrain, is_split, num_parts
 
 

@@ -37,7 +37,7 @@ from jax.sharding import PartitionSpec
 
 from research.models.experts.routing import Routing, SortedAssignments, gather_rows, sort_by_expert
 from research.models.kernels.elementwise import scale_rows
-from research.models.kernels.grouped_matmul import Choice, block_rows, grouped
+from research.parallel.kernels.grouped_matmul import Choice, block_rows, grouped
 from research.parallel.layout import axes_of_spec, partition_spec
 from research.parallel.mesh import platform, summable
 from research.parallel.remat import SAVED

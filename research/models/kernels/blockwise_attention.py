@@ -19,8 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
-from research.models.kernels.custom_kernels import stating_work
 from research.parallel.compilation import lacks_bfloat16
+from research.parallel.kernels.custom_kernels import stating_work
 from research.parallel.layout import is_split, partition_spec
 from research.parallel.mesh import summable
 from research.parallel.remat import ATTENDED, SAVED

@@ -79,7 +79,7 @@ def matmul() -> Result:
 
 def kernels() -> Result:
     """Compares the kernels of accelerators with their plain forms. A failure gives its text."""
-    from research.models.kernels.custom_kernels import TOLERANCE
+    from research.parallel.kernels.custom_kernels import TOLERANCE
     from research.tools.doctor.numerics import comparisons
 
     differences, faults = {}, {}

@@ -18,10 +18,10 @@ from research.experiment import SGD, AdamW, Experiment, RunConfig, TextConfig
 from research.models import TransformerConfig
 from research.models.decoder.attention import Attention
 from research.models.decoder.mixture import Mixture
-from research.models.kernels import grouped_matmul
-from research.models.kernels.custom_kernels import difference
 from research.models.specification import Specification
 from research.parallel.compilation import AMPERE, HOPPER, compiler_options, compute_capability
+from research.parallel.kernels import grouped_matmul
+from research.parallel.kernels.custom_kernels import difference
 from research.parallel.mesh import MeshConfig, describe
 from research.privacy.keys import RunSecret
 from research.runs.preparation.setup import RunSetup, tune_process

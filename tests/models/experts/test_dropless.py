@@ -11,7 +11,7 @@ from flax import nnx
 from research.models import TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.models.experts import dropless
-from research.models.kernels import grouped_matmul
+from research.parallel.kernels import grouped_matmul
 from research.parallel.mesh import MeshConfig
 
 CONFIG = TransformerConfig(

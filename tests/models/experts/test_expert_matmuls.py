@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.models.kernels.grouped_matmul import BLOCK, _grouped, batched
+from research.parallel.kernels.grouped_matmul import BLOCK, _grouped, batched
 
 IN, OUT = 12, 20
 

@@ -7,10 +7,10 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.models.kernels import grouped_matmul
 from research.models.kernels.blockwise_attention import _computed_blocks, splash_attention
-from research.models.kernels.custom_kernels import difference, stated_work
-from research.models.kernels.grouped_matmul import TILES, Kernel, difference_from_numpy, megablox
+from research.parallel.kernels import grouped_matmul
+from research.parallel.kernels.custom_kernels import difference, stated_work
+from research.parallel.kernels.grouped_matmul import TILES, Kernel, difference_from_numpy, megablox
 
 BFLOAT16 = 2**-8
 """Each result is summed in float32, and rounded once."""

@@ -15,8 +15,8 @@ import pytest
 
 from research.hosts.group import consistency
 from research.hosts.group.ranks import Placement
-from research.models.kernels.custom_kernels import TOLERANCE
 from research.parallel import embedding_lookup
+from research.parallel.kernels.custom_kernels import TOLERANCE
 from research.tools.doctor import devices, examine, measurements, numerics
 from research.tools.doctor.group import Member, join, planned_hosts
 from research.tools.doctor.probe import Probe

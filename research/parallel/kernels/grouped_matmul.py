@@ -29,8 +29,8 @@ from jax.ad_checkpoint import checkpoint_name
 
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.models.kernels.custom_kernels import TOLERANCE, difference, stating_work
 from research.parallel.compilation import HOPPER, compute_capability, counting_cores
+from research.parallel.kernels.custom_kernels import TOLERANCE, difference, stating_work
 from research.parallel.mesh import platform
 from research.parallel.remat import SAVED
 from research.parallel.side_by_side import is_side_by_side
