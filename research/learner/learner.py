@@ -44,6 +44,7 @@ from research.learner.model_parts import CutParts
 from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
+from research.learner.rewrites import rewritten
 from research.learner.state import Batch, StepMetrics, Sums, TrainState, without_shardings
 from research.learner.traits import (
     Traits,
@@ -262,8 +263,12 @@ class Learner(PlacedModel):
     def _forward(self, parameters: Tree, buffers: Tree, batch: Batch, train: bool) -> Any:
         """Returns the totals and the extras of `batch`, and the updated buffers."""
         if not self.scans_blocks:
-            module = self.module(parameters, buffers)
-            return *totals_of(self.loss, module, batch, train), buffers_of(module)
+
+            def forward() -> Any:
+                module = self.module(parameters, buffers)
+                return *totals_of(self.loss, module, batch, train), buffers_of(module)
+
+            return rewritten(forward, self.structure, (parameters, self.frozen.values))
         path, count = staged_layers(self.shapes) or ((), 0)
         changes = (
             self.traits.changes if train and buffers else jax.tree.map(lambda _: False, buffers)

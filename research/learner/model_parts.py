@@ -26,6 +26,7 @@ from research.base import Tree
 from research.base.configuration import is_shipped
 from research.errors import UserError
 from research.learner.objectives import totals_of
+from research.learner.rewrites import rewritten
 from research.learner.state import Batch
 from research.learner.traits import OUR_LAYERS
 from research.losses import Totals
@@ -337,6 +338,10 @@ class CutParts(StageParts):
         frozen, is_scan = jax.tree.map(on_current_mesh, frozen), not self.stack.members
 
         def objective(layers: Any, others: tuple[Tree, Batch, Tree]) -> Any:
+            weights = layers, others[0], frozen
+            return rewritten(partial(as_written, layers, others), self.structure, weights)
+
+        def as_written(layers: Any, others: tuple[Tree, Batch, Tree]) -> Any:
             shared, batch, buffers = others
             if is_scan:
                 parts = map(partial(join_at, path=self.path), layers, (shared, frozen))

@@ -32,7 +32,7 @@ from research.models.wrapping.batch_invariance import (
     aware_of_rows,
     drops_by_example,
 )
-from research.models.wrapping.compute import in_precision
+from research.models.wrapping.compute import compute_of, in_precision
 from research.models.wrapping.modes import (
     call_arguments,
     further_parameters,
@@ -175,7 +175,7 @@ class Structure:
         graph, *states = nnx.split(module, is_frozen, nnx.Param, nnx.RngState, ...)
         frozen, parameters, random, buffers = states
         self._graph, self._random = graph, random
-        self.is_model = isinstance(module, Model)
+        self.is_model, self.compute = isinstance(module, Model), compute_of(module)
         self.rounded = {
             path: leaf.dtype
             for path, leaf in jax.tree_util.tree_leaves_with_path(nnx.to_pure_dict(parameters))
