@@ -16,8 +16,8 @@ from jax.sharding import PartitionSpec as P
 
 from research.models import Specification, TransformerConfig
 from research.models.decoder.attention import Attention
-from research.models.kernels import blockwise_attention
 from research.parallel import sharded_attention as ring
+from research.parallel.kernels import blockwise_attention
 from research.parallel.mesh import MeshConfig
 
 BATCH, LENGTH, FEATURES = 4, 32, 8

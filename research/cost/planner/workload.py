@@ -18,7 +18,7 @@ from typing import Any, Literal
 from research.cost.hardware import Hardware
 from research.models import TransformerConfig
 from research.models.experts.dropless import FURTHER
-from research.models.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks
 from research.parallel.sequence_parallel import PIECES

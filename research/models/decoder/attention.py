@@ -32,16 +32,16 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, TransformerSettings
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
-from research.models.kernels.blockwise_attention import (
+from research.models.kernels.elementwise import apply_layer
+from research.models.model import positions_in
+from research.parallel.compilation import AMPERE, HOPPER, compute_capability, lacks_bfloat16
+from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
     SMALLEST_BLOCK,
     blockwise_attention,
     splash_attention,
     xla_attention,
 )
-from research.models.kernels.elementwise import apply_layer
-from research.models.model import positions_in
-from research.parallel.compilation import AMPERE, HOPPER, compute_capability, lacks_bfloat16
 from research.parallel.layout import constrain, num_parts
 from research.parallel.mesh import platform
 from research.parallel.remat import ATTENDED

@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 
 from research.models.frozen import is_frozen
-from research.models.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.layout import num_parts
 from research.parallel.mesh import platform
 from research.parallel.remat import REMAT_POLICIES as REMAT_POLICIES

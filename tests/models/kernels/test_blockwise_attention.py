@@ -13,7 +13,8 @@ from research.experiment import Experiment
 from research.layers import SelfAttention
 from research.models import Specification, TransformerConfig
 from research.models.decoder import attention
-from research.models.kernels import blockwise_attention, elementwise
+from research.models.kernels import elementwise
+from research.parallel.kernels import blockwise_attention
 from research.parallel.mesh import MeshConfig
 from research.runs.inspect import inspect_experiment
 

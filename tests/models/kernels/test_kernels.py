@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.models.kernels.blockwise_attention import _computed_blocks, splash_attention
 from research.parallel.kernels import grouped_matmul
+from research.parallel.kernels.blockwise_attention import _computed_blocks, splash_attention
 from research.parallel.kernels.custom_kernels import difference, stated_work
 from research.parallel.kernels.grouped_matmul import TILES, Kernel, difference_from_numpy, megablox
 

@@ -15,9 +15,8 @@ from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
 from research.hosts.group.log import warn_once
 from research.models.decoder.attention import choose_kernel
-from research.models.kernels import blockwise_attention
 from research.parallel.compilation import assume_gpus, compile_on_all_processes
-from research.parallel.kernels import grouped_matmul
+from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.side_by_side import side_by_side
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.setup import RunSetup
