@@ -147,6 +147,7 @@ def _rewritten(program: Any, rewrite: Rewrite, outer: Nesting) -> Any:
         params = {name: _rewritten(x, rewrite, nesting) for name, x in equation.params.items()}
         is_new = any(map(operator.is_not, *map(jax.tree.leaves, (params, dict(equation.params)))))
         updated = equation.replace(params=params) if is_new else equation
-        equations += rewrite(updated, nesting) or [updated]
-        is_changed = is_changed or equations[-1] is not equation
+        replacement = rewrite(updated, nesting)
+        equations += [updated] if replacement is None else replacement
+        is_changed = is_changed or is_new or replacement is not None
     return program.replace(eqns=equations) if is_changed else program
