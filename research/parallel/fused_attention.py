@@ -1,6 +1,7 @@
 """Runs the cuDNN attention of a user's module in a `shard_map`, as `attend_locally` runs ours.
 
-Its rule for XLA's partitioner fails inside of pipelines, microbatches and replicas.
+Its rule for XLA's partitioner fails inside of pipelines, microbatches and replicas, and refuses a
+split sequence.
 """
 
 from collections.abc import Callable
@@ -10,12 +11,24 @@ from typing import Any
 import jax
 
 from research.hosts.system import jax_internals
+from research.parallel.compilation import AMPERE, HOPPER
 from research.parallel.layout import axes_of_spec, partition_spec
 from research.parallel.mesh import platform
 from research.parallel.rewriting import Nesting, as_call, call_rewritten
 
 KERNELS = ("dot_product_attention_fwd_wrapper", "dot_product_attention_bwd_wrapper")
 BIAS = 3  # its position among the operands, and among the gradients
+
+
+def widest_head(capability: int) -> int:
+    """Returns the largest head width that cuDNN trains at a major compute `capability` (0: none).
+
+    The limits are those of the backward pass in cudnn-frontend 1.23, `SDPABackwardNode`. JAX also
+    accepts 256 for the GPUs after the H100, but cuDNN refuses it.
+    """
+    if capability < AMPERE:
+        return 0
+    return 256 if capability == HOPPER else 128
 
 
 def with_local_attention(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -31,7 +44,9 @@ def with_local_attention(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _mapped(equation: Any, _: Nesting) -> list[Any] | None:
     mesh = jax_internals.mesh_of(equation) if equation.primitive.name in KERNELS else None
-    if mesh is None or not (mesh.manual_axes and mesh.auto_axes):
+    if mesh is None or not (
+        mesh.auto_axes and (mesh.manual_axes or mesh.shape.get("context", 1) > 1)
+    ):
         return None
     kernel = partial(equation.primitive.bind, **equation.params)
     head_axis = 1 if equation.params["layout"] else 2

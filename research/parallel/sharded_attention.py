@@ -84,13 +84,14 @@ def attend_locally(
     mask_specs = jax.tree.map(
         lambda f: jax.P(spec[0]) if f.ndim and len(f) > 1 else jax.P(), mask_inputs
     )
+    key, value = (heads_for_all_devices(x) if spec[2] else x for x in (key, value))
     return jax.shard_map(
         attend,
         in_specs=(spec, spec, spec, *mask_specs),
         out_specs=spec,
         axis_names=axes,
         check_vma=False,
-    )(query, heads_for_all_devices(key), heads_for_all_devices(value), *mask_inputs)
+    )(query, key, value, *mask_inputs)
 
 
 def attend_by_heads(attend: Callable[..., jax.Array], *arguments: Any) -> jax.Array:

@@ -34,7 +34,8 @@ from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, Transf
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.elementwise import apply_layer
 from research.models.model import positions_in
-from research.parallel.compilation import AMPERE, HOPPER, compute_capability, lacks_bfloat16
+from research.parallel.compilation import compute_capability, lacks_bfloat16
+from research.parallel.fused_attention import widest_head
 from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
     SMALLEST_BLOCK,
@@ -141,17 +142,6 @@ def _of_splash(config: TransformerSettings, has_mask: bool) -> Obstacle | None:
     if config.size_of_head > 256:
         return Obstacle("needs heads of width 256 or less", "--model.head-dim 256")
     return None
-
-
-def widest_head(capability: int) -> int:
-    """Returns the largest head width that cuDNN trains at a major compute `capability` (0: none).
-
-    The limits are those of the backward pass in cudnn-frontend 1.23, `SDPABackwardNode`. JAX also
-    accepts 256 for the GPUs after the H100, but cuDNN refuses it.
-    """
-    if capability < AMPERE:
-        return 0
-    return 256 if capability == HOPPER else 128
 
 
 def _of_model(config: TransformerSettings, has_mask: bool) -> Obstacle | None:

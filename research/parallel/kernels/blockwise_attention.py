@@ -49,7 +49,12 @@ def xla_attention(query: jax.Array, key: jax.Array, value: jax.Array, **masks: A
 
 
 def blockwise_attention(
-    query: jax.Array, key: jax.Array, value: jax.Array, visible: Visible, mask_inputs: Any
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    visible: Visible,
+    mask_inputs: Any,
+    scale: float | None = None,
 ) -> jax.Array:
     """Returns the attention of `query` [batch, sequence, heads, head_dim] to the `visible` keys.
 
@@ -57,7 +62,7 @@ def blockwise_attention(
     """
     positions = jnp.arange(query.shape[1])
     if not is_split("sequence"):
-        return _attend(query, key, value, positions, mask_inputs, visible)
+        return _attend(query, key, value, positions, mask_inputs, visible, scale)
     # Each device loops over its own queries. XLA's partitioner would sum the gradients of keys and
     # values over the devices in every iteration.
     mesh = jax.sharding.get_abstract_mesh()
@@ -66,13 +71,13 @@ def blockwise_attention(
     mask_specs = jax.tree.map(
         lambda f: jax.P(spec[0]) if f.ndim and len(f) > 1 else jax.P(), mask_inputs
     )
-    key, value = (summable(heads_for_all_devices(x)) for x in (key, value))
+    key, value = (summable(heads_for_all_devices(x) if spec[2] else x) for x in (key, value))
 
     def local(
         query: jax.Array, key: jax.Array, value: jax.Array, rows: jax.Array, mask_inputs: Any
     ) -> jax.Array:
         key, value = key.astype(query.dtype), value.astype(query.dtype)
-        return _attend(query, key, value, rows, mask_inputs, visible)
+        return _attend(query, key, value, rows, mask_inputs, visible, scale)
 
     return jax.shard_map(
         local,
@@ -90,6 +95,7 @@ def _attend(
     positions: jax.Array,
     mask_inputs: Any,
     visible: Visible,
+    scale: float | None,
 ) -> jax.Array:
     batch, length, *rest = query.shape
     count = math.ceil(length / BLOCK)
@@ -107,7 +113,7 @@ def _attend(
     def of_block(block: tuple[jax.Array, jax.Array]) -> jax.Array:
         queries, rows = block
         keys, values = (array.astype(key.dtype) for array in widened)
-        return xla_attention(queries, keys, values, mask=visible(rows, mask_inputs))
+        return xla_attention(queries, keys, values, mask=visible(rows, mask_inputs), scale=scale)
 
     blocks = query.reshape(batch, count, -1, *rest).swapaxes(0, 1)  # [count, batch, rows, ...]
     attended = checkpoint_name(jax.lax.map(of_block, (blocks, positions)), ATTENDED)
