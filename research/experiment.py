@@ -12,6 +12,7 @@ from typing import Any
 
 from research.algorithms import Algorithm, Synchronous
 from research.base.configuration import (
+    IF_ABSENT,
     Find,
     changed_fields,
     check,
@@ -246,7 +247,9 @@ class Experiment:
     """Function of the module and a context that returns numbers, images or texts by name, at each
     evaluation."""
 
-    compute: ComputeConfig = ComputeConfig()
+    compute: ComputeConfig = field(
+        default=ComputeConfig(), metadata={IF_ABSENT: {"type": "ComputeConfig"}}
+    )
     """Scan, activation checkpointing and mixed precision for a model of your own."""
 
     def __post_init__(self) -> None:
@@ -340,7 +343,7 @@ class Experiment:
         self._check_objective()
         self.algorithm.check(self.mesh, self.optimizer, self.data.batch)
         _ = self.batch_sizes, self._steps()
-        if self.compute != ComputeConfig() and is_shipped(type(self.model)):
+        if (self.compute.runs_blocks or self.compute.dtype) and is_shipped(type(self.model)):
             raise UserError(
                 f"--compute is for a model of your own, and --model is {option_name(self.model)}: "
                 "use the model's settings, such as --model.dtype"

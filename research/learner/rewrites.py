@@ -6,12 +6,16 @@ from typing import Any
 from research.base import Tree
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.compute import ComputeConfig
+from research.parallel.rewrites.attention import find_attention
+from research.parallel.rewrites.patterns import replacing
 from research.parallel.rewriting import Note, Rewrite, call_rewritten
 
 
 def rewrites_of(compute: ComputeConfig, is_built_in: bool, notes: list[Note]) -> list[Rewrite]:
     """Returns the rewrites that `compute` asks for, in their order. They append to `notes`."""
     rewrites: list[Rewrite] = []
+    if compute.fused_attention and not is_built_in:
+        rewrites.append(replacing("attention", find_attention, notes))
     return rewrites
 
 

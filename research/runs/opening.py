@@ -514,7 +514,7 @@ def _differences(given: Experiment, stored: Experiment) -> list[str]:
     def compare(new: Any, old: Any, path: str) -> Iterator[str]:
         if (
             new in (old, "auto")
-            or path in ("callbacks", "pipeline.joins_layers")
+            or path in ("callbacks", "pipeline.joins_layers", "compute.fused_attention")
             or may_change(path)
         ):
             return

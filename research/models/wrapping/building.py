@@ -363,7 +363,7 @@ def with_sharding(
     model: Any, sharding: ShardingConfig, blocks: str | None, compute: ComputeConfig | None = None
 ) -> Any:
     """Returns the config `model`, wrapped if there are rules, named `blocks` or other settings."""
-    compute = compute or ComputeConfig()
+    compute = ComputeConfig() if compute is None or is_shipped(type(model)) else compute
     is_plain = (
         not (sharding.rules or sharding.axes) and blocks is None and compute == ComputeConfig()
     )

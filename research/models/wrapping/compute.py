@@ -13,7 +13,7 @@ import copy
 import dataclasses
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from typing import Any, Literal
 
@@ -21,6 +21,7 @@ import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
+from research.base.configuration import IF_ABSENT
 from research.errors import UserError
 from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
@@ -59,6 +60,9 @@ class ComputeConfig:
     dtype: Literal["bfloat16"] | None = None
     """Type in which the layers compute (mixed precision). Parameters, long sums and the model's
     outputs have 32 bits (None: as the model states)."""
+
+    fused_attention: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    """Give attention a kernel that stores no scores. --mesh.context needs this."""
 
     @property
     def runs_blocks(self) -> bool:
