@@ -14,6 +14,7 @@ from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings, warn_once
 from research.learner.learner import Learner
 from research.learner.objectives import Turns, switches_fields, totals_of
+from research.learner.rewrites import rewritten
 from research.learner.traits import Traits, is_dropout, traits_of
 from research.losses import CrossEntropy, FunctionLoss
 from research.losses.objective import ROWS, function_name
@@ -26,6 +27,7 @@ from research.models.wrapping.pipeline_stages import staged_layers
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
 from research.parallel.layout import path_text
+from research.parallel.rewriting import Note
 
 LISTED = 3
 """Number of paths that a line names."""
@@ -48,6 +50,23 @@ def findings(learner: Learner) -> dict[str, str]:
         "blocks": _blocks(learner),
     }
     return {name: line for name, line in lines.items() if line}
+
+
+def patterns(learner: Learner, batch: int) -> list[str]:
+    """Returns what the rewrites replace and leave on the learner's mesh, for `batch` examples."""
+    state, notes = learner.abstract_model, list[Note]()
+
+    def trace(state: Any, batch: Any) -> None:
+        def forward() -> Any:
+            return totals_of(learner.loss, learner.module(*state[1:3]), batch, train=True)
+
+        rewritten(forward, learner.structure, (state.parameters, learner.frozen.values), notes)
+
+    with errors_as_warnings("the rewritten patterns are not listed"), jax.set_mesh(learner.mesh):
+        if not learner.structure.is_model:
+            rows = max(batch // learner.microbatches, 1)
+            learner.jit(trace).eval_shape(state, learner.specification.batch(rows))
+    return [*dict.fromkeys(f"{note.text} (at {note.place or 'a library'})" for note in notes)]
 
 
 def check_module(learner: Learner) -> None:

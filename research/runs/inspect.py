@@ -28,7 +28,7 @@ from research.errors import UserError
 from research.experiment import Experiment, TokensConfig
 from research.hosts.group.log import errors_as_warnings, spinner, warn
 from research.hosts.group.processes import barrier, is_first
-from research.learner.findings import unreached
+from research.learner.findings import patterns, unreached
 from research.models.specification import Specification
 from research.parallel.compilation import compile_program
 from research.runs.loop.loop import Agenda, Loop
@@ -45,9 +45,8 @@ LESS_MEMORY = (
     "(in your own model, --compute.remat full and --compute.dtype bfloat16)"
 )
 STORED_SCORES = (
-    "attention at {} stores its scores, which grow with the square of the context: on GPUs from "
-    'the A100 on, use jax.nn.dot_product_attention(..., implementation="cudnn") in bfloat16 '
-    "(--compute.dtype bfloat16), or on any device research.layers.SelfAttention"
+    "attention at {} stores its scores, which grow with the square of the context: with "
+    "--compute.fused-attention True, it gets a kernel from 128 tokens on GPUs, and else above 1,024"
 )
 EXAMPLES = 2**16
 """Assumed number of training examples for each example of a batch, if the data is not loaded."""
@@ -98,8 +97,11 @@ def inspect_on(
     with jax.set_mesh(mesh):  # nothing may compute here: the devices need not exist
         warnings = (*inspection.warnings, *slow_types(compiled))
         if not is_shipped(type(experiment.model)):
-            place = step.single.traits.scores
-            warnings += (*unreached(step.single), *[STORED_SCORES.format(place)] * bool(place))
+            notes, place = patterns(step.single, batch), step.single.traits.scores
+            warnings += (*unreached(step.single), *(n for n in notes if "stays as it is" in n))
+            warnings += (STORED_SCORES.format(place),) * bool(
+                place and f"{place})" not in str(notes)
+            )
     if first:
         warnings += (f"this step has the largest batch of --run.batch-schedule, {batch:,}",)
     if run.experiment.algorithm.schedules(functions.models_per_device):

@@ -19,7 +19,7 @@ from research.data.source import size_of
 from research.data.texts.chat import ChatConfig
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn, warn_once
-from research.learner.findings import findings
+from research.learner.findings import findings, patterns
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
 from research.parallel.layout import describe_sharding, shares_of_axes
@@ -93,6 +93,7 @@ def print_inferred(run_setup: RunSetup) -> None:
     print_schema(run_setup.data, run_setup.needs_secret)
     learner = run_setup.training.functions.single
     lines = findings(learner) | {
+        "kernels": "; ".join(patterns(learner, run_setup.experiment.data.batch)),
         "optimizer": describe_groups(run_setup.training.setup.optimizer),
         "clipping": _clipping(run_setup.experiment),
         "derived": run_setup.derived,
