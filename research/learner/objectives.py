@@ -32,9 +32,11 @@ from research.losses.loss import Loss, Objective, Totals, divisor
 from research.losses.objective import Context, FunctionObjective, ObjectiveFunction, current_step
 from research.models.model import Extras, Model, add_extras, inputs_of, num_rows
 from research.models.wrapping.any_module import arrange, forward
+from research.models.wrapping.compute import compute_of
 from research.optimizers import Optimizer, OwnOptimizer, as_optimizer
 from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import check_patterns, first_match, name_of, names_in
+from research.parallel.layout import constrain, is_split
 from research.parallel.stacked_lists import NO_LISTS, StackedLists
 
 OF_THE_LEARNER = ("keys", "row_keys", "padding")
@@ -52,6 +54,12 @@ def totals_of(
 
     A loss reads the targets and weights of `part` if the module returns only some of the tokens.
     """
+    if (
+        is_split("sequence")
+        and not isinstance(module, Model)
+        and compute_of(module).fused_attention
+    ):
+        batch = batch | jax.tree.map(_split_by_tokens, _examples(batch))
     keys = batch.get("keys")
     if keys is None and (needs_keys(objective) or not isinstance(module, Model)):
         keys = evaluation_keys(batch)
@@ -101,6 +109,10 @@ def switches_fields(objective: Objective, train: bool) -> bool:
     """Returns whether the flags in a module's fields follow the mode. With a loss, they do."""
     parts = objective.objectives if isinstance(objective, Turns) else (objective,)
     return any(not isinstance(p, FunctionObjective) or p.traits.switches[train] for p in parts)
+
+
+def _split_by_tokens(x: jax.Array) -> jax.Array:
+    return constrain(x, "batch", "sequence", *[None] * (x.ndim - 2)) if x.ndim in (2, 3) else x
 
 
 def _examples(batch: Batch) -> Batch:

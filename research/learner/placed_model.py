@@ -50,7 +50,7 @@ from research.parallel.compilation import compile_program, compiler_options
 from research.parallel.embedding_lookup import with_whole_tables
 from research.parallel.fsdp import placed_like, without_fsdp
 from research.parallel.fused_attention import with_local_attention
-from research.parallel.layout import abstract, unused_axes
+from research.parallel.layout import abstract, partition_spec, unused_axes
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
 from research.parallel.side_effects import with_callbacks
@@ -463,7 +463,7 @@ def shardings_of(tree: Tree) -> Tree:
 REMEDIES = {
     "tensor": "annotate its parameters or give --sharding.rules",
     "stage": "wrap its blocks in research.layers.Blocks or name them with --pipeline.blocks",
-    "context": "call research.layers.SelfAttention in it",
+    "context": "give it sequences as inputs, with --compute.fused-attention True",
     "expert": "call research.layers.MixtureOfExperts in it",
 }
 """How a user's model can use an axis."""
@@ -504,6 +504,11 @@ def _check_mesh(
     unknown = sorted({name for node in variables for name in node.get_metadata("unknown_axes", ())})
     splits = tuple(module.splits) if isinstance(module, Model) else ()
     splits += ("sequence",) if attentions else ()
+    if not (attentions or isinstance(module, Model)) and compute_of(module).fused_attention:
+        for x in jax.tree.leaves(specification.batch(1).get("inputs")):
+            if x.ndim == 3 or (x.ndim == 2 and x.dtype.kind in "iu"):
+                splits += ("sequence",)
+                partition_spec(("sequence",), x.shape[1:2], mesh)  # raises unless it divides
     if unused := [axis for axis in unused_axes(shardings, mesh, splits) if axis not in outside]:
         names = " and ".join(f"`{axis}` = {mesh.shape[axis]}" for axis in unused)
         flags = " ".join(f"--mesh.{axis} 1" for axis in unused)
