@@ -68,7 +68,8 @@ def test_a_split_sequence_changes_nothing(mesh, remat, has_padding):
     result, plain = step_of(learner, batch), Net(nnx.Rngs(0), has_padding)
     assert_same(result, *in_plain_flax(plain, result.parameters, batch, blocks and (blocks,)))
     [line] = patterns(learner, 16)
-    assert line.startswith("attention runs in blocks") and "test_unedited_attention.py" in line
+    assert "test_unedited_attention.py" in line
+    assert ("by heads" if mesh["context"] <= 4 else "stays as it is") in line  # it has 4 heads
 
 
 def test_a_run_prints_what_it_has_replaced(capsys):

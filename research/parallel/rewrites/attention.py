@@ -24,6 +24,7 @@ from research.parallel.rewriting import JAX
 from research.parallel.sharded_attention import attend_by_heads, attend_locally
 from research.parallel.side_by_side import is_side_by_side
 
+HIDDEN = -1e8  # a mask with a higher score, such as -1e4, is a bias
 TYPES = jnp.bfloat16, jnp.float32
 PRECISIONS = None, (jax.lax.Precision.DEFAULT,) * 2, jax.lax.DotAlgorithmPreset.BF16_BF16_F32
 STEPS = {"reduce_max scores": "max", "max max": "max", "broadcast_in_dim max": "shift"}
@@ -38,7 +39,7 @@ class Value(NamedTuple):
     kind: str
     axes: list[int]
     scale: float = 1.0
-    mask: Any = None  # the variable, its axes, its value at visible scores, and the hidden score
+    mask: Any = None  # the variable, its axes, its value at visible scores, and a selected fill
     keys: int | None = None  # the label over which the softmax runs
 
 
@@ -90,6 +91,8 @@ def _replace(graph: Graph, first: Any) -> str:
     of_queries, of_keys = (batch, [queries], heads + group, [-1]), (batch, [keys], heads, [-1])
     lengths, width = (sizes[queries], sizes[keys]), q.aval.shape[q_axes.index(-1)]
     band = _band(graph, mask, (queries, keys), lengths) if mask else (False, None)
+    if not band and mask[3] is None:
+        raise NearMiss("it adds a bias to its scores, or a mask that is not causal")
     is_shared = [band or repeats(graph, mask[0], mask[1].index(n)) == sizes[n] for n in labels]
     if not all(is_shared[n] for n in heads + group):
         raise NearMiss("its heads may have different masks")
@@ -154,8 +157,10 @@ def _step(graph: Graph, equation: Any, operands: list[Any]) -> Value:
         return x
     elif (name == "mul" or (name == "div" and operands[0])) and number > 0:
         return x._replace(scale=x.scale * (number if name == "mul" else 1 / number))
-    elif name == "select_n" and number <= -1e8 and others[0].aval.ndim and len(operands) == 3:
+    elif name == "select_n" and number <= HIDDEN and others[0].aval.ndim and len(operands) == 3:
         return x._replace(mask=(others[0], x.axes, bool(operands[2]), number))
+    elif name == "add" and x.kind == "scores" and not x.mask and others and others[0].aval.ndim:
+        return x._replace(mask=(others[0], x.axes, 0, None))
     raise NearMiss(f"it has a cap, a bias, dropout or another operation on its scores ({name})")
 
 
@@ -165,7 +170,8 @@ def _band(graph: Graph, mask: Any, positions: Any, lengths: Any) -> Any:
     if length != lengths[1] or not (found := diagonals(graph, mask[0], axes, length)):
         return None
     seen = np.flatnonzero(found[1] == mask[2]) + 1 - length  # the visible distances
-    is_causal = len(seen) and np.array_equal(seen, np.arange(len(seen)))
+    is_causal = len(seen) > 0 and np.array_equal(seen, np.arange(len(seen)))
+    is_causal &= mask[3] is not None or ((found[1] == 0) | (found[1] <= HIDDEN)).all()
     return (True, len(seen) if len(seen) < length else None) if is_causal else None
 
 

@@ -30,8 +30,8 @@ def diagonals(graph: Graph, x: Any, axes: Any = (None, None), length: int = 1) -
             return 0, np.full(len(distances), np.asarray(origin, dtype).ravel())
         is_range = counts and 0 in axes and np.array_equal(origin, np.arange(length))
         return (1, distances * (axes[0] == 0)) if is_range else None
-    if name == "iota" and counts and origin.params["dimension"] in axes:
-        return 1, distances * (origin.params["dimension"] == axes[0])
+    if name == "iota" and counts and (axis := origin.params["dimension"]) in axes:
+        return (1, distances * (axis == axes[0])) if x.aval.shape[axis] == length else None
     if name not in (*NUMPY, *MOVES) or (name == "div" and dtype.kind in "iu"):
         return None
     found = [
