@@ -141,7 +141,7 @@ def _rewritten(program: Any, rewrite: Rewrite, outer: Nesting) -> Any:
         return program if inner is program.jaxpr else program.replace(jaxpr=inner)
     if not isinstance(program, Jaxpr):
         return program
-    equations, is_changed = [], False
+    equations, is_changed = list[Any](), False
     for equation in program.eqns:
         nesting = (*outer, (program, equation))
         params = {name: _rewritten(x, rewrite, nesting) for name, x in equation.params.items()}

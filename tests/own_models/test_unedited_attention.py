@@ -94,7 +94,7 @@ def test_a_stored_run_keeps_its_attention(has_section):
 
 
 @needs_compiler
-@pytest.mark.parametrize("kernel", ["cudnn", "xla"])
+@pytest.mark.parametrize("kernel", ["cudnn", pytest.param("xla", marks=pytest.mark.exhaustive)])
 def test_gpus_share_the_work_of_one_sequence(kernel):
     experiment = BASE.replace(model=Config(2, kernel=kernel), compute={"dtype": "bfloat16"})
     experiment = experiment.replace({"data.context": 256, "data.batch": 1, "mesh.data": 1})

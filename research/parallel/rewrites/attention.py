@@ -63,10 +63,11 @@ def _replace(graph: Graph, first: Any) -> str:
         if is_matmul(last):
             break
         values[id(last.outvars[0])] = _step(graph, last, [values.get(id(v)) for v in last.invars])
-    if not is_matmul(last) or not {id(each) for v in values for each in graph.readers[v]} <= {
-        *map(id, old)
-    }:
+    readers = {id(each) for v in values for each in graph.readers[v]}
+    if not (is_matmul(last) and readers <= {*map(id, old)}):
         raise NearMiss("something else reads its scores")
+
+    # Which operands are the queries, keys and values, and which labels do their axes have?
     side = id(last.invars[0]) not in values
     kind, axes, scale, mask, keys = values[id(last.invars[side])]
     (_, shared), (summed, paired) = (each.params["dimension_numbers"] for each in (first, last))
@@ -79,16 +80,16 @@ def _replace(graph: Graph, first: Any) -> str:
     fits &= k.aval.size == v.aval.size and q.aval.ndim == len(sizes)
     if not (fits and (of_q or keys == labels[-1])):
         raise NearMiss("its keys and values differ in shape, or get no plain softmax")
-    q_axes, k_axes = (
-        _axes(first, of_q, common, -1, rows),
-        _axes(first, not of_q, common, -1, [keys]),
-    )
+    q_axes = _axes(first, of_q, common, -1, rows)
+    k_axes = _axes(first, not of_q, common, -1, [keys])
     v_axes = _axes(last, not side, of_pairs, keys, [-1])
     y_axes = [*of_pairs, *([-1, *rest] if side else [*rest, -1])]
     order, queries = [n for n in q_axes if n in common], max(rows, key=sizes.__getitem__)
     batch = order[:-1] if order[1:] or q_axes[0] != order[0] else order
     heads, group = order[len(batch) :], [n for n in rows if n != queries]
     of_queries, of_keys = (batch, [queries], heads + group, [-1]), (batch, [keys], heads, [-1])
+
+    # Which kernel applies?
     lengths, width = (sizes[queries], sizes[keys]), q.aval.shape[q_axes.index(-1)]
     band = _band(graph, mask, (queries, keys), lengths) if mask else (False, None)
     if not band and mask[3] is None:
@@ -99,19 +100,18 @@ def _replace(graph: Graph, first: Any) -> str:
     by_heads = _exchanges_heads(math.prod(sizes[n] for n in heads + group), *lengths)
     dtype = jnp.result_type(*(x.aval.dtype for x in (q, k, v)))
     is_cudnn = platform() == "gpu" and dtype == jnp.bfloat16 and by_heads == is_split("sequence")
-    is_cudnn &= width <= widest_head(compute_capability()) and not (not band and is_side_by_side())
+    is_cudnn &= width <= widest_head(compute_capability()) and bool(band or not is_side_by_side())
     is_cudnn &= not (width % 8 or lengths[0] % 2 or lengths[1] % 2)
     is_plain = dtype in TYPES and all(e.params["precision"] in PRECISIONS for e in (first, last))
     if not (is_plain and (is_cudnn or by_heads or min(lengths) > LONGEST_WHOLE)):
         raise NearMiss("no kernel gains with its shape, type and precision")
-    copies = [repeats(graph, x, a.index(n)) for n in heads for x, a in ((k, k_axes), (v, v_axes))]
-    kernel, text = _kernel(scale, *(band or (False, None)), is_cudnn, by_heads)
+    equal = [repeats(graph, x, a.index(n)) for n in heads for x, a in ((k, k_axes), (v, v_axes))]
+    copies = math.gcd(*equal) or 1  # of each head of keys and values, as from `jnp.repeat`
+    kernel, text = _kernel(scale, band or (False, None), is_cudnn, by_heads)
 
     def attend(q: Any, k: Any, v: Any, shown: Any = None) -> jax.Array:
         q, k, v = map(_grouped, (q, k, v), (q_axes, k_axes, v_axes), (of_queries, of_keys, of_keys))
-        k, v = (
-            x.reshape(*x.shape[:2], -1, math.gcd(*copies or [1]), width)[..., 0, :] for x in (k, v)
-        )
+        k, v = (x.reshape(*x.shape[:2], -1, copies, width)[..., 0, :] for x in (k, v))
         q, k, v = (x.astype(dtype) for x in (q, k, v))
         if shown is None:
             y = kernel(q, k, v, None)
@@ -134,10 +134,8 @@ def _step(graph: Graph, equation: Any, operands: list[Any]) -> Value:
     """Returns the result of an equation between the matmuls, whose other `operands` are None."""
     known, others = [*filter(None, operands)], [*compress(equation.invars, map(not_, operands))]
     name, options, x, y = equation.primitive.name, equation.params, known[0], known[-1]
-    kind, found = (
-        STEPS.get(" ".join([name, *(v.kind for v in known)])),
-        others and diagonals(graph, others[-1]),
-    )
+    kind = STEPS.get(" ".join([name, *(v.kind for v in known)]))
+    found = others and diagonals(graph, others[-1])
     number = float(found[1][0]) if found and x.kind == "scores" and not x.mask else math.nan
     if has_size(equation.outvars, equation.invars[operands.index(x)].aval.size + 1):
         raise NearMiss("it repeats its scores")
@@ -182,7 +180,7 @@ def _split_cudnn(graph: Graph, call: Any) -> str:
     if any(extras) or not _exchanges_heads(q.aval.shape[2], q.aval.shape[1], k.aval.shape[1]):
         raise NearMiss("`context` cannot divide its heads, or it has a mask, a bias or dropout")
     band = options["mask_type"].name == "CAUSAL", options["sliding_window_length"]
-    kernel, text = _kernel(options["scale"], *band, True, True)
+    kernel, text = _kernel(options["scale"], band, True, True)
     graph.replace([call], lambda *x: kernel(*x, None), [q, k, v], call.outvars)
     return text
 
@@ -192,8 +190,9 @@ def _exchanges_heads(heads: int, *lengths: int) -> bool:
     return parts > 1 and not (heads % (parts * num_parts("heads")) or math.gcd(*lengths) % parts)
 
 
-def _kernel(scale: float, is_causal: bool, window: Any, is_cudnn: bool, by_heads: bool) -> Any:
+def _kernel(scale: float, band: Any, is_cudnn: bool, by_heads: bool) -> Any:
     """Returns a function of queries, keys, values and a mask or None, and its description."""
+    is_causal, window = band
 
     def visible(length: int, rows: jax.Array, mask: Any) -> jax.Array:
         distance = (rows[:, None] - jnp.arange(length))[None, None]
@@ -203,10 +202,9 @@ def _kernel(scale: float, is_causal: bool, window: Any, is_cudnn: bool, by_heads
     def local(q: Any, k: Any, v: Any, mask: Any) -> jax.Array:
         if not is_cudnn:
             return blockwise_attention(q, k, v, partial(visible, k.shape[1]), mask, scale)
-        band: Any = {"is_causal": is_causal, "local_window_size": window and (window - 1, 0)}
-        return jax.nn.dot_product_attention(
-            q, k, v, None, mask, scale=scale, implementation="cudnn", **band
-        )
+        hidden: Any = {"is_causal": is_causal, "local_window_size": window and (window - 1, 0)}
+        fused = partial(jax.nn.dot_product_attention, scale=scale, implementation="cudnn")
+        return fused(q, k, v, mask=mask, **hidden)
 
     text = f"runs in {'cuDNN' if is_cudnn else 'blocks'}{', causal' * is_causal}"
     text += f", in a window of {window}" * bool(window) + ", by heads over `context`" * by_heads

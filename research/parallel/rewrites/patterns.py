@@ -71,7 +71,7 @@ def replacing(name: str, find: Any, notes: list[Note]) -> Rewrite:
 
 
 def _rewrite(name: str, find: Any, notes: Any, graphs: Any, _: Any, nesting: Nesting) -> Any:
-    key, outer = (), {}
+    key, outer = tuple[int, ...](), dict[int, Any]()
     for (program, _), (_, call) in zip(nesting, ((None, None), *nesting), strict=False):
         if (key := (*key, id(call), id(program))) not in graphs:
             origins = map(graphs[key[:-2]].origin, _fixed(call, program)) if call else ()

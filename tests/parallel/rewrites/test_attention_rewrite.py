@@ -120,7 +120,7 @@ REPLACED = {
     "linen": (by_linen, CAUSAL),
     "matmul": (by_matmul, CAUSAL),
     "one head of keys": (with_one_head_of_keys, CAUSAL),
-    "added mask": (partial(by_einsum, before=lambda x: x + causal(jnp.zeros_like(x[0]))), CAUSAL),
+    "added mask": (partial(by_einsum, before=lambda x: x + causal(jnp.zeros(x.shape[2:]))), CAUSAL),
     "scan": (in_a_scan, CAUSAL),
     "vmap": (jax.vmap(lambda *x: by_jax(*x, is_causal=True, scale=0.2)), CAUSAL),
     "unmasked": (by_jax, "runs in blocks"),
