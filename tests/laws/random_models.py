@@ -185,6 +185,11 @@ def run_block(self, x, carry):
             h
             + jax.nn.softmax(jnp.where((distance >= 0) & (distance < reach), scores, -jnp.inf)) @ v
         )
+    if "attention" in has:  # a split sequence gives it a kernel; the third block is a near miss
+        heads, bias = h.reshape(len(h), LENGTH, 4, -1), jnp.eye(LENGTH) if n == 2 else None
+        window, shared = (None, (2, 0))[n % 2], heads[:, :, :2]
+        attend = partial(jax.nn.dot_product_attention, is_causal=True, local_window_size=window)
+        h = h + attend(heads, shared, jnp.tanh(shared), bias).reshape(h.shape)
     if "convolution" in has:
         h = self.convolution(h)
     if "recurrence" in has:

@@ -101,6 +101,7 @@ LAYOUTS = {
     "micro": {"optimizer.microbatches": 4},
     "data": {"mesh.data": 2},
     "tensor": {"mesh.tensor": 2},
+    "context": {"mesh.context": 2},
     **{f"zero{n}": {"mesh.fsdp": 2, "sharding.zero": n} for n in (1, 2, 3)},
 }
 

@@ -20,6 +20,8 @@ DRAWS_IN_A_TEST = 20
             for program in (
                 "inject+activation+constant 1f1b+tensor sgd 4",  # all kinds run, and one is chosen
                 "inject+detached scan sgd 4",
+                "attention+window+convolution+recurrence+associative remat+context sgd 4",
+                "linen+attention+checkpoint+experts micro+context+zero2 sgd 3",
                 "inject_first+clipped+x0 gpipe+lockstep sgd 4",
                 "capacity+balance micro+zero2 sgd 2",
             )
