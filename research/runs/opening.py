@@ -59,6 +59,7 @@ from research.runs.preparation.private_schema import (
     without_private_preparation,
 )
 from research.runs.preparation.saved_experiment import (
+    KERNELS,
     lost_fields,
     own_source,
     remember_config,
@@ -514,7 +515,7 @@ def _differences(given: Experiment, stored: Experiment) -> list[str]:
     def compare(new: Any, old: Any, path: str) -> Iterator[str]:
         if (
             new in (old, "auto")
-            or path in ("callbacks", "pipeline.joins_layers", "compute.fused_attention")
+            or path in ("callbacks", "pipeline.joins_layers", *KERNELS)
             or may_change(path)
         ):
             return

@@ -40,6 +40,7 @@ from research.hosts.launcher.signals import WARNINGS, handled
 from research.hosts.system.accelerators import job_environments
 from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.saved_experiment import (
+    KERNELS,
     identity_of_experiment,
     lost_fields,
     needs_trust,
@@ -209,7 +210,7 @@ def check_same(
             given = with_absolute_paths(experiment)
             new = settings_of(replace(given, data=without_small_files(given.data)).to_json())
             old = settings_of(with_new_settings(RunFolder(path).read("config")))
-            shared = [name for name in new if old.get(name, "") != ""]
+            shared = [name for name in new if old.get(name, "") != "" and name not in KERNELS]
             names += [name for name in shared if new[name] not in (None, "auto", "", old[name])]
     for name in names[:1]:
         change = f"settings ({name} was {old.get(name)!r}, and is now {new.get(name)!r})"
@@ -518,7 +519,7 @@ def record_settings(folder: Path, settings: dict[str, dict[str, Any]]) -> None:
             known[name] = config
         elif name in known and not (folder / name / "identity.json").exists():
             old, new = (settings_of(with_new_settings(each)) for each in (known[name], config))
-            for key in (key for key in {**old, **new} if old.get(key) != new.get(key)):
+            for key in (k for k in old | new if old.get(k) != new.get(k) and k not in KERNELS):
                 raise UserError(
                     f"{folder / name} was trained with another {key}: choose another "
                     "--run.directory for this sweep"

@@ -474,6 +474,10 @@ def take_over(folder: RunFolder, saved: Experiment) -> None:
         )
 
 
+KERNELS = ("compute.fused_attention",)
+"""Settings that are off in old runs, and change only rounding. They make no other run."""
+
+
 def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:
     """Returns a stored `config` with the default values of all settings that were added since.
 
@@ -494,7 +498,6 @@ def _filled(stored: Any, current: Any) -> Any:
         # Old runs continue with other values.
         defaults: dict[str, Any] = {"joins_layers": False, "joins_adapters": False}
         defaults |= {"find_matrices": "use", "find_layers": "auto", "windows": "consecutive"}
-        defaults |= {"fused_attention": True}
         current = {key: defaults.get(key, value) for key, value in current.items()}
         return current | {key: _filled(value, current.get(key)) for key, value in stored.items()}
     if isinstance(stored, list) and isinstance(current, list) and len(stored) == len(current):
