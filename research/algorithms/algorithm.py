@@ -130,6 +130,7 @@ class Setup(NamedTuple):
             self.zero,
         )
         learner.inputs, learner.independent_examples = inputs, self.independent_examples
+        learner.batch_size = self.batch_size
         if outside and is_schedule_free(learner.abstract_state.optimizer):
             raise UserError(
                 "a schedule-free optimizer evaluates other parameters than it trains, and this "

@@ -89,6 +89,8 @@ class Learner(PlacedModel):
 
     independent_examples: bool | None = None
     """The user's statement about the examples of a batch, if there is one."""
+    batch_size: int | None = None
+    """Number of examples in a step, if it is known."""
 
     def __init__(
         self,
@@ -438,8 +440,8 @@ class Learner(PlacedModel):
     @cached_property
     def notes(self) -> list[Note]:
         """The patterns that rewrites replace in the model, and those that they leave."""
-        objective = partial(totals_of, self.loss, train=True)
-        return notes_of(self, objective if self.has_own_objective else call_in_training)
+        rows = (self.batch_size or ROWS * self.mesh.size * self.microbatches) // self.microbatches
+        return notes_of(self, self.loss, max(rows, 1))
 
     @cached_property
     def descriptions(self) -> dict[str, Parameter]:

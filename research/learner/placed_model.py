@@ -46,7 +46,7 @@ from research.models.wrapping.pipeline_stages import (
 )
 from research.parallel.checked_programs import CheckedProgram, Compilation
 from research.parallel.fsdp import placed_like, without_fsdp
-from research.parallel.layout import abstract, unused_axes
+from research.parallel.layout import abstract, partition_spec, unused_axes
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
 from research.parallel.rewrites.precision import with_wide_sums
@@ -367,7 +367,7 @@ def shardings_of(tree: Tree) -> Tree:
 REMEDIES = {
     "tensor": "annotate its parameters or give --sharding.rules",
     "stage": "wrap its blocks in research.layers.Blocks or name them with --pipeline.blocks",
-    "context": "call research.layers.SelfAttention in it",
+    "context": "give it sequences as inputs, with --compute.fused-attention True",
     "expert": "call research.layers.MixtureOfExperts in it",
 }
 """How a user's model can use an axis."""
@@ -408,6 +408,11 @@ def _check_mesh(
     unknown = sorted({name for node in variables for name in node.get_metadata("unknown_axes", ())})
     splits = tuple(module.splits) if isinstance(module, Model) else ()
     splits += ("sequence",) if attentions else ()
+    if not (attentions or isinstance(module, Model)) and compute_of(module).fused_attention:
+        for x in jax.tree.leaves(specification.batch(1).get("inputs")):
+            if x.ndim == 3 or (x.ndim == 2 and x.dtype.kind in "iu"):
+                splits += ("sequence",)
+                partition_spec(("sequence",), x.shape[1:2], mesh)  # raises unless it divides
     if unused := [axis for axis in unused_axes(shardings, mesh, splits) if axis not in outside]:
         names = " and ".join(f"`{axis}` = {mesh.shape[axis]}" for axis in unused)
         flags = " ".join(f"--mesh.{axis} 1" for axis in unused)

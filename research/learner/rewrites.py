@@ -1,63 +1,49 @@
-"""Chooses the rewrites of a user's model, and applies them to its forward pass."""
+"""Applies the rewrites that `--compute` asks for to the forward pass of a user's model."""
 
 from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 
 from research.base import Tree
+from research.hosts.group.log import errors_as_warnings
+from research.learner.objectives import totals_of
 from research.learner.placed_model import PlacedModel
-from research.learner.state import Batch, without_shardings
-from research.learner.traits import on_one_device
-from research.losses.objective import ROWS, at_step
+from research.learner.state import Batch, TrainState
+from research.losses import Objective
 from research.models.wrapping.any_module import Structure
-from research.models.wrapping.compute import ComputeConfig
-from research.parallel.rewrites.experts import with_local_experts
-from research.parallel.rewrites.precision import in_bfloat16, in_float8
+from research.parallel.rewrites.order import rewrites_for
 from research.parallel.rewriting import Note, Rewrite, with_rewrites
 
 
-def rewrites_of(compute: ComputeConfig, is_built_in: bool, notes: list[Note]) -> list[Rewrite]:
-    """Returns the rewrites that `compute` asks for, in their order. They append to `notes`."""
-    rewrites: list[Rewrite] = []
-    if compute.dtype and compute.own_matmuls:
-        rewrites.append(in_bfloat16(notes))
-    if compute.dtype == "float8":
-        rewrites.append(in_float8(notes))
-    if compute.local_experts and not is_built_in:
-        rewrites.append(with_local_experts(notes))
-    return rewrites
+def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
+    compute, is_plain = structure.compute, not structure.is_model
+    return rewrites_for(
+        notes,
+        bfloat16=bool(compute.dtype and compute.own_matmuls),
+        float8=compute.dtype == "float8",
+        attention=compute.fused_attention and is_plain,
+        experts=compute.local_experts and is_plain,
+    )
 
 
-def rewritten(
-    forward: Callable[[], Any], structure: Structure, weights: Tree, notes: list[Note] | None = None
-) -> Any:
-    """Returns `forward()` after the rewrites of a model, which append to `notes`.
-
-    `forward` builds its own module from the trained and frozen `weights`.
-    """
-    notes = [] if notes is None else notes
-    rewrites = rewrites_of(structure.compute, structure.is_model, notes)
-    return with_rewrites(forward, weights, rewrites, notes)()
+def rewritten(forward: Callable[[], Any], structure: Structure, weights: Tree) -> Any:
+    """Returns `forward()` after the rewrites. It builds its module from these `weights`."""
+    notes = list[Note]()
+    return with_rewrites(forward, weights, _rewrites(structure, notes), notes)()
 
 
-def notes_of(model: PlacedModel, run: Callable[[Any, Batch], Any]) -> list[Note]:
-    """Returns what the rewrites replace and leave in `run(module, batch)`."""
-    structure, notes = model.structure, list[Note]()
+def notes_of(model: PlacedModel, loss: Objective, rows: int) -> list[Note]:
+    """Returns what the rewrites replace and leave on the model's mesh, for `rows` examples."""
+    notes = list[Note]()
 
-    def trace(parameters: Tree, frozen: Tree, buffers: Tree, batch: Batch) -> None:
+    def trace(state: TrainState, batch: Batch) -> None:
         def forward() -> Any:
-            keys = jax.random.split(jax.random.key(0), ROWS)
-            results = run(model.module(parameters, buffers), batch | {"keys": keys})
-            return [leaf for leaf in jax.tree.leaves(results) if isinstance(leaf, jax.Array)]
+            return totals_of(loss, model.module(state.parameters, state.buffers), batch, train=True)
 
-        with at_step(jnp.int32(0)), model.frozen.replaced(frozen):
-            with_rewrites(forward, (parameters, frozen), rewrites, notes)
+        with_rewrites(forward, (state.parameters, model.frozen.values), rewrites, notes)
 
-    state, batch = model.abstract_model, model.specification.batch(ROWS)
-    shapes = state.parameters, model.frozen.abstract, state.buffers, batch
-    with on_one_device(model.mesh):
-        if rewrites := rewrites_of(structure.compute, structure.is_model, notes):
-            jax.eval_shape(trace, *without_shardings(shapes))
+    with errors_as_warnings("the rewritten patterns are not listed"), jax.set_mesh(model.mesh):
+        if rewrites := _rewrites(model.structure, notes):
+            model.jit(trace).eval_shape(model.abstract_model, model.specification.batch(rows))
     return notes

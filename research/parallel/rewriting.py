@@ -263,12 +263,13 @@ def _rewritten(program: Any, rewrite: Rewrite, outer: Nesting) -> Any:
         return program if inner is program.jaxpr else program.replace(jaxpr=inner)
     if not isinstance(program, Jaxpr):
         return program
-    equations, is_changed = [], False
+    equations, is_changed = list[Any](), False
     for equation in program.eqns:
         nesting = (*outer, (program, equation))
         params = {name: _rewritten(x, rewrite, nesting) for name, x in equation.params.items()}
         is_new = any(map(operator.is_not, *map(jax.tree.leaves, (params, dict(equation.params)))))
         updated = equation.replace(params=params) if is_new else equation
-        equations += rewrite(updated, nesting) or [updated]
-        is_changed = is_changed or equations[-1] is not equation
+        replacement = rewrite(updated, nesting)
+        equations += [updated] if replacement is None else replacement
+        is_changed = is_changed or is_new or replacement is not None
     return program.replace(eqns=equations) if is_changed else program

@@ -34,6 +34,9 @@ from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
 from research.parallel.remat import REMAT_POLICIES
 from research.parallel.repeated_layers import find_layers
+from research.parallel.rewrites.order import rewrites_for
+from research.parallel.rewrites.precision import with_wide_sums
+from research.parallel.rewriting import Note
 from research.parallel.sharded_loss import ShardedLoss, partitionable
 from research.parallel.trees import ARRAYS, Stacks, hidden, names_of, shardings_for, shown
 
@@ -57,7 +60,8 @@ def shard(
     microbatches: int | None = None,
     blocks: str | None = None,
     remat: str | None = None,
-    dtype: Literal["bfloat16"] | None = None,
+    dtype: Literal["bfloat16", "float8"] | None = None,
+    kernels: bool = True,
     schedule: str | Order = "1f1b",
     rounds: int = 2,
     recompute: bool = False,
@@ -80,6 +84,7 @@ def shard(
         blocks: the path of the repeated blocks, if there are several lists of them.
         remat: a level of `--compute.remat`, such as `full`. The blocks then run in a scan.
         dtype: the type in which matmuls and convolutions compute (None: as written).
+        kernels: whether attention and sorted experts get our kernels, where these are faster.
         schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1`, `zb-v`, or a function of your own.
         rounds: the chunks of layers on each stage, for `interleaved`.
         recompute: whether a stage saves only its input.
@@ -105,13 +110,13 @@ def shard(
         for name, value, choices in (
             ("zero", zero, (1, 2, 3)),
             ("remat", remat, (None, "none", *REMAT_POLICIES)),
-            ("dtype", dtype, (None, "bfloat16")),
+            ("dtype", dtype, (None, "bfloat16", "float8")),
         ):
             if value not in choices:
                 raise UserError(f"{name}={value!r} is unknown: use one of {[*choices]}")
         pipeline = PipelineConfig(schedule, rounds, blocks, recompute, skip_idle)  # type: ignore[arg-type]
         check(pipeline, "experiment.pipeline")
-        settings = _as_mesh(mesh), rules or {}, zero, microbatches, remat, dtype, pipeline
+        settings = _as_mesh(mesh), rules or {}, zero, microbatches, remat, dtype, kernels, pipeline
         return Sharded(loss, has_aux, (parameters, batch, *(others or _key_for(loss))), *settings)
 
 
@@ -129,6 +134,7 @@ class Sharded:
         microbatches: int | None,
         remat: str | None,
         dtype: str | None,
+        kernels: bool,
         pipeline: PipelineConfig,
     ):
         self.mesh: Mesh = mesh
@@ -161,7 +167,16 @@ class Sharded:
             sizes = self._count, layers.count, remat == "full"
             self._compilation.pipeline = Stages(pipeline, mesh, *sizes, _warn)
         division = Division(self._count, zero, stacks.stacked(self._shards), False)
-        passes = LayerScan(remat or "auto"), self._compilation.pipeline, [], _warn
+        rewrites = partial(
+            rewrites_for,
+            bfloat16=bool(dtype),
+            float8=dtype == "float8",
+            attention=kernels,
+            experts=kernels,
+        )
+        self.notes: list[Note] = []
+        """The patterns that got kernels or fewer bits, and those that did not, with their lines."""
+        passes = LayerScan(remat or "auto"), self._compilation.pipeline, rewrites, self.notes, _warn
         self._sharded = ShardedLoss(self._loss, self._stored, stacks, division, *passes)
 
     def value_and_grad(self, parameters: Tree, batch: Tree, *others: Tree) -> tuple[Any, Tree]:
@@ -352,6 +367,7 @@ class Sharded:
                     "again for another model"
                 )
             run = partitionable(partial(self._sharded, backward), self.mesh.size > 1)
+            run = with_wide_sums(run) if self._dtype else run
             result, gradients = run(*_undifferentiated((weights, batch, others)))
             gradients = gradients and placed_like(gradients, self._shards)
         return result if self._has_aux else result[0], gradients

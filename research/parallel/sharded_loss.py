@@ -10,7 +10,7 @@ guard      operations that XLA cannot partition                        `partitio
 compile    XLA's options, and the search for hangs                     checked_programs.py
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -29,7 +29,7 @@ from research.parallel.layout import constrain, into_microbatches
 from research.parallel.pipelines.parts import Layered, in_a_scan
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewriting import Rewrite, call_rewritten
+from research.parallel.rewriting import Note, Rewrite, with_rewrites
 from research.parallel.side_effects import with_callbacks
 from research.parallel.trees import Stacks
 
@@ -51,7 +51,9 @@ class ShardedLoss:
     division: Division
     scan: LayerScan
     stages: Stages | None
-    rewrites: Sequence[Rewrite]
+    rewrites: Callable[[list[Note]], list[Rewrite]]
+    notes: list[Note]
+    """What the rewrites have replaced and left, in all traces."""
     warn: Callable[[str], None]
 
     def __call__(self, backward: bool, weights: Tree, batch: Tree, others: Tree) -> Any:
@@ -115,7 +117,10 @@ class ShardedLoss:
         def rewritten(layers: Tree, others: tuple[Tree, Batch, Tree]) -> Any:
             own = layers[0] if is_stacked else zip(*(each[0] for each in layers), strict=True)
             weights = stacks.listed([*own], others[0])
-            return call_rewritten(partial(function, weights, others[1]), *self.rewrites), ()
+            forward, notes = partial(function, weights, others[1]), list[Note]()
+            result = with_rewrites(forward, weights, self.rewrites(notes), notes)()
+            self.notes.extend([each for each in dict.fromkeys(notes) if each not in self.notes])
+            return result, ()
 
         def own_examples(part: Batch, own: Own) -> Batch | None:
             count = jax.sharding.get_abstract_mesh().shape["stage"]

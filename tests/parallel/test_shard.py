@@ -1,5 +1,6 @@
 """`research.shard` gives the results of `jax.value_and_grad` on one device, for plain functions."""
 
+import re
 import subprocess
 import sys
 from functools import cache, partial
@@ -294,6 +295,22 @@ def test_a_loss_keeps_its_own_constraints_and_flags():
     with jax.set_mesh(mesh):
         expected = jax.jit(jax.value_and_grad(loss), static_argnums=2)(WEIGHTS, X, True)
     assert_close(sharded.value_and_grad(WEIGHTS, X, True), expected)
+
+
+@pytest.mark.parametrize("microbatches", [1, 2])
+def test_bfloat16_reaches_every_matmul_and_keeps_the_gradient_near(microbatches):
+    options = {"mesh": {}, "dtype": "bfloat16", "remat": "full", "microbatches": microbatches}
+    sharded = research.shard(mean_of_squares, WEIGHTS, X, **options)
+    program = str(jax.make_jaxpr(sharded.value_and_grad)(WEIGHTS, X))
+    assert {*re.findall(r":(\w+)\[[\d,]*\]\S* = dot_general", program)} == {"bf16"}
+    assert [each.is_replaced for each in sharded.notes] == [True]
+    sharded.check(WEIGHTS, X)
+
+
+def mean_of_squares(weights, x):
+    for w in weights:
+        x = jnp.tanh(x @ w)
+    return jnp.mean(x**2)
 
 
 def test_leaves_that_are_no_floats_pass_through_and_get_no_gradient():

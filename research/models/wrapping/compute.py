@@ -73,6 +73,9 @@ class ComputeConfig:
     local_experts: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
     """Whether a mixture with `jax.lax.ragged_dot` sorts on each device, and gets our kernel."""
 
+    fused_attention: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    """Give attention a kernel that stores no scores. --mesh.context needs this."""
+
     @property
     def runs_blocks(self) -> bool:
         """Whether these settings need the repeated blocks."""

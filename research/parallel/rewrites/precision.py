@@ -80,7 +80,8 @@ def in_bfloat16(notes: list[Note]) -> Rewrite:
         is_free = result in roles.learned and result not in roles.sensitive
         is_free &= types <= {"float32", "bfloat16"} and roles.widened.isdisjoint(_vars(factors))
         if not is_free or _is_stated(equation, nesting):
-            notes.append(Note(STAYS_WIDE, _place(nesting), False))
+            if not any("loss" in scopes_of(each).split("/") for _, each in nesting):
+                notes.append(Note(STAYS_WIDE, _place(nesting), False))
             return None
 
         def narrow(left: jax.Array, right: jax.Array, *sizes: jax.Array) -> jax.Array:

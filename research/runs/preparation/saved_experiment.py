@@ -474,6 +474,10 @@ def take_over(folder: RunFolder, saved: Experiment) -> None:
         )
 
 
+KERNELS = ("compute.fused_attention", "compute.local_experts", "compute.own_matmuls")
+"""Settings that are off in old runs, and change only rounding. They make no other run."""
+
+
 def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:
     """Returns a stored `config` with the default values of all settings that were added since.
 
