@@ -1,12 +1,14 @@
 """Chooses the rewrites of a user's model, and applies them to its forward pass."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from research.base import Tree
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.compute import ComputeConfig
 from research.parallel.rewrites.attention import find_attention
+from research.parallel.rewrites.logits import find_head
 from research.parallel.rewrites.patterns import replacing
 from research.parallel.rewriting import Note, Rewrite, call_rewritten
 
@@ -16,6 +18,8 @@ def rewrites_of(compute: ComputeConfig, is_built_in: bool, notes: list[Note]) ->
     rewrites: list[Rewrite] = []
     if compute.fused_attention and not is_built_in:
         rewrites.append(replacing("attention", find_attention, notes))
+    if compute.max_logits and not is_built_in:
+        rewrites.append(replacing("the head", partial(find_head, compute.max_logits), notes))
     return rewrites
 
 

@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
-from research.base.configuration import IF_ABSENT
+from research.base.configuration import IF_ABSENT, PositiveInt
 from research.errors import UserError
 from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
@@ -63,6 +63,10 @@ class ComputeConfig:
 
     fused_attention: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
     """Give attention a kernel that stores no scores. --mesh.context needs this."""
+
+    max_logits: PositiveInt | None = field(default=2**29, kw_only=True, metadata={IF_ABSENT: None})
+    """Number of logits that a device holds at most. With more, a linear head and its loss run on
+    chunks of tokens (None: never)."""
 
     @property
     def runs_blocks(self) -> bool:

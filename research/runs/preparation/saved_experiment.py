@@ -474,7 +474,7 @@ def take_over(folder: RunFolder, saved: Experiment) -> None:
         )
 
 
-KERNELS = ("compute.fused_attention",)
+KERNELS = ("compute.fused_attention", "compute.max_logits")
 """Settings that are off in old runs, and change only rounding. They make no other run."""
 
 

@@ -1,0 +1,128 @@
+"""A head with its loss runs in chunks with the same results, or stays as it is."""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+from research import ComputeConfig, MeshConfig
+from research.learner.findings import patterns
+from research.losses import CrossEntropy
+from research.parallel.rewrites.logits import find_head
+from research.parallel.rewrites.patterns import replacing
+from research.parallel.rewriting import call_rewritten
+from tests.own_models.axes import (
+    Built,
+    assert_same,
+    in_plain_flax,
+    learner_of,
+    step_of,
+    token_batch,
+)
+from tests.own_models.test_unedited_attention import Net
+
+SIZE = 12  # of the tokens and of the vocabulary, so that a wrong axis fits
+by_optax = optax.softmax_cross_entropy_with_integer_labels
+
+
+def of_logits(loss):
+    return lambda x, w, b, targets: loss(x @ w + b, targets)
+
+
+def picked(z, targets):
+    return -jnp.take_along_axis(jax.nn.log_softmax(z), targets[..., None], -1)
+
+
+def with_penalty_first(z, targets):
+    penalty = (jax.nn.logsumexp(z, -1) ** 2).mean()
+    return penalty + by_optax(z, SIZE - 1 - targets) + (z.argmax(-1) == targets)
+
+
+def ours(z, targets):
+    totals = CrossEntropy(ignore=3).totals(z, {"targets": targets})
+    return jnp.stack(jax.tree.leaves(totals)) / targets.size
+
+
+REPLACED = {
+    "optax": of_logits(by_optax),
+    "log_softmax": of_logits(picked),
+    "ours": of_logits(ours),
+    "one-hot": of_logits(lambda z, t: (jax.nn.one_hot(t, SIZE) * jax.nn.log_softmax(z)).mean()),
+    "smoothed": of_logits(
+        lambda z, t: optax.softmax_cross_entropy(
+            z, optax.smooth_labels(jax.nn.one_hot(t, SIZE), 0.1)
+        )
+    ),
+    "soft cap": of_logits(lambda z, t: by_optax(2 * jnp.tanh(z / 2), t)),
+    "flat": of_logits(lambda z, t: by_optax(z.reshape(-1, SIZE), t.ravel())),
+    "flat features": lambda x, w, b, t: by_optax(x.reshape(-1, len(w)) @ w, t.ravel()),
+    "tied": lambda x, w, b, t: by_optax(jnp.einsum("btd,vd->btv", x, w.T) * b[0], t),
+    "one example": lambda x, w, b, t: by_optax(x[:1] @ w, t[:1]),
+    "by position": lambda x, w, b, t: by_optax(x @ w * b[:, None], t),
+    "penalty": of_logits(with_penalty_first),
+    "negative labels": of_logits(lambda z, t: jnp.nan_to_num(picked(z, 3 * t - 20))),
+}
+LEFT = {
+    "returned": of_logits(lambda z, t: by_optax(z, t)[..., None] + z),
+    "mean of tokens": of_logits(lambda z, t: by_optax(z - z.mean(1, keepdims=True), t)),
+    "wrong rows": of_logits(lambda z, t: by_optax(z - z.max(-1)[:, None], t)),
+    "over tokens": of_logits(lambda z, t: by_optax(z, t, axis=1)),
+    "shifted": of_logits(lambda z, t: by_optax(z[:, 1:], t[:, 1:]) + jnp.exp(z).sum()),
+}
+
+
+def compare(function, max_logits=50):
+    rng, notes = np.random.default_rng(0), []
+    arrays = [rng.standard_normal(s, np.float32) / 2 for s in ((2, SIZE, 4), (4, SIZE), (SIZE,))]
+    arrays.append(rng.integers(0, SIZE, (2, SIZE)))
+
+    def in_chunks(*x):
+        return call_rewritten(
+            partial(function, *x), replacing("head", partial(find_head, max_logits), notes)
+        )
+
+    def results(function):
+        def loss(*x):
+            return jnp.sin(y := function(*x)).sum(), y
+
+        return jax.tree.leaves(jax.jit(jax.grad(loss, (0, 1, 2), has_aux=True))(*arrays))
+
+    for found, expected in zip(results(in_chunks), results(function), strict=True):
+        np.testing.assert_allclose(found, expected, 1e-4, 2e-5)  # sums of float32 in another order
+    return [note.is_replaced for note in notes]
+
+
+@pytest.mark.parametrize("name", REPLACED)
+def test_chunks_have_the_values_and_gradients_of_all_logits(name):
+    assert compare(REPLACED[name]) == [True]
+
+
+@pytest.mark.parametrize("name", LEFT)
+def test_a_near_miss_is_left_and_named(name):
+    assert compare(LEFT[name]) == [False]
+
+
+def test_only_the_logits_of_one_device_count():
+    with jax.set_mesh(MeshConfig(data=2, context=2, tensor=2).build()):
+        assert compare(REPLACED["optax"], 2 * SIZE**2 // 8) == []
+        assert compare(REPLACED["flat features"], SIZE) == [True]
+
+
+@pytest.mark.parametrize(
+    "mesh",
+    [
+        {"fsdp": 2, "context": 2},
+        pytest.param({"stage": 2, "fsdp": 2}, marks=pytest.mark.exhaustive),
+    ],
+    ids=str,
+)
+def test_our_loss_on_a_model_of_the_user_runs_in_chunks(mesh):
+    batch, compute = token_batch(), ComputeConfig(remat="full", max_logits=100)
+    learner = learner_of(Built(Net), mesh, blocks="blocks", compute=compute)
+    result = step_of(learner, batch)
+    assert_same(result, *in_plain_flax(Net(nnx.Rngs(0)), result.parameters, batch, ("blocks",)))
+    assert "chunks of tokens" in patterns(learner, 16)[-1]
