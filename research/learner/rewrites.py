@@ -24,6 +24,7 @@ def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
         float8=compute.dtype == "float8",
         attention=compute.fused_attention and is_plain,
         experts=compute.local_experts and is_plain,
+        max_logits=compute.max_logits if is_plain else None,
     )
 
 

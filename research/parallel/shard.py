@@ -34,7 +34,7 @@ from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
 from research.parallel.remat import REMAT_POLICIES
 from research.parallel.repeated_layers import find_layers
-from research.parallel.rewrites.order import rewrites_for
+from research.parallel.rewrites.order import MAX_LOGITS, rewrites_for
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.rewriting import Note
 from research.parallel.sharded_loss import ShardedLoss, partitionable
@@ -84,7 +84,7 @@ def shard(
         blocks: the path of the repeated blocks, if there are several lists of them.
         remat: a level of `--compute.remat`, such as `full`. The blocks then run in a scan.
         dtype: the type in which matmuls and convolutions compute (None: as written).
-        kernels: whether attention and sorted experts get our kernels, where these are faster.
+        kernels: whether attention, sorted experts and a large head get our kernels.
         schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1`, `zb-v`, or a function of your own.
         rounds: the chunks of layers on each stage, for `interleaved`.
         recompute: whether a stage saves only its input.
@@ -173,6 +173,7 @@ class Sharded:
             float8=dtype == "float8",
             attention=kernels,
             experts=kernels,
+            max_logits=MAX_LOGITS if kernels else None,
         )
         self.notes: list[Note] = []
         """The patterns that got kernels or fewer bits, and those that did not, with their lines."""

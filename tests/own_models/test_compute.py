@@ -10,6 +10,7 @@ import research
 from research import ComputeConfig
 from research.errors import UserError
 from research.learner.findings import unreached
+from research.losses import FunctionLoss
 from research.models.wrapping.effects import equations_of
 from tests.laws.run import largest_error
 from tests.own_models import gpt, parallel_gpt
@@ -107,7 +108,11 @@ def test_a_matmul_that_stays_wide_is_named():
     def run(model, x, *_):
         return x.astype(jnp.float32) @ model.condition.kernel[...]
 
-    [sentence] = unreached(learner_of(Built(lambda rngs: Classifier(rngs, run=run)), compute=MIXED))
+    def loss(outputs, batch):  # its matmul stays wide too, but is no part of the model
+        return (outputs.T @ outputs).sum(), len(outputs), {}
+
+    model = Built(lambda rngs: Classifier(rngs, run=run))
+    [sentence] = unreached(learner_of(model, compute=MIXED, loss=FunctionLoss(loss)))
     assert f"test_compute.py:{run.__code__.co_firstlineno + 1}: if you" in sentence
 
 

@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
-from research.base.configuration import IF_ABSENT
+from research.base.configuration import IF_ABSENT, PositiveInt
 from research.errors import UserError
 from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
@@ -33,6 +33,7 @@ from research.models.wrapping.effects import (
 )
 from research.parallel.layout import path_text
 from research.parallel.remat import Level
+from research.parallel.rewrites.order import MAX_LOGITS
 from research.parallel.rewrites.precision import pinned, widened
 
 DEFAULT_SHARE = 0.75
@@ -75,6 +76,12 @@ class ComputeConfig:
 
     fused_attention: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
     """Give attention a kernel that stores no scores. --mesh.context needs this."""
+
+    max_logits: PositiveInt | None = field(
+        default=MAX_LOGITS, kw_only=True, metadata={IF_ABSENT: None}
+    )
+    """Number of logits that a device holds at most. With more, a linear head and its loss run on
+    chunks of tokens (None: never)."""
 
     @property
     def runs_blocks(self) -> bool:

@@ -474,7 +474,12 @@ def take_over(folder: RunFolder, saved: Experiment) -> None:
         )
 
 
-KERNELS = ("compute.fused_attention", "compute.local_experts", "compute.own_matmuls")
+KERNELS = (
+    "compute.fused_attention",
+    "compute.local_experts",
+    "compute.own_matmuls",
+    "compute.max_logits",
+)
 """Settings that are off in old runs, and change only rounding. They make no other run."""
 
 
