@@ -10,7 +10,6 @@ import pytest
 from flax import nnx
 
 from research import ComputeConfig, MeshConfig
-from research.learner.findings import patterns
 from research.losses import CrossEntropy
 from research.parallel.rewrites.logits import find_head
 from research.parallel.rewrites.patterns import replacing
@@ -125,4 +124,4 @@ def test_our_loss_on_a_model_of_the_user_runs_in_chunks(mesh):
     learner = learner_of(Built(Net), mesh, blocks="blocks", compute=compute)
     result = step_of(learner, batch)
     assert_same(result, *in_plain_flax(Net(nnx.Rngs(0)), result.parameters, batch, ("blocks",)))
-    assert "chunks of tokens" in patterns(learner, 16)[-1]
+    assert "chunks of tokens" in learner.notes[-1].text
