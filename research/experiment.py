@@ -272,6 +272,10 @@ class Experiment:
         """The batch size of each step."""
         return self.run.batch_sizes(self.data.batch)
 
+    def examples_per_step(self, client_examples: Callable[[], int]) -> Piecewise[int]:
+        """Returns the examples of each step. `client_examples` returns a client's mean size."""
+        return self.batch_sizes.map(lambda n: self.algorithm.examples_per_step(n, client_examples))
+
     def _steps(self) -> int:
         """Returns the length in steps. Raises UserError if the settings do not determine it."""
         run = self.run
@@ -287,8 +291,10 @@ class Experiment:
                 f"--algorithm {option_name(self.algorithm)}, whose clients differ: use --run.steps"
             )
 
-        count = self.algorithm.examples_per_step
-        return self.batch_sizes.map(lambda size: context * count(size, unknown)).steps_for(length)
+        counts = self.examples_per_step(unknown).map(lambda count: context * count)
+        step, examples, tokens = (*run.consumed, 0, 0, 0)[:3]
+        left = length - (tokens if run.tokens else examples)
+        return counts.steps_for(counts.before(step) + left) if left > 0 else step
 
     def _take_apart(self, model: HuggingFace) -> None:
         """Sets form, initial weights and tokenizer of a pretrained model."""

@@ -42,6 +42,12 @@ class Piecewise(Generic[T]):
         """Returns the parts of the steps from `step` on."""
         return [(step, self.at(step)), *(part for part in self.parts.items() if part[0] > step)]
 
+    def until(self, step: int, later: "Piecewise[T]") -> "Piecewise[T]":
+        """Returns these values for the steps before `step`, and the `later` ones from there on."""
+        earlier = [part for part in self.parts.items() if part[0] < step]
+        goes_on = bool(earlier) and earlier[-1][1] == later.at(step) and step not in later.parts
+        return Piecewise(earlier + later.after(step)[goes_on:])
+
     def before(self: "Piecewise[int]", step: int) -> int:
         """Returns the sum over the steps before `step`: of batch sizes, the examples so far."""
         spans = zip(self.parts.items(), [*self.changes, step], strict=True)

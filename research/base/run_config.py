@@ -122,6 +122,10 @@ class RunConfig:
     """Later batch sizes. With 100:64 500:128, --data.batch holds for 100 steps, then 64, and 128
     after step 500. In Python, it can be a dict such as {100: 64}."""
 
+    consumed: tuple[NonNegativeInt, ...] = field(default=(), metadata={FIXED: True})
+    """A step, and the examples and tokens up to it, from which `tokens` or `examples` count on. A
+    resume or a branch sets it, if earlier steps had other batches."""
+
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch_schedule", as_texts(self.batch_schedule))
 

@@ -8,6 +8,7 @@ import contextlib
 import json
 import shutil
 import stat
+from collections.abc import Callable
 from dataclasses import replace
 from fnmatch import fnmatch
 from pathlib import Path
@@ -25,10 +26,11 @@ from research.data import load_data
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
-from research.hosts.group.processes import on_process_0
+from research.hosts.group.processes import barrier, on_process_0
 from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.compilation import compile_on_all_processes
+from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_weights import misfit_shapes
 from research.runs.preparation.pretrained import chosen_checkpoint, find_start, orbax_weights
 from research.runs.preparation.pretrained_inputs import with_encoding_of
@@ -46,7 +48,6 @@ from research.runs.storage import digests
 from research.runs.storage.checkpoints import Checkpoints
 from research.runs.storage.folder import (
     OUTCOME,
-    BatchSizes,
     RunFolder,
     complete_steps,
     write_atomically,
@@ -64,6 +65,11 @@ from research.runs.storage.provenance import identity_of_run
 from research.runs.storage.remote_checkpoints import gather_checkpoints
 from research.runs.storage.remote_runs import fetch_files, working_folder
 from research.runs.storage.translation import Translation, Weights, by_path, leaf_name, shapes_of
+
+NO_FIXED_ORDER = (
+    "--skip-batches needs batches in a fixed order, but this algorithm samples them anew in every "
+    "step: leave it out, and use another --run.seed"
+)
 
 
 class Fork(NamedTuple):
@@ -123,20 +129,23 @@ NOT_INHERITED = (
 """Files that belong to one run alone, or to its end."""
 
 
-def copy_run(parent: RunFolder, branch: RunFolder, steps: int, fork: Fork) -> None:
-    """Copies what a new run needs to continue `parent` up to `steps`, and changes nothing there.
+def copy_run(
+    parent: RunFolder, branch: RunFolder, length: Callable[[int], int], fork: Fork
+) -> None:
+    """Copies what a new run needs to continue `parent`, and changes nothing there. `length` returns
+    its number of steps, if it begins at a step.
 
     Raises UserError if there is nothing to continue, or if the new folder has such files already.
     """
     kept = [fork.step] if isinstance(fork.step, int) else complete_steps(parent.checkpoints)
-    first = next((s for s in reversed(kept) if _is_intact(parent.checkpoints / str(s))), None)
+    first = next((s for s in reversed(kept) if is_intact(parent.checkpoints / str(s))), None)
     if first is None:
         which = "checkpoint" if fork.step is None else f"checkpoint of step {fork.step}"
         raise UserError(
             f"{parent.path} has no intact {which} from which {branch.path} could continue: choose "
             "another step, or start a new run with `research train`"
         )
-    if first >= steps:
+    if first >= (steps := length(first)):
         raise UserError(
             f"{parent.path} is at step {first} of {steps}, so {branch.path} has nothing to train: "
             "use a larger --run.steps"
@@ -178,7 +187,8 @@ def copy_arrays(parent: RunFolder, mirror: RunFolder) -> None:
         _copy(source / name, target / name)
 
 
-def _is_intact(checkpoint: Path) -> bool:
+def is_intact(checkpoint: Path) -> bool:
+    """Returns whether a checkpoint has the files that its digests name."""
     with contextlib.suppress(digests.Damaged):
         fetch_files(checkpoint)
         digests.check(checkpoint)
@@ -271,24 +281,23 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     that its checkpoint then has. Raises UserError if the weights do not fit its model."""
     experiment, training = run_setup.experiment, run_setup.training
     parent = Origin.read(folder.path)
-    step, data, batch = parent.step or 0, run_setup.data, experiment.batch_sizes
+    step, data = parent.step or 0, run_setup.data
     print_summary(branch=f"of {shown_path(str(parent.run))} at step {step}")
     known = (data.loaded_digest, data.digest, data.earlier_digest)
     is_new_data = _digest_of_data(folder) not in known
     if parent.skip_batches and not hasattr(training.batches, "shift"):
-        raise UserError(
-            "--skip-batches needs batches in a fixed order, but this algorithm samples them anew "
-            "in every step: leave it out, and use another --run.seed"
-        )
+        raise UserError(NO_FIXED_ORDER)
+    consumed = Consumed.read(folder, saved).continued(run_setup, saved, step, is_new_data)
     if is_new_data:
-        print_summary(new_data=f"{data.name}, from its first batch")
-    skipped = batch.before(step + parent.skip_batches) - batch.before(step)
-    offset = (-batch.before(step) if is_new_data else parent.offset) + skipped
+        is_known = any(given for _, given in consumed.sources.values())
+        start = "where each source was" if is_known else "its first batch"
+        print_summary(new_data=f"{data.name}, from {start}")
     state = None
     if _has_other_state(run_setup, folder, saved, step) or (is_new_data and data.num_clients):
         check_trainable(training)
         state = _translated(loaded_beside(experiment, folder, step), run_setup, is_new_data)
-    on_process_0(lambda: replace(parent, offset=offset).write(folder.path))
+    barrier("consumed")  # all have read the file
+    on_process_0(lambda: consumed.skipping(step, parent.skip_batches).write(folder))
     has_same_clients = not data.num_clients or saved.algorithm == experiment.algorithm
     if state is None and has_same_clients and folder.read("data")["digest"] in known[1:]:
         return saved
@@ -313,8 +322,6 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     def write() -> None:
         for name, content in data.files().items():
             folder.write(name, content)
-        if not is_new_data:
-            BatchSizes(folder, saved.batch_sizes, step, batch).record()
         if saved.model != experiment.model:
             folder.keep_config(replace(experiment, model=saved.model).to_json())
         save_experiment(experiment, folder)

@@ -49,6 +49,7 @@ from research.runs.loop.progress import ProgressReport
 from research.runs.pages.notebook import LiveReport
 from research.runs.pages.run_page import RunPage
 from research.runs.plots.run_pictures import draw_data
+from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.privacy_guarantee import record_guarantee
 from research.runs.preparation.privacy_releases import Forgetting, begin, write_secret
@@ -90,7 +91,7 @@ class ActiveRun(Loop):
         super().__init__(setup.training, setup.experiment.run, folder, checkpoints, stop)
         self.setup, self.identity, self.resources = setup, identity, resources
         self.records: list[Record] = []  # those from before a resume, on process 0
-        self.offset = 0  # number of examples by which the data are ahead of step · batch
+        self.consumed: Consumed  # known when the state is restored
         best, is_private = self.config.keep_best, self.training.account is not None
         is_off = best is None or (best == AUTO and is_private)
         self.criterion = None if is_off else Criterion.of(best)  # of the best step

@@ -12,6 +12,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -51,6 +52,7 @@ from research.runs.branches import (
 from research.runs.inspect import check_measurements
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.autotune import autotune
+from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
 from research.runs.preparation.privacy_releases import load_secret, with_noise_for_rest
@@ -74,7 +76,6 @@ from research.runs.preparation.setup import RunSetup, check_trainable, choose_di
 from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, follow, forget, runs_in
 from research.runs.storage.folder import (
-    BatchSizes,
     RunFolder,
     complete_steps,
     create_default_folder,
@@ -155,7 +156,8 @@ class Opening:
     def _prepare_to_continue(self, saved: Experiment, prepare: Callable[..., RunSetup]) -> RunSetup:
         folder, changed, parent, data = self.folder, self.given, self.parent, self.data
         is_other_data = data is not None or not has_same_data(saved, changed)
-        changed = with_lost_data(with_data(changed, data), folder)
+        step = self.step or max(complete_steps(folder.checkpoints), default=0)
+        changed = with_budget(with_lost_data(with_data(changed, data), folder), saved, folder, step)
         if not has_private_preparation(saved):
             changed = without_private_preparation(changed)
         with spinner("reading data"):
@@ -170,16 +172,32 @@ class Opening:
             setup.data.check_unchanged(folder.read, str(parent or folder.path))
         check_storable(experiment.to_json(), "experiment")
         print_changes(saved, experiment)
-        _warn_of_higher_rate(saved, experiment, max(complete_steps(folder.checkpoints), default=0))
+        _warn_of_higher_rate(saved, experiment, step)
         if parent is not None:
             self.saved = adopt(setup, folder, saved)
             # A branch that is killed from now on must not resume with the settings of its parent.
             if is_first() and not formats.needs_number(folder.format):
-                self._record_changes(experiment, Origin.read(folder.path).step or 0)
+                self._record_changes(experiment)
             barrier("run folder")
         return setup
 
-    def record_new(self, setup: RunSetup, origin: Origin) -> None:
+    def move_data(self, setup: RunSetup, step: int) -> Consumed:
+        """Lets the batches continue after `step`, and returns what the run consumes."""
+        if (saved := self.saved) is None:
+            return Consumed.planned(setup.experiment, setup)
+        run = setup.experiment.run
+        if with_budget(setup.experiment, saved, self.folder, step).run.steps != run.steps:
+            raise UserError(
+                f"--run.{'tokens' if run.tokens else 'examples'} was counted from another step "
+                f"than {step}, where the run continues with other batches: give --run.steps"
+            )
+        stored = Consumed.read(self.folder, saved)
+        for after, _ in (skip for skip in stored.skips if skip[0] > step):
+            warn(f"from step {step}, this run no longer skips the batches after step {after}")
+        (consumed := stored.continued(setup, saved, step)).move_data(setup, step)
+        return consumed
+
+    def record_new(self, setup: RunSetup, origin: Origin, consumed: Consumed | None = None) -> None:
         """Makes the folder a run. All processes call it."""
         check_storable(setup.experiment.to_json(), "experiment")
         folder, place = self.folder, str(self.given.run.directory)
@@ -188,6 +206,7 @@ class Opening:
                 folder.write(file, content)
             folder.write("environment", self._environment(setup.experiment))
             origin.write(folder.path)
+            (consumed or Consumed.planned(setup.experiment, setup)).write(folder)
             remember_address(folder.path, place)
             # A supervisor must know the folder before config.json exists, to resume the run later.
             path, address = str(folder.path.absolute()), address_in(folder.path)
@@ -199,16 +218,16 @@ class Opening:
         if is_address(place):
             share(folder.path, place)
 
-    def record_start(self, experiment: Experiment, step: int) -> None:
-        """Records that the run continues after `step`. Process 0 calls it when the state is
-        restored and the step is compiled, so a change that fails there is not stored."""
+    def record_start(self, experiment: Experiment, consumed: Consumed) -> None:
+        """Records that the run continues. Process 0 calls it when the state is restored and the
+        step is compiled, so a change that fails there is not stored."""
         if self.saved is not None:
             self.folder.add_environment(self._environment(experiment))
-            self._record_changes(experiment, step)
+            consumed.write(self.folder)
+            self._record_changes(experiment)
 
-    def _record_changes(self, experiment: Experiment, step: int) -> None:
+    def _record_changes(self, experiment: Experiment) -> None:
         assert self.saved is not None
-        BatchSizes(self.folder, self.saved.batch_sizes, step, experiment.batch_sizes).record()
         take_over(self.folder, self.saved)
         save_changes(self.saved, experiment, self.folder)
         self.saved = experiment
@@ -257,6 +276,8 @@ def _checked(setup: RunSetup) -> RunSetup:
 def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSetup:
     """Returns the setup of a new run. It also refuses what only a stored run may continue with."""
     choose_dispatch(experiment.run.initialize_from)
+    if experiment.run.consumed:  # by the run from which these settings come
+        experiment = experiment.replace({"run.consumed": ()})
     with spinner("reading data"):
         setup = prepare(with_fixed_start(experiment))
     check_trainable(setup.training)
@@ -334,7 +355,7 @@ def _new(request: New, check: Callable[[Path | None], None]) -> Iterator[Opening
 
 
 @contextlib.contextmanager
-def _stored(path: Path | str) -> Iterator[RunFolder]:
+def stored(path: Path | str) -> Iterator[RunFolder]:
     """Yields the newest folder of a run, and imports its own code."""
     folder = RunFolder.existing(path)
     address = address_in(folder.path)
@@ -349,7 +370,7 @@ def _stored(path: Path | str) -> Iterator[RunFolder]:
 @contextlib.contextmanager
 def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iterator[Opening]:
     path, change, data, fork, is_repeated, only_reads = request
-    with _stored(path) as folder:
+    with stored(path) as folder:
         address, config = address_in(folder.path), folder.read("config")
         if fork is None:
             saved, changed, place = _apply(change, folder)
@@ -360,6 +381,8 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
             changed = change(in_directory(saved, None))
             if only_reads:
                 report_changes(folder)
+                if step is None:
+                    fetch_checkpoint(folder.path)
                 yield Opening(folder, changed, saved, data=data, step=step)
                 return
             name = f"{folder.path.resolve().name}-{'branch' if step is None else f'from-{step}'}"
@@ -369,7 +392,8 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
         print_summary(run_folder=target.path)
         report_changes(folder)
         if place is not None:
-            with _branch(folder, target, place, fork or Fork(), changed.run.steps, check):
+            steps = partial(with_budget, with_data(changed, data), saved, folder)
+            with _branch(folder, target, place, fork or Fork(), steps, check):
                 yield Opening(target, changed, saved, folder.path, data=data)
             return
         check(None if address else folder.path)
@@ -408,11 +432,11 @@ def _branch(
     folder: RunFolder,
     place: str,
     fork: Fork,
-    steps: int,
+    after: Callable[[int], Experiment],
     check: Callable[[Path | None], None],
 ) -> Iterator[None]:
     """Copies `parent` into the new `folder`, and locks that. Removes the copy again if an error
-    comes before the new run has recorded its settings."""
+    comes before the new run has recorded its settings. These are known `after` a step."""
 
     def create() -> None:
         if folder.path.resolve().is_relative_to(parent.path.resolve()):
@@ -423,7 +447,7 @@ def _branch(
         folder.create()
 
     def copy() -> None:
-        copy_run(parent, folder, steps, fork)
+        copy_run(parent, folder, lambda step: after(step).run.steps, fork)
         remember_address(folder.path, place)
 
     on_process_0(create)
@@ -514,7 +538,7 @@ def _differences(given: Experiment, stored: Experiment) -> list[str]:
     def compare(new: Any, old: Any, path: str) -> Iterator[str]:
         if (
             new in (old, "auto")
-            or path in ("callbacks", "pipeline.joins_layers")
+            or path in ("callbacks", "pipeline.joins_layers", "run.consumed")
             or may_change(path)
         ):
             return

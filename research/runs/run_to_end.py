@@ -14,7 +14,6 @@ from typing import Any
 import jax
 
 from research.cost.collectives import collectives, summary
-from research.data import Batches
 from research.errors import (
     BudgetReached,
     Diverged,
@@ -54,9 +53,8 @@ from research.runs.preparation.summary import (
 )
 from research.runs.results.load import run_at
 from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import OUTCOME, BatchSizes, Outcome, RunFolder
+from research.runs.storage.folder import OUTCOME, Outcome, RunFolder
 from research.runs.storage.metrics import Record, unlogged_record
-from research.runs.storage.origin import Origin
 from research.runs.storage.remote_checkpoints import copied
 from research.runs.storage.remote_runs import address_in, share
 
@@ -162,26 +160,6 @@ def open_checkpoints(
     return checkpoints, identity
 
 
-def move_data(setup: RunSetup, opening: Opening, step: int) -> int:
-    """Lets the batches continue after `step` of a run, and returns their offset in examples."""
-    folder, saved = opening.folder, opening.saved or setup.experiment
-    sizes = BatchSizes(folder, saved.batch_sizes, step, setup.experiment.batch_sizes)
-    run = setup.experiment.run
-    contexts = {getattr(e.data, "context", 0) for e in (saved, setup.experiment) if run.tokens}
-    if ((run.tokens or run.examples) and sizes.offset) or len(contexts) > 1:
-        raise UserError(
-            f"--run.{'tokens' if run.tokens else 'examples'} would miscount the first {step} "
-            "steps, which had other batches: give --run.steps, or change only later batches, "
-            "with --run.batch-schedule"
-        )
-    if isinstance(setup.training.batches, Batches):
-        setup.training.batches.history = sizes.sizes
-    offset = sizes.offset + Origin.read(folder.path).offset
-    if hasattr(setup.training.batches, "shift"):  # others sample anew in every step
-        setup.training.batches.shift(offset)
-    return offset
-
-
 def _restore(run: ActiveRun, restoring: bool) -> None:
     """Gives the run its state."""
     (folder := run.folder).check_owned()
@@ -204,7 +182,7 @@ def _restore(run: ActiveRun, restoring: bool) -> None:
 def _compile(run: ActiveRun, opening: Opening) -> None:
     """Compiles the step, and records the settings with which the run continues."""
     training, mesh, experiment = run.training, run.setup.mesh, run.setup.experiment
-    run.offset = move_data(run.setup, opening, run.step)
+    run.consumed = opening.move_data(run.setup, run.step)
     report_phase("compiling")
     with spinner("compiling"):
         run.compile()
@@ -212,7 +190,7 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
     run.resources.callback(on_explain, None)
     if is_first():
         run.folder.check_owned()
-        opening.record_start(experiment, run.step)
+        opening.record_start(experiment, run.consumed)
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
     print_summary(compiled=f"in {training.compiling_seconds:.1f} s")

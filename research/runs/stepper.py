@@ -39,6 +39,7 @@ from research.runs.opening import (
 )
 from research.runs.pages.run_page import RunPage, record_step
 from research.runs.plots.placement import with_places
+from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import record_guarantee, report_guarantee
@@ -50,14 +51,14 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup
 from research.runs.probe import Arrays, LayerLog, Probe, by_name, norms_in
 from research.runs.results.load import Run, TrainedModel, chosen_step, run_at
-from research.runs.run_to_end import move_data, open_checkpoints
+from research.runs.run_to_end import open_checkpoints
 from research.runs.storage.checkpoints import Checkpoints
 from research.runs.storage.folder import Outcome, RunFolder
 from research.runs.storage.guarantee import UNKNOWN_ANCESTOR
 from research.runs.storage.metrics import JsonLines, Record, read
 from research.runs.storage.origin import Origin
 from research.runs.storage.remote_checkpoints import copied
-from research.runs.storage.remote_runs import fetch_checkpoint, working_folder
+from research.runs.storage.remote_runs import working_folder
 
 if TYPE_CHECKING:
     import pandas
@@ -146,6 +147,7 @@ class Stepper:
         self._records: list[Record] = []
         self._origin = Origin()  # only process 0 needs it
         self._parent: RunFolder | None = None
+        self._consumed: Consumed | None = None
         if isinstance(experiment, Experiment):
             self._start(experiment.replace(**settings))
         else:
@@ -195,8 +197,6 @@ class Stepper:
         with opened(request) as opening:
             self._setup = setup = opening.prepare(prepare_without_secret)
         self._parent = folder = opening.folder
-        if opening.step is None:
-            fetch_checkpoint(folder.path)
         checkpoints = Checkpoints(folder.checkpoints, identity=folder.known_identity())
         with contextlib.closing(checkpoints), jax.set_mesh(setup.mesh):
             functions = setup.training.functions
@@ -204,8 +204,8 @@ class Stepper:
             self._step, self._state = checkpoints.restore(shapes, warn, opening.step, model)
             setup.read_base()
         self._records = [record for record in read(folder.metrics) if record["step"] <= self._step]
-        offset = move_data(setup, opening, self._step)
-        self._origin = replace(origin_of_branch(folder, self._step, fork), offset=offset)
+        self._consumed = opening.move_data(setup, self._step)
+        self._origin = origin_of_branch(folder, self._step, fork)
         batches, position = setup.training.batches, checkpoints.saved_position(self._step)
         if position and isinstance(batches, StreamBatches):
             batches.restore(position, self._step)
@@ -385,7 +385,7 @@ class Stepper:
             folder, setup = opening.folder, copy.copy(self._setup)
             setup.experiment = in_directory(self.experiment, opening.given.run.directory)
             self._write_privacy(folder)
-            opening.record_new(setup, self._origin)
+            opening.record_new(setup, self._origin, self._consumed)
             if is_first() and (account := self._training.account) is not None:
                 record_guarantee(account, folder, self._step, account.epsilon_after(self._state, 0))
             elif is_first():  # a student of PATE has an ε too

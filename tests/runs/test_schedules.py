@@ -44,8 +44,6 @@ def test_a_schedule_resumes_exactly(change, tmp_path):
     experiment = BASE.replace(change)
     whole = research.train(experiment, directory=tmp_path / "whole")
     part = research.train(experiment, directory=tmp_path / "part", steps=3, batch_schedule={2: 16})
-    with pytest.raises(UserError, match="miscount the first 3 steps"):
-        research.resume(part, data=experiment.replace(batch=8).data, examples=64)
     part = research.resume(part, data=experiment.data, examples=64, batch_schedule={2: 16, 4: 8})
     np.testing.assert_array_equal(part.metrics["loss"], whole.metrics["loss"])
     assert research.step_table(part)["examples"].tolist() == np.cumsum(SIZES).tolist()
@@ -104,10 +102,6 @@ def test_a_mixture_follows_its_weights_and_repeats_no_sequence(tmp_path):
     indexes = [batches.indexes(step) for step in range(7)]
     assert [train.rows(own)["inputs"][:, 0].sum() for own in indexes] == [0, 0, 3, 6, 8, 4, 4]
     assert len(np.unique(np.concatenate(indexes))) == 44
-    resumed = Batches(train, 8, 0)  # with another --data.batch after step 3
-    resumed.shift(-12)
-    resumed.history = sizes
-    np.testing.assert_array_equal(resumed.indexes(6), indexes[6])
     experiment = research.Experiment(research.LSTMConfig(layers=1, width=4), data)
     for change in (
         *({"weight_schedule": [text]} for text in ("1:1", "1:0,0", "1:nan,1", "1:-1,2")),

@@ -22,7 +22,7 @@ from research.runs.loop import loop
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.restore import LoadedRun
 from research.runs.storage.checkpoints import Criterion
-from research.runs.storage.folder import BatchSizes, RunFolder, complete_steps, read_lines
+from research.runs.storage.folder import RunFolder, complete_steps, read_lines
 from research.runs.storage.metrics import read
 from research.tools.cli.main import main
 from tests.releases.stored import with_run
@@ -271,10 +271,3 @@ def test_an_epoch_has_each_example_once_if_the_batch_changes(experiment, algorit
     resume(run, with_run(steps=6))
     steps = [(16, 0), (16, 1), (8, 2), (8, 3), (8, 4), (8, 5)]
     assert sorted(np.concatenate([seen[step] for step in steps])) == list(range(64))
-
-
-def test_a_resume_from_before_a_change_of_the_batch_forgets_the_change(tmp_path):
-    folder = RunFolder(tmp_path)
-    BatchSizes(folder, saved=32, start=10, batch=16).record()
-    assert BatchSizes(folder, saved=16, start=12, batch=8).offset == 10 * 32 + 2 * 16 - 12 * 8
-    assert BatchSizes(folder, saved=16, start=5, batch=16).offset == 5 * 32 - 5 * 16

@@ -4,6 +4,8 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -165,10 +167,11 @@ class TokensConfig:
         lengths = [int(size * (1 - share)) - 1 for size in sizes if is_consecutive]
         if rest := sum(length % self.context for length in lengths if length > self.context):
             corpora.notes.append(f"{rest:,} tokens at the ends of files fill no training sequence")
-        weights = self._weights(sources, self.weights)
+        weights, names = self._weights(sources, self.weights), [*map(_name_of, sources)]
+        kind = partial(Mixture, changes=changes, names=names) if is_consecutive else Joined
         return Dataset(
             name=corpora.name,
-            train=Mixture(train, weights, changes) if is_consecutive else Joined(train, weights),
+            train=kind(train, weights),
             validation=validation,
             test=held_out.get("test", validation),
             specification=Specification(shape=(self.context,), outputs=corpora.tokenizer.size),
@@ -417,6 +420,17 @@ def _check_ends(corpus: Tokens, tokenizer: SubwordTokenizer) -> None:
         )
 
 
+def _name_of(corpus: Tokens) -> str:
+    """Returns a digest of a source's size, beginning and end. It stays if the files move."""
+    files = [file for file in corpus.files if len(file)]
+    ends = files[0][:4096].tobytes() + files[-1][-4096:].tobytes()
+    return hashlib.sha256(b"%d" % sum(map(len, files)) + ends).hexdigest()[:16]
+
+
+Stages = Sequence[tuple[int, dict[str, int]]]
+"""The shares of sources by their names, each with the position from which they hold."""
+
+
 class Mixture(Joined):
     """Sources that take turns by their shares. None repeats an example before it has given all."""
 
@@ -425,31 +439,43 @@ class Mixture(Joined):
         sources: Sequence[Source],
         weights: Weights = (),
         changes: Sequence[tuple[int, Weights]] = (),
+        names: Sequence[str] = (),
     ):
         """`changes` has later weights, each with the step from which they hold."""
         super().__init__(sources, weights)
+        names = names or [""] * len(sources)
+        self._names = [f"{name}-{names[:n].count(name)}" for n, name in enumerate(names)]
+        self._firsts = [0, *self._ends[:-1].tolist()]
         later = [(step, [round(w / sum(own) * 2**40) for w in own]) for step, own in changes]
-        self._shares = Piecewise([(0, np.diff(self._ends, prepend=0).tolist()), *later])
+        shares = Piecewise([(0, np.diff(self._ends, prepend=0).tolist()), *later])
+        self.shares = shares.map(lambda own: dict(zip(self._names, own, strict=True)))
+        self.starts = {n: (first, 0) for n, first in zip(self._names, self._firsts, strict=True)}
+        """The shuffle of each source, and the number of examples that it has given before."""
+        self.stages: Stages = ()
+        """What takes the place of `shares` in a run with a past."""
+
+    @staticmethod
+    def given(positions: Any, stages: Stages) -> dict[str, np.ndarray]:
+        """Returns the number of examples that each source has given before these `positions`."""
+        places, given = np.array(positions).astype(object), dict[str, Any]()  # for large products
+        for (start, shares), (end, _) in pairwise([*stages, (2**63, {})]):
+            left, rest = np.clip(places, start, end) - start, sum(shares.values())
+            for name, share in shares.items():
+                # A source takes its share of the places that the earlier ones have left.
+                taken = left * share // max(rest, 1)
+                given[name], left, rest = given.get(name, 0) + taken, left - taken, rest - share
+        return {name: counts.astype(np.int64) for name, counts in given.items()}
 
     def training_order(
         self, positions: np.ndarray, seed: int, start_of: Callable[[int], int] = int
     ) -> np.ndarray:
         """Returns the indexes of the examples at these `positions` of a run, int64. `start_of`
         returns the first position of a step."""
-        starts = [0, *(max(start_of(step), 0) for step in self._shares.changes)]
-        # [2, positions]: the places before and after each one. Products can exceed 64 bits.
-        places, given = np.stack([positions, positions + 1]).astype(object), [0] * len(self.sources)
-        stages = zip(starts, [*starts[1:], 2**63], self._shares.parts.values(), strict=True)
-        for start, end, shares in stages:
-            left, rest = np.clip(places, start, end) - start, sum(shares)
-            for number, share in enumerate(shares):
-                # A source takes its share of the places that the earlier ones have left.
-                taken = left * share // max(rest, 1)
-                given[number], left, rest = given[number] + taken, left - taken, rest - share
-        indexes, firsts = np.empty_like(positions), [0, *self._ends[:-1].tolist()]
-        for source, first, (before, after) in zip(
-            self.sources, firsts, np.array(given, np.int64), strict=True
-        ):
-            own = in_epochs(before[after > before], len(source), int(seed) + (first << 64))
+        stages = self.stages or [(start_of(step), own) for step, own in self.shares.parts.items()]
+        given, indexes = self.given([positions, positions + 1], stages), np.empty_like(positions)
+        for name, source, first in zip(self._names, self.sources, self._firsts, strict=True):
+            (before, after), (shuffle, start) = given[name], self.starts[name]
+            places = start + before[after > before]
+            own = in_epochs(places, len(source), int(seed) + (shuffle << 64))
             indexes[after > before] = first + own
         return indexes

@@ -402,6 +402,15 @@ class Store:
         for file, name in zip(files, names, strict=True):
             self._ask("write to", partial(self._files.put_file, str(file), self._path(name)))
 
+    def copy(self, folder: str, target: str) -> None:
+        """Copies the files of a folder within the store."""
+
+        def copy(name: str) -> None:
+            paths = self._path(name), self._path(target + name.removeprefix(folder))
+            self._ask("write to", partial(self._files.copy, *paths))
+
+        in_parallel(copy, self.find(folder))
+
     def fetch(self, name: str, target: Path) -> bool:
         """Copies a file to `target`. Returns False if there is none."""
 

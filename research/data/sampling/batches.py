@@ -70,8 +70,6 @@ class Batches:
         Raises UserError if `source` has fewer examples.
         """
         self._sizes: Piecewise[int] = Piecewise.of(batch)
-        self.history = self._sizes
-        """The batch sizes, with those that earlier steps really had before a resume."""
         _check_size(batch := self._sizes.at(0))
         self._order = getattr(source, "training_order", None)  # as that of a `Mixture`
         if batch > len(source) and self._order is None:
@@ -150,8 +148,7 @@ class Batches:
             return in_epochs(start + rows, len(self.source), self.seed)
         # Without this shuffle, the rows of a replica could always come from the same source.
         positions = start + shuffled(rows, self._sizes.at(step), self.seed, -1 - step)
-        skipped = start - self.history.before(step)
-        return self._order(positions, self.seed, lambda n: skipped + self.history.before(n))
+        return self._order(positions, self.seed, self._sizes.before)
 
 
 def in_epochs(positions: np.ndarray, examples: int, seed: int) -> np.ndarray:

@@ -26,6 +26,7 @@ from research.deployment.actors import Answer, Lease, Push, Worker
 from research.deployment.actors.server_run import SentOpening, ServerRun
 from research.errors import RunError, UserError, in_one_line
 from research.hosts.group import processes
+from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import SentExperiment
 
@@ -61,9 +62,11 @@ class ServerProcess:
 
     # Messages from workers ------------------------------------------------------------------------
 
-    def settings(self) -> tuple[dict[str, Any], int] | None:
-        """Returns the resolved experiment and the offset of its data, or None after the end."""
-        return self._with_run(lambda run: (run.loop.setup.experiment.to_json(), run.loop.offset))
+    def settings(self) -> tuple[dict[str, Any], list[Any], int] | None:
+        """Returns the resolved experiment, its `Consumed`, and the step, or None after the end."""
+        return self._with_run(
+            lambda run: (run.loop.setup.experiment.to_json(), [*run.loop.consumed], run.loop.step)
+        )
 
     def pull(self, worker: int) -> Payload:
         """Returns the lease of `worker` (epoch, sequence, steps), and the parameters and buffers
@@ -166,7 +169,7 @@ class WorkerProcess:
             return
         sent, number = self._experiment, self._number
         run = prepare(sent.load(settings[0]))
-        run.training.batches.shift(settings[1])
+        Consumed(*settings[1]).move_data(run, settings[2])
         training, algorithm = run.training, run.experiment.algorithm
         functions, layout = training.functions, training.batch_layout
         assert isinstance(algorithm, ParameterServerAlgorithm)

@@ -126,9 +126,10 @@ def config_at(folder: RunFolder, step: int | None) -> dict[str, Any]:
     if not later:
         return config
     then = later[0]["config"]
-    names = ("steps", "seed", "tokens", "examples", "batch_schedule")
+    names = ("steps", "seed", "tokens", "examples", "batch_schedule", "consumed")
     run = {name: value for name, value in config["run"].items() if name not in names}
-    mixture = {name: v for name, v in then["data"].items() if name == "weight_schedule"}
+    shares = ("weights", "weight_schedule") * (then["data"].get("type") == "TokensConfig")
+    mixture = {name: v for name, v in then["data"].items() if name in shares}
     # A resume keeps the data and the pretrained weights, but it may find them at other paths.
     return then | {
         "data": config["data"] | {"batch": then["data"]["batch"]} | mixture,

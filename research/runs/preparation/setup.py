@@ -119,6 +119,8 @@ class RunSetup:
             independent_examples=experiment.independent_examples,
         )
         algorithm = experiment.algorithm.resolve(setup)
+        if (steps := replace(experiment, algorithm=algorithm).run.steps) != setup.steps:
+            algorithm = experiment.algorithm.resolve(setup := setup._replace(steps=steps))
         self.experiment = replace(experiment, algorithm=algorithm)
         self.training: Training = build_training(algorithm, setup)
         # A resumed private run repeats its noise. Two different sums with the same noise would

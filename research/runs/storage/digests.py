@@ -138,10 +138,10 @@ def origin(checkpoint: Path) -> Origin:
 def check_origin(checkpoint: Path, run: str) -> None:
     """Raises UserError if a checkpoint is not of the step in its name, or not of this `run`.
 
-    An empty `run` is unknown, and equals all others.
+    An empty `run` is unknown, and equals all others. A rewind only changes what follows a `+`.
     """
     saved = origin(checkpoint)
-    if run and saved.run not in (None, run):
+    if run and saved.run and saved.run.partition("+")[0] != run.partition("+")[0]:
         raise UserError(
             f"{checkpoint} is a checkpoint of another run: move it back to the folder of that run, "
             "or start from its weights with `research export` and --run.initialize-from"

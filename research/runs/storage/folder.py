@@ -20,14 +20,11 @@ checkpoints/       checkpoints in Orbax's format
 evaluation.json    the results of `research evaluate`
 outcome.json       how the run has last ended: its state, its step, and any error
 skipped.jsonl      the batches that were skipped, because their gradient was not finite
-batch_sizes.json   the batch sizes of a run that has changed them
+consumed.json      the examples and tokens of each step, and the position in the data
 tasks.json         the results of `research evaluate --tasks`
 tensorboard/       events
 generations.jsonl  elastic runs: processes and meshes, and why each generation ended
 stacks/            several processes: their stack traces, if the run hung
-
-`batch_sizes.json` exists only after a change. It lists each size with the step from which it holds.
-So the data continue where they were after a change.
 
 `read_json` and `read_lines` parse all JSON files of a run. A damaged file never counts as empty: it
 raises UserError. `RunFolder.read` also brings a file into the current format.
@@ -49,7 +46,6 @@ from research.base import formats
 from research.base.durable_files import sync
 from research.base.durable_files import write_atomically as write_atomically
 from research.base.paths import is_address
-from research.base.piecewise import Piecewise
 from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait_for_lock
 from research.hosts.group.log import log
@@ -510,32 +506,3 @@ def state_at_end(folder: RunFolder, step: int, steps: int) -> str:
     if read_json(folder.path / "not_finite.json").get("step", 0) > step:
         return "diverged"
     return "failed" if outcome.error and outcome.step >= step else "stopped"
-
-
-NAME = "batch_sizes"
-
-
-class BatchSizes:
-    """The batch size of every step of a run that continues after step `start` with `batch`."""
-
-    def __init__(
-        self,
-        folder: RunFolder,
-        saved: int | Piecewise[int],
-        start: int,
-        batch: int | Piecewise[int],
-    ):
-        """`saved` are the sizes in config.json, which hold for all steps without the file."""
-        self._folder, self._stored, planned = folder, Piecewise.of(saved), Piecewise.of(batch)
-        if (folder.path / f"{NAME}.json").exists():
-            self._stored = Piecewise(folder.read(NAME)["from_steps"])
-        earlier = [part for part in self._stored.after(0) if part[0] < start]
-        is_same = bool(earlier) and earlier[-1][1] == planned.at(start)
-        self.sizes: Piecewise[int] = Piecewise(earlier + planned.after(start)[is_same:])
-        self.offset = self.sizes.before(start) - planned.before(start)
-        """Number of examples by which earlier sizes have put the data ahead of `batch`."""
-
-    def record(self) -> None:
-        """Writes the file, if the sizes have changed. Call it before config.json changes."""
-        if self.sizes.parts != self._stored.parts:
-            self._folder.write(NAME, {"from_steps": self.sizes.after(0)})

@@ -365,7 +365,7 @@ def wandb_id(path: Path) -> str:
     if (path / "wandb.json").exists() and folder.read("wandb")["id"] == path.name:
         return path.name
     name = re.sub(r"[^A-Za-z0-9_.-]+", "-", path.resolve().name)
-    return f"{name[-NAME_LENGTH:]}-{folder.identity()}"
+    return f"{name[-NAME_LENGTH:]}-{folder.identity().partition('+')[0]}"
 
 
 def keep_name_as_id(folder: RunFolder) -> None:

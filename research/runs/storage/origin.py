@@ -21,7 +21,7 @@ class Origin:
     """Digest that the seeds of the parent share."""
     skip_batches: int = 0
     offset: int = 0
-    """Number of examples by which the data are ahead, because they are new or were skipped."""
+    """Number of examples by which new or skipped data were ahead, in versions up to 0.7."""
     ancestors: tuple[dict[str, Any], ...] = ()
     """The facts of all earlier runs that the verdict on privacy needs, the oldest first."""
     is_complete: bool = False

@@ -37,7 +37,7 @@ SEED = "run.seed"
 
 PLACEMENT = ("mesh", "pipeline", "sharding.zero", "sharding.rules", "sharding.axes")
 
-NO_HISTORY = (*PLACEMENT, "data.schema_text", "run.tokens", "run.examples")
+NO_HISTORY = (*PLACEMENT, "data.schema_text", "run.tokens", "run.examples", "run.consumed")
 """Settings that a resume can replace without changing what earlier steps have learned."""
 
 

@@ -20,7 +20,7 @@ import shutil
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +46,7 @@ from research.runs.storage.remote_runs import (
     fetch_checkpoint,
     fetch_newest,
     is_at_address,
+    is_fetched,
     local_steps,
     on_other_disks,
     read_file,
@@ -124,6 +125,23 @@ def gather_checkpoints(folder: RunFolder) -> None:
         on_other_disks(path, set_aside)
         _on_first(replace_incomplete)
         share(path)
+
+
+def rewind_address(folder: RunFolder, last: int, aside: Path, removed: Sequence[str]) -> None:
+    """Repeats at the address of a run, if it has one, what `rewind` has done in its folder."""
+    if not address_in(folder.path):
+        return
+    store, place = store_of(folder.path), f"checkpoints/{aside.name}"
+    if is_fetched(folder.path):  # or the machine that has trained last would trust its own folder
+        store.write(WRITER, b"")
+    for file in filter(Path.is_file, aside.iterdir()):
+        store.upload([file], [f"{place}/{file.name}"])
+    store.remove([name for name in removed if store.has(name)])
+    for step in (step for step in reversed(begun_steps(store)) if step > last):
+        store.copy(f"checkpoints/{step}", f"{place}/{step}")
+        _Upload(folder)._remove_checkpoint(step)
+    names = [".identity", "metrics.jsonl", "consumed.json"]
+    store.upload([folder.path / name for name in names], names)
 
 
 def _on_first(action: Callable[[], Any]) -> Any:

@@ -33,7 +33,7 @@ from research.tools.cli.options import Parser
 from research.tools.cli.preflight import check, plan
 from research.tools.cli.prepare import data, new, tokenize
 from research.tools.cli.runs import board, clean, plot, runs
-from research.tools.cli.train import stand_by, train
+from research.tools.cli.train import rewind, stand_by, train
 
 STAND_BY = "stand-by"
 """Internal command, with which a supervisor starts standby workers."""
@@ -138,6 +138,7 @@ def _run(arguments: list[str]) -> int:
         add_help=False,
     )
     special = {
+        "rewind": rewind,
         "launch": launch,
         "evaluate": evaluate,
         "predict": predict,

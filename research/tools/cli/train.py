@@ -71,6 +71,18 @@ def train(command: str, parser: Parser, rest: list[str]) -> int:
     return 0
 
 
+def rewind(command: str, parser: Parser, rest: list[str]) -> int:
+    """Takes a run back to a step. It needs no devices."""
+    parser.add_help_option()
+    _add_fork(parser)
+    target, options, _ = read_target(command, parser, rest)
+    parser.parse_args(rest[1:])  # refuses settings
+    from research.runs.rewind import rewind
+
+    rewind(target, options.step, options.skip_batches)
+    return 0
+
+
 def _on_all_devices(experiment: "Experiment") -> "Experiment":
     """Returns `experiment`. Raises UserError if it leaves devices idle, as only Python may."""
     import jax

@@ -1,0 +1,76 @@
+"""Takes a run back to an earlier step in its own folder, so that its scheduler continues there.
+
+After a kill, the folder is still a run at one of its checkpoints, and the command can be repeated.
+"""
+
+import secrets
+import shutil
+import time
+from pathlib import Path
+
+from research.base.configuration import NonNegativeInt, check_range, check_type, normalized
+from research.base.durable_files import sync, write_atomically
+from research.errors import UserError
+from research.hosts.group.log import log
+from research.hosts.group.processes import count
+from research.runs.branches import NO_FIXED_ORDER, is_intact
+from research.runs.opening import stored
+from research.runs.preparation.consumed import Consumed
+from research.runs.preparation.pretrained import chosen_checkpoint
+from research.runs.preparation.saved_experiment import saved_experiment
+from research.runs.results.load import Run, chosen_step, forget, run_at
+from research.runs.storage.folder import OUTCOME, complete_steps
+from research.runs.storage.guarantee import is_private
+from research.runs.storage.kept_steps import Step
+from research.runs.storage.metrics import MEDIA, remove_records_after
+from research.runs.storage.remote_checkpoints import rewind_address
+
+ENDINGS = (OUTCOME, "not_finite.json", "evaluation.json", "tasks.json", "sample.txt")
+
+
+def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
+    """Takes a stopped run back to a kept `step`, or "best" (None: the newest), without training.
+
+    Its next resume leaves out `skip_batches` batches there, in place of any earlier skip. Later
+    checkpoints and a copy of the logs move into `checkpoints/abandoned-TIME`.
+
+    Raises UserError if the run is training or private, or has no such intact checkpoint.
+    """
+    check_type(NonNegativeInt, skip_batches := normalized(int, skip_batches), "skip_batches")
+    check_range(NonNegativeInt, skip_batches, "rewind.skip_batches")
+    if count() > 1:
+        raise UserError("`research rewind` needs a single process: start it without a launcher")
+    with stored(path) as folder, folder.locked():
+        saved = saved_experiment(folder)
+        last = chosen_checkpoint(folder, normalized(int, chosen_step(path, step)))
+        if is_private(folder.path):
+            raise UserError(f"the ε of {folder.place} counts all its steps: use `research branch`")
+        if skip_batches and not saved.algorithm.shares_data:
+            raise UserError(NO_FIXED_ORDER)
+        if not is_intact(folder.checkpoints / str(last)):
+            raise UserError(f"checkpoint {last} of {folder.place} is damaged: choose another step")
+        consumed = Consumed.read(folder, saved)
+        consumed = consumed._replace(skips=[skip for skip in consumed.skips if skip[0] < last])
+        # The hosts may still have snapshots of later steps. These are now of another run.
+        identity = f"{folder.identity().partition('+')[0]}+{secrets.token_hex(4)}"
+        write_atomically(folder.path / ".identity", identity)
+        aside = folder.checkpoints / f"abandoned-{time.strftime('%Y%m%dT%H%M%S')}-{identity[-4:]}"
+        aside.mkdir()
+        for file in [*folder.path.glob("*.json"), *folder.path.glob("*.jsonl")]:
+            write_atomically(aside / file.name, file.read_bytes())
+        if (folder.path / MEDIA).is_dir():
+            shutil.copytree(folder.path / MEDIA, aside / MEDIA)
+        later = [f"checkpoints/{n}" for n in complete_steps(folder.checkpoints)[::-1] if n > last]
+        for each in filter(Path.exists, (folder.path / name for name in (*ENDINGS, *later))):
+            each.replace(aside / each.name)
+        sync(folder.checkpoints)
+        remove_records_after(folder.metrics, last)
+        consumed.skipping(last, skip_batches).write(folder)
+        rewind_address(folder, last, aside, ENDINGS)
+    if isinstance(path, Run):
+        forget(path)
+    log(
+        f"{folder.place} is back at step {last}, and skips {skip_batches} batches when it is "
+        f"resumed; its later steps are in checkpoints/{aside.name}"
+    )
+    return run_at(folder.path)

@@ -1,0 +1,175 @@
+"""Budgets and positions follow from what a run has consumed, and not from its newest settings."""
+
+import json
+import shutil
+
+import numpy as np
+import pytest
+
+import research
+from research.algorithms import DeepEnsemble, FedAvg
+from research.data import IID, ByteTokenizer
+from research.data.tokenizers.tokenizer import write_tokenizer
+from research.errors import UserError
+from research.runs.preparation.consumed import Consumed
+from research.runs.storage.folder import RunFolder, complete_steps
+from research.runs.storage.snapshot_files import snapshot_folder
+from research.tools.cli.main import main
+from tests.laws.run_folders import arrays
+
+X, Y = np.arange(64, dtype=np.float32)[:, None] / 64, np.arange(64) % 2
+BASE = research.Experiment(
+    model=research.LinearConfig(),
+    data=research.ArraysConfig(train=(X, Y), validation=(X + 1, Y), batch=4),
+    optimizer=research.SGD(learning_rate=0.1, schedule="constant"),
+    run=research.RunConfig(steps=6, log_every=1, keep_every=2, tensorboard=False),
+    mesh=research.MeshConfig(data=1),
+)
+
+
+@pytest.fixture(scope="module")
+def parent(tmp_path_factory):
+    return research.train(BASE, directory=tmp_path_factory.mktemp("consumed") / "parent")
+
+
+@pytest.fixture
+def run(parent, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return research.load(shutil.copytree(parent, tmp_path / "run"))
+
+
+def as_of_version_7(run):
+    (run / "consumed.json").unlink()
+
+
+def totals(run, unit="examples"):
+    return research.step_table(run)[unit].tolist()
+
+
+# Budgets ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_budget_counts_the_batches_that_earlier_steps_had(run, is_old):
+    """With batches of 32 from step 0, the budget would have ended before the branch begins."""
+    if is_old:
+        as_of_version_7(run)
+    other = research.ArraysConfig(train=(X + 2, Y), validation=(X + 1, Y), batch=32)
+    branch = research.branch(run, examples=80, data=other)
+    assert totals(branch)[5:] == [24, 56, 88]
+    assert totals(research.resume(branch, examples=100, batch=4))[7:] == [88, 92, 96, 100]
+    assert research.Stepper(branch.experiment).experiment.run.steps == 100 // 4
+
+
+def test_a_resume_from_before_a_change_of_the_batch_forgets_the_change(run):
+    research.resume(run, batch=8, steps=8)
+    research.rewind(run, 2)
+    stepper, plain = research.Stepper(run, batch=2, examples=20), research.Stepper(BASE, batch=10)
+    assert stepper.experiment.run.steps == 2 + (20 - 8) // 2
+    np.testing.assert_array_equal(stepper.next_batch()["inputs"], plain.next_batch()["inputs"][8:])
+
+
+def test_a_budget_counts_the_members_that_the_mesh_gives_an_ensemble():
+    mesh = research.MeshConfig(replica=4, data=1)
+    setup = research.prepare(BASE.replace(algorithm=DeepEnsemble(), mesh=mesh, examples=160))
+    assert setup.training.setup.steps == setup.experiment.run.steps == 160 // (4 * 4)
+
+
+def test_a_budget_counts_the_rounds_of_a_federated_parent(tmp_path):
+    fedavg = FedAvg(partition=IID(num_clients=4), clients_per_round=2)
+    run = research.train(BASE, algorithm=fedavg, steps=2, directory=tmp_path / "rounds")
+    branch = research.branch(run, algorithm="synchronous", examples=72, directory=tmp_path / "then")
+    assert totals(branch) == [32, 64, 68, 72]
+
+
+# Mixtures -----------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def mixed(tmp_path, monkeypatch):
+    """An experiment on two of three sources. Each sequence begins with two tokens of its own."""
+    monkeypatch.chdir(tmp_path)
+    write_tokenizer(ByteTokenizer(), tmp_path)
+    for source in range(3):
+        rows = np.stack([np.full(41, source), np.arange(41)], 1)
+        np.save(tmp_path / f"{source}.npy", rows.ravel().astype(np.uint16))
+    sources = (f"{tmp_path}/0.npy", f"{tmp_path}/1.npy")
+    data = research.TokensConfig(sources, (3, 1), 2, 4, 0.1, str(tmp_path))
+    model = research.LSTMConfig(layers=1, width=4)
+    return BASE.replace(model=model, data=data, sample_tokens=0)
+
+
+def sequences(stepper, steps):
+    """Returns the source and the number of each sequence in the next steps."""
+    batches, rows = stepper._training.batches, np.arange(stepper.experiment.data.batch)
+    found = [batches.rows(stepper.steps + n, rows)["inputs"] for n in range(steps)]
+    return [*map(tuple, np.concatenate(found).tolist())]
+
+
+def test_no_source_repeats_a_sequence_after_new_weights_a_skip_or_a_new_source(mixed, tmp_path):
+    """Each source has 36 sequences. The first two give 18 + 2 + 2 + 4 and 6 + 6 + 6 + 4."""
+    seen = sequences(research.Stepper(mixed), 6)
+    run = research.train(mixed)
+    seen += (second := sequences(research.Stepper(run, weights=(1, 3)), 2))
+    run = research.resume(run, weights=(1, 3), steps=8)
+    research.rewind(run, skip_batches=1)
+    seen += sequences(research.Stepper(run), 1)
+    run = research.resume(run, steps=9)
+    sources = [f"{tmp_path}/{source}.npy" for source in (2, 1, 0)]
+    run = research.branch(run, sources=sources, weights=(1, 1, 1), steps=10)
+    seen += (last := sequences(research.Stepper(run), 3))
+    assert len({*seen}) == len(seen) == 48
+    assert np.bincount([source for source, _ in second]).tolist() == [2, 6]
+    assert np.bincount([source for source, _ in last]).tolist() == [4, 4, 4]
+
+
+def test_a_stored_run_keeps_its_batches_and_can_get_new_weights(mixed):
+    mixed = mixed.replace(weight_schedule={3: (1, 1)})
+    whole, run = sequences(research.Stepper(mixed), 12), research.train(mixed)
+    recorded = sequences(research.Stepper(run, weights=(1, 2), weight_schedule={}), 6)
+    assert sequences(research.Stepper(run), 6) == whole[24:]
+    as_of_version_7(run)
+    assert sequences(research.Stepper(run), 6) == whole[24:]
+    assert sequences(research.Stepper(run, weights=(1, 2), weight_schedule={}), 6) == recorded
+    assert not {*recorded} & {*whole[:24]}
+    shorter = research.Stepper(run, data={"context": 1}, tokens=60)
+    assert shorter.experiment.run.steps == 6 + (60 - 48) // 4
+
+
+def test_a_damaged_record_is_named(run):
+    stored = json.loads((run / "consumed.json").read_text())
+    (run / "consumed.json").write_text(json.dumps(stored | {"skips": 3}))
+    with pytest.raises(UserError, match=r"consumed\.json is damaged"):
+        Consumed.read(RunFolder(run.path), BASE)
+
+
+# Back to a step -----------------------------------------------------------------------------------
+
+
+def test_a_rewound_run_skips_batches_with_its_old_command_and_deletes_nothing(run, parent):
+    branch, before = research.branch(run, step=2, skip_batches=3), RunFolder(run.path).identity()
+    research.rewind(run, 4, skip_batches=9)
+    assert main(["rewind", str(run), "--step", "2", "--skip-batches", "3"]) == 0
+    assert complete_steps(run / "checkpoints") == [2] and not (run / "outcome.json").exists()
+    assert research.run_table(run)["state"].tolist() == ["stopped"]
+    after = RunFolder(run.path).identity()
+    assert snapshot_folder(before, run, "host") != snapshot_folder(after, run, "host")
+    run = research.train(BASE, directory=run.path, if_exists="resume")
+    assert list(run.metrics["loss"]) == list(branch.metrics["loss"]) != list(parent.metrics["loss"])
+    np.testing.assert_equal(arrays(run, 6), arrays(branch, 6))
+    for step in (4, 6):
+        [kept] = run.glob(f"checkpoints/abandoned-*/{step}/digests.json")
+        assert kept.read_bytes() == (parent / f"checkpoints/{step}/digests.json").read_bytes()
+    assert (kept.parents[1] / "metrics.jsonl").read_text() == (parent / "metrics.jsonl").read_text()
+
+
+def test_a_refused_rewind_changes_nothing(run, mistake):
+    next((run / "checkpoints/2/default/d").iterdir()).write_text("damaged")
+    assert "choose one of the steps 2, 4, 6" in mistake("rewind", run, "--step", 3)
+    assert "is damaged" in mistake("rewind", run, "--step", 2)
+    assert "--run.steps" in mistake("rewind", run, "--step", 4, "--run.steps", 9)
+    with RunFolder(run.path).locked():
+        assert "in use" in mistake("rewind", run, "--step", 4)
+    (run / "releases.json").write_text("{}")
+    assert "use `research branch`" in mistake("rewind", run, "--step", 4)
+    assert sorted(path.name for path in (run / "checkpoints").iterdir()) == ["2", "4", "6"]
