@@ -94,6 +94,7 @@ if TYPE_CHECKING:
     from research.runs.results.export import export
     from research.runs.results.figures import plot_runs
     from research.runs.results.load import Run
+    from research.runs.rewind import rewind
     from research.runs.stepper import Stepper
     from research.runs.storage.table import run_table, step_table
     from research.runs.sweep import sweep
@@ -163,6 +164,7 @@ __all__ = [
     "plot_runs",
     "prepare",
     "resume",
+    "rewind",
     "run_table",
     "step_table",
     "sweep",
@@ -208,6 +210,7 @@ _MODULES = {
     "load": "research.deployment.load",
     "branch": "research.runs.train",
     "resume": "research.runs.train",
+    "rewind": "research.runs.rewind",
     "sweep": "research.runs.sweep",
     "train": "research.runs.train",
     "with_modes": "research.models.wrapping.modes",
