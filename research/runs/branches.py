@@ -21,6 +21,7 @@ from flax import nnx
 from research.algorithms import Functions
 from research.base import Tree
 from research.base.configuration import to_json
+from research.base.durable_files import sync
 from research.base.paths import shown_path
 from research.data import load_data
 from research.errors import UserError
@@ -206,6 +207,7 @@ def _copy(source: Path, target: Path) -> None:
     else:
         target.touch(mode)
         shutil.copyfile(source, target)
+    sync(target)
 
 
 # Other data and other privacy ---------------------------------------------------------------------

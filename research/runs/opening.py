@@ -6,9 +6,9 @@ resumes the copy (see `branches`).
 """
 
 import contextlib
+import json
 import os
 import shlex
-import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -76,9 +76,12 @@ from research.runs.preparation.setup import RunSetup, check_trainable, choose_di
 from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, follow, forget, runs_in
 from research.runs.storage.folder import (
+    BRANCHING,
     RunFolder,
     complete_steps,
     create_default_folder,
+    read_json,
+    write_atomically,
 )
 from research.runs.storage.kept_steps import Criterion
 from research.runs.storage.origin import Origin
@@ -230,6 +233,7 @@ class Opening:
         assert self.saved is not None
         take_over(self.folder, self.saved)
         save_changes(self.saved, experiment, self.folder)
+        (self.folder.path / BRANCHING).unlink(missing_ok=True)
         self.saved = experiment
 
     def _environment(self, experiment: Experiment) -> dict[str, Any]:
@@ -398,6 +402,8 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
             return
         check(None if address else folder.path)
         with _locked(folder, address):
+            if (folder.path / BRANCHING).exists():
+                raise UserError(f"{folder.path} is a branch that has not begun: repeat its command")
             if folder.read("config") != config:  # by the process that held the lock
                 saved, changed, _ = _apply(change, folder)
             gather_checkpoints(folder)
@@ -443,16 +449,20 @@ def _branch(
             raise UserError(f"--run.directory {place} is inside of {parent.path}: choose another")
         if folder.is_in_use():
             raise UserError(f"{place} is in use by a process: choose another --run.directory")
+        if (mark := folder.path / BRANCHING).exists():  # after a kill
+            with folder.locked():
+                folder.remove_copy(read_json(mark, list) or os.listdir(folder.path))
         check_new(place)
         folder.create()
 
     def copy() -> None:
+        write_atomically(folder.path / BRANCHING, json.dumps(before))
         copy_run(parent, folder, lambda step: after(step).run.steps, fork)
         remember_address(folder.path, place)
 
     on_process_0(create)
     with _locked(folder, place, is_new=True):
-        before = {*folder.path.iterdir()} if is_first() else set()
+        before = os.listdir(folder.path) if is_first() else []
         inherited = read_file(parent.path / "environment.json")
         try:
             check(None if is_address(place) else folder.path)
@@ -466,8 +476,7 @@ def _branch(
         except BaseException:
             is_unused = read_file(folder.path / "environment.json") in (None, inherited)
             if is_first() and is_unused and not folder.loss():
-                for path in {*folder.path.iterdir()} - before:
-                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+                folder.remove_copy(before)
                 folder.remove_if_unused()
             raise
 

@@ -59,6 +59,7 @@ class SentOpening:
     def load(self) -> Opening:
         """Returns the opening. A restarted server resumes what the first one has recorded."""
         folder, given, launch = self._folder, self.experiment.load(), self._launch
+        folder.watch()
         if read_file(folder.path / "config.json") not in (None, self._config):
             recorded = self.experiment.load(folder.read("config"))
             return Opening(folder, recorded, recorded, launch=launch)

@@ -28,7 +28,7 @@ from research.deployment.elastic.messages import Requirements, RunLocation, Star
 from research.deployment.elastic.options import Options
 from research.errors import RunError, UserError
 from research.hosts.launcher.launch import resumed_folder
-from research.runs.storage.folder import write_atomically
+from research.runs.storage.folder import BRANCHING, write_atomically
 from research.runs.storage.remote_runs import read_file
 
 
@@ -114,7 +114,8 @@ class Run:
         find that out."""
         if self.folder is None:
             return False
-        return is_address(self.folder) or (Path(self.folder) / "config.json").exists()
+        config, mark = (Path(self.folder, name).exists() for name in ("config.json", BRANCHING))
+        return is_address(self.folder) or (config and not mark)
 
     def resume_hint(self) -> str:
         """Returns the advice for users who want to continue the run."""

@@ -37,6 +37,7 @@ from research.hosts.system import accelerators, cpu, jax_internals
 from research.hosts.system.cpu import create_virtual_devices
 from research.hosts.system.jax_internals import connect_client, set_address
 from research.hosts.system.network import PrivateSocket, host_name, is_loopback, is_unix, route_to
+from research.hosts.system.outages import status_of
 
 RENDEZVOUS_SECONDS = 300
 """Time that a process waits for the others to connect to the coordinator."""
@@ -403,6 +404,8 @@ def on_process_0(action: Callable[[], Result]) -> Result:
         try:
             outcome["result"] = action()
         except UserError as error:
+            if status_of(error) != 2:  # only this error has the cause
+                raise
             outcome = {"error": str(error), "holds_run": isinstance(error, HoldsRun)}
     barrier("work of process 0", WAITING_SECONDS)
     outcome = json.loads(gather_from_processes("work of process 0", json.dumps(outcome))[0])
@@ -423,7 +426,7 @@ def on_each_process(name: str, action: Callable[[], Result]) -> list[Result]:
     try:
         outcome = {"result": action()}
     except Exception as error:
-        status = 2 if isinstance(error, UserError) else 1
+        status = status_of(error)
         outcome = {"failure": asdict(failures.Failure(index(), str(error) or repr(error), status))}
     barrier(name, WAITING_SECONDS)
     outcomes = [json.loads(text) for text in gather_from_processes(name, json.dumps(outcome))]

@@ -9,7 +9,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from research.errors import Preempted, RunError, UserError
@@ -82,6 +82,16 @@ def may_pass(error: BaseException) -> bool:
     return getattr(error, "errno", None) in (errno.EIO, errno.ESTALE) or bool(_outage_in(error))
 
 
+def status_of(error: BaseException) -> int:
+    """Returns 2 for a UserError, and 1 for other errors. A UserError also has 1 if a failed disk or
+    an outage has caused it, except for an address that nobody has answered: it may be wrong."""
+    numbers = {getattr(cause, "errno", None) for cause in _causes(error)}
+    is_unknown = any(isinstance(cause, socket.gaierror) for cause in _causes(error))
+    is_cut = _outage_in(error) and not (is_unknown or numbers & {errno.ECONNREFUSED, *ERRNOS})
+    has_failed = numbers & {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE}
+    return 2 if isinstance(error, UserError) and not (is_cut or has_failed) else 1
+
+
 def retried(read: Callable[[], Result]) -> Result:
     """Returns `read()`, with three attempts if its error may pass. A job then waits on."""
     for pause in (0.1, 0.5):
@@ -94,21 +104,27 @@ def retried(read: Callable[[], Result]) -> Result:
     return despite_outages(read, "the source of the data")
 
 
-def _outage_in(error: BaseException | None) -> BaseException | None:
-    """Returns the cause of an error that shows an outage, or None for causes such as HTTP 404."""
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yields an error, and all that have led to it."""
     seen = set()
-    listed = tuple(getattr(sys.modules.get(module), name, ()) for module, name in LISTS.items())
     while error is not None and id(error) not in seen:
         seen.add(id(error))
-        if (status := _http_status(error) or 0) >= 400:
-            return error if status in STATUSES else None
-        if (
-            isinstance(error, (socket.gaierror, *listed))
-            or getattr(error, "errno", None) in ERRNOS
-            or not CLASSES.isdisjoint(kind.__name__ for kind in type(error).__mro__)
-        ):
-            return error
+        yield error
         error = error.__cause__ or error.__context__
+
+
+def _outage_in(error: BaseException) -> BaseException | None:
+    """Returns the cause of an error that shows an outage, or None for causes such as HTTP 404."""
+    listed = tuple(getattr(sys.modules.get(module), name, ()) for module, name in LISTS.items())
+    for cause in _causes(error):
+        if (status := _http_status(cause) or 0) >= 400:
+            return cause if status in STATUSES else None
+        if (
+            isinstance(cause, (socket.gaierror, *listed))
+            or getattr(cause, "errno", None) in ERRNOS
+            or not CLASSES.isdisjoint(kind.__name__ for kind in type(cause).__mro__)
+        ):
+            return cause
     return None
 
 

@@ -109,8 +109,8 @@ def write_files(
         if errors:
             for file in path.parent.glob(f"{path.stem}*{path.suffix}.part"):
                 file.unlink()
-            reason = errors[0].strerror
-            raise UserError(f"{path.parent} cannot be written ({reason}): export to another folder")
+            problem = f"{path.parent} cannot be written ({errors[0].strerror})"
+            raise UserError(f"{problem}: export to another folder") from errors[0]
         for earlier in (path, index, *path.parent.glob(f"{path.stem}-?????-of-*{path.suffix}")):
             earlier.unlink(missing_ok=True)
         for file in files:

@@ -103,6 +103,8 @@ class Checkpoints:
             if self._address
             else self._orbax_manager(compress)
         )
+        if not self._address and {*self.complete()} - {*self._manager.all_steps()}:
+            self._manager.reload()  # Orbax takes a failed `stat` for a missing checkpoint
 
     def _orbax_manager(self, compress: bool) -> ocp.CheckpointManager:
         options = ocp.CheckpointManagerOptions(

@@ -37,7 +37,7 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -61,6 +61,9 @@ STOPPING_SECONDS = 60.0
 """Time for which the lock of a process is awaited that saves its state and ends."""
 
 STOPPING = " (stopping)"
+
+BRANCHING = ".branching"
+"""File of a branch that still has its parent's settings. It lists what the folder had before."""
 
 NUMBERED = {
     "data": formats.DATA,
@@ -294,6 +297,16 @@ class RunFolder:
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
         for path in self.path.glob(".copying-*"):  # links to the files of an upload
             shutil.rmtree(path, ignore_errors=True)
+
+    def remove_copy(self, before: Container[str]) -> None:
+        """Removes what a branch has added to the names `before` it. Call it under the lock."""
+        added = [path for path in self.path.iterdir() if path.name not in before]
+        for path in sorted(added, key=lambda path: path.name == BRANCHING):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    def watch(self) -> None:
+        """Lets `loss` work in a process that trains under the lock of another one."""
+        self._held = {path: os.open(path, os.O_RDONLY) for path in (self.path, self.path / ".lock")}
 
     def announce_end(self) -> None:
         """Tells others who want to lock the folder that this process will unlock it soon."""

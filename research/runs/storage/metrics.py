@@ -380,14 +380,17 @@ UNLOGGED = "unlogged.json"
 
 @contextlib.contextmanager
 def kept(record: Record, folder: RunFolder) -> Iterator[None]:
-    """Keeps `record` in the run folder, until the context ends without an error."""
+    """Keeps `record` in the run folder, until the context ends and the metrics have its step."""
     if is_first() and not folder.loss():
         with contextlib.suppress(OSError):  # the checkpoint explains errors of the disk
             write_atomically(folder.path / UNLOGGED, json.dumps(record))
     yield
     if is_first() and not folder.loss():
-        with contextlib.suppress(OSError):  # a resume sees that its step is logged
-            (folder.path / UNLOGGED).unlink()
+        # A resume sees whether the step is logged.
+        with contextlib.suppress(OSError), open(folder.metrics, "rb") as file:
+            file.seek(max(file.seek(0, io.SEEK_END) - 2**20, 0))
+            if re.search(rb'"step": %d\b.*\n' % record["step"], file.read()):
+                (folder.path / UNLOGGED).unlink()
 
 
 def unlogged_record(folder: Path, step: int) -> Record | None:

@@ -22,6 +22,7 @@ from research.errors import INTERRUPTED, Preempted, RunError, UserError
 from research.hosts.group import failures
 from research.hosts.launcher.output import tolerant_output
 from research.hosts.launcher.supervision import is_elastic, next_command
+from research.hosts.system.outages import status_of
 from research.hosts.system.private_folders import Trust
 from research.tools.cli.commands import COMMANDS, GROUPS, evaluate, export, inspect, predict, sample
 from research.tools.cli.doctor import doctor
@@ -53,7 +54,7 @@ def main(arguments: list[str] | None = None) -> int:
             gc.collect()  # cycles hold the state of the last run
         sys.stdout.flush()
     except UserError as error:
-        status = _failed(str(error), 2, command=_with_options(arguments, error))
+        status = _failed(str(error), status_of(error), command=_with_options(arguments, error))
     except RunError as error:
         status = _failed(str(error), 1)
     except Preempted:
