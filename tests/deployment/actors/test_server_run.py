@@ -7,9 +7,9 @@ import pytest
 from research import SGD, ArraysConfig, train
 from research.deployment.actors import run as launcher
 from research.deployment.actors.ray_engine import Options
-from research.errors import UserError
+from research.errors import RunError, UserError
 from research.runs.storage.folder import RunFolder, complete_steps
-from tests.runs.test_history import X, Y, experiment_in
+from tests.runs.test_history import X, Y, experiment_in, files_of
 
 
 class InThisProcess:
@@ -54,6 +54,20 @@ def folder(trained, tmp_path, monkeypatch):
 
 def resume(folder, **settings):
     launcher.resume(folder.path, lambda saved: saved.replace(steps=10, **settings), Options(), None)
+
+
+def test_the_server_changes_nothing_in_a_folder_that_has_taken_its_path(folder, monkeypatch):
+    run, before = InThisProcess.run, {}
+
+    def replace_folder(engine, *arguments):
+        shutil.copytree(folder.path.rename(folder.path.with_name("old")), folder.path)
+        before.update(files_of(folder.path))
+        return run(engine, *arguments)
+
+    monkeypatch.setattr(InThisProcess, "run", replace_folder)
+    with pytest.raises(RunError, match="no longer the folder that this run has locked"):
+        resume(folder)
+    assert files_of(folder.path) == before
 
 
 def test_a_resume_keeps_the_best_step_saves_by_time_and_stores_its_changes_once(folder):

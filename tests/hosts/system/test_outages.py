@@ -13,7 +13,8 @@ import pytest
 from research.data.files.download import PublishedFile, Store, find
 from research.errors import RunError, UserError
 from research.hosts.system import outages
-from research.hosts.system.outages import may_pass
+from research.hosts.system.outages import may_pass, status_of
+from tests.ports import free_port
 
 CONTENT = b"1,2,3\n"
 
@@ -88,6 +89,15 @@ def test_a_command_in_a_terminal_does_not_wait(read, server, monkeypatch):
     monkeypatch.delenv(outages.VARIABLE)
     with pytest.raises(UserError, match="503"):
         read(server(503))
+
+
+@CLIENTS
+@pytest.mark.parametrize(("answer", "status"), [(503, 1), ("hang up", 1), (403, 2), (None, 2)])
+def test_only_an_outage_has_status_1_without_waiting(answer, status, read, server, monkeypatch):
+    monkeypatch.setenv(outages.VARIABLE, "0")
+    with pytest.raises(UserError) as raised:
+        read(server(*[answer] * 9) if answer else f"http://127.0.0.1:{free_port()}/file")
+    assert status_of(raised.value) == status
 
 
 def test_a_job_waits_for_the_name_service(monkeypatch):

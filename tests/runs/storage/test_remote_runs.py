@@ -23,6 +23,7 @@ from research.errors import Preempted, RunError, UserError
 from research.runs import run_to_end
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import saved_experiment
+from research.runs.rewind import rewind
 from research.runs.storage import digests, remote_checkpoints, remote_runs
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.remote_checkpoints import copied
@@ -35,7 +36,7 @@ from research.runs.storage.remote_runs import (
     remember_address,
     working_folder,
 )
-from research.runs.train import resume, train
+from research.runs.train import branch, resume, train
 from research.tools.cli.main import main
 from research.tools.doctor.examine import check_bucket
 from tests.laws.entries import check_sequence
@@ -180,6 +181,23 @@ def test_the_printed_commands_work_on_another_machine(config, other_machine, cap
     with pytest.raises(SystemExit, match="2"):
         main(["check", RUN])
     assert "cannot be an address" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_elsewhere", [False, True])
+def test_a_run_is_rewound_at_its_address(is_elsewhere, other_machine, tmp_path, monkeypatch):
+    run = train(experiment_in(RUN, checkpoint_every=2))
+    skipping = branch(run, step=2, skip_batches=1, directory=tmp_path / "branch")
+    last = Store(RUN).find("checkpoints/4")
+    if is_elsewhere:
+        other_machine()
+    rewind(RUN, 2, skip_batches=1)
+    assert steps_at(RUN) == {2} and not Store(RUN).has("outcome.json")
+    kept = {re.sub("abandoned-[^/]*/", "", name) for name in Store(RUN).find("checkpoints")}
+    assert kept > {*last, "checkpoints/metrics.jsonl"}
+    monkeypatch.setenv("RESEARCH_CACHE", str(tmp_path / "cache"))
+    if not is_elsewhere:
+        other_machine()
+    assert list(resume(RUN).metrics["loss"]) == list(skipping.metrics["loss"])
 
 
 class Killed(BaseException):

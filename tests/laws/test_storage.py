@@ -1,0 +1,73 @@
+"""The storage law: whichever file operation fails, a run never hangs, and loses nothing that it has
+called saved. It ends with the right status, and its next command reaches the same bits."""
+
+import functools
+import sys
+
+import pytest
+
+from tests.laws.failing_disk import Fault
+from tests.laws.storage import CONFIG, SCENARIOS, Trials, laboratory
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the failing disk needs Linux")
+
+PARTS = 64
+"""Number of tests between which the faults of a scenario are divided, so that each ends in time."""
+
+
+@pytest.fixture(scope="module")
+def trials_of(tmp_path_factory):
+    with laboratory(tmp_path_factory.mktemp("storage")) as lab:
+
+        @functools.cache
+        def trials_of(scenario):
+            if "bucket" in scenario:
+                for name in ("s3fs", "moto"):
+                    pytest.importorskip(name, reason=f"{name} is missing: make setup EXTRA=remote")
+            return Trials(lab, scenario)
+
+        yield trials_of
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_a_sample_of_faults_costs_nothing(scenario, trials_of):
+    trials = trials_of(scenario)
+    assert sum(map(trials.check, trials.sample(seed=0, count=3))) > 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_no_fault_costs_anything(scenario, part, trials_of):
+    trials = trials_of(scenario)
+    assert sum(map(trials.check, trials.faults()[part::PARTS])) > 0
+
+
+@pytest.mark.parametrize(
+    ("scenario", "kind", "operation", "number"),
+    [
+        ("branch", "kill", "create branch/.consumed.json.*.part", 1),  # has the parent's settings
+        ("export", "full", "write export/weights.safetensors.part", 1),  # is no user's mistake
+        ("export", "error", "stat run/checkpoints/3", 1),  # hides the newest step from Orbax
+        ("resume", "full", "write run/metrics.jsonl", 2),  # the last evaluation
+    ],
+)
+def test_faults_that_once_broke_the_law_cost_nothing(scenario, kind, operation, number, trials_of):
+    assert trials_of(scenario).check(Fault(kind, operation, number))
+
+
+def test_the_disk_meets_the_threads_of_tensorstore(trials_of):
+    verbs = {each.split()[0] for each in trials_of("train").operations if "/ocdbt." in each}
+    assert verbs >= {"mkdir", "create", "write", "sync", "rename", "read"}
+
+
+def test_the_law_catches_a_file_that_is_written_in_place(trials_of):
+    trials = trials_of("train")
+    plant = "import pathlib, research.runs.storage.folder as folder\n"
+    plant += "folder.write_atomically = pathlib.Path.write_text\n"
+    trials.lab.config.write_text(CONFIG + plant)
+    try:
+        with pytest.raises(AssertionError, match="the next command has status 2"):
+            trials.check(Fault("kill", "write run/config.json", 1))
+    finally:
+        trials.lab.config.write_text(CONFIG)
