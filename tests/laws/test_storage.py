@@ -50,6 +50,7 @@ def test_no_fault_costs_anything(scenario, part, trials_of):
         ("export", "full", "write export/weights.safetensors.part", 1),  # is no user's mistake
         ("export", "error", "stat run/checkpoints/3", 1),  # hides the newest step from Orbax
         ("resume", "full", "write run/metrics.jsonl", 2),  # the last evaluation
+        ("resume", "error", "stat run/checkpoints/5.orbax-checkpoint-tmp", 3),  # has no errno
     ],
 )
 def test_faults_that_once_broke_the_law_cost_nothing(scenario, kind, operation, number, trials_of):

@@ -24,7 +24,7 @@ from research.deployment.actors import (
     SequentialStepQueue,
     ServerModel,
 )
-from research.errors import Preempted
+from research.errors import Preempted, RunError
 from research.experiment import Experiment
 from research.hosts.group.stopping import StopRequest
 from research.runs.hooks import ActiveRun
@@ -53,12 +53,15 @@ class SentOpening:
         self.experiment = SentExperiment(with_absolute_paths(opening.given), folder, saved)
         self._folder, self._saved = folder, saved.to_json() if saved else None
         self._config = read_file(folder.path / "config.json")
+        self._lock = (folder.path / ".lock").stat().st_ino
         self._parent, self._current = opening.parent, Path.cwd()
         self._launch = {"engine": "ray", "command": sys.argv}
 
     def load(self) -> Opening:
         """Returns the opening. A restarted server resumes what the first one has recorded."""
         folder, given, launch = self._folder, self.experiment.load(), self._launch
+        if (folder.path / ".lock").stat().st_ino != self._lock:
+            raise RunError(f"{folder.path} is no longer the folder that this run has locked")
         folder.watch()
         if read_file(folder.path / "config.json") not in (None, self._config):
             recorded = self.experiment.load(folder.read("config"))

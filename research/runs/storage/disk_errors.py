@@ -48,7 +48,8 @@ def is_failed_read(error: BaseException) -> bool:
 
 def is_disk_error(error: BaseException) -> bool:
     """Returns whether `error` comes from the operating system and not from the program."""
-    return _number(error) is not None
+    # Orbax raises these without a number if a `stat` has failed.
+    return _number(error) is not None or isinstance(error, FileNotFoundError | NotADirectoryError)
 
 
 def is_disk_full(error: BaseException) -> bool:

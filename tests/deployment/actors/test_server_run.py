@@ -56,10 +56,13 @@ def resume(folder, **settings):
     launcher.resume(folder.path, lambda saved: saved.replace(steps=10, **settings), Options(), None)
 
 
-def test_the_server_changes_nothing_in_a_folder_that_has_taken_its_path(folder, monkeypatch):
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_the_server_leaves_a_folder_that_has_taken_its_path(has_begun, folder, monkeypatch):
     run, before = InThisProcess.run, {}
 
     def replace_folder(engine, *arguments):
+        if has_begun:
+            engine.server.tick(300)
         shutil.copytree(folder.path.rename(folder.path.with_name("old")), folder.path)
         before.update(files_of(folder.path))
         return run(engine, *arguments)

@@ -183,7 +183,7 @@ def test_the_printed_commands_work_on_another_machine(config, other_machine, cap
     assert "cannot be an address" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("is_elsewhere", [False, True])
+@pytest.mark.parametrize("is_elsewhere", [pytest.param(False, marks=pytest.mark.exhaustive), True])
 def test_a_run_is_rewound_at_its_address(is_elsewhere, other_machine, tmp_path, monkeypatch):
     run = train(experiment_in(RUN, checkpoint_every=2))
     skipping = branch(run, step=2, skip_batches=1, directory=tmp_path / "branch")
