@@ -145,6 +145,7 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         "research.runs.train.train": stubs.train,
         "research.runs.train.resume": stubs.change,
         "research.runs.train.branch": stubs.change,
+        "research.runs.rewind.rewind": stubs.change,
         "research.runs.results.evaluate.evaluate": stubs.change,
         "research.runs.results.sample.sample": stubs.change,
         "research.runs.results.export.export": stubs.change,

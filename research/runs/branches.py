@@ -47,12 +47,7 @@ from research.runs.preparation.setup import RunSetup, check_trainable
 from research.runs.preparation.summary import print_summary
 from research.runs.storage import digests
 from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import (
-    OUTCOME,
-    RunFolder,
-    complete_steps,
-    write_atomically,
-)
+from research.runs.storage.folder import OUTCOME, RunFolder, complete_steps, write_atomically
 from research.runs.storage.guarantee import (
     UNKNOWN_ANCESTOR,
     ancestors_of,
@@ -130,10 +125,8 @@ NOT_INHERITED = (
 """Files that belong to one run alone, or to its end."""
 
 
-def copy_run(
-    parent: RunFolder, branch: RunFolder, length: Callable[[int], int], fork: Fork
-) -> None:
-    """Copies what a new run needs to continue `parent`, and changes nothing there. `length` returns
+def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fork: Fork) -> None:
+    """Copies what a new run needs to continue `parent`, and changes nothing there. `end` returns
     its number of steps, if it begins at a step.
 
     Raises UserError if there is nothing to continue, or if the new folder has such files already.
@@ -146,7 +139,7 @@ def copy_run(
             f"{parent.path} has no intact {which} from which {branch.path} could continue: choose "
             "another step, or start a new run with `research train`"
         )
-    if first >= (steps := length(first)):
+    if first >= (steps := end(first)):
         raise UserError(
             f"{parent.path} is at step {first} of {steps}, so {branch.path} has nothing to train: "
             "use a larger --run.steps"
@@ -160,14 +153,16 @@ def copy_run(
         identity = branch.identity()
         for step in map(str, kept[kept.index(first) :]):  # first, as a running parent deletes them
             digests.check_origin(parent.checkpoints / step, parent.known_identity())
-            _copy(parent.checkpoints / step, branch.checkpoints / step)
+            copy_synced(parent.checkpoints / step, branch.checkpoints / step)
         for name in names - {"checkpoints", "config.json"}:
-            _copy(parent.path / name, branch.path / name)
+            copy_synced(parent.path / name, branch.path / name)
         for checkpoint in branch.checkpoints.iterdir():
             digests.change_run(checkpoint, identity)
         branch.record_first_checkpoint(first)
         origin.write(branch.path)
-        _copy(parent.path / "config.json", branch.path / "config.json")  # makes the folder a run
+        copy_synced(
+            parent.path / "config.json", branch.path / "config.json"
+        )  # makes the folder a run
         if fork.step is not None:
             remove_records_after(branch.metrics, first)
             forget_releases_after(branch, first)
@@ -185,7 +180,7 @@ def copy_arrays(parent: RunFolder, mirror: RunFolder) -> None:
     fetch_files(source)
     for name in digests.listed(target):
         (target / name).parent.mkdir(parents=True, exist_ok=True)
-        _copy(source / name, target / name)
+        copy_synced(source / name, target / name)
 
 
 def is_intact(checkpoint: Path) -> bool:
@@ -197,13 +192,13 @@ def is_intact(checkpoint: Path) -> bool:
     return False
 
 
-def _copy(source: Path, target: Path) -> None:
+def copy_synced(source: Path, target: Path) -> None:
     """Copies a file or a folder. The copy is as private as its source, but writable."""
     mode = stat.S_IMODE(source.stat().st_mode) | stat.S_IWUSR
     if source.is_dir():
         target.mkdir(mode, parents=True)
         for path in source.iterdir():
-            _copy(path, target / path.name)
+            copy_synced(path, target / path.name)
     else:
         target.touch(mode)
         shutil.copyfile(source, target)
@@ -291,9 +286,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
         raise UserError(NO_FIXED_ORDER)
     consumed = Consumed.read(folder, saved).continued(run_setup, saved, step, is_new_data)
     if is_new_data:
-        is_known = any(given for _, given in consumed.sources.values())
-        start = "where each source was" if is_known else "its first batch"
-        print_summary(new_data=f"{data.name}, from {start}")
+        print_summary(new_data=f"{data.name}, from the first batch of each new source")
     state = None
     if _has_other_state(run_setup, folder, saved, step) or (is_new_data and data.num_clients):
         check_trainable(training)

@@ -6,7 +6,6 @@ resumes the copy (see `branches`).
 """
 
 import contextlib
-import json
 import os
 import shlex
 from collections.abc import Callable, Iterator
@@ -75,14 +74,7 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, follow, forget, runs_in
-from research.runs.storage.folder import (
-    BRANCHING,
-    RunFolder,
-    complete_steps,
-    create_default_folder,
-    read_json,
-    write_atomically,
-)
+from research.runs.storage.folder import BRANCHING, RunFolder, complete_steps, create_default_folder
 from research.runs.storage.kept_steps import Criterion
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import environment, record_repository
@@ -449,14 +441,14 @@ def _branch(
             raise UserError(f"--run.directory {place} is inside of {parent.path}: choose another")
         if folder.is_in_use():
             raise UserError(f"{place} is in use by a process: choose another --run.directory")
-        if (mark := folder.path / BRANCHING).exists():  # after a kill
+        if (folder.path / BRANCHING).exists():  # after a kill
             with folder.locked():
-                folder.remove_copy(read_json(mark, list) or os.listdir(folder.path))
+                folder.remove_copy(folder.read_as_stored(Path(BRANCHING).stem)["before"])
         check_new(place)
         folder.create()
 
     def copy() -> None:
-        write_atomically(folder.path / BRANCHING, json.dumps(before))
+        folder.write(Path(BRANCHING).stem, {"before": before})
         copy_run(parent, folder, lambda step: after(step).run.steps, fork)
         remember_address(folder.path, place)
 

@@ -3,9 +3,7 @@
 After a kill, the folder is still a run at one of its checkpoints, and the command can be repeated.
 """
 
-import secrets
-import shutil
-import time
+from datetime import datetime
 from pathlib import Path
 
 from research.base.configuration import NonNegativeInt, check_range, check_type, normalized
@@ -13,7 +11,7 @@ from research.base.durable_files import sync, write_atomically
 from research.errors import UserError
 from research.hosts.group.log import log
 from research.hosts.group.processes import count
-from research.runs.branches import NO_FIXED_ORDER, is_intact
+from research.runs.branches import NO_FIXED_ORDER, copy_synced, is_intact
 from research.runs.opening import stored
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.pretrained import chosen_checkpoint
@@ -52,14 +50,11 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
         consumed = Consumed.read(folder, saved)
         consumed = consumed._replace(skips=[skip for skip in consumed.skips if skip[0] < last])
         # The hosts may still have snapshots of later steps. These are now of another run.
-        identity = f"{folder.identity().partition('+')[0]}+{secrets.token_hex(4)}"
-        write_atomically(folder.path / ".identity", identity)
-        aside = folder.checkpoints / f"abandoned-{time.strftime('%Y%m%dT%H%M%S')}-{identity[-4:]}"
-        aside.mkdir()
-        for file in [*folder.path.glob("*.json"), *folder.path.glob("*.jsonl")]:
-            write_atomically(aside / file.name, file.read_bytes())
-        if (folder.path / MEDIA).is_dir():
-            shutil.copytree(folder.path / MEDIA, aside / MEDIA)
+        now = f"{datetime.now():%Y%m%dT%H%M%S-%f}"
+        write_atomically(folder.path / ".identity", f"{folder.identity().partition('+')[0]}+{now}")
+        (aside := folder.checkpoints / f"abandoned-{now}").mkdir()
+        for file in (*folder.path.glob("*.json*"), *folder.path.glob(MEDIA)):
+            copy_synced(file, aside / file.name)
         later = [f"checkpoints/{n}" for n in complete_steps(folder.checkpoints)[::-1] if n > last]
         for each in filter(Path.exists, (folder.path / name for name in (*ENDINGS, *later))):
             each.replace(aside / each.name)

@@ -62,7 +62,7 @@ STOPPING_SECONDS = 60.0
 
 STOPPING = " (stopping)"
 
-BRANCHING = ".branching"
+BRANCHING = ".branching.json"
 """File of a branch that still has its parent's settings. It lists what the folder had before."""
 
 NUMBERED = {

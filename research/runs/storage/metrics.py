@@ -388,7 +388,7 @@ def kept(record: Record, folder: RunFolder) -> Iterator[None]:
     if is_first() and not folder.loss():
         # A resume sees whether the step is logged.
         with contextlib.suppress(OSError), open(folder.metrics, "rb") as file:
-            file.seek(max(file.seek(0, io.SEEK_END) - 2**20, 0))
+            file.seek(max(folder.metrics.stat().st_size - 2**20, 0))
             if re.search(rb'"step": %d\b.*\n' % record["step"], file.read()):
                 (folder.path / UNLOGGED).unlink()
 
