@@ -22,6 +22,7 @@ from research.errors import INTERRUPTED, Preempted, RunError, UserError
 from research.hosts.group import failures
 from research.hosts.launcher.output import tolerant_output
 from research.hosts.launcher.supervision import is_elastic, next_command
+from research.hosts.system.outages import status_of
 from research.hosts.system.private_folders import Trust
 from research.tools.cli.commands import COMMANDS, GROUPS, evaluate, export, inspect, predict, sample
 from research.tools.cli.doctor import doctor
@@ -33,7 +34,7 @@ from research.tools.cli.options import Parser
 from research.tools.cli.preflight import check, plan
 from research.tools.cli.prepare import data, new, tokenize
 from research.tools.cli.runs import board, clean, plot, runs
-from research.tools.cli.train import stand_by, train
+from research.tools.cli.train import rewind, stand_by, train
 
 STAND_BY = "stand-by"
 """Internal command, with which a supervisor starts standby workers."""
@@ -53,7 +54,7 @@ def main(arguments: list[str] | None = None) -> int:
             gc.collect()  # cycles hold the state of the last run
         sys.stdout.flush()
     except UserError as error:
-        status = _failed(str(error), 2, command=_with_options(arguments, error))
+        status = _failed(str(error), status_of(error), command=_with_options(arguments, error))
     except RunError as error:
         status = _failed(str(error), 1)
     except Preempted:
@@ -138,6 +139,7 @@ def _run(arguments: list[str]) -> int:
         add_help=False,
     )
     special = {
+        "rewind": rewind,
         "launch": launch,
         "evaluate": evaluate,
         "predict": predict,
