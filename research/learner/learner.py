@@ -202,7 +202,7 @@ class Learner(PlacedModel):
             shards = shards | self.structure.overwritten(self.abstract_model.buffers)
         by_device = (self.zero < 3 or self.mesh.shape["data"] > 1) and self.accumulates_by_device
         division = Division(self.microbatches, self.zero, shards, by_device, has_bucket)
-        on_stages = self.pipeline and self._pipelined_gradient
+        on_stages = self._pipelined_gradient if self.pipeline else None
         parameters = self.gathered(parameters, self._takes_narrow_weights)
         parameters = parameters | self.structure.overwritten(buffers)
         total, (sums, buffers) = summed_gradient(

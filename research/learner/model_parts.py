@@ -110,7 +110,7 @@ def with_changed(buffers: Tree, changes: Tree, changed: Tree) -> Tree:
 def _own_tokens(arranged: Callable[[Any], Any], batch: Batch, own: Own) -> Batch:
     """Returns the targets and weights of this stage's tokens."""
     names = (name for name in ("targets", "weights", "soft") if name in batch)
-    rows = {n: own(arranged(batch[n])) if batch[n].ndim > 1 else batch[n] for n in names}
+    rows: Batch = {n: own(arranged(batch[n])) if batch[n].ndim > 1 else batch[n] for n in names}
     count, length = batch["targets"].shape[:2]
     if (is_token := is_own(length, own, axis=1)) is not None:
         rows["weights"] = is_token * rows.get("weights", jnp.ones(count)).reshape(count, -1)
@@ -127,9 +127,10 @@ def is_own(count: int, own: Own, axis: int) -> jax.Array | None:
 def _in_own_parts(loss: Any, module: Any, batch: Batch, train: bool) -> Any:
     """Returns the totals and extras of a `Model` with the methods `embed`, `run` and `read`."""
     inputs, keys = inputs_of(module, batch), batch["keys"] if train else None
-    graph, layers, rest = nnx.split(
+    parts: Any = nnx.split(
         module, lambda path, leaf: path[0] == "blocks" and isinstance(leaf, nnx.Param), ...
     )
+    graph, layers, rest = parts
 
     def run(x: jax.Array, row: Any) -> Any:
         one = nnx.merge(graph, jax.tree.map(lambda w: w[None], row[0]), rest, copy=True)

@@ -13,6 +13,7 @@ part has the same ones, which are found by their primitive and their order.
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -65,7 +66,8 @@ class BatchSums:
         doubled = jax.eval_shape(lambda: jax.tree.map(lambda x: jnp.concatenate([x, x]), batch))
         self._whole, result = self._traced(weights, batch, others)
         large, _ = self._traced(weights, doubled, others)
-        self._result, whole = jax.tree.structure(result), self._whole.jaxpr
+        self._result: Any = jax.tree.structure(result)
+        whole = self._whole.jaxpr
         if [each.primitive for each in whole.eqns] != [each.primitive for each in large.eqns]:
             raise self._depends_on_size()
         self._twin = dict(zip(_variables(whole), _variables(large.jaxpr), strict=True))
@@ -151,7 +153,11 @@ class BatchSums:
 
     def factors(self, arguments: Tree, sums: list[jax.Array]) -> list[jax.Array | None]:
         """Returns the derivative of the loss by each of the `sums`, or None if it has none."""
-        loss = lambda sums: jax.tree.leaves(self.finish(*arguments, sums))[0]  # noqa: E731
+        weights, batch, others = arguments
+
+        def loss(sums: list[jax.Array]) -> jax.Array:
+            return jax.tree.leaves(self.finish(weights, batch, others, sums))[0]
+
         found = jax.grad(loss, allow_int=True)(sums)
         return [each if has else None for each, has in zip(found, self._in_loss, strict=True)]
 
@@ -227,11 +233,10 @@ class BatchSums:
 
         def programs(outputs: list[Var]) -> Iterator[Any]:
             yield self._program(self._whole.jaxpr, self._given, outputs)
-            yield self._program(
-                large.jaxpr, *([*map(self._twin.get, x)] for x in (self._given, outputs))
-            )
+            given, results = ([self._twin[v] for v in each] for each in (self._given, outputs))
+            yield self._program(large.jaxpr, given, results)
 
-        shares, of_examples = [], []
+        shares, of_examples = list[_Share](), list[Var]()
         for variable, growth in zip(shared, growth_of_results(*programs(shared)), strict=True):
             equation, axes = self._places[variable][0], row_axes(variable, self._twin[variable])
             of_examples += [variable] if axes else filter(self._has_rows, equation.invars)
@@ -245,7 +250,7 @@ class BatchSums:
                     "sum or mean"
                 ).at(place_of(equation))
             degree = 1 if axes or extreme else (growth or Growth()).degree
-            shares.append(_Share(variable, *axes[:1] or [None], extreme, degree))
+            shares.append(_Share(variable, axes[0] if axes else None, extreme, degree))
         closed = [
             ClosedJaxpr(
                 each.replace(constvars=own.jaxpr.constvars, invars=each.invars[len(own.consts) :]),
@@ -253,10 +258,9 @@ class BatchSums:
             )
             for each, own in zip(programs(of_examples), (self._whole, large), strict=True)
         ]
+        find = partial(find_mixing, rows=self._rows, may_run={*self._draws} <= {None})
         with ThreadPoolExecutor(1) as pool:  # a new thread is outside of the caller's trace
-            mixing = pool.submit(
-                find_mixing, *closed, self._rows, (), {*self._draws} <= {None}
-            ).result()
+            mixing = pool.submit(find, *closed).result()
         self.inexact = (mixing.place or "an unknown line") if mixing else self.inexact
         return shares
 

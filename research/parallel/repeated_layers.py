@@ -20,7 +20,7 @@ class Repeated(NamedTuple):
     """Equal layers, as numbers of the leaves of a tree."""
 
     name: str
-    count: int
+    length: int
     columns: list[list[int]]
     """For each array of a layer, its leaves in all layers, or the one leaf that stacks them."""
     is_stacked: bool

@@ -143,7 +143,8 @@ class Sharded:
         stages, leaves = mesh.shape["stage"], jax.tree.leaves_with_path(example[0])
         self._settings = frozenset(path for path, leaf in leaves if not isinstance(leaf, ARRAYS))
         parameters = hidden(example[0], self._settings)
-        leaves, self._tree = jax.tree.flatten_with_path(parameters)
+        leaves = jax.tree.leaves_with_path(parameters)
+        self._tree: Any = jax.tree.structure(parameters)
         self._is_weight = [jnp.issubdtype(leaf.dtype, jnp.inexact) for _, leaf in leaves]
         self._paths = [*compress((path for path, _ in leaves), self._is_weight)]
         self._count = (2 * stages if stages > 1 else 1) if microbatches is None else microbatches
@@ -159,12 +160,12 @@ class Sharded:
         self._stored = without_fsdp(self._shards) if zero == 1 else self._shards
         self._compilation = Compilation()
         if layers and stages > 1:
-            if layers.count < (chunks := stages * pipeline.rounds_of(stages, self._count)):
+            if layers.length < (chunks := stages * pipeline.rounds_of(stages, self._count)):
                 raise UserError(
-                    f"{layers.name or 'the model'} has {layers.count} blocks, too few for {chunks} "
+                    f"{layers.name or 'the model'} has {layers.length} blocks, too few for {chunks} "
                     "chunks on the stages: use fewer stages, or another schedule"
                 )
-            sizes = self._count, layers.count, remat == "full"
+            sizes = self._count, layers.length, remat == "full"
             self._compilation.pipeline = Stages(pipeline, mesh, *sizes, _warn)
         division = Division(self._count, zero, stacks.stacked(self._shards), False)
         rewrites = partial(
@@ -217,8 +218,8 @@ class Sharded:
             is_global = isinstance(leaf, jax.Array) and not leaf.is_fully_addressable
             if sharding.is_fully_addressable or is_global:
                 return jax.device_put(leaf, sharding)
-            array = leaf if isinstance(leaf, ARRAYS) else np.asarray(leaf)
-            return jax.make_array_from_callback(array.shape, sharding, array.__getitem__)  # type: ignore[union-attr]
+            array: Any = leaf if isinstance(leaf, ARRAYS) else np.asarray(leaf)
+            return jax.make_array_from_callback(array.shape, sharding, array.__getitem__)
 
         tree = hidden(tree, self._settings)
         return shown(jax.tree.map(placed, tree, self.shardings(tree)))
@@ -281,7 +282,7 @@ class Sharded:
         Raises RunError with the first array that differs by more than rounding explains.
         """
         result, gradients = self.value_and_grad(parameters, batch, *others)
-        found = *(result if self._has_aux else (result, None)), jax.tree.leaves(gradients)
+        value, aux = result if self._has_aux else (result, None)
         is_exact = self._dtype is None and self.mesh.devices.flat[0].platform == "cpu"
         share, rounding = (1e-4, 2**-22) if is_exact else (5e-2, 2**-8)
         random, compute = (
@@ -297,13 +298,14 @@ class Sharded:
         def plain(noise: float) -> Tree:
             own = [w * random.normal(1, noise, w.shape).astype(w.dtype) for w in weights]
             result, gradients = compute(own, *rest)
-            return named(*result, gradients)
+            return named(result[0], result[1], gradients)
 
         with jax.set_mesh(None):
             weights, *rest = to_host(self._arguments(parameters, batch, *others))
             expected, disturbed = plain(0), plain(rounding)
             zeros = jax.tree.map(jnp.zeros_like, expected)
-            problem = first_differing_array(named(*found), expected, zeros, share, [disturbed])
+            found = named(value, aux, jax.tree.leaves(gradients))
+            problem = first_differing_array(found, expected, zeros, share, [disturbed])
         if problem:
             cause = problem.removeprefix("a ").replace("right change", "right norm")
             raise RunError(f"on {describe(self.mesh)}, the {cause}")

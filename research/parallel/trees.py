@@ -67,7 +67,7 @@ def shardings_for(
     each layer in a list, and a step exchanges them. Raises UserError for a rule that fits nothing.
     """
     shapes = [each.aval.shape for each in jaxpr.invars[: len(paths)]]
-    axes = _axes(paths, shapes, ShardingConfig(rules).parsed_rules())  # type: ignore[arg-type]
+    axes: list[Any] = _axes(paths, shapes, ShardingConfig(rules).parsed_rules())  # type: ignore[arg-type]
     devices, names = mesh.shape["tensor"], tuple(name for each in axes for name in each or ())
     if devices > 1 and not any("tensor" in rule_of(name).mesh_axes for name in names):
         split = split_dimensions(jaxpr, len(paths), devices)
@@ -82,7 +82,7 @@ def shardings_for(
                 *own[:chosen],
                 ("tensor", *filter(None, [own[chosen]])),
                 *own[chosen + 1 :],
-            )  # type: ignore[assignment]
+            )
     first = {n: column[0] for column in (layers.columns if layers else ()) for n in column}
     is_listed, arrays = bool(layers and not layers.is_stacked), {}
     for number, (path, shape) in enumerate(zip(paths, shapes, strict=True)):

@@ -148,11 +148,9 @@ class CompilingSearch:
         while plan and not self._fitting():
             plan = self._compile(self._smaller(plan), self._with_remat(form, plan.remat))
         if plan and plan.remat == "full" and "none" in form.values():
-            for remat in "attention_output", "narrow_dots":  # each saves more than the one before
-                if (
-                    self._compile(plan.division, self._with_remat(form, remat))
-                    not in self._fitting()
-                ):
+            for level in "attention_output", "narrow_dots":  # each saves more than the one before
+                fuller = self._compile(plan.division, self._with_remat(form, level))
+                if fuller not in self._fitting():
                     break
         if lighter and self._fitting():  # microbatches may be faster than the last degree of remat
             self._compile(self._smaller(lighter), self._with_remat(form, lighter.remat))

@@ -124,7 +124,7 @@ class Graph:
             return self.evaluate(own, dict(zip(inputs, values, strict=True)), outputs)
 
         [call] = jax.make_jaxpr(jax.checkpoint(run, policy=policy))(*map(shape_of, inputs)).eqns
-        return Operation(call.replace(invars=inputs, outvars=outputs), None)
+        return Operation(call.replace(invars=[*inputs], outvars=outputs), None)
 
     def body_of(self, scan: Any, inputs: Sequence[Var]) -> tuple[list[Operation], list[Var]]:
         """Returns the operations and the outputs of one iteration of a `scan` over the layers."""
@@ -212,7 +212,7 @@ class Graph:
         takes_rows = options.get("axis") == 0 or options.get("dimensions") == (0,)
         return [*(self.stacks | self.rows)[inputs[0]]] * takes_rows
 
-    def _follow_row(self, equation: Any, inputs: list[Any], result: Var, scope: int | None) -> None:
+    def _follow_row(self, equation: Any, inputs: list[Any], result: Any, scope: int | None) -> None:
         """Notes the row that a Python loop reads from a stack, or writes into one."""
         (stack, *others), writes = inputs, "update" in equation.primitive.name
         row, shape = (others.pop(0) if writes else result).aval, stack.aval.shape

@@ -202,7 +202,7 @@ def _by_tokens(whole: Cut, cut_for: Callable[[Batch], Cut], place: StageContext)
     small, large = part.after_layers(), whole.after_layers()
     if small is None or large is None or _primitives(small) != _primitives(large):
         return None
-    sums, of_whole = set[Any](), {}
+    sums, of_whole = set[Any](), dict[Any, Any]()
     for (a, _), (b, _) in zip(small, large, strict=True):
         of_whole.update(zip(a.invars, b.invars, strict=True))
         if not sums.isdisjoint(a.invars):
@@ -217,7 +217,7 @@ def _by_tokens(whole: Cut, cut_for: Callable[[Batch], Cut], place: StageContext)
     free = {v: of_whole[v] for v in inputs_of(small, ()) if v not in of_tokens}
     if of_tokens & {*part.results} or any(len(row_axes(*pair)) > 1 for pair in free.items()):
         return None
-    outputs = [each for each in part.results if each in sums]
+    outputs = [each for each in part.results if each and each in sums]
     once = {a: b for a, b in zip(part.results, whole.results, strict=True) if a and a not in sums}
 
     def leave(shared: Tree, x: Tree, batch: Batch, _: Own, buffers: Tree) -> Tree:
