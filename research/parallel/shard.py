@@ -248,6 +248,7 @@ class Sharded:
             return shown(on_mesh(program, *arguments))
 
         call.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
+        call.sharded = self  # type: ignore[attr-defined]
         return call
 
     def check(self, parameters: Tree, batch: Tree, *others: Tree) -> None:
