@@ -5,6 +5,7 @@ The summary includes what the run has inferred about its model, its loss and its
 
 import shlex
 import statistics
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -91,6 +92,13 @@ def print_next(path: Path) -> None:
 def print_inferred(run_setup: RunSetup) -> None:
     """Prints a line for each fact that no setting states."""
     print_schema(run_setup.data, run_setup.needs_secret)
+    print_summary(**inferred(run_setup))
+    for warning in unsplit_weights(run_setup):
+        warn_once(warning)
+
+
+def inferred(run_setup: RunSetup) -> dict[str, str]:
+    """Returns the lines of the summary about the model, the loss and the optimizer."""
     learner = run_setup.training.functions.single
     lines = findings(learner) | {
         "optimizer": describe_groups(run_setup.training.setup.optimizer),
@@ -104,23 +112,23 @@ def print_inferred(run_setup: RunSetup) -> None:
     if is_ours and data.tokenizer is not None:  # the loader sets this label, and no file has it
         is_chat = isinstance(run_setup.experiment.data, ChatConfig)
         lines["loss"] = "counts only the assistant's answers" if is_chat else ""
-    print_summary(**{name: fact for name, fact in lines.items() if fact})
-    _warn_of_unsplit_weights(run_setup)
+    return {name: fact for name, fact in lines.items() if fact}
 
 
-def _warn_of_unsplit_weights(run_setup: RunSetup) -> None:
+def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
+    """Yields a warning for each mesh axis that leaves most weights whole."""
     learner = run_setup.training.functions.single
     shares = shares_of_axes(learner.shards, learner.frozen.abstract)
     split, staged = shares.get("tensor"), shares["stage"].share if "stage" in shares else 0
     if learner.is_uneven and staged < 0.25:
-        warn_once(
+        yield (
             f"every stage stores {1 - staged:.0%} of the weights: to save memory, let --mesh.stage "
             "divide the number of layers or their width, or add --mesh.fsdp"
         )
     if run_setup.experiment.sharding.rules and split and split.share < 0.25:
         is_derived = "--sharding.rules" in run_setup.derived
         other = "use --mesh.fsdp" if is_derived else "state no rule, so that all are derived"
-        warn_once(
+        yield (
             f"--mesh.tensor splits only {split.share:.0%} of the weights, and repeats the work of "
             f"the others: add --sharding.rules, first for {split.largest_unsplit}, or {other}"
         )
