@@ -48,7 +48,7 @@ def _gpus(topology: str, name: str, size: str) -> list[Any]:
     hosts = -(-count // per_host)
     return _described(
         topology,
-        install_command("cuda13"),
+        "gpu-compiler",
         platform="cuda",
         topology_name=hardware.name,
         topology=f"{hosts}x1x{count // hosts}",  # each host has an NVLink domain of its own
@@ -63,10 +63,10 @@ def _tpus(topology: str) -> list[Any]:
     os.environ.setdefault("TPU_ACCELERATOR_TYPE", topology)
     # Compiling uses no chip, so the plugin need not lock out other processes.
     os.environ.setdefault("ALLOW_MULTIPLE_LIBTPU_LOAD", "1")
-    return _described(topology, install_command("tpu"), platform="tpu", topology_name=topology)
+    return _described(topology, "tpu", platform="tpu", topology_name=topology)
 
 
-def _described(name: str, command: str, **description: Any) -> list[Any]:
+def _described(name: str, extra: str, **description: Any) -> list[Any]:
     from jax.experimental import topologies
 
     try:
@@ -74,8 +74,8 @@ def _described(name: str, command: str, **description: Any) -> list[Any]:
     except Exception as error:  # the plugin is missing, or raises an error of any kind
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
         raise UserError(
-            f"cannot compile for --topology {name} ({reason}): install the compiler with "
-            f"`{command}`, and use {KNOWN}"
+            f"cannot compile for --topology {name} ({reason}): install the extra {extra} with "
+            f"`{install_command(extra)}`, and use {KNOWN}"
         ) from error
 
 

@@ -315,7 +315,7 @@ def test_a_step_is_compiled_for_a_tpu_topology(config: Path, research: Any) -> N
 def test_the_time_of_a_step_is_estimated_for_gpus(config: Path, research: Any) -> None:
     words = ["inspect", config, "--topology", "h200:8", "--mesh.fsdp", 8]
     if find_spec("jax_plugins") is None:
-        assert "jax[cuda13]" in research(*words, status=2).stderr
+        assert "the extra gpu-compiler" in research(*words, status=2).stderr
         pytest.skip("compiles for GPUs with jax[cuda13], which is not installed")
     content = json.loads(research(*words, "--json").stdout)
     assert content["platform"] == "gpu"
