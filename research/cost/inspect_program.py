@@ -13,8 +13,9 @@ A pipeline stage saves these results in slots, one for each microbatch that wait
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import jax
@@ -28,15 +29,21 @@ from research.cost.hardware import Hardware, hardware_of
 from research.cost.hlo import Array, Computation, Instruction, Program, parse, pass_of
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
+from research.errors import user_place
 from research.models import TransformerConfig
 from research.parallel.compilation import lacks_bfloat16
 from research.parallel.fsdp import without_fsdp
 from research.parallel.layout import axes_of_dimension, axes_of_spec, bytes_per_device
+from research.parallel.pipelines.schedules import Schedule
+from research.parallel.pipelines.stages import Stages
+from research.parallel.pipelines.ticks import Ticks
 
 UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", "reduce-precision")
 """Instructions that do not compute what they return."""
 _STORE = r"pass_(forward|loss)/(alone/)?(runs_\w+/while/body/)?(jit\(\w+\)/)?dynamic_update_slice$"
 """Name of an operation with which a pass of a pipeline fills a slot, outside of the model."""
+_ENTRY = re.compile(r"research/(parallel/(shard|checked_programs)|runs/inspect)\.py$")
+"""Files that trace a step. The lines that call them cause no particular message."""
 
 
 @dataclass(frozen=True)
@@ -163,6 +170,8 @@ def _operation(program: Program, computation: Computation, value: Instruction) -
     return value.source.rpartition("/")[2]
 
 
+Held = tuple[int, int, int, int, int]
+"""Bytes on a device: stored and gathered weights, gradients, optimizer, and the whole state."""
 LARGE = 2**20
 """Minimum size (bytes per device) for a warning about a replicated parameter."""
 
@@ -217,7 +226,7 @@ class Pipeline:
     bubble_by_flops: float = 0.0  # with the compiled passes, the embedding and the head
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)
 class Inspection:
     """All results of an inspection."""
 
@@ -230,21 +239,24 @@ class Inspection:
     placed: tuple[ParameterSharding, ...]
     traffic: tuple[Traffic, ...]
     pipeline: Pipeline | None
-    attention: str | None  # its kernel, cudnn, splash or xla; None for xla in a user's model
-    unit: str  # tokens or examples
+    messages: tuple[dict[str, Any], ...]  # the collectives by the user's lines, largest first
+    unit: str  # tokens or examples; steps in a user's own loop
     flops: float  # per unit, of the program's matmuls on all devices
-    model_flops: float | None  # per unit, by the formula 6 N + 12 layers · width · context
     time: StepTime | None  # None if the speed of the device is unknown
-    utilization: float | None  # model_flops per second and device, relative to the peak
     warnings: tuple[str, ...]
     lowering_seconds: float
     compiling_seconds: float
+    attention: str | None = None  # its kernel: cudnn, splash, or xla in our transformer
+    model_flops: float | None = None  # per unit, by the formula 6 N + 12 layers · width · context
+    utilization: float | None = None  # model_flops per second and device, relative to the peak
     derived: str = ""  # the options that were derived for a user's model
     remat_option: str = "--model.remat"
+    passes: dict[str, str] = field(default_factory=dict)  # the lines of a run's summary
+    schedule: Schedule | None = field(default=None, compare=False)
 
     def to_json(self) -> dict[str, Any]:
         """Returns the content for the json module, with the ratio of every message."""
-        content = asdict(self)
+        content = {name: value for name, value in asdict(self).items() if name != "schedule"}
         if self.time is not None:
             # Scripts know the matmuls as "products".
             content["time"] |= {"total": self.time.total, "products": self.time.matmuls}
@@ -267,49 +279,75 @@ def inspect(
     steps depends on the data of a client. The FLOPs are then those of an average client, in a round
     in which all updates are finite.
     """
-    single = step.single
-    program = parse(str(compiled.as_text()))
-    found = collectives(program, step.mesh, one_branch=True)
-    placed = tuple(_placed(step))
-    memory = _memory(compiled, step)
-    leaves = jax.tree.leaves(single.abstract_state.parameters)
+    single, model_flops = step.single, formula_flops(step)
     units = load.examples * (single.specification.shape[0] if unit == "tokens" else 1)
-    flops = matrix_flops(program)
+    hardware = hardware or hardware_of(single.mesh.devices.flat[0].device_kind)
+    parts = single.pipeline, single.zero, step.recomputes, _held(step), seconds, hardware
+    found, program, sent = read_step(compiled, single.mesh, step.state.parameters, *parts)
+    flops, utilization = found.flops, None
     if load.steps is not None:
-        flops = matrix_flops(program, load.steps, branches=False)
-    devices, model_flops = single.mesh.devices, formula_flops(step)
-    hardware = hardware or hardware_of(devices.flat[0].device_kind)
-    time = step_time(program, step.mesh, hardware, step.bubble) if hardware else None
-    utilization = None
-    if time and hardware and model_flops:
-        utilization = model_flops * units / devices.size / time.total / hardware.flops
-    return Inspection(
-        mesh=step.mesh,
-        platform=step.platform,
-        device=devices.flat[0].device_kind,
-        parameters=sum(leaf.size for leaf in leaves),
-        memory=memory,
-        saved=saved_results(program),
-        placed=placed,
-        traffic=tuple(traffic(found, [*_theory(program, found, step)])),
-        pipeline=_pipeline(program, found, step),
-        attention=_attention(program, step),
+        flops = matrix_flops(program, load.steps, branches=False) * single.mesh.size
+    if found.time and hardware and model_flops:
+        peak = single.mesh.size * hardware.flops
+        utilization = model_flops * units / found.time.total / peak
+    return replace(
+        found,
+        parameters=sum(leaf.size for leaf in jax.tree.leaves(single.abstract_state.parameters)),
+        traffic=tuple(traffic(sent, [*_theory(program, sent, step)])),
+        attention=found.attention or ("xla" if isinstance(step.model, TransformerConfig) else None),
         unit=unit,
-        flops=flops * devices.size / units,
+        flops=flops / units,
         model_flops=model_flops,
-        time=time,
         utilization=utilization,
-        warnings=(*_warnings(step, placed), *_float32_gathers(found, step)),
-        lowering_seconds=seconds[0],
-        compiling_seconds=seconds[1],
+        warnings=(*found.warnings, *_float32_gathers(sent, step)),
         remat_option="--model.remat" if is_shipped(type(step.model)) else "--compute.remat",
     )
+
+
+def read_step(
+    compiled: Any,
+    mesh: Any,
+    weights: Any,
+    stages: Stages | None,
+    zero: int,
+    recomputes: bool,
+    held: Held,
+    seconds: tuple[float, float],
+    hardware: Hardware | None = None,
+) -> tuple[Inspection, Program, list[Collective]]:
+    """Returns all that needs no formula, and so is known of a step in a user's own loop too."""
+    text, sizes, device = str(compiled.as_text()), dict(mesh.shape), mesh.devices.flat[0]
+    program, hardware = parse(text), hardware or hardware_of(device.device_kind)
+    found = collectives(program, sizes, one_branch=True)
+    placed = tuple(placed_parameters(weights, sizes, zero))
+    bubble = stages and partial(Ticks(stages.schedule).bubble, shares_loss=stages.shares_loss)
+    inspection = Inspection(
+        mesh=sizes,
+        platform=device.platform,
+        device=device.device_kind,
+        parameters=sum(leaf.size for leaf in jax.tree.leaves(weights)),
+        memory=_memory(compiled, *held),
+        saved=saved_results(program),
+        placed=placed,
+        traffic=tuple(traffic(found, [])),
+        pipeline=stages and _pipeline(program, found, stages.schedule, recomputes, bubble),
+        messages=_by_line(found, text),
+        unit="steps",
+        flops=matrix_flops(program) * mesh.size,
+        time=hardware and step_time(program, sizes, hardware, bubble),
+        warnings=tuple(_warnings(_splitting(sizes, zero), placed)),
+        lowering_seconds=seconds[0],
+        compiling_seconds=seconds[1],
+        attention=_attention(program),
+        schedule=stages and stages.schedule,
+    )
+    return inspection, program, found
 
 
 # Memory and shardings ---------------------------------------------------------------------------
 
 
-def _memory(compiled: jax.stages.Compiled, step: Step) -> Memory:
+def _held(step: Step) -> Held:
     state = step.state
     parameters, optimizer = bytes_per_device(state.parameters), bytes_per_device(state.optimizer)
     frozen = bytes_per_device(step.single.frozen.abstract)
@@ -323,29 +361,38 @@ def _memory(compiled: jax.stages.Compiled, step: Step) -> Memory:
         )
         sent = [each for each, stored in pairs if "fsdp" in stored.sharding.spec]
         gathered = bytes_per_device(without_fsdp(sent))
-    planned: Any = compiled.memory_analysis()
+    return parameters + frozen, gathered, gradients, optimizer, bytes_per_device(state) + frozen
+
+
+def _memory(
+    compiled: Any, stored: int, gathered: int, gradients: int, optimizer: int, state: int
+) -> Memory:
+    planned = compiled.memory_analysis()
     arguments, temporaries = planned.argument_size_in_bytes, planned.temp_size_in_bytes
     results = planned.output_size_in_bytes - planned.alias_size_in_bytes
     return Memory(
-        parameters=parameters + gathered + frozen,
+        parameters=stored + gathered,
         gradients=gradients,
         optimizer=optimizer,
-        batch=max(arguments - bytes_per_device(state) - frozen, 0),
+        batch=max(arguments - state, 0),
         activations=max(temporaries - gradients - gathered, 0),
         temporaries=temporaries,
         total=arguments + results + temporaries,
     )
 
 
-def _splitting(step: Step) -> tuple[str, ...]:
+def _splitting(mesh: Mapping[str, int], zero: int) -> tuple[str, ...]:
     """Returns the mesh axes that are meant to split the stored parameters."""
-    axes = step.among("stage", "fsdp", "expert", "tensor")
-    return tuple(axis for axis in axes if axis != "fsdp" or step.single.zero > 1)
+    axes = ("stage", *["fsdp"] * (zero > 1), "expert", "tensor")
+    return tuple(axis for axis in axes if mesh[axis] > 1)
 
 
-def _placed(step: Step) -> Iterator[ParameterSharding]:
-    splitting = _splitting(step)
-    for path, leaf in jax.tree_util.tree_leaves_with_path(step.state.parameters):
+def placed_parameters(
+    weights: Any, mesh: Mapping[str, int], zero: int
+) -> Iterator[ParameterSharding]:
+    """Yields the sharding of each of the `weights`, which are nested dicts."""
+    splitting = _splitting(mesh, zero)
+    for path, leaf in jax.tree_util.tree_leaves_with_path(weights):
         entries = [*leaf.sharding.spec, *[None] * leaf.ndim][: leaf.ndim]
         yield ParameterSharding(
             name="/".join(str(each.key) for each in path),
@@ -357,13 +404,12 @@ def _placed(step: Step) -> Iterator[ParameterSharding]:
         )
 
 
-def _warnings(step: Step, placed: tuple[ParameterSharding, ...]) -> Iterator[str]:
+def _warnings(axes: tuple[str, ...], placed: tuple[ParameterSharding, ...]) -> Iterator[str]:
     for each in placed:
         if each.is_whole and each.is_large:
             yield (
                 f"{each.name} {list(each.shape)} is replicated on every device "
-                f"({each.bytes / 2**20:.1f} MiB): none of "
-                f"{', '.join(_splitting(step))} divides it"
+                f"({each.bytes / 2**20:.1f} MiB): none of {', '.join(axes)} divides it"
             )
 
 
@@ -393,27 +439,47 @@ def _float32_gathers(found: list[Collective], step: Step) -> Iterator[str]:
         yield f"{size / 1e6:,.0f} MB of parameters are gathered in float32, twice what is needed"
 
 
-def _pipeline(program: Program, found: list[Collective], step: Step) -> Pipeline | None:
-    stages, count = step.mesh["stage"], step.microbatches
-    if stages == 1:
-        return None
-    schedule = step.ticks.schedule
+def _by_line(found: list[Collective], text: str) -> tuple[dict[str, Any], ...]:
+    """Returns the collectives with the user's lines, from the tables in a program's `text`."""
+    files = dict(re.findall(r'^(\d+) "(.*)"$', text.partition("\nFunctionNames")[0], re.M))
+    places = re.findall(r"^(\d+) \{file_name_id=(\d+) .*? line=(\d+)", text, re.M)
+    lines = {number: (files[file], int(line)) for number, file, line in places}
+    frames = re.findall(r"^\d+ \{file_location_id=(\d+) parent_frame_id=(\d+)", text, re.M)
+
+    def callers(frame: int) -> Iterator[tuple[str, int]]:
+        while 0 < frame <= len(frames) and not _ENTRY.search(lines[frames[frame - 1][0]][0]):
+            yield lines[frames[frame - 1][0]]
+            frame = min(int(frames[frame - 1][1]), frame) - 1  # XLA prints the parent's number + 1
+
+    rows: dict[tuple[Any, ...], dict[str, Any]] = {}
+    for each in found:
+        key = {"collective": each.kind, "axes": " × ".join(each.axes)}
+        key["line"] = user_place(line for frame in each.frames for line in callers(frame)) or ""
+        key["operation"] = "backward " * ("transpose(" in each.source) + each.source.split("/")[-1]
+        row = rows.setdefault((*key.values(),), {**key, "calls": 0, "sent": 0.0})
+        row |= {"calls": row["calls"] + each.calls, "sent": row["sent"] + each.total}
+    return tuple(sorted(rows.values(), key=lambda row: -row["sent"]))
+
+
+def _pipeline(
+    program: Program, found: list[Collective], schedule: Schedule, recomputes: bool, bubble: Any
+) -> Pipeline:
     return Pipeline(
         schedule=schedule.name,
-        stages=stages,
-        microbatches=count,
+        stages=schedule.stages,
+        microbatches=schedule.microbatches,
         rounds=schedule.rounds,
-        ticks=len(step.ticks.messages()),
-        compiled_ticks=compiled_ticks(found, step),
+        ticks=len(Ticks(schedule).messages()),
+        compiled_ticks=compiled_ticks(found),
         bubble=schedule.bubble,
-        forward_passes=1 + schedule.recomputes + step.recomputes,
+        forward_passes=1 + schedule.recomputes + recomputes,
         timeline=schedule.text(),
         skips_idle=schedule.skips_idle,
-        bubble_by_flops=step.bubble(flops_by_pass(program)),
+        bubble_by_flops=bubble(flops_by_pass(program)),
     )
 
 
-def compiled_ticks(found: list[Collective], step: Step) -> int:
+def compiled_ticks(found: list[Collective]) -> int:
     """Returns the number of ticks in which the program sends activations or their gradients to
     another stage."""
     permutes = [each for each in found if each.kind == "collective-permute"]
@@ -425,12 +491,11 @@ def compiled_ticks(found: list[Collective], step: Step) -> int:
 # Arithmetic --------------------------------------------------------------------------------------
 
 
-def _attention(program: Program, step: Step) -> str | None:
+def _attention(program: Program) -> str | None:
     if any(is_attention(visit.instruction) for visit in program.visits()):
         return "cudnn"
-    if any("splash_mha" in visit.instruction.name for visit in program.visits()):
-        return "splash"
-    return "xla" if isinstance(step.model, TransformerConfig) else None
+    is_splash = any("splash_mha" in visit.instruction.name for visit in program.visits())
+    return "splash" if is_splash else None
 
 
 def formula_flops(step: Step) -> float | None:

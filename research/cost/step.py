@@ -1,7 +1,6 @@
 """The sizes in a training step, and how often each part of it runs, for formulas of its cost."""
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -110,11 +109,6 @@ class Step:
         """The tables of the pipeline. Compiling the step may have put them in lockstep."""
         assert self.single.pipeline is not None
         return Ticks(self.single.pipeline.schedule)
-
-    def bubble(self, totals: Mapping[str, float]) -> float:
-        """Returns the idle share of the pipeline's time: see `Ticks.bubble`."""
-        assert self.single.pipeline is not None
-        return self.ticks.bubble(totals, self.single.pipeline.shares_loss)
 
     @property
     def recomputes(self) -> bool:

@@ -19,7 +19,7 @@ from research.base.configuration import is_shipped
 from research.cost.flops import matrix_flops
 from research.cost.hardware import Hardware, hardware_of, peak_flops
 from research.cost.hlo import Program, parse
-from research.cost.inspect_program import Inspection, Load, formula_flops, inspect, slow_types
+from research.cost.inspect_program import Load, formula_flops, inspect, slow_types
 from research.cost.step import Step
 from research.cost.step_time import TRACED, instructions_of, measured_time, scope_of, step_time
 from research.cost.topology import compiling_for
@@ -28,12 +28,14 @@ from research.errors import UserError
 from research.experiment import Experiment, TokensConfig
 from research.hosts.group.log import errors_as_warnings, spinner, warn
 from research.hosts.group.processes import barrier, is_first
-from research.learner.findings import unreached
+from research.learner.findings import doubts_about_modes, unreached
 from research.models.specification import Specification
 from research.parallel.compilation import compile_program
 from research.runs.loop.loop import Agenda, Loop
+from research.runs.plots.inspection import InspectionView
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
 from research.runs.preparation.setup import RunSetup
+from research.runs.preparation.summary import inferred, unsplit_weights
 from research.runs.storage.folder import RunFolder, read_json
 from research.runs.storage.metrics import Record
 
@@ -53,7 +55,7 @@ EXAMPLES = 2**16
 """Assumed number of training examples for each example of a batch, if the data is not loaded."""
 
 
-def inspect_experiment(experiment: Experiment, topology: str | None = None) -> Inspection:
+def inspect_experiment(experiment: Experiment, topology: str | None = None) -> InspectionView:
     """Returns the cost of a step of `experiment` on the devices of this process.
 
     With a `topology` such as h200:16 (GPUs) or v5e:2x4 (TPUs), the step is compiled for these
@@ -69,15 +71,15 @@ def inspect_experiment(experiment: Experiment, topology: str | None = None) -> I
             "inspect the same model with --algorithm synchronous or fedavg"
         )
     if topology is None:
-        return inspect_on(experiment, jax.devices())
+        return inspect_on(experiment, None)
     with compiling_for(topology) as devices:
         return inspect_on(experiment, devices)
 
 
 def inspect_on(
     experiment: Experiment, devices: Any, data: Dataset | None = None, gpu: Hardware | None = None
-) -> Inspection:
-    """Returns the cost of the largest step on `devices`, whose rates a `gpu` can replace."""
+) -> InspectionView:
+    """Returns the cost of the largest step on `devices`. A planner gives the rates of its `gpu`."""
     mesh = experiment.mesh.build(devices)
     with spinner("reading data"):
         run = RunSetup(experiment, mesh, data or data_for_shapes(experiment))
@@ -104,7 +106,13 @@ def inspect_on(
         warnings += (f"this step has the largest batch of --run.batch-schedule, {batch:,}",)
     if run.experiment.algorithm.schedules(functions.models_per_device):
         warnings += (NOT_MEASURED,)
-    return replace(inspection, warnings=warnings, derived=run.derived)
+    passes = {}
+    with jax.set_mesh(mesh), errors_as_warnings("the summary of the model is incomplete"):
+        if gpu is None:
+            passes = inferred(run)
+            warnings += (*unsplit_weights(run), *doubts_about_modes(step.single))
+    found = {"warnings": warnings, "derived": run.derived, "passes": passes}
+    return InspectionView(**vars(inspection) | found)
 
 
 def largest_batch(experiment: Experiment) -> tuple[int, int]:
@@ -166,13 +174,15 @@ def check_measurements(setup: RunSetup) -> None:
 
 
 @contextmanager
-def traced_run(path: Path, has_devices: bool) -> Iterator[tuple[Experiment, dict[str, Any] | None]]:
+def traced_run(
+    path: Path, has_devices: bool, warns: bool = True
+) -> Iterator[tuple[Experiment, Any]]:
     """Yields the experiment of a run, and its `profile.json` if it has one. The experiment has the
     mesh of the run, unless the caller `has_devices` of its own."""
     folder = RunFolder.existing(path)
     with own_source(folder):
         experiment = saved_experiment(folder, callbacks=False)
-        if not (profile := read_json(folder.path / "profile.json")):
+        if not (profile := read_json(folder.path / "profile.json")) and warns:
             warn("this run has no measured times: train or resume it with --run.profile FIRST LAST")
         sizes = (profile or read_json(folder.path / "step.json")).get("mesh")
         if sizes and not has_devices:

@@ -2,6 +2,7 @@
 
 import math
 import os
+import shlex
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -39,7 +40,7 @@ from research.cost.planner.workload import Division, Saved, Workload
 from research.cost.topology import devices_of
 from research.data import load_data
 from research.errors import UserError
-from research.experiment import Experiment, MeshConfig
+from research.experiment import Experiment
 from research.hosts.group.log import spinner
 from research.models import TransformerConfig
 from research.models.decoder.attention import FUSED
@@ -48,6 +49,7 @@ from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, LoRA
 from research.runs.inspect import inspect_experiment, largest_batch, stated_shapes
 from research.runs.plan_by_compiling import CANDIDATES, CompilingSearch
+from research.runs.plots.console import ProgressBar
 
 COMPILING_THREADS = 4
 """Number of plans that are compiled at a time. Each takes about one core."""
@@ -77,6 +79,7 @@ def plan_experiment(
     with_replicas: bool = False,
     program: Program = "research",
     num_compiled: int = 0,
+    progress: ProgressBar | None = None,
 ) -> Planning:
     """Returns the fastest plans for an experiment on this number of `devices`.
 
@@ -130,6 +133,7 @@ def plan_experiment(
         _check_compiler(name, program)
         num_compiled = num_compiled or CANDIDATES
         search = CompilingSearch(experiment, hardware, f"{name}:{devices}", num_compiled)
+        search.progress = progress or search.progress
         state_bytes = 2  # of a frozen weight
         with suppress(Exception):  # a user's optimizer may need the model's own parameters
             state_bytes = state_bytes if adapter else 4 + _optimizer_bytes(experiment)
@@ -172,6 +176,14 @@ def _check_compiler(name: str, program: Program) -> None:
         ) from error
 
 
+def with_options(experiment: Experiment, options: str) -> Experiment:
+    """Returns `experiment` with the `options` of a plan."""
+    words = shlex.split(options)
+    pairs = zip((name[2:].replace("-", "_") for name in words[::2]), words[1::2], strict=True)
+    is_number = ("mesh.", "optimizer.", "sharding.zero")
+    return experiment.replace({n: int(x) if n.startswith(is_number) else x for n, x in pairs})
+
+
 def compiled_plans(experiment: Experiment, plans: Sequence[Plan], hardware: str) -> list[Plan]:
     """Compiles `plans` for the GPUs with this name, and returns those that fit, fastest first.
 
@@ -179,16 +191,8 @@ def compiled_plans(experiment: Experiment, plans: Sequence[Plan], hardware: str)
     """
 
     def compiled(plan: Plan) -> Plan:
-        assert isinstance(experiment.model, TransformerConfig)
-        division = plan.division
-        planned = replace(
-            experiment,
-            mesh=MeshConfig(**division.mesh),
-            model=replace(experiment.model, remat=plan.remat),
-            optimizer=replace(experiment.optimizer, microbatches=division.microbatches),
-            sharding=replace(experiment.sharding, zero=plan.zero),
-        )
-        inspection = inspect_experiment(planned, f"{hardware}:{division.devices}")
+        planned = with_options(experiment, plan.options)
+        inspection = inspect_experiment(planned, f"{hardware}:{plan.division.devices}")
         assert inspection.time is not None, "the hardware is known"
         return corrected(plan, inspection.memory, inspection.time, counts_of(inspection, planned))
 

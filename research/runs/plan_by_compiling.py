@@ -7,7 +7,6 @@ settings of the fastest plan so far. Stages 1 and 2 of ZeRO come last.
 
 import math
 import shlex
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
@@ -17,7 +16,6 @@ import jax
 from flax import nnx
 
 from research.base.configuration import divisors, is_shipped
-from research.base.plain_text import printable
 from research.cost.hardware import Hardware
 from research.cost.inspect_program import Inspection
 from research.cost.planner.search import REMATS, Plan, compiled_figures, ranked
@@ -29,6 +27,7 @@ from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.building import abstract_module
 from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.runs.inspect import data_for_shapes, inspect_on
+from research.runs.plots.console import ProgressBar
 from research.runs.preparation.derived_settings import computing_model
 
 CANDIDATES = 8
@@ -48,6 +47,7 @@ class CompilingSearch:
         self.units = max(sizes) * (given.shape[0] if self.data.unit == "tokens" else 1)
         self.rows = math.gcd(*sizes)  # a plan must divide every batch
         self.compiled: dict[Plan, Inspection] = {}
+        self.progress = ProgressBar()
         self.forms: dict[Plan, Settings] = {}
         self.left_out: dict[str, str] = {}  # the reason, by a candidate's options
 
@@ -203,8 +203,7 @@ class CompilingSearch:
         if done == self.limit:
             self.left_out[options] = f"--compile {self.limit} allows no further candidate"
             return None
-        bar = f"[{'#' * done:.<{self.limit}}] {done + 1} of at most {self.limit}"
-        print(printable(f"{bar}: {options}"), file=sys.stderr, flush=True)
+        self.progress(done, self.limit, options)
         try:
             (experiment := self.experiment.replace(settings)).check()
             with compiling_for(self.topology) as devices:

@@ -86,7 +86,7 @@ def test_the_compiled_step_sends_what_theory_states(name: str) -> None:
     assert_as_stated(rows)
     assert sum(row.wire for row in rows if row.expected) > 1e5
     if step.mesh["stage"] > 1:
-        assert compiled_ticks(found, step) == len(step.ticks.messages())
+        assert compiled_ticks(found) == len(step.ticks.messages())
         assert step.ticks.schedule.skips_idle == ("lockstep" not in name)
 
 

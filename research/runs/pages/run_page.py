@@ -6,6 +6,7 @@ clients with their labels. `record_step` writes `step.json` for it: what a step 
 
 import base64
 import os
+import re
 import time
 from collections.abc import Iterator
 from dataclasses import MISSING, fields, is_dataclass
@@ -24,12 +25,15 @@ from research.base.configuration import (
     value_text,
 )
 from research.cost.collectives import collectives
+from research.cost.inspect_program import placed_parameters
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings
 from research.runs.pages.html_page import content_of, html_page, index_folder, link_to_index
 from research.runs.pages.index_page import write_index
 from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
+from research.runs.plots.placement import model_placement
+from research.runs.plots.timeline import timeline
 from research.runs.storage.folder import (
     FILES,
     RunFolder,
@@ -155,6 +159,11 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> dict[str
         "generations": read_lines(path / "generations.jsonl"),
         "sample": read_text(path / "sample.txt"),
         "media": [_medium(file) for file in newest_media(path)],
+        "pictures": {
+            name: base64.b64encode(file.read_bytes()).decode()
+            for name in ("placement", "timeline")
+            if (file := path / f"{name}.png").is_file()
+        },
         "files": [name for name in FILES if (path / name).exists()],
     }
 
@@ -282,3 +291,19 @@ def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, 
         "bytes_per_step": [*earlier, *sent],
     }
     folder.write("step", content)
+    with errors_as_warnings("the pictures of the mesh were not drawn"):
+        _draw_mesh(folder.path, training.functions, dict(mesh.shape))
+
+
+def _draw_mesh(path: Path, functions: Any, mesh: dict[str, int]) -> None:
+    """Draws the placement, if devices hold only parts of a model, and the timeline of stages."""
+    placed = [*placed_parameters(functions.state_on_devices.parameters, mesh, 3)]
+    is_split = any(
+        mesh[a] > 1 for w in placed for a in re.findall(r"\w+", str(w.split)) if a != "replica"
+    )
+    stages = functions.single.pipeline
+    pictures = is_split and model_placement([(mesh, placed)]), stages and timeline(stages.schedule)
+    for name, picture in zip(("placement.png", "timeline.png"), pictures, strict=True):
+        (path / name).unlink(missing_ok=True)  # of the mesh before a resume
+        if picture:
+            (path / name).write_bytes(picture.small_png())

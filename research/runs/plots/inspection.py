@@ -1,7 +1,10 @@
-"""Prints the result of `research inspect`: memory, communication, shardings and the pipeline."""
+"""Shows inspections: memory, communication, shardings and the pipeline."""
 
+import linecache
 import math
-from typing import Any
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, cast
 
 from rich import box
 from rich.console import Console, Group, RenderableType
@@ -9,8 +12,12 @@ from rich.table import Table
 from rich.text import Text
 
 from research.base.plain_text import printable
-from research.cost.inspect_program import Inspection, ParameterSharding
-from research.runs.plots.console import WIDTH, report_console
+from research.cost.hardware import hardware_of
+from research.cost.inspect_program import Inspection
+from research.errors import UserError
+from research.runs.plots.console import WIDTH, as_html, report_console
+from research.runs.plots.placement import alike, mesh_text, model_placement, sharding_text
+from research.runs.plots.timeline import timeline
 
 MAX_TICKS = 100
 """Maximum length of a printed timeline. Longer ones are only in the JSON output."""
@@ -21,8 +28,8 @@ MIN_WIDTH_WITH_THEORY = 110
 MAX_SAVED = 5
 """Number of rows with results for the backward pass."""
 
-MAX_SCOPES = 12
-"""Number of rows with the measured time of named scopes."""
+MAX_ROWS = 12
+"""Number of rows with the measured time of named scopes, or with messages by line."""
 
 HIGH_RATIO = 1.05
 """Ratio of sent to expected bytes above which a number is colored."""
@@ -33,26 +40,110 @@ ATTENTION = {
 }
 
 
+class InspectionView(Inspection):
+    """An inspection that a notebook displays."""
+
+    @property
+    def tables(self) -> dict[str, Any]:
+        """The tables as frames of pandas. Sizes are bytes on one device."""
+        import pandas
+
+        content, kernels = asdict(self), asdict(self.time)["kernels"] if self.time else ()
+        rows = {name: content[name] for name in ("messages", "traffic", "placed", "saved")}
+        rows |= {"memory": [content["memory"]], "kernels": kernels}
+        return {name: pandas.DataFrame([*each]) for name, each in rows.items()}
+
+    def __repr__(self) -> str:
+        memory, sent = size_text(self.memory.total), size_text(_sent(self))
+        return f"<Inspection of {mesh_text(self.mesh)}: a device holds {memory} and sends {sent}>"
+
+    def _repr_html_(self) -> str:
+        return as_html(report(self, has_pictures=True))
+
+
+class MeshComparison:
+    """Inspections of several meshes. `comparison[0]` is that of the first one."""
+
+    def __init__(self, results: list[tuple[str, Inspection | UserError]]):
+        self._results = results
+
+    def __getitem__(self, number: int) -> Inspection:
+        if isinstance(result := self._results[number][1], UserError):
+            raise result
+        return result
+
+    @property
+    def table(self) -> Any:
+        """A frame of pandas with a row for each mesh: bytes on one device, and seconds."""
+        import pandas
+
+        rows = [{"mesh": name} | _figures(result) for name, result in self._results]
+        columns = [
+            "mesh",
+            "parameters",
+            "optimizer",
+            "activations",
+            "memory",
+            "sent",
+            "seconds",
+            "reason",
+        ]
+        return pandas.DataFrame(rows, columns=columns)
+
+    def _report(self) -> Table:
+        frame = self.table.dropna(axis=1, how="all").rename(columns={"seconds": "step"})
+        table = _table("per device and step", *frame, numbers=len(frame.columns) - 2)
+        for row in frame.fillna("-").to_dict("records"):
+            texts = {name: time_text if name == "step" else size_text for name in row}
+            table.add_row(*(x if isinstance(x, str) else texts[n](x) for n, x in row.items()))
+        return table
+
+    def __repr__(self) -> str:
+        return printable(self.table.to_string(index=False))
+
+    def _repr_html_(self) -> str:
+        models = [(x.mesh, x.placed) for _, x in self._results if isinstance(x, Inspection)]
+        pictures: Any = [model_placement(models)] if models else []
+        return as_html(Group(self._report(), *pictures))
+
+
+def _figures(result: Inspection | UserError) -> dict[str, Any]:
+    if isinstance(result, UserError):
+        return {"reason": str(result)}
+    memory, gpu, reason = result.memory, hardware_of(result.device), ""
+    if gpu and memory.total > gpu.usable_memory:
+        reason = f"does not fit: {size_text(gpu.usable_memory)} of a device are usable"
+    figures = {"memory": memory.total, "sent": _sent(result), "reason": reason}
+    return vars(memory) | figures | {"seconds": result.time and result.time.total}
+
+
+def _sent(inspection: Inspection) -> float:
+    return sum(row.wire for row in inspection.traffic)
+
+
 def print_inspection(inspection: Inspection, console: Console | None = None) -> None:
     """Prints the report to `console` (default: standard output)."""
     console = console or report_console()
     console.print(report(inspection, console.width), highlight=False)
 
 
-def report(inspection: Inspection, width: int = WIDTH) -> RenderableType:
-    """Returns the report in a form that rich can print with `width` characters."""
-    parts: list[RenderableType] = [
+def report(inspection: Inspection, width: int = WIDTH, has_pictures: bool = False) -> Group:
+    """Returns the report for rich with `width` characters, or with pictures for `as_html`."""
+    has_theory = any(row.expected for row in inspection.traffic)
+    parts = [
         _heading(inspection),
-        *([_time(inspection)] if inspection.time else []),
+        has_pictures and model_placement([(inspection.mesh, inspection.placed)]),
+        inspection.time and _time(inspection),
         _memory(inspection),
-        *([_saved(inspection)] if inspection.saved else []),
-        _messages(inspection, with_theory=width >= MIN_WIDTH_WITH_THEORY),
+        inspection.saved and _saved(inspection),
+        inspection.messages and _lines(inspection),
+        has_theory and _messages(inspection, with_theory=width >= MIN_WIDTH_WITH_THEORY),
+        inspection.pipeline and _pipeline(inspection, with_timeline=not has_pictures),
+        has_pictures and inspection.schedule and timeline(inspection.schedule),
+        not has_pictures and _shardings(inspection),
+        *(Text(printable(f"warning: {each}"), style="yellow") for each in inspection.warnings),
     ]
-    if inspection.pipeline is not None:
-        parts.append(_pipeline(inspection))
-    parts.append(_shardings(inspection))
-    parts += [Text(f"warning: {warning}", style="yellow") for warning in inspection.warnings]
-    return Group(*parts)
+    return Group(*cast(Any, filter(None, parts)))
 
 
 def size_text(size: float) -> str:
@@ -65,10 +156,9 @@ def size_text(size: float) -> str:
 
 
 def _heading(inspection: Inspection) -> Text:
-    mesh = " × ".join(f"{axis} {size}" for axis, size in inspection.mesh.items() if size > 1)
     devices = math.prod(inspection.mesh.values())
     lines = [
-        f"mesh {mesh or '1 device'}: {devices} {inspection.device} device"
+        f"mesh {mesh_text(inspection.mesh)}: {devices} {inspection.device} device"
         f"{'s' if devices > 1 else ''}",
         f"{inspection.parameters:,} parameters; {_flops(inspection)}",
         f"step lowered in {inspection.lowering_seconds:.1f} s, compiled in "
@@ -76,9 +166,8 @@ def _heading(inspection: Inspection) -> Text:
     ]
     if inspection.attention is not None:
         lines.insert(2, f"attention: {ATTENTION[inspection.attention]}")
-    if inspection.derived:
-        lines.append(f"derived: {inspection.derived}")
-    return Text("\n".join(lines))
+    lines += [f"{name}: {line}" for name, line in inspection.passes.items()]
+    return Text(printable("\n".join(lines)))
 
 
 def _flops(inspection: Inspection) -> str:
@@ -148,7 +237,7 @@ def print_profile(profile: dict[str, Any], inspection: Inspection | None = None)
     for name in ("compute", "communication", "waiting", "total"):
         add(name, measured[name], estimated.get(name, 0.0) if estimated else None)
     table.add_section()
-    for scope, seconds in [*measured["scopes"].items()][:MAX_SCOPES]:
+    for scope, seconds in [*measured["scopes"].items()][:MAX_ROWS]:
         add(f"compute: {scope}", seconds)
     note = f"{device} has no estimate: --topology h100:8 gives one for GPUs"
     console = report_console()
@@ -201,6 +290,21 @@ def _saved(inspection: Inspection) -> Table:
     return table
 
 
+def _lines(inspection: Inspection) -> Table:
+    table = _table(
+        "largest messages", "collective", "calls", "sent", "operation", "your line", numbers=2
+    )
+    for row in inspection.messages[:MAX_ROWS]:
+        file, _, line = row["line"].rpartition(":")
+        place = f"line {line} of a cell" if "ipykernel" in file else f"{Path(file).name}:{line}"
+        code = f"{place}: {linecache.getline(file, int(line)).strip():.90}" if file else ""
+        kind, size = f"{row['collective']} over {row['axes']}", size_text(row["sent"])
+        table.add_row(kind, f"{row['calls']:,}", size, row["operation"], code)
+    if rest := [row["sent"] for row in inspection.messages[MAX_ROWS:]]:
+        table.add_row(f"{len(rest)} more", "", size_text(sum(rest)))
+    return table
+
+
 def _messages(inspection: Inspection, with_theory: bool) -> Table:
     columns = ["collective", "calls", "payload", "sent", "expected", "ratio"]
     if with_theory:
@@ -234,7 +338,7 @@ def _ratio(ratio: float | None) -> Text:
     return Text(f"{ratio:.3f}", style="yellow" if ratio > HIGH_RATIO else "")
 
 
-def _pipeline(inspection: Inspection) -> RenderableType:
+def _pipeline(inspection: Inspection, with_timeline: bool) -> RenderableType:
     pipeline = inspection.pipeline
     assert pipeline is not None
     rounds = f" in {pipeline.rounds} rounds" if pipeline.rounds > 1 else ""
@@ -250,23 +354,13 @@ def _pipeline(inspection: Inspection) -> RenderableType:
             f"\n--pipeline.recompute and {inspection.remat_option} full both compute activations "
             "again, so each layer runs forward 3 times: leave out one if the memory allows it"
         )
-    timeline = pipeline.timeline
-    if len(timeline.splitlines()[0].split()) > MAX_TICKS:
+    if not with_timeline or len(pipeline.timeline.splitlines()[0].split()) > MAX_TICKS:
         return Text(line + "\n")
-    return Text(f"{line}\n{timeline}\n", no_wrap=True)
+    return Text(f"{line}\n{pipeline.timeline}\n", no_wrap=True)
 
 
 def _shardings(inspection: Inspection) -> Table:
     table = _table("parameters", "name", "per device", "shape / mesh axes", numbers=1)
-    for parameter in inspection.placed:
-        table.add_row(parameter.name, size_text(parameter.bytes), _sharding_text(parameter))
+    for name, (each, *_) in alike(inspection.placed).items():
+        table.add_row(name, size_text(each.bytes), sharding_text(each.shape, each.split))
     return table
-
-
-def _sharding_text(parameter: ParameterSharding) -> str:
-    """Returns the shape with its mesh axes, such as `[32 / stage, 4096 / fsdp, 128]`."""
-    dimensions = (
-        f"{size} / {axes}" if axes else str(size)
-        for size, axes in zip(parameter.shape, parameter.split, strict=True)
-    )
-    return f"[{', '.join(dimensions)}]"

@@ -14,6 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.figure import Figure
 from matplotlib.rcsetup import cycler
+from PIL import Image
 
 from research.base.plain_text import figure_text
 
@@ -77,6 +78,14 @@ class Picture(Figure):
         file = io.BytesIO()
         with matplotlib.rc_context(STYLE):
             self.savefig(file, format="png")
+        return file.getvalue()
+
+    def small_png(self) -> bytes:
+        """Returns the figure with 256 colors, for a page."""
+        image, file = Image.open(io.BytesIO(self._repr_png_())).convert("RGB"), io.BytesIO()
+        image.quantize(method=Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE).save(
+            file, "png"
+        )
         return file.getvalue()
 
 

@@ -1,9 +1,11 @@
 """A figure that shows which device stores which part of an array."""
 
+import math
+import re
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
@@ -12,7 +14,7 @@ from research.errors import UserError
 
 if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
     import jax
-    from jax.sharding import Mesh, NamedSharding
+    from jax.sharding import NamedSharding
     from matplotlib.axes import Axes
 
     from research.runs.plots.picture import Picture
@@ -20,15 +22,12 @@ if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
 ShardedArray: TypeAlias = "jax.Array | jax.ShapeDtypeStruct"
 MAX_NUMBERED = 32
 """Maximum number of devices whose numbers are shown."""
-
-
-class Part(NamedTuple):
-    """The part of an array on one device, and its position in the figure."""
-
-    device: int  # number of the device in the mesh, in row-major order
-    row: int  # position within the copy of the array
-    column: int
-
+MAX_COPIES = 4
+"""Number of copies that are drawn on a larger mesh."""
+MAX_ARRAYS = 10
+"""Number of kinds of parameters in the picture of a whole model."""
+Row: TypeAlias = tuple[tuple[int, ...], Sequence[str], int | None]
+"""A shape, the axes that split each dimension, such as `data×fsdp`, and the only stage, if any."""
 
 _places: dict[int, tuple[tuple[int, ...], "NamedSharding", int | None]] = {}
 """Shape, sharding and only stage in the state, by the id of each living result of `with_places`."""
@@ -56,38 +55,45 @@ def with_places(learner: Any, stored: Any) -> Any:
     return ordered
 
 
-def copies(
-    shape: tuple[int, ...], sharding: "NamedSharding", stage: int | None = None
-) -> list[list[Part]]:
-    """Returns the copies of an array on the mesh or on one `stage`, each as a list of its parts.
+def copies(mesh: Mapping[str, int], split: Sequence[str], stage: int | None = None) -> np.ndarray:
+    """Returns the device of each part of an array on `mesh` or on one `stage`, as [copies, rows,
+    columns]. The last sharded dimension determines the columns, and the other ones the rows."""
+    dimensions = [[*map([*mesh].index, axes.split("×"))] for axes in split if axes]
+    devices = np.arange(math.prod(mesh.values())).reshape(*mesh.values())
+    if stage is not None:
+        devices = devices.take([stage], axis=[*mesh].index("stage"))
+    sizes = [math.prod(devices.shape[axis] for axis in axes) for axes in dimensions]
+    inner, parts = [axis for axes in dimensions for axis in axes], [1, *(n for n in sizes if n > 1)]
+    devices = np.moveaxis(devices, inner, range(len(mesh) - len(inner), len(mesh)))
+    return devices.reshape(-1, math.prod(parts[:-1]), parts[-1])
 
-    The last sharded dimension determines the columns, and the other ones the rows. Raises UserError
-    if the sharding has no devices.
-    """
-    pieces = [size // part for size, part in zip(shape, sharding.shard_shape(shape), strict=True)]
-    split = [dimension for dimension, count in enumerate(pieces) if count > 1]
-    row_dimensions, column_dimension = split[:-1], split[-1:]
-    indexes = sharding.devices_indices_map(shape)
-    result: list[list[Part]] = []
-    counts: dict[tuple[int, int], int] = {}  # number of copies of each part so far
-    mesh = _concrete_mesh(sharding)
-    for number, (position, device) in enumerate(np.ndenumerate(mesh.devices)):
-        if stage is not None and position[mesh.axis_names.index("stage")] != stage:
-            continue
-        block = [
-            (index.start or 0) * count // size
-            for index, count, size in zip(indexes[device], pieces, shape, strict=True)
-        ]
-        row = 0
-        for dimension in row_dimensions:
-            row = row * pieces[dimension] + block[dimension]
-        column = block[column_dimension[0]] if column_dimension else 0
-        copy = counts.get((row, column), 0)
-        counts[row, column] = copy + 1
-        if copy == len(result):
-            result.append([])
-        result[copy].append(Part(number, row, column))
-    return result
+
+def alike(placed: Iterable[Any]) -> dict[str, list[Any]]:
+    """Groups the `ParameterSharding`s that differ only in their layer's number, largest first."""
+    groups: dict[Any, list[Any]] = {}
+    for each in placed:
+        name = re.sub(r"(?<![^/_])\d+(?![^/])", "*", each.name)
+        groups.setdefault((name, each.shape, each.split), []).append(each)
+    ordered = sorted(groups.values(), key=lambda group: -len(group) * math.prod(group[0].shape))
+    return {g[0].name + f" and {len(g) - 1} alike" * (len(g) > 1): g for g in ordered}
+
+
+def model_placement(models: Sequence[tuple[Mapping[str, int], Iterable[Any]]]) -> "Picture":
+    """Draws the largest parameters of `models`, a mesh and `ParameterSharding`s each, in pairs."""
+    import matplotlib
+
+    from research.runs.plots.picture import STYLE, Picture
+
+    groups, across = [[*alike(placed).items()] for _, placed in models], min(len(models), 2)
+    down, lines = -(-len(models) // across), min(max(map(len, groups)), MAX_ARRAYS)
+    with matplotlib.rc_context(STYLE):
+        picture = Picture(6.4 * across, down * (0.7 + 0.42 * lines))
+        for number, ((mesh, _), own) in enumerate(zip(models, groups, strict=True), 1):
+            rows: Any = {name: (g[0].shape, g[0].split, None) for name, g in own[:MAX_ARRAYS]}
+            rest = sum(len(group) for _, group in own[MAX_ARRAYS:])
+            axes = picture.add_subplot(down, across, number)
+            _draw(axes, mesh, rows, f"; {rest:,} smaller arrays are not drawn" * bool(rest))
+    return picture
 
 
 def placement(arrays: Mapping[str, ShardedArray], path: Path | None = None) -> "Picture":
@@ -109,93 +115,77 @@ def placement(arrays: Mapping[str, ShardedArray], path: Path | None = None) -> "
 def draw_placement(axes: "Axes", arrays: Mapping[str, ShardedArray]) -> None:
     """Draws the figure of `placement` on `axes`. Raises UserError if an array is not on a mesh."""
     from jax.sharding import NamedSharding
-    from matplotlib.patches import Rectangle
 
-    from research.parallel.mesh import describe
-    from research.runs.plots.picture import DEVICE_COLORS, MUTED_COLOR, TEXT_COLOR
+    from research.parallel.layout import axes_of_dimension
 
-    line, height, left, right, gap = 1.0, 0.74, 0.42, 1.0, 0.018
-    axes.set_axis_off()
-    axes.set_xlim(0, right)
-    axes.set_ylim(len(arrays) * line, 0)
-    for number, (name, array) in enumerate(arrays.items()):
+    rows, mesh = dict[str, Row](), dict[str, int]()
+    for name, array in arrays.items():
         shape, sharding, stage = _places.get(id(array), (array.shape, array.sharding, None))
         if not isinstance(sharding, NamedSharding):
             raise UserError(f"{name} is not on a mesh ({sharding}): place it on one first")
-        mesh = _concrete_mesh(sharding)
-        if number == 0:
-            axes.set_title(describe(mesh), pad=18)
-            axes.annotate(
-                "numbers are devices; adjacent parts form one copy",
-                (0, 1),
-                xytext=(0, 6),
-                xycoords="axes fraction",
-                textcoords="offset points",
-                color=MUTED_COLOR,
-                size=7.5,
-            )
-        array_copies = copies(shape, sharding, stage)
-        top = number * line + (line - height) / 2
-        middle = top + height / 2
-        axes.text(0, middle - 0.17, figure_text(name), va="center", color=TEXT_COLOR)
+        spec, mesh = [*sharding.spec, *[None] * len(shape)][: len(shape)], dict(sharding.mesh.shape)
+        rows[name] = shape, ["×".join(axes_of_dimension(entry)) for entry in spec], stage
+    _draw(axes, mesh, rows)
+
+
+def _draw(axes: "Axes", mesh: Mapping[str, int], rows: Mapping[str, Row], note: str = "") -> None:
+    from matplotlib.patches import Rectangle
+
+    from research.runs.plots.picture import DEVICE_COLORS, MUTED_COLOR, TEXT_COLOR
+
+    height, left, gap, size = 0.74, 0.46, 0.018, math.prod(mesh.values())
+    is_small, muted = size <= MAX_NUMBERED, dict[str, Any](color=MUTED_COLOR, size=7.5)
+    axes.set_axis_off()
+    axes.set_title(mesh_text(mesh), pad=18)
+    note = f"{'numbers' if is_small else 'colors'} are devices; adjacent parts form one copy{note}"
+    axes.annotate(note, (0, 1), (0, 6), "axes fraction", "offset points", **muted)
+    for number, (name, (shape, split, stage)) in enumerate(rows.items()):
+        devices, top = copies(mesh, split, stage), number + (1 - height) / 2  # [copy, row, column]
+        name = name if len(name) <= 40 else f"{name[:12]}…{name[-27:]}"
+        axes.text(0, number + 0.33, figure_text(name), va="center", color=TEXT_COLOR, size=8.5)
+        text = sharding_text(shape, split).replace(" / ", "/")
         axes.text(
             0,
-            middle + 0.17,
-            _sharding_text(shape, sharding) + ("" if stage is None else f" on stage {stage}"),
+            number + 0.69,
+            text + f" on stage {stage}" * (stage is not None),
             va="center",
-            color=MUTED_COLOR,
-            size=7.5,
+            **muted,
         )
-        width = (right - left - gap * (len(array_copies) - 1)) / len(array_copies)
-        for position, parts in enumerate(array_copies):
-            start = left + position * (width + gap)
-            rows = 1 + max(part.row for part in parts)
-            columns = 1 + max(part.column for part in parts)
-            for part in parts:
-                x = start + part.column * width / columns
-                y = top + part.row * height / rows
-                color = DEVICE_COLORS(part.device / max(mesh.size - 1, 1))
-                axes.add_patch(
-                    Rectangle(
-                        (x, y),
-                        width / columns,
-                        height / rows,
-                        facecolor=color,
-                        edgecolor="white",
-                        linewidth=0.8,
-                    )
+        if not is_small:
+            text = f"{devices[0].size:,} parts\n× {len(devices):,} copies".replace(
+                "× 1 copies", "1 copy"
+            )
+            axes.text(
+                1.01,
+                number + 0.5,
+                text if devices[0].size > 1 else f"whole\n× {len(devices):,} copies",
+                va="center",
+                **muted,
+            )
+            devices = devices[:MAX_COPIES]
+        width = (1 - left + gap) / len(devices) - min(gap, 0.15 / len(devices))
+        across, down = width / devices.shape[2], height / devices.shape[1]
+        for (copy, row, column), device in np.ndenumerate(devices):
+            x, y = left + copy * (1 - left + gap) / len(devices) + column * across, top + row * down
+            color = DEVICE_COLORS(device / max(size - 1, 1))
+            edge = 0.8 if is_small else 0.3 * (across > 0.008 and down > 0.08)
+            part = Rectangle((x, y), across, down, fc=color, ec="white", lw=edge, aa=edge > 0)
+            axes.add_artist(part).set_in_layout(False)
+            if is_small:
+                ink = "white" if np.dot(color[:3], (0.2126, 0.7152, 0.0722)) < 0.45 else TEXT_COLOR
+                place = x + across / 2, y + down / 2, str(device)
+                axes.text(
+                    *place, ha="center", va="center_baseline", size=min(7.5, 30 * down), color=ink
                 )
-                if mesh.size <= MAX_NUMBERED:
-                    axes.text(
-                        x + width / columns / 2,
-                        y + height / rows / 2,
-                        str(part.device),
-                        ha="center",
-                        va="center_baseline",
-                        size=7.5,
-                        color="white" if _luminance(color) < 0.45 else TEXT_COLOR,
-                    )
+    axes.set(xlim=(0, 1 + gap * is_small), ylim=(len(rows), 0))
 
 
-def _concrete_mesh(sharding: "NamedSharding") -> "Mesh":
-    from jax.sharding import Mesh
-
-    if not isinstance(sharding.mesh, Mesh):
-        raise UserError(f"{sharding} has no devices: place the array on a mesh of devices first")
-    return sharding.mesh
+def mesh_text(mesh: Mapping[str, int]) -> str:
+    """Returns the axes with several devices, such as `data 2 × tensor 4`."""
+    return " × ".join(f"{axis} {size}" for axis, size in mesh.items() if size != 1) or "1 device"
 
 
-def _sharding_text(shape: tuple[int, ...], sharding: "NamedSharding") -> str:
-    """Returns the shape with its mesh axes, such as `[256/tensor, 128/fsdp]`."""
-    from research.parallel.layout import axes_of_dimension
-
-    spec = tuple(sharding.spec) + (None,) * (len(shape) - len(sharding.spec))
-    dimensions = []
-    for size, entry in zip(shape, spec, strict=True):
-        mesh_axes = "·".join(axes_of_dimension(entry))
-        dimensions.append(f"{size}/{mesh_axes}" if mesh_axes else str(size))
-    return f"[{', '.join(dimensions)}]"
-
-
-def _luminance(color: tuple[float, ...]) -> float:
-    return float(np.dot(color[:3], (0.2126, 0.7152, 0.0722)))
+def sharding_text(shape: Sequence[int], split: Sequence[str]) -> str:
+    """Returns a shape with its mesh axes, such as `[32 / stage, 4096 / fsdp, 128]`."""
+    sizes = (f"{n} / {axes}" if axes else str(n) for n, axes in zip(shape, split, strict=True))
+    return f"[{', '.join(sizes)}]"

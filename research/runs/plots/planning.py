@@ -1,4 +1,6 @@
-"""Prints the result of `research plan`: ranked plans, DiLoCo's period, goodput and length."""
+"""Shows the result of `research plan`: ranked plans, DiLoCo's period, goodput and length."""
+
+from typing import Any
 
 from rich import box
 from rich.console import Console, Group, RenderableType
@@ -8,6 +10,7 @@ from rich.text import Text
 from research.cost.planner.search import Plan, Planning
 from research.runs.plots.console import report_console
 from research.runs.plots.inspection import size_text, time_text
+from research.runs.plots.placement import mesh_text
 
 
 def print_planning(planning: Planning, top: int, console: Console | None = None) -> None:
@@ -51,6 +54,30 @@ def report(planning: Planning, top: int) -> RenderableType:
     return Group(*parts)
 
 
+def time_over_memory(planning: Planning, top: int) -> Any:
+    """Draws all plans that fit, and numbers the `top` fastest ones."""
+    from research.runs.plots.picture import SERIES, draw_picture
+
+    def draw(axes: Any) -> None:
+        points = [(plan.memory.total, plan.time.total) for plan in planning.plans]
+        axes.scatter(
+            *zip(*points[::-1], strict=True), s=18, c=[SERIES[0]] * (len(points) - 1) + [SERIES[1]]
+        )
+        for rank, point in enumerate(points[:top], 1):
+            axes.annotate(str(rank), point, (4, 3), textcoords="offset points", size=8)
+        axes.xaxis.set_major_formatter(lambda size, _: size_text(size))
+        axes.yaxis.set_major_formatter(lambda seconds, _: f"{1e3 * seconds:,g} ms")
+        axes.set(
+            xlabel="memory of a device",
+            ylabel="estimated step",
+            title=f"fastest: {_mesh(planning.plans[0])}",
+        )
+        axes.set_xlim(0, 1.1 * max(size for size, _ in points))
+        axes.set_ylim(0, 1.1 * max(time for _, time in points))
+
+    return draw_picture(6.4, 3.2, draw)
+
+
 def _count(number: float) -> str:
     size, unit = (1e9, " B") if number >= 1e8 else (1e6, " M") if number >= 1e6 else (1, "")
     return f"{number / size:,{'.3g' if number < 100 * size else '.0f'}}{unit}"
@@ -65,10 +92,8 @@ def _table(*columns: str) -> Table:
 
 
 def _plans(planning: Planning, top: int) -> Table:
-    table = _table(
-        *("mesh", "microbatches", "recomputes", "memory", "step", "at best"),
-        *(f"{planning.unit}/s", "MFU", "limited by"),
-    )
+    columns = "mesh", "microbatches", "recomputes", "memory", "step", "at best"
+    table = _table(*columns, f"{planning.unit}/s", "MFU", "limited by")
     for plan in planning.plans[:top]:
         table.add_row(_mesh(plan), *_cells(plan))
     if planning.configured is not None:
@@ -80,8 +105,7 @@ def _plans(planning: Planning, top: int) -> Table:
 
 
 def _mesh(plan: Plan) -> str:
-    sizes = (f"{axis} {size}" for axis, size in plan.division.mesh.items() if size > 1)
-    return (" × ".join(sizes) or "1 device") + f", ZeRO-{plan.zero}" * (plan.zero < 3)
+    return mesh_text(plan.division.mesh) + f", ZeRO-{plan.zero}" * (plan.zero < 3)
 
 
 def _cells(plan: Plan) -> tuple[str, ...]:

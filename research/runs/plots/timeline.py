@@ -58,6 +58,7 @@ def draw_timeline(axes: "Axes", schedule: Schedule) -> None:
 
     colors = dict(zip(("forward", "backward", "weights"), map(to_rgb, SERIES), strict=False))
     is_numbered = schedule.duration <= MAX_NUMBERED
+    edge = min(0.6, 60 / schedule.duration)
     for slot in schedule.slots:
         start = slot.start / schedule.rounds
         duration = slot.time / schedule.rounds  # in a round, a stage has a part of its layers
@@ -66,10 +67,8 @@ def draw_timeline(axes: "Axes", schedule: Schedule) -> None:
                 continue
             strength = 0.45 + 0.4 * (schedule.round(int(unit)) + 1) / schedule.rounds
             color = tuple(1 - strength * (1 - part) for part in colors[slot.kind])
-            box = Rectangle(
-                (start, stage + 0.06), duration, 0.88, facecolor=color, edgecolor="white", lw=0.6
-            )
-            axes.add_patch(box)
+            box = Rectangle((start, stage + 0.06), duration, 0.88, fc=color, ec="white", lw=edge)
+            axes.add_artist(box).set_in_layout(False)  # both save seconds with many boxes
             if is_numbered:
                 axes.text(
                     start + duration / 2,

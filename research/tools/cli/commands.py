@@ -260,6 +260,7 @@ def _inspect(experiment: Any, profile: dict[str, Any] | None, options: argparse.
                 "use smaller --mesh sizes"
             )
         processes.initialize(options.devices or needed)
+        experiment.mesh.sizes(options.devices or needed)  # the mesh must use all --devices
     from research.runs.inspect import inspect_experiment
     from research.runs.plots.inspection import print_inspection, print_profile
 

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import jax
+import numpy as np
 import pytest
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
@@ -73,8 +74,8 @@ def test_the_parts_of_each_copy_of_an_array():
 
     def drawn(shape, *spec):
         return [
-            {(part.row, part.column): part.device for part in copy}
-            for copy in copies(shape, NamedSharding(mesh, PartitionSpec(*spec)))
+            dict(np.ndenumerate(copy))
+            for copy in copies(mesh.shape, ["×".join(np.ravel(axes)) for axes in spec])
         ]
 
     assert drawn((6, 4), "tensor", "fsdp") == [

@@ -201,6 +201,9 @@ function communication() {
   return section(
     "Devices and communication",
     element("p", {}, "Mesh: ", mesh.map(([axis, size]) => element("span", { class: "chip" }, `${axis} ${size}`))),
+    Object.entries(content.pictures ?? {}).map(([alt, image]) =>
+      element("img", { src: `data:image/png;base64,${image}`, alt, class: "picture" }),
+    ),
     rows.length
       ? table(["operation", "along", "calls", "a device sends per step", "", ""], rows, [2, 3])
       : element("p", { class: "muted" }, "The devices send nothing in a step."),
@@ -354,9 +357,9 @@ document.body.append(
     sites(),
     curves(),
     media(),
+    communication(),
     options(),
     commands(),
-    communication(),
     clients(),
     generations(),
     content.sample && section("Sample", element("pre", {}, content.sample.trim())),

@@ -1,0 +1,206 @@
+"""`research.inspect` and `research.plan`: the commands' results, for scripts and notebooks."""
+
+import time
+from dataclasses import dataclass
+from numbers import Integral
+from pathlib import Path
+from typing import Any
+
+import jax
+from rich.console import Group
+
+from research.base.configuration import is_shipped
+from research.cost.hardware import GPUS
+from research.cost.inspect_program import read_step
+from research.cost.planner.search import Plan, Planning
+from research.cost.topology import devices_of
+from research.errors import UserError
+from research.experiment import Experiment, MeshConfig
+from research.parallel.compilation import compile_program
+from research.parallel.fsdp import without_fsdp
+from research.parallel.layout import bytes_per_device, describe_sharding
+from research.parallel.mesh import AXES
+from research.parallel.trees import hidden, names_of, shown
+from research.runs.inspect import inspect_experiment, traced_run
+from research.runs.plan import hardware_named, plan_experiment, with_options
+from research.runs.plots.console import ProgressBar, as_html
+from research.runs.plots.inspection import InspectionView, MeshComparison
+from research.runs.plots.placement import mesh_text
+from research.runs.plots.planning import report, time_over_memory
+
+LINES_IN_KEY = "jax_compilation_cache_include_metadata_in_key"
+FAILURES = 50_677.0
+"""Hours between the failures of one GPU, as for Llama 3 405B."""
+
+
+def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **changes: Any) -> Any:
+    """Compiles a training step without running it, and returns its placement and its cost.
+
+    Args:
+        target: an `Experiment`, a `Run`, or a function from the `jit` of `research.shard`.
+        *arguments: those of this function, as arrays or shapes.
+        topology: GPUs or TPUs such as h100:8 or v5e:2x4, which need not exist.
+        **changes: other settings, as in `train`. A list for `mesh` returns a comparison.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(research.LinearConfig(), research.ImagesConfig())
+        >>> research.inspect(experiment, mesh={"data": 1}).mesh["data"]
+        1
+    """
+    if isinstance(target, Path) and not arguments:
+        has_mesh = any(name.split(".")[0] in {"mesh", *AXES} - {"data"} for name in changes)
+        with traced_run(target, bool(topology) or has_mesh, warns=False) as (experiment, _):
+            return inspect(experiment, topology=topology, **changes)
+    is_step = hasattr(target, "sharded") and not (topology or changes)
+    if not is_step and (arguments or not isinstance(target, Experiment)):
+        raise UserError(
+            "inspect takes an Experiment or a Run with settings by name, or a function from "
+            "`sharded.jit` with only its arguments: for another mesh, call `research.shard` again"
+        )
+    before = jax.config.values[LINES_IN_KEY]
+    jax.config.update(LINES_IN_KEY, True)  # a cached program would have the lines of an older file
+    try:
+        return _of_step(target, arguments) if is_step else _of_meshes(target, topology, changes)
+    finally:
+        jax.config.update(LINES_IN_KEY, before)
+
+
+def _of_meshes(experiment: Experiment, topology: str | None, changes: dict[str, Any]) -> Any:
+    name, count = (topology or "").partition(":")[0], len(devices_of(topology)) if topology else 0
+
+    def one(own: Experiment) -> InspectionView:
+        own.check()
+        is_part = name in GPUS and -1 not in vars(own.mesh).values()
+        return inspect_experiment(
+            own, f"{name}:{min(count, own.mesh.named_devices)}" if is_part else topology
+        )
+
+    if not isinstance(changes.get("mesh"), list | tuple):
+        return one(experiment.replace(**changes))
+    meshes, results = changes.pop("mesh"), list[tuple[str, Any]]()
+    experiment = experiment.replace(**changes)
+    for mesh in meshes:
+        try:
+            results.append((mesh_text((found := one(experiment.replace(mesh=mesh))).mesh), found))
+        except UserError as error:
+            sizes = vars(mesh) if isinstance(mesh, MeshConfig) else mesh
+            results.append((mesh_text(sizes) if isinstance(sizes, dict) else repr(mesh), error))
+    return MeshComparison(results)
+
+
+def _of_step(step: Any, arguments: tuple[Any, ...]) -> InspectionView:
+    sharded, like_weights = step.sharded, []
+    free, passes = jax.NamedSharding(sharded.mesh, jax.P()), sharded._sharded
+
+    def placed(leaf: Any, sharding: Any) -> Any:
+        """Shapes and arrays that lie on no mesh get the place that they have after a step."""
+        if sharding is not free:
+            if not isinstance(getattr(leaf, "sharding", None), jax.NamedSharding):
+                leaf = jax.ShapeDtypeStruct(
+                    jax.numpy.shape(leaf), jax.numpy.result_type(leaf), sharding=sharding
+                )
+            like_weights.append(leaf)
+        return leaf
+
+    arguments, began = hidden(arguments, sharded._settings), time.perf_counter()
+    lowered = step.lower(
+        *shown(jax.tree.map(placed, arguments, sharded._shardings(arguments, free)))
+    )
+    ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
+    with jax.set_mesh(sharded.mesh):
+        compiled = compile_program(lowered)
+    seconds, division = (ended - began, time.perf_counter() - ended), passes.division
+    weights = {"/".join(names_of(p)): w for p, w in zip(sharded._paths, passes.stored, strict=True)}
+    stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
+    gathered = (bytes_per_device(without_fsdp(passes.stored)) - stored) * (division.zero < 3)
+    held = stored, gathered, bytes_per_device(sharded._shards), max(state - stored, 0), state
+    remat = passes.scan.remat
+    parts = passes.stages, division.zero, remat == "full", held, seconds
+    found = read_step(compiled, sharded.mesh, weights, *parts)[0]
+    lines = {"sharding": describe_sharding(weights), "precision": sharded._dtype}
+    if layers := passes.stacks.layers:
+        lines["blocks"] = (
+            f"{layers.count} blocks of {layers.name} run in a scan, with remat {remat}"
+        )
+    lines = {name: line for name, line in lines.items() if line}
+    return InspectionView(**vars(found) | {"passes": lines, "remat_option": "remat"})
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class Candidate(Plan):
+    """A plan with its `experiment`, for `research.train`."""
+
+    experiment: Experiment
+
+    @property
+    def shard_arguments(self) -> dict[str, Any]:
+        """The keyword arguments with which `research.shard` follows this plan."""
+        own, mesh = self.experiment, {a: n for a, n in self.division.mesh.items() if n > 1}
+        names = "blocks", "schedule", "rounds", "recompute", "skip_idle"
+        found = {name: getattr(own.pipeline, name) for name in names}
+        stated = own.model if is_shipped(type(own.model)) else own.compute
+        found |= {name: getattr(stated, name, None) for name in ("remat", "dtype")}
+        found |= {"zero": self.zero, "microbatches": self.division.microbatches}
+        return {"mesh": mesh, "rules": dict(own.sharding.parsed_rules()), **found}
+
+    def __repr__(self) -> str:
+        return f"<Candidate {self.options}>"
+
+
+class Ranking(Planning):
+    """The candidates that fit, fastest first: `ranking[0]` is the best one."""
+
+    def __getitem__(self, number: int) -> Any:
+        return self.plans[number]
+
+    def __len__(self) -> int:
+        return len(self.plans)
+
+    @property
+    def table(self) -> Any:
+        """A frame of pandas with a row for each candidate: bytes on one device, and seconds."""
+        import pandas
+
+        return pandas.json_normalize([each.to_json() for each in self.plans])
+
+    def __repr__(self) -> str:
+        return f"<Ranking of {len(self)} on {self.devices} {self.hardware}, first {self[0]}>"
+
+    def _repr_html_(self) -> str:
+        return as_html(Group(report(self, 10), time_over_memory(self, 10)))
+
+
+def plan(
+    experiment: Experiment, hardware: str = "h200", devices: int | None = None, *, compile: int = 0
+) -> Ranking:
+    """Returns the meshes and settings that fit on some accelerators, fastest first.
+
+    Args:
+        experiment: what to train.
+        hardware: a GPU or TPU such as h100, or the file of `research doctor --json`.
+        devices: their number (None: as in that file, or else in the experiment's mesh).
+        compile: how many candidates to compile (0: none for our transformer, else up to 8).
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(research.TransformerConfig(dtype="bfloat16"))
+        >>> research.plan(experiment, hardware="h100", devices=1)[0].experiment.mesh.data
+        1
+    """
+    (rates, reported), bar = hardware_named(str(hardware), None, None), ProgressBar()
+    devices = (reported or experiment.mesh.named_devices) if devices is None else devices
+    if not all(isinstance(n, Integral) for n in (devices, compile)) or devices < 1 or compile < 0:
+        raise UserError(f"devices={devices!r} must be 1 or more, and compile={compile!r} 0 or more")
+    if compile and hardware not in GPUS:
+        raise UserError(f"compile={compile} is for {', '.join(GPUS)}: leave it out for {hardware}")
+    experiment.check()
+    bar(0, 1, f"the meshes of {devices} {hardware}")
+    found = plan_experiment(
+        experiment, rates, int(devices), FAILURES, num_compiled=compile, progress=bar
+    )
+    bar(1, 1, f"ranked in {found.seconds:.1f} s")
+    plans = (
+        Candidate(**vars(p), experiment=with_options(experiment, p.options)) for p in found.plans
+    )
+    return Ranking(**vars(found) | {"plans": tuple(plans)})
