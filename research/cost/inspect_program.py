@@ -11,6 +11,7 @@ the operations tell the two passes apart. `--model.remat full` saves less, and c
 A pipeline stage saves these results in slots, one for each microbatch that waits for its gradient.
 """
 
+import linecache
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -454,8 +455,11 @@ def _by_line(found: list[Collective], text: str) -> tuple[dict[str, Any], ...]:
     rows: dict[tuple[Any, ...], dict[str, Any]] = {}
     for each in found:
         key = {"collective": each.kind, "axes": " × ".join(each.axes)}
-        key["line"] = user_place(line for frame in each.frames for line in callers(frame)) or ""
-        key["operation"] = "backward " * ("transpose(" in each.source) + each.source.split("/")[-1]
+        place = user_place(line for frame in each.frames for line in callers(frame)) or ""
+        file, _, number = place.rpartition(":")
+        operation = "backward " * ("transpose(" in each.source) + each.source.split("/")[-1]
+        key["operation"] = "several, merged by XLA" if ":" in each.source else operation
+        key |= {"code": linecache.getline(file, int(number or 0)).strip(), "line": place}
         row = rows.setdefault((*key.values(),), {**key, "calls": 0, "sent": 0.0})
         row |= {"calls": row["calls"] + each.calls, "sent": row["sent"] + each.total}
     return tuple(sorted(rows.values(), key=lambda row: -row["sent"]))

@@ -2,14 +2,13 @@
 
 import time
 from dataclasses import dataclass
-from numbers import Integral
 from pathlib import Path
 from typing import Any
 
 import jax
 from rich.console import Group
 
-from research.base.configuration import is_shipped
+from research.base.configuration import is_shipped, normalized
 from research.cost.hardware import GPUS
 from research.cost.inspect_program import read_step
 from research.cost.planner.search import Plan, Planning
@@ -18,7 +17,7 @@ from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.parallel.compilation import compile_program
 from research.parallel.fsdp import without_fsdp
-from research.parallel.layout import bytes_per_device, describe_sharding
+from research.parallel.layout import abstract, bytes_per_device, describe_sharding
 from research.parallel.mesh import AXES
 from research.parallel.trees import hidden, names_of, shown
 from research.runs.inspect import inspect_experiment, traced_run
@@ -41,12 +40,6 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
         *arguments: those of this function, as arrays or shapes.
         topology: GPUs or TPUs such as h100:8 or v5e:2x4, which need not exist.
         **changes: other settings, as in `train`. A list for `mesh` returns a comparison.
-
-    Example:
-        >>> import research
-        >>> experiment = research.Experiment(research.LinearConfig(), research.ImagesConfig())
-        >>> research.inspect(experiment, mesh={"data": 1}).mesh["data"]
-        1
     """
     if isinstance(target, Path) and not arguments:
         has_mesh = any(name.split(".")[0] in {"mesh", *AXES} - {"data"} for name in changes)
@@ -71,12 +64,10 @@ def _of_meshes(experiment: Experiment, topology: str | None, changes: dict[str, 
 
     def one(own: Experiment) -> InspectionView:
         own.check()
-        is_part = name in GPUS and -1 not in vars(own.mesh).values()
-        return inspect_experiment(
-            own, f"{name}:{min(count, own.mesh.named_devices)}" if is_part else topology
-        )
+        used = count if -1 in vars(own.mesh).values() else min(count, own.mesh.named_devices)
+        return inspect_experiment(own, f"{name}:{used}" if name in GPUS else topology)
 
-    if not isinstance(changes.get("mesh"), list | tuple):
+    if not (isinstance(changes.get("mesh"), list | tuple) and changes["mesh"]):
         return one(experiment.replace(**changes))
     meshes, results = changes.pop("mesh"), list[tuple[str, Any]]()
     experiment = experiment.replace(**changes)
@@ -95,18 +86,14 @@ def _of_step(step: Any, arguments: tuple[Any, ...]) -> InspectionView:
 
     def placed(leaf: Any, sharding: Any) -> Any:
         """Shapes and arrays that lie on no mesh get the place that they have after a step."""
-        if sharding is not free:
-            if not isinstance(getattr(leaf, "sharding", None), jax.NamedSharding):
-                leaf = jax.ShapeDtypeStruct(
-                    jax.numpy.shape(leaf), jax.numpy.result_type(leaf), sharding=sharding
-                )
-            like_weights.append(leaf)
+        if sharding is not free and not isinstance(getattr(leaf, "sharding", 0), jax.NamedSharding):
+            leaf = abstract(jax.eval_shape(lambda x: x, leaf), sharding)
+        like_weights.extend([leaf] * (sharding is not free))
         return leaf
 
     arguments, began = hidden(arguments, sharded._settings), time.perf_counter()
-    lowered = step.lower(
-        *shown(jax.tree.map(placed, arguments, sharded._shardings(arguments, free)))
-    )
+    arguments = jax.tree.map(placed, arguments, sharded._shardings(arguments, free))
+    lowered, remat = step.lower(*shown(arguments)), passes.scan.remat
     ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
     with jax.set_mesh(sharded.mesh):
         compiled = compile_program(lowered)
@@ -115,14 +102,11 @@ def _of_step(step: Any, arguments: tuple[Any, ...]) -> InspectionView:
     stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
     gathered = (bytes_per_device(without_fsdp(passes.stored)) - stored) * (division.zero < 3)
     held = stored, gathered, bytes_per_device(sharded._shards), max(state - stored, 0), state
-    remat = passes.scan.remat
     parts = passes.stages, division.zero, remat == "full", held, seconds
     found = read_step(compiled, sharded.mesh, weights, *parts)[0]
     lines = {"sharding": describe_sharding(weights), "precision": sharded._dtype}
     if layers := passes.stacks.layers:
-        lines["blocks"] = (
-            f"{layers.count} blocks of {layers.name} run in a scan, with remat {remat}"
-        )
+        lines["blocks"] = f"{layers.count} of `{layers.name}` run in a scan, with remat {remat}"
     lines = {name: line for name, line in lines.items() if line}
     return InspectionView(**vars(found) | {"passes": lines, "remat_option": "remat"})
 
@@ -181,26 +165,17 @@ def plan(
         hardware: a GPU or TPU such as h100, or the file of `research doctor --json`.
         devices: their number (None: as in that file, or else in the experiment's mesh).
         compile: how many candidates to compile (0: none for our transformer, else up to 8).
-
-    Example:
-        >>> import research
-        >>> experiment = research.Experiment(research.TransformerConfig(dtype="bfloat16"))
-        >>> research.plan(experiment, hardware="h100", devices=1)[0].experiment.mesh.data
-        1
     """
     (rates, reported), bar = hardware_named(str(hardware), None, None), ProgressBar()
     devices = (reported or experiment.mesh.named_devices) if devices is None else devices
-    if not all(isinstance(n, Integral) for n in (devices, compile)) or devices < 1 or compile < 0:
+    devices = normalized(int, devices)  # it may be a number of NumPy
+    if not all(isinstance(n, int) for n in (devices, compile)) or devices < 1 or compile < 0:
         raise UserError(f"devices={devices!r} must be 1 or more, and compile={compile!r} 0 or more")
     if compile and hardware not in GPUS:
         raise UserError(f"compile={compile} is for {', '.join(GPUS)}: leave it out for {hardware}")
     experiment.check()
     bar(0, 1, f"the meshes of {devices} {hardware}")
-    found = plan_experiment(
-        experiment, rates, int(devices), FAILURES, num_compiled=compile, progress=bar
-    )
+    found = plan_experiment(experiment, rates, devices, FAILURES, num_compiled=compile, bar=bar)
     bar(1, 1, f"ranked in {found.seconds:.1f} s")
-    plans = (
-        Candidate(**vars(p), experiment=with_options(experiment, p.options)) for p in found.plans
-    )
-    return Ranking(**vars(found) | {"plans": tuple(plans)})
+    new = [Candidate(**vars(p), experiment=with_options(experiment, p)) for p in found.plans]
+    return Ranking(**vars(found) | {"plans": tuple(new)})

@@ -79,7 +79,7 @@ def plan_experiment(
     with_replicas: bool = False,
     program: Program = "research",
     num_compiled: int = 0,
-    progress: ProgressBar | None = None,
+    bar: ProgressBar | None = None,
 ) -> Planning:
     """Returns the fastest plans for an experiment on this number of `devices`.
 
@@ -133,7 +133,7 @@ def plan_experiment(
         _check_compiler(name, program)
         num_compiled = num_compiled or CANDIDATES
         search = CompilingSearch(experiment, hardware, f"{name}:{devices}", num_compiled)
-        search.progress = progress or search.progress
+        search.progress = bar or search.progress
         state_bytes = 2  # of a frozen weight
         with suppress(Exception):  # a user's optimizer may need the model's own parameters
             state_bytes = state_bytes if adapter else 4 + _optimizer_bytes(experiment)
@@ -176,9 +176,9 @@ def _check_compiler(name: str, program: Program) -> None:
         ) from error
 
 
-def with_options(experiment: Experiment, options: str) -> Experiment:
-    """Returns `experiment` with the `options` of a plan."""
-    words = shlex.split(options)
+def with_options(experiment: Experiment, plan: Plan) -> Experiment:
+    """Returns `experiment` with the options of a `plan`."""
+    words = shlex.split(plan.options)
     pairs = zip((name[2:].replace("-", "_") for name in words[::2]), words[1::2], strict=True)
     is_number = ("mesh.", "optimizer.", "sharding.zero")
     return experiment.replace({n: int(x) if n.startswith(is_number) else x for n, x in pairs})
@@ -191,7 +191,7 @@ def compiled_plans(experiment: Experiment, plans: Sequence[Plan], hardware: str)
     """
 
     def compiled(plan: Plan) -> Plan:
-        planned = with_options(experiment, plan.options)
+        planned = with_options(experiment, plan)
         inspection = inspect_experiment(planned, f"{hardware}:{plan.division.devices}")
         assert inspection.time is not None, "the hardware is known"
         return corrected(plan, inspection.memory, inspection.time, counts_of(inspection, planned))

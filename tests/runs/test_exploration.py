@@ -55,8 +55,10 @@ def test_an_own_step_names_the_line_of_its_largest_message_and_keeps_names_as_te
     assert found.memory.parameters == 2 * 16 * 64 * 4 / 4
     assert found.memory.optimizer == 2 * found.memory.parameters  # Adam's moments
     assert "outputs = hidden @ weights[HOSTILE]" in found._repr_html_()
-    html = research.inspect(*own_step(mesh={"fsdp": 2}))._repr_html_()
-    assert "<img src=x" not in html and "largest unsplit" not in html
+    html = research.inspect(
+        *own_step(mesh={"fsdp": 2}, rules={"*alert*": (None, None)})
+    )._repr_html_()
+    assert "<img src=x" not in html and "the largest unsplit is &lt;img src=x" in html
     assert isinstance(found, Inspection) and len(repr(found)) < 100
 
 

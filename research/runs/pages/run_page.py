@@ -6,7 +6,6 @@ clients with their labels. `record_step` writes `step.json` for it: what a step 
 
 import base64
 import os
-import re
 import time
 from collections.abc import Iterator
 from dataclasses import MISSING, fields, is_dataclass
@@ -298,9 +297,8 @@ def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, 
 def _draw_mesh(path: Path, functions: Any, mesh: dict[str, int]) -> None:
     """Draws the placement, if devices hold only parts of a model, and the timeline of stages."""
     placed = [*placed_parameters(functions.state_on_devices.parameters, mesh, 3)]
-    is_split = any(
-        mesh[a] > 1 for w in placed for a in re.findall(r"\w+", str(w.split)) if a != "replica"
-    )
+    axes = {axis for each in placed for entry in each.split for axis in entry.split("×")}
+    is_split = any(size > 1 for axis, size in mesh.items() if axis in axes - {"replica"})
     stages = functions.single.pipeline
     pictures = is_split and model_placement([(mesh, placed)]), stages and timeline(stages.schedule)
     for name, picture in zip(("placement.png", "timeline.png"), pictures, strict=True):

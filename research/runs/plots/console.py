@@ -3,6 +3,7 @@
 import base64
 import sys
 from html import escape
+from itertools import repeat
 from typing import IO, Any
 
 from rich.console import Console, Group
@@ -46,18 +47,18 @@ def as_html(part: Any) -> str:
         mark = "; border-left:4px solid #c4683c; padding-left:8px" * (part.style == "yellow")
         return tag("p", part, f"white-space:pre-wrap; margin:8px 0{mark}")
     if not isinstance(part, Table):
+        title = escape(part.axes[0].get_title("left"))
         source = f"data:image/png;base64,{base64.b64encode(part.small_png()).decode()}"
         style = f"display:block; margin:12px 0; width:{110 * part.get_figwidth():.0f}px"
-        return f'<img alt="{part.get_label()}" src="{source}" style="{style}; max-width:100%">'
-    styles = [f"text-align:{column.justify}; padding:2px 8px" for column in part.columns]
-    head, *rows = zip(*([column.header, *column.cells] for column in part.columns), strict=True)
-    cells = [
-        map(tag, [name] * len(row), row, styles)
-        for name, row in [("th", head), *(("td", row) for row in rows)]
-    ]
+        return f'<img alt="{title}" src="{source}" style="{style}; max-width:100%">'
+    wraps = {"left": "left", "right": "right; white-space:nowrap"}
+    styles = [f"padding:2px 8px; text-align:{wraps[each.justify]}" for each in part.columns]
+    rows = zip(*([column.header, *column.cells] for column in part.columns), strict=True)
+    cells = (map(tag, repeat("td" if n else "th"), row, styles) for n, row in enumerate(rows))
     table = "".join(f"<tr>{''.join(row)}</tr>" for row in cells)
     title = tag("p", part.title or "", "font-weight:bold; margin:14px 0 2px")
-    return f'{title}<table style="margin:0">{table}</table>{tag("small", part.caption or "")}'
+    caption = tag("small", part.caption or "", "white-space:pre-wrap")
+    return f'{title}<table style="margin:0">{table}</table>{caption}'
 
 
 class ProgressBar:

@@ -1,9 +1,8 @@
 """Shows inspections: memory, communication, shardings and the pipeline."""
 
-import linecache
 import math
+import re
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any, cast
 
 from rich import box
@@ -78,22 +77,13 @@ class MeshComparison:
         import pandas
 
         rows = [{"mesh": name} | _figures(result) for name, result in self._results]
-        columns = [
-            "mesh",
-            "parameters",
-            "optimizer",
-            "activations",
-            "memory",
-            "sent",
-            "seconds",
-            "reason",
-        ]
-        return pandas.DataFrame(rows, columns=columns)
+        sizes = "parameters", "optimizer", "activations", "memory", "sent"
+        return pandas.DataFrame(rows, columns=["mesh", *sizes, "seconds", "reason"])
 
     def _report(self) -> Table:
         frame = self.table.dropna(axis=1, how="all").rename(columns={"seconds": "step"})
         table = _table("per device and step", *frame, numbers=len(frame.columns) - 2)
-        for row in frame.fillna("-").to_dict("records"):
+        for row in frame.astype(object).fillna("-").to_dict("records"):
             texts = {name: time_text if name == "step" else size_text for name in row}
             table.add_row(*(x if isinstance(x, str) else texts[n](x) for n, x in row.items()))
         return table
@@ -291,13 +281,11 @@ def _saved(inspection: Inspection) -> Table:
 
 
 def _lines(inspection: Inspection) -> Table:
-    table = _table(
-        "largest messages", "collective", "calls", "sent", "operation", "your line", numbers=2
-    )
+    columns = "collective", "calls", "sent", "operation", "your line"
+    table = _table("largest messages", *columns, numbers=2)
     for row in inspection.messages[:MAX_ROWS]:
-        file, _, line = row["line"].rpartition(":")
-        place = f"line {line} of a cell" if "ipykernel" in file else f"{Path(file).name}:{line}"
-        code = f"{place}: {linecache.getline(file, int(line)).strip():.90}" if file else ""
+        place = re.sub(r".*ipykernel.*:", "a cell's line ", row["line"]).rpartition("/")[2]
+        code = place and f"{place}: {row['code']:.90}"
         kind, size = f"{row['collective']} over {row['axes']}", size_text(row["sent"])
         table.add_row(kind, f"{row['calls']:,}", size, row["operation"], code)
     if rest := [row["sent"] for row in inspection.messages[MAX_ROWS:]]:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
     from research.runs.plots.picture import Picture
 
 ShardedArray: TypeAlias = "jax.Array | jax.ShapeDtypeStruct"
-MAX_NUMBERED = 32
+MAX_NUMBERED = 16
 """Maximum number of devices whose numbers are shown."""
 MAX_COPIES = 4
 """Number of copies that are drawn on a larger mesh."""
@@ -141,27 +141,15 @@ def _draw(axes: "Axes", mesh: Mapping[str, int], rows: Mapping[str, Row], note: 
     axes.annotate(note, (0, 1), (0, 6), "axes fraction", "offset points", **muted)
     for number, (name, (shape, split, stage)) in enumerate(rows.items()):
         devices, top = copies(mesh, split, stage), number + (1 - height) / 2  # [copy, row, column]
-        name = name if len(name) <= 40 else f"{name[:12]}…{name[-27:]}"
+        name = name if len(name) <= 38 else f"{name[:12]}…{name[-22:]}"
         axes.text(0, number + 0.33, figure_text(name), va="center", color=TEXT_COLOR, size=8.5)
         text = sharding_text(shape, split).replace(" / ", "/")
-        axes.text(
-            0,
-            number + 0.69,
-            text + f" on stage {stage}" * (stage is not None),
-            va="center",
-            **muted,
-        )
+        text += f" on stage {stage}" * (stage is not None)
+        axes.text(0, number + 0.69, text, va="center", **muted)
         if not is_small:
-            text = f"{devices[0].size:,} parts\n× {len(devices):,} copies".replace(
-                "× 1 copies", "1 copy"
-            )
-            axes.text(
-                1.01,
-                number + 0.5,
-                text if devices[0].size > 1 else f"whole\n× {len(devices):,} copies",
-                va="center",
-                **muted,
-            )
+            parts = f"{devices[0].size:,} parts" if devices[0].size > 1 else "whole"
+            parts += f"\n× {len(devices):,} copies" * (len(devices) > 1)
+            axes.text(1.01, number + 0.5, parts, va="center", **muted)
             devices = devices[:MAX_COPIES]
         width = (1 - left + gap) / len(devices) - min(gap, 0.15 / len(devices))
         across, down = width / devices.shape[2], height / devices.shape[1]
@@ -173,10 +161,8 @@ def _draw(axes: "Axes", mesh: Mapping[str, int], rows: Mapping[str, Row], note: 
             axes.add_artist(part).set_in_layout(False)
             if is_small:
                 ink = "white" if np.dot(color[:3], (0.2126, 0.7152, 0.0722)) < 0.45 else TEXT_COLOR
-                place = x + across / 2, y + down / 2, str(device)
-                axes.text(
-                    *place, ha="center", va="center_baseline", size=min(7.5, 30 * down), color=ink
-                )
+                font: Any = {"size": min(7.5, 30 * down), "color": ink, "va": "center_baseline"}
+                axes.text(x + across / 2, y + down / 2, str(device), ha="center", **font)
     axes.set(xlim=(0, 1 + gap * is_small), ylim=(len(rows), 0))
 
 

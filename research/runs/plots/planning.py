@@ -55,25 +55,17 @@ def report(planning: Planning, top: int) -> RenderableType:
 
 
 def time_over_memory(planning: Planning, top: int) -> Any:
-    """Draws all plans that fit, and numbers the `top` fastest ones."""
+    """Draws all plans that fit. The fastest one is orange, and the other `top` ones are blue."""
     from research.runs.plots.picture import SERIES, draw_picture
 
     def draw(axes: Any) -> None:
         points = [(plan.memory.total, plan.time.total) for plan in planning.plans]
-        axes.scatter(
-            *zip(*points[::-1], strict=True), s=18, c=[SERIES[0]] * (len(points) - 1) + [SERIES[1]]
-        )
-        for rank, point in enumerate(points[:top], 1):
-            axes.annotate(str(rank), point, (4, 3), textcoords="offset points", size=8)
+        for count, color in (None, "#c3cad2"), (top, SERIES[0]), (1, SERIES[1]):
+            axes.scatter(*zip(*points[:count], strict=True), s=18, c=color)
         axes.xaxis.set_major_formatter(lambda size, _: size_text(size))
         axes.yaxis.set_major_formatter(lambda seconds, _: f"{1e3 * seconds:,g} ms")
-        axes.set(
-            xlabel="memory of a device",
-            ylabel="estimated step",
-            title=f"fastest: {_mesh(planning.plans[0])}",
-        )
-        axes.set_xlim(0, 1.1 * max(size for size, _ in points))
-        axes.set_ylim(0, 1.1 * max(time for _, time in points))
+        axes.set(xlabel="memory of a device", ylabel="estimated step")
+        axes.set_title(f"orange: {_mesh(planning.plans[0])}; blue: the other rows of the table")
 
     return draw_picture(6.4, 3.2, draw)
 
