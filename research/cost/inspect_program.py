@@ -36,7 +36,6 @@ from research.parallel.compilation import lacks_bfloat16
 from research.parallel.fsdp import without_fsdp
 from research.parallel.layout import axes_of_dimension, axes_of_spec, bytes_per_device
 from research.parallel.pipelines.schedules import Schedule
-from research.parallel.pipelines.stages import Stages
 from research.parallel.pipelines.ticks import Ticks
 
 UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", "reduce-precision")
@@ -309,12 +308,12 @@ def read_step(
     compiled: Any,
     mesh: Any,
     weights: Any,
-    stages: Stages | None,
+    stages: Any,
     zero: int,
     recomputes: bool,
     held: Held,
     seconds: tuple[float, float],
-    hardware: Hardware | None = None,
+    hardware: Any = None,
 ) -> tuple[Inspection, Program, list[Collective]]:
     """Returns all that needs no formula, and so is known of a step in a user's own loop too."""
     text, sizes, device = str(compiled.as_text()), dict(mesh.shape), mesh.devices.flat[0]

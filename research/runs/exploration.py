@@ -1,7 +1,7 @@
 """`research.inspect` and `research.plan`: the commands' results, for scripts and notebooks."""
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -107,8 +107,8 @@ def _of_step(step: Any, arguments: tuple[Any, ...]) -> InspectionView:
     lines = {"sharding": describe_sharding(weights), "precision": sharded._dtype}
     if layers := passes.stacks.layers:
         lines["blocks"] = f"{layers.count} of `{layers.name}` run in a scan, with remat {remat}"
-    lines = {name: line for name, line in lines.items() if line}
-    return InspectionView(**vars(found) | {"passes": lines, "remat_option": "remat"})
+    known = {name: line for name, line in lines.items() if line}
+    return replace(InspectionView(**vars(found)), passes=known, remat_option="remat")
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -178,4 +178,4 @@ def plan(
     found = plan_experiment(experiment, rates, devices, FAILURES, num_compiled=compile, bar=bar)
     bar(1, 1, f"ranked in {found.seconds:.1f} s")
     new = [Candidate(**vars(p), experiment=with_options(experiment, p)) for p in found.plans]
-    return Ranking(**vars(found) | {"plans": tuple(new)})
+    return replace(Ranking(**vars(found)), plans=tuple(new))

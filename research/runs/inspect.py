@@ -111,7 +111,7 @@ def inspect_on(
         if gpu is None:
             passes = inferred(run)
             warnings += (*unsplit_weights(run), *doubts_about_modes(step.single))
-    found = {"warnings": warnings, "derived": run.derived, "passes": passes}
+    found: Any = {"warnings": warnings, "derived": run.derived, "passes": passes}
     return InspectionView(**vars(inspection) | found)
 
 

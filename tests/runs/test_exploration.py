@@ -56,7 +56,7 @@ def test_an_own_step_names_the_line_of_its_largest_message_and_keeps_names_as_te
     assert found.memory.optimizer == 2 * found.memory.parameters  # Adam's moments
     assert "outputs = hidden @ weights[HOSTILE]" in found._repr_html_()
     html = research.inspect(
-        *own_step(mesh={"fsdp": 2}, rules={"*alert*": (None, None)})
+        *own_step(mesh={"tensor": 2}, rules={"up": (None, "tensor")})
     )._repr_html_()
     assert "<img src=x" not in html and "the largest unsplit is &lt;img src=x" in html
     assert isinstance(found, Inspection) and len(repr(found)) < 100
@@ -159,3 +159,17 @@ def test_a_candidate_goes_into_the_library():
 def test_mistakes(call, sentence):
     with pytest.raises(UserError, match=sentence):
         call()
+
+
+def test_an_own_step_with_stages_has_a_timeline():
+    def chain(weights, x):
+        for w in weights:
+            x = jnp.tanh(x @ w)
+        return x.mean()
+
+    weights, x = [jnp.eye(8)] * 4, jnp.ones((8, 8))
+    sharded = research.shard(chain, weights, x, mesh={"stage": 2}, schedule="gpipe")
+    found = research.inspect(sharded.jit(sharded.value_and_grad), weights, x)
+    assert found.pipeline.bubble == pytest.approx((2 - 1) / (4 + 2 - 1))  # (S - 1) / (M + S - 1)
+    assert found.memory.parameters == 4 * 8 * 8 * 4 / 2
+    assert found._repr_html_().count("<img") == 2
