@@ -162,8 +162,8 @@ class Sharded:
         if layers and stages > 1:
             if layers.length < (chunks := stages * pipeline.rounds_of(stages, self._count)):
                 raise UserError(
-                    f"{layers.name or 'the model'} has {layers.length} blocks, too few for {chunks} "
-                    "chunks on the stages: use fewer stages, or another schedule"
+                    f"{layers.name or 'the model'} has {layers.length} blocks, too few for "
+                    f"{chunks} chunks on the stages: use fewer stages, or another schedule"
                 )
             sizes = self._count, layers.length, remat == "full"
             self._compilation.pipeline = Stages(pipeline, mesh, *sizes, _warn)
@@ -274,6 +274,7 @@ class Sharded:
             return shown(on_mesh(program, *arguments))
 
         call.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
+        call.sharded = self  # type: ignore[attr-defined]
         return call
 
     def check(self, parameters: Tree, batch: Tree, *others: Tree) -> None:

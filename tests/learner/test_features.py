@@ -21,6 +21,7 @@ from research.losses.objective import FunctionObjective
 from research.models.frozen import FrozenWeights
 from research.models.wrapping.lora import AdaptedModel, LoRA
 from research.optimizers.weight_average import averages_in
+from research.parallel import checked_programs
 from research.runs.preparation.setup import build_training
 from tests.laws.algorithms import ROWS as ALGORITHMS
 
@@ -227,7 +228,9 @@ def test_a_real_worker_gets_frozen_weights_as_arguments():
 
 
 def test_a_program_gets_the_options_of_its_devices_unless_it_is_a_part_of_another(monkeypatch):
-    monkeypatch.setattr(placed_model, "compiler_options", lambda deterministic: {"no_such": True})
+    monkeypatch.setattr(
+        checked_programs, "compiler_options", lambda deterministic: {"no_such": True}
+    )
     double = placed_model.Compiler().jit(lambda x: 2 * x)
     assert jax.jit(double)(1.0) == 2
     with pytest.raises(jax.errors.JaxRuntimeError, match="no_such"):
