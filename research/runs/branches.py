@@ -160,9 +160,7 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
             digests.change_run(checkpoint, identity)
         branch.record_first_checkpoint(first)
         origin.write(branch.path)
-        copy_synced(
-            parent.path / "config.json", branch.path / "config.json"
-        )  # makes the folder a run
+        copy_synced(parent.path / "config.json", branch.path / "config.json")  # makes it a run
         if fork.step is not None:
             remove_records_after(branch.metrics, first)
             forget_releases_after(branch, first)

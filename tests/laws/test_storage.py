@@ -11,6 +11,8 @@ from tests.laws.storage import CONFIG, SCENARIOS, Trials, laboratory
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the failing disk needs Linux")
 
+UNNAMED = "checkpoints/5.orbax-checkpoint-tmp"
+
 PARTS = 64
 """Number of tests between which the faults of a scenario are divided, so that each ends in time."""
 
@@ -50,7 +52,8 @@ def test_no_fault_costs_anything(scenario, part, trials_of):
         ("export", "full", "write export/weights.safetensors.part", 1),  # is no user's mistake
         ("export", "error", "stat run/checkpoints/3", 1),  # hides the newest step from Orbax
         ("resume", "full", "write run/metrics.jsonl", 2),  # the last evaluation
-        ("resume", "error", "stat run/checkpoints/5.orbax-checkpoint-tmp", 3),  # has no errno
+        ("resume", "error", f"stat run/{UNNAMED}", 3),  # has no errno
+        ("branch", "full", f"write branch/{UNNAMED}/_CHECKPOINT_METADATA", 1),  # fails at `close`
     ],
 )
 def test_faults_that_once_broke_the_law_cost_nothing(scenario, kind, operation, number, trials_of):

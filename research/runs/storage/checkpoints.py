@@ -214,7 +214,8 @@ class Checkpoints:
     def close(self) -> None:
         """Waits for the last save, unless a process has failed."""
         if not failures.has_failed():
-            self._manager.close()
+            with self._explained():
+                self._manager.close()
 
     def restore(
         self,
