@@ -397,7 +397,7 @@ def _judge_number(
     number = number or Number(row.name, row.paper, row.unit, row.source or "")
     varied = [row, *(_named(name, rows) for name in number.varied)]
     sign = {"equal": "", "at most": "≤ ", "at least": "≥ "}[number.holds or "equal"]
-    expected = f"{sign}{rounded(row.paper)} {row.unit}".strip()
+    expected = sign + _with_unit(row.paper, row)
     ours, note, cause = _with_seeds(row), number.tolerance_from, number.cause or row.because
     if not row.was_run:
         verdict = "not run"
@@ -409,7 +409,7 @@ def _judge_number(
     else:
         verdict = "misses" if row.misses else "agrees"
         if row.holds == "equal" and row.tolerance:
-            expected += f" (tolerance {rounded(row.tolerance)})"
+            expected += f" (tolerance {_with_unit(row.tolerance, row)})"
         if not row.misses and (weakness := _weakness(row, number)):
             verdict, note = "undetermined", f"{weakness} {note}".strip()
     basis = "trained" if row.seeds else "computed or compiled"
@@ -431,7 +431,7 @@ def _range(choices: Sequence[Row]) -> str:
     ends += [
         (row.limit, "over ") for row in choices if row.ours is None and row.missed and row.limit
     ]
-    texts = [f"{word}{rounded(value)}" for value, word in sorted(ends)]
+    texts = [word + _with_unit(value, choices[0]) for value, word in sorted(ends)]
     return f"; {len(texts)} choices give {texts[0]} to {texts[-1]}" if len(texts) > 1 else ""
 
 
@@ -454,11 +454,12 @@ def _judge_claim(claim: Claim, rows: Mapping[str, Row]) -> Finding:
     if left.unit != right.unit:
         raise UserError(f"the claim {claim.text!r} compares {left.unit!r} with {right.unit!r}")
     other = f"{rounded(claim.factor)} × " * (claim.factor != 1)
-    other += f"[{side}]" if isinstance(side, str) else rounded(side)
+    other += f"[{side}]" if isinstance(side, str) else _with_unit(side, left)
+    margin = _with_unit(claim.margin, left)
     test = {
-        "above": f"> {other}" + f" + {rounded(claim.margin)}" * bool(claim.margin),
-        "below": f"< {other}" + f" − {rounded(claim.margin)}" * bool(claim.margin),
-        "near": f"within {rounded(claim.margin)} of {other}",
+        "above": f"> {other}" + f" + {margin}" * bool(claim.margin),
+        "below": f"< {other}" + f" − {margin}" * bool(claim.margin),
+        "near": f"within {margin} of {other}",
     }[relation]
     start, end = {
         "above": (claim.margin, math.inf),
@@ -468,7 +469,7 @@ def _judge_claim(claim: Claim, rows: Mapping[str, Row]) -> Finding:
     low, high = difference_interval(left, right, claim.factor)
     ours = _with_seeds(left)
     if isinstance(side, str):
-        ours = f"{_mean(left)} against {_with_seeds(right)}"
+        ours = f"{_mean(left, left.unit)} against {_with_seeds(right)}"
     if not (left.was_run and right.was_run):
         verdict, ours = "not run", "not run here"
     elif left.commit != right.commit:
@@ -544,10 +545,14 @@ def cells(row: Row) -> tuple[str, ...]:
 
 def _with_seeds(row: Row) -> str:
     count = len(row.seeds)
-    return _mean(row) + f" ({count} seed{'s' * (count > 1)})" * bool(count)
+    return _mean(row, row.unit) + f" ({count} seed{'s' * (count > 1)})" * bool(count)
 
 
-def _mean(row: Row) -> str:
+def _with_unit(value: float, row: Row) -> str:
+    return f"{rounded(value)} {row.unit}".strip()
+
+
+def _mean(row: Row, unit: str = "") -> str:
     """Returns our mean and spread as text, and how many runs diverged or missed the limit."""
     if not row.was_run:
         return "not run here"
@@ -561,7 +566,7 @@ def _mean(row: Row) -> str:
     if row.ours is None:
         return ", ".join(failures)
     spread = "" if row.spread is None else f" ± {rounded(row.spread, row.spread)}"
-    return ", ".join([rounded(row.ours, row.spread) + spread, *failures])
+    return ", ".join([f"{rounded(row.ours, row.spread)}{spread} {unit}".strip(), *failures])
 
 
 def rounded(value: float, spread: float | None = None) -> str:

@@ -76,9 +76,9 @@ def test_when_a_result_agrees_with_the_paper(ours: float, holds: Any, agrees: bo
     text = " ".join(statement([row], paper))
     misses = not agrees or (ours, holds) in ((10.25, "at most"), (9.75, "at least"))
     assert ("Cause (x): not examined." in text) is misses
-    expected = {"equal": "10 s (tolerance 0.25)", "at most": "≤ 10 s", "at least": "≥ 10 s"}[holds]
+    expected = {"equal": "10 s (tolerance 0.25 s)", "at most": "≤ 10 s", "at least": "≥ 10 s"}
     verdict = "**misses**" if misses else "agrees"
-    assert f"| x | {expected} | {ours:g} | {verdict} |" in markdown([row], paper)
+    assert f"| x | {expected[holds]} | {ours:g} s | {verdict} |" in markdown([row], paper)
     assert f"{int(not misses)} of 1 numbers agree" in text
 
 
@@ -88,7 +88,9 @@ def test_a_difference_is_printed_with_its_numbers_and_its_reason() -> None:
     console = Console(width=200, file=io.StringIO(), record=True)
     print_rows(compare(numbers, measured, [0, 1], PROVENANCE), "x", console)
     printed = console.export_text()
-    assert re.search(r"accuracy +94.25 % \(tolerance 1\) +61.0 ± 1.4 \(2 seeds\) +misses", printed)
+    assert re.search(
+        r"accuracy +94.25 % \(tolerance 1 %\) +61.0 ± 1.4 % \(2 seeds\) +misses", printed
+    )
     assert "Cause (accuracy): a hundredth of the data." in printed
     assert "± is the standard deviation over seeds" in printed
 
@@ -123,7 +125,7 @@ def test_diverged_runs_are_reported_and_left_out_of_the_mean() -> None:
     assert all_.ours is None and all_.diverged == [0, 1, 2] and none.diverged == []
     assert (some.agrees, all_.agrees, none.agrees) == (False, False, None)
     table = markdown(rows)
-    assert "| some | 2 % | 2.0 ± 1.4, 1 of 3 diverged (3 seeds) | **misses** |" in table
+    assert "| some | 2 % | 2.0 ± 1.4 %, 1 of 3 diverged (3 seeds) | **misses** |" in table
     assert "| all | 3 % | 3 of 3 diverged (3 seeds) | **misses** |" in table
     assert "| none | 5.0 ± 1.0 | % | 3 |" in table
     assert table.endswith("Means are over the seeds that did not diverge.")
@@ -142,7 +144,7 @@ def test_runs_that_miss_the_limit_are_reported_and_left_out_of_the_mean() -> Non
     assert all_.ours is None and all_.missed == [0, 1, 2] and none.missed == []
     assert (some.agrees, all_.agrees, none.agrees) == (False, False, None)
     table = markdown(rows)
-    assert "| some | 20 rounds | 20 ± 14, 1 of 3 not in 50 rounds (3 seeds) | **misses** |" in table
+    assert "| 20 rounds | 20 ± 14 rounds, 1 of 3 not in 50 rounds (3 seeds) | **misses** |" in table
     assert "| all | 30 rounds | 3 of 3 not in 50 rounds (3 seeds) | **misses** |" in table
     assert table.endswith("Means are over the seeds that reached the goal.")
     with pytest.raises(UserError, match="'some' is not finite"):
@@ -258,7 +260,7 @@ def test_the_full_form_writes_rows_figure_and_table(
 ) -> None:
     assert main(arguments(tiny)) == 0
     printed = capsys.readouterr().out
-    assert re.search(r"bytes saved +2 times +2 +agrees", printed)
+    assert re.search(r"bytes saved +2 times +2 times +agrees", printed)
     assert "1 of 1 numbers agree with the paper's." in printed
     assert "says what differs" not in printed
     written = (str(tiny / name) for name in ("results.json", "figure.svg", "README.md"))
@@ -549,8 +551,8 @@ def test_an_experiment_without_runs_names_its_compiler_and_is_judged(
     assert main(arguments(tiny)) == 0
     assert f"{tiny / 'README.md'} says what differs" in capfd.readouterr().out
     readme = (tiny / "README.md").read_text()
-    assert "| bytes saved | 2 times | 2 | agrees |" in readme
-    assert "| It saves | [bytes saved] > 3 | 2 | **fails** |" in readme
+    assert "| bytes saved | 2 times | 2 times | agrees |" in readme
+    assert "| It saves | [bytes saved] > 3 times | 2 times | **fails** |" in readme
 
 
 def test_runs_of_other_code_are_never_mixed(tiny, mistake, monkeypatch):

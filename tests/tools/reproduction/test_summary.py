@@ -101,8 +101,8 @@ def test_a_number_is_compared_only_in_a_setting_that_its_source_states():
     assert finding(False, tolerance=56).verdict == "other setting"
     assert finding(False, 87.0).verdict == "agrees"  # computed without training
     left_open = finding(open="the initial weights", varied=["b"], tolerance=56)
-    assert left_open.verdict == "undetermined" and left_open.ours.endswith("give 31 to 71")
-    assert finding(open="the rate", varied=["c"]).ours.endswith("give 31 to over 50")
+    assert left_open.verdict == "undetermined" and left_open.ours.endswith("give 31 % to 71 %")
+    assert finding(open="the rate", varied=["c"]).ours.endswith("give 31 % to over 50 %")
 
 
 @pytest.mark.parametrize(
@@ -182,7 +182,7 @@ def test_the_summary_keeps_the_kinds_apart_with_a_row_for_each_paper(tmp_path):
     ]
     page = markdown(rows, load_paper(tmp_path / "a/paper.json"))
     assert "| `m`: steps | [o/r](https://github.com/o/r/tree/c), the authors' | 2e-07 (" in page
-    assert "| 32.0 ± 1.4 against 94 ± 0 (2 seeds) | holds |" in page
+    assert "| 32.0 ± 1.4 % against 94 ± 0 % (2 seeds) | holds |" in page
     assert "± is the standard deviation over seeds" in page
 
 
