@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from research.base.configuration import PositiveInt, Seed
-from research.base.paths import expand_home, find_config, own_or_shipped
+from research.base.paths import PACKAGE, expand_home, find_config, own_or_shipped
+from research.base.user_code.modules import load_file
 from research.errors import INTERRUPTED, Preempted, UserError
 from research.tools.cli.commands import DEVICES, add_cpu_devices
 from research.tools.cli.options import Parser, number, override, path, split_options
@@ -96,7 +97,6 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
 def _variants(configs: list[str], texts: list[str]) -> list[tuple[str, Any, list[str], list[str]]]:
     """Returns each variant: its name, which may be empty, the experiment in its file, the words
     that train it, and its own options. `texts` are the values of --variant."""
-    from research.base.user_code.modules import load_file
     from research.experiment import Experiment
     from research.runs.sweep import named
 
@@ -211,7 +211,10 @@ def compare(command: str, parser: Parser, rest: list[str]) -> int:
 
 
 def reproduce(command: str, parser: Parser, rest: list[str]) -> int:
-    """Repeats a paper's experiment, or lists all of them."""
+    """Repeats a paper's experiment, or lists all of them. A benchmark reads its own options."""
+    for folder in (Path(), PACKAGE) if rest else ():
+        if (benchmark := folder / "experiments" / rest[0] / "benchmark.py").is_file():
+            return int(load_file(benchmark).main(parser, rest[1:]))
     parser.add_help_option()
     parser.add_argument("name", nargs="?", metavar="NAME", help="name of the experiment")
     parser.add_argument(

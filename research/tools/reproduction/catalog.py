@@ -80,8 +80,10 @@ def names(experiments: Path) -> dict[str, str]:
 
 
 def list_experiments(experiments: Path | None = None) -> None:
-    """Prints the experiments, one per line."""
+    """Prints the experiments, and then the benchmarks of the default folder, one per line."""
     descriptions = names(experiments_folder() if experiments is None else experiments)
+    for path in sorted(experiments_folder().glob("*/benchmark.py")) if experiments is None else ():
+        descriptions[path.parent.name] = _first_line(path)
     width = max(map(len, descriptions), default=0)
     for name, description in descriptions.items():
         print(f"{name:<{width}}  {description}")
