@@ -64,7 +64,7 @@ def with_a_kill(run: Run) -> list[float]:
     """Returns the losses of a run's settings in two processes, which are killed and resumed."""
     folder = run.folder.with_name(f"{run.folder.name}-killed")
     command = [
-        *(sys.executable, "-m", "research", "launch", "--processes", "2"),
+        *(sys.executable, "-m", "research", "launch", "--processes", "2", "--"),
         *("train", str(run.folder / "config.json"), "--cpu-devices", "1", "--resume"),
         *("--run.directory", str(folder), "--run.checkpoint-every", str(KILL_STEP)),
     ]
