@@ -1,0 +1,198 @@
+"""FineWeb's sample of 10 B tokens (Penedo et al. 2024), in the shards that both sources read.
+
+A shard has a header of 256 int32, and then GPT-2's tokens as uint16. Shard 0 is for validation.
+Training reads the others in order. A batch never spans two shards, so their ends stay unused.
+"""
+
+import hashlib
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from research import PositiveInt
+from research.base.paths import FilePath
+from research.data import Dataset, cache_folder
+from research.data.shapes import ENDLESS, shapes_only
+from research.data.source import Example, RowSource
+from research.errors import RunError, UserError
+from research.hosts.group.log import log, warn
+from research.hosts.system.outages import despite_outages
+from research.models import Specification
+
+REPOSITORY = "kjj0/fineweb10B-gpt2"
+FULL_SHARDS = 102
+"""Number of training shards of full length."""
+MAGIC, VERSION, HEADER_BYTES = 20240520, 1, 1024
+
+
+@dataclass(frozen=True)
+class FineWeb:
+    """The first shards of FineWeb."""
+
+    batch: PositiveInt = 512
+    """Number of sequences per step, over all devices."""
+    context: PositiveInt = 1024
+    """Number of tokens per sequence."""
+    vocabulary: PositiveInt = 50_257
+    """Number of logits."""
+    validation_tokens: PositiveInt = 10 * 2**20
+    """Number of tokens at the start of shard 0 whose loss is the result."""
+    shard_tokens: PositiveInt = 10**8
+    """Number of tokens in each shard."""
+    shards: PositiveInt | None = None
+    """Number of training shards (None: those that the steps need)."""
+    folder: FilePath | None = None
+    """Folder of the shards (None: data/fineweb10B in the cache, which RESEARCH_CACHE moves)."""
+
+    @property
+    def batches_per_shard(self) -> int:
+        """Number of steps that a shard lasts. Its last sequence needs one more token as target."""
+        return (self.shard_tokens - 1) // (self.batch * self.context)
+
+    @property
+    def shard_bytes(self) -> int:
+        return HEADER_BYTES + 2 * self.shard_tokens
+
+    def shards_for(self, steps: int) -> int:
+        """Returns the number of training shards that a run of so many `steps` reads."""
+        return min(max(-(-steps // self.batches_per_shard), 1), FULL_SHARDS)
+
+    def paths(self) -> list[Path]:
+        """Returns the file of the validation shard, and then those of the training shards."""
+        folder = Path(self.folder or cache_folder() / "data" / "fineweb10B")
+        numbers = range(1 + (self.shards or FULL_SHARDS))
+        return [folder / f"fineweb_{'train' if n else 'val'}_{n:06}.bin" for n in numbers]
+
+    def check(self) -> None:
+        """Raises UserError unless the shards can give these batches."""
+        if not self.batches_per_shard:
+            raise UserError(
+                f"--data.batch {self.batch} × --data.context {self.context} must be less than the "
+                f"{self.shard_tokens:,} tokens of a shard: use a smaller batch"
+            )
+        if self.validation_tokens % self.context or self.validation_tokens >= self.shard_tokens:
+            raise UserError(
+                f"--data.validation-tokens is {self.validation_tokens}, but must be a multiple of "
+                f"--data.context {self.context} below {self.shard_tokens}: change one of them"
+            )
+        if (self.shards or 0) > FULL_SHARDS:
+            raise UserError(f"--data.shards must be at most {FULL_SHARDS}, but is {self.shards}")
+
+    def shapes(self) -> Dataset:
+        """Returns data with which a step can be compiled before any download."""
+        return shapes_only(Specification((self.context,), self.vocabulary), "tokens", ENDLESS)
+
+    def load(self) -> Dataset:
+        """Opens the shards, which stay on the disk. Raises UserError if one is missing."""
+        self.check()
+        held_out, *shards = (self._tokens(path) for path in self.paths())
+        validation = Sequences([held_out], self.validation_tokens // self.context, self.context)
+        sequences = self.batches_per_shard * self.batch
+        unused = len(shards) * (self.shard_tokens - 1 - sequences * self.context)
+        # `download` checks whole files. A resumed run only has to notice other ones.
+        digest = hashlib.sha256(b"".join(each[: 2**16].tobytes() for each in (held_out, *shards)))
+        return Dataset(
+            "FineWeb",
+            *(Sequences(shards, sequences, self.context), validation, validation),
+            self.shapes().specification,
+            unit="tokens",
+            tokenizer=None,
+            digest=digest.hexdigest(),
+            test_is_validation=True,
+            notes=(f"{unused:,} tokens at the ends of shards fill no batch, as in the sources",),
+        )
+
+    def _tokens(self, path: Path) -> np.ndarray:
+        is_whole = path.is_file() and path.stat().st_size == self.shard_bytes
+        if not is_whole or [*np.fromfile(path, "<i4", 3)] != [MAGIC, VERSION, self.shard_tokens]:
+            raise UserError(
+                f"{path} is no shard of {self.shard_tokens:,} tokens: run `research reproduce "
+                "fineweb` with this run's options, which downloads missing and damaged shards"
+            )
+        return np.memmap(path, "<u2", "r", HEADER_BYTES)
+
+
+class Sequences(RowSource):
+    """The first `count` sequences of each shard, which training does not shuffle."""
+
+    def __init__(self, shards: Sequence[np.ndarray], count: int, context: int):
+        self._shards, self._count, self._context = shards, count, context
+
+    def __len__(self) -> int:
+        return len(self._shards) * self._count
+
+    def rows(self, indexes: np.ndarray) -> Example:
+        """Returns `inputs` and `targets`, int32 [rows, context] each."""
+        tokens = np.empty((len(indexes), self._context + 1), np.int32)
+        for row, shard, index in zip(tokens, *np.divmod(indexes, self._count), strict=True):
+            row[:] = self._shards[shard][index * self._context :][: len(row)]
+        return {"inputs": tokens[:, :-1], "targets": tokens[:, 1:]}
+
+    def training_order(self, positions: np.ndarray, *_: Any) -> np.ndarray:
+        """Returns the sequences at these `positions` of a run. After the last comes the first."""
+        return positions % len(self)
+
+
+# Download -----------------------------------------------------------------------------------------
+
+
+def download(data: FineWeb) -> None:
+    """Downloads the shards that are missing or damaged, and checks all by the Hub's SHA-256.
+
+    A file beside each shard keeps its digest, so complete data need no network. Raises UserError if
+    a shard cannot be downloaded.
+    """
+    paths = data.paths()
+    for number, path in enumerate(paths, 1):
+        note = path.with_suffix(".sha256")
+        with suppress(OSError):
+            if _digest(path).encode() == note.read_bytes():
+                continue
+        log(f"shard {number} of {len(paths)}: {path.name}")
+        try:
+            digest = despite_outages(partial(_fetch, path), "the Hugging Face Hub")
+        except (RunError, UserError):
+            raise
+        except Exception as error:  # the errors of the HTTP library have no common base
+            reason = getattr(error, "strerror", None) or type(error).__name__
+            raise UserError(
+                f"{path.name} of the Hugging Face Hub's data set {REPOSITORY} could not be checked "
+                f"or downloaded into {path.parent} ({reason}): check the network and the folder, "
+                "and repeat the command, which keeps all complete shards"
+            ) from error
+        with suppress(OSError):  # a shared folder may be read-only
+            note.write_text(digest)
+
+
+def _fetch(path: Path) -> str:
+    """Makes `path` the published shard, and returns its digest."""
+    from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url
+
+    place: Any = {"repo_type": "dataset", "endpoint": os.environ.get("HF_ENDPOINT")}
+    url = hf_hub_url(REPOSITORY, path.name, **place)
+    # The ETag of a large file is its SHA-256. The Hub's client compares only sizes.
+    published = str(get_hf_file_metadata(url, endpoint=place["endpoint"]).etag)
+    for attempts_left in (2, 1, 0):
+        if path.exists() and _digest(path) == published:
+            return published
+        if not attempts_left:
+            break
+        if path.exists():
+            warn(f"{path} is damaged, and is downloaded again")
+        hf_hub_download(REPOSITORY, path.name, local_dir=path.parent, force_download=True, **place)
+    path.unlink()
+    raise UserError(
+        f"{path.name} has arrived twice with another SHA-256 than the Hub's {published}: check "
+        "your proxy or HF_ENDPOINT, and repeat the command"
+    )
+
+
+def _digest(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
