@@ -41,9 +41,6 @@ class FirstBatch:
     context: int = 64
     """Number of tokens per sequence."""
 
-    def specification(self) -> Specification:
-        return Specification((self.context,), VOCABULARY)
-
     def tokens(self) -> np.ndarray:
         """Returns the inputs one after another, and the last target, [batch · context + 1]."""
         [text] = find("tinyshakespeare", [TINY_SHAKESPEARE])
@@ -59,7 +56,7 @@ class FirstBatch:
         return Dataset(
             "llm.c's test batch",
             *(source, source, source),
-            self.specification(),
+            Specification((self.context,), VOCABULARY),
             unit="tokens",
             tokenizer=pretrained_tokenizer(GPT2),
             digest=digest.hexdigest(),

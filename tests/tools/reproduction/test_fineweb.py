@@ -321,7 +321,8 @@ def test_one_option_switches_to_diloco_with_eight_replicas(command, capfd):
 
 def test_the_cost_is_compiled_for_h100s_without_a_download(command, hub, capfd):
     pytest.importorskip("jax_plugins")
-    assert main([*command, "--cost", "--model.dtype", "bfloat16", "--seeds", "0", "1"]) == 0
+    words = ["--model.dtype", "bfloat16", "--model.layers", "1", "--seeds", "0", "1"]
+    assert main([*command, "--cost", *words]) == 0
     printed = capfd.readouterr().out
     assert "8 × NVIDIA H100" in printed and "for 2 × 8 steps" in printed
     assert "GB more for shards" in printed and not hub.requests and not Path("runs").exists()
