@@ -310,6 +310,7 @@ def test_an_interrupted_run_continues_on_another_mesh_with_the_same_losses(comma
     assert (row["setting"], row["violations"]) == ("the recipe", [])
 
 
+@pytest.mark.exhaustive  # CI checks the settings of DiLoCo, and trains without it
 def test_one_option_switches_to_diloco_with_eight_replicas(command, capfd):
     assert main([*command, "--algorithm", "diloco", "--algorithm.period", "4"]) == 0
     [config] = Path("runs/reproduce/fineweb").glob("muon-*/muon-seed0/config.json")
