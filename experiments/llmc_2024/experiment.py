@@ -11,8 +11,9 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import plain_gpt2
@@ -89,17 +90,26 @@ def kill_after_checkpoint(command: list[str], folder: Path) -> None:
         raise RunError(f"{folder} was not killed after step {KILL_STEP}: remove it, and try again")
 
 
-def in_plain_jax(_: Run) -> list[float]:
+def in_plain_jax(_: Run, **layout: Any) -> list[float]:
     """Returns the losses of the plain Flax model in a plain JAX loop."""
     data = FirstBatch()
     tokens, shape = data.tokens(), (data.batch, data.context)
     batch = {"inputs": tokens[:-1].reshape(shape), "targets": tokens[1:].reshape(shape)}
-    return plain_gpt2.train(find_model(GPT2) / "model.safetensors", batch, len(CUDA_LOSSES))
+    weights = find_model(GPT2) / "model.safetensors"
+    return plain_gpt2.train(weights, batch, len(CUDA_LOSSES), **layout)
 
 
 FOLLOWERS = {
     "two processes, killed at step 5": (DATA, with_a_kill),
     "plain Flax, one device": (ONE_DEVICE, in_plain_jax),
+    "plain Flax, stage 2, zb-v": (
+        "stage 2, zb-v",
+        partial(in_plain_jax, mesh={"stage": 2}, schedule="zb-v", microbatches=4),
+    ),
+    f"plain Flax, {THREE_AXES}": (
+        THREE_AXES,
+        partial(in_plain_jax, mesh={"fsdp": 2, "tensor": 2, "stage": 2}, microbatches=2),
+    ),
 }
 """Variants that are no single run. Each is measured if the variant before its function was run."""
 

@@ -1,6 +1,6 @@
 """GPT-2 (Radford et al. 2019) in plain Flax, with its weights and a plain JAX loop.
 
-Nothing here imports Reigen. `loss` is a pure function of the parameters and a batch.
+The model has no annotation. Only the loop knows of Reigen, and only if it gets a mesh.
 """
 
 from collections.abc import Callable
@@ -13,6 +13,8 @@ import jax.numpy as jnp
 import optax
 from flax import nnx
 from safetensors import safe_open
+
+import research
 
 Batch = dict[str, Any]  # inputs and targets, [batch, sequence] each
 LayerNorm = partial(nnx.LayerNorm, epsilon=1e-5, use_fast_variance=False)
@@ -87,15 +89,24 @@ def load(weights: Path) -> tuple[Callable[[Any, Batch], jax.Array], Any]:
         return loss, jax.tree.map_with_path(read, nnx.to_pure_dict(shapes))
 
 
-def train(weights: Path, batch: Batch, steps: int) -> list[float]:
-    """Returns the losses of so many steps on one batch, with the optimizer of `test_gpt2.cu`."""
+def train(weights: Path, batch: Batch, steps: int, **layout: Any) -> list[float]:
+    """Returns the losses of so many steps on one batch, with the optimizer of `test_gpt2.cu`.
+
+    `layout` goes to `research.shard`. Without it, the loop is plain JAX on one device.
+    """
     loss, parameters = load(weights)
     optimizer = optax.chain(optax.clip_by_global_norm(1.0), optax.adam(1e-4, b2=0.95))
-    state = optimizer.init(parameters)
+    if layout:
+        sharded = research.shard(loss, parameters, batch, **layout)
+        jit, value_and_grad = sharded.jit, sharded.value_and_grad
+        parameters = sharded.place(parameters)
+        state = sharded.init(optimizer.init, parameters)
+    else:
+        jit, value_and_grad, state = jax.jit, jax.value_and_grad(loss), optimizer.init(parameters)
 
-    @partial(jax.jit, donate_argnums=(0, 1))
+    @partial(jit, donate_argnums=(0, 1))
     def step(parameters: Any, state: Any, batch: Batch) -> tuple[Any, Any, jax.Array]:
-        value, gradients = jax.value_and_grad(loss)(parameters, batch)
+        value, gradients = value_and_grad(parameters, batch)
         updates, state = optimizer.update(gradients, state, parameters)
         return optax.apply_updates(parameters, updates), state, value
 
