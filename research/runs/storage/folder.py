@@ -12,6 +12,7 @@ schema.json        how raw records become inputs, and what the outputs mean
 tokenizer.json     the tokenizer, if the data are text
 source/            the user's own Python files, if the run needs any
 step.json          what a training step sends, and its number of tokens or examples
+*.png              a sharded run: the placement of its parameters, and the timeline of its stages
 metrics.jsonl      one object per logged step
 index.html         a page with curves, settings and state, for a browser
 privacy.key        private runs: the keys of their noise; keep it secret
