@@ -38,7 +38,7 @@ from research.parallel.rewriting import (
 from research.parallel.row_keys import draw_by_rows, draws_in
 from research.parallel.side_effects import pure_program, with_effects
 
-EXTREMES = {
+EXTREMES: dict[str, Callable[..., jax.Array]] = {
     "reduce_max": jnp.max,
     "reduce_min": jnp.min,
     "reduce_or": jnp.max,
