@@ -62,7 +62,7 @@ class Instruction:
     def source(self) -> str:
         """The operation in JAX that it comes from (`op_name`)."""
         found = re.search(r'op_name="([^"]*)"', self.attributes)
-        return found[1] if found else ""
+        return found[1].replace("\\'", "'") if found else ""
 
 
 @dataclass

@@ -36,11 +36,15 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
     """Compiles a training step without running it, and returns its placement and its cost.
 
     Args:
-        target: an `Experiment`, a `Run`, or a function from the `jit` of `research.shard`.
+        target: an `Experiment`, a `Run`, or a function from the `jit` of `research.shard`. A list
+            of experiments, runs or results of `inspect` returns a comparison.
         *arguments: those of this function, as arrays or shapes.
         topology: GPUs or TPUs such as h100:8 or v5e:2x4, which need not exist.
-        **changes: other settings, as in `train`. A list for `mesh` returns a comparison.
+        **changes: other settings, as in `train`. A list of whole meshes for `mesh` returns a
+            comparison too.
     """
+    if isinstance(target, list | tuple) and target and not arguments:
+        return MeshComparison([_row(each, topology, changes) for each in target])
     if isinstance(target, Path) and not arguments:
         has_mesh = any(name.split(".")[0] in {"mesh", *AXES} - {"data"} for name in changes)
         with traced_run(target, bool(topology) or has_mesh, warns=False) as (experiment, _):
@@ -59,6 +63,22 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
         jax.config.update(LINES_IN_KEY, before)
 
 
+def _row(target: Any, topology: str | None, changes: dict[str, Any]) -> tuple[str, Any]:
+    """Returns the mesh of `target` as a text, and its inspection or the reason why it has none."""
+    if isinstance(target, InspectionView) and not (topology or changes):
+        return mesh_text(target.mesh), target
+    if not isinstance(target, Experiment | Path) or isinstance(changes.get("mesh"), list | tuple):
+        raise UserError(
+            "a comparison takes experiments or runs with one mesh each, or inspections without "
+            "further settings: call `inspect` on each item, and pass a list of the results"
+        )
+    try:
+        found = inspect(target, topology=topology, **changes)
+    except UserError as error:
+        return str(target) if isinstance(target, Path) else mesh_text(vars(target.mesh)), error
+    return mesh_text(found.mesh), found
+
+
 def _of_meshes(experiment: Experiment, topology: str | None, changes: dict[str, Any]) -> Any:
     name, count = (topology or "").partition(":")[0], len(devices_of(topology)) if topology else 0
 
@@ -70,7 +90,7 @@ def _of_meshes(experiment: Experiment, topology: str | None, changes: dict[str, 
     if not (isinstance(changes.get("mesh"), list | tuple) and changes["mesh"]):
         return one(experiment.replace(**changes))
     meshes, results = changes.pop("mesh"), list[tuple[str, Any]]()
-    experiment = experiment.replace(**changes)
+    experiment = replace(experiment.replace(**changes), mesh=MeshConfig())
     for mesh in meshes:
         try:
             results.append((mesh_text((found := one(experiment.replace(mesh=mesh))).mesh), found))

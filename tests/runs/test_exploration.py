@@ -88,6 +88,23 @@ def test_a_mesh_that_does_not_fit_is_a_row_of_a_comparison():
         comparison[3]
 
 
+def test_inspections_before_and_after_a_rule_share_a_picture(tmp_path):
+    rules = {"up": (None, "tensor")}, None
+    found = [research.inspect(*own_step(mesh={"tensor": 2}, rules=each)) for each in rules]
+    comparison = research.inspect([*found, EXPERIMENT.replace(mesh={"data": 3})])
+    assert [*comparison.table["parameters"][:2]] == [16 * 64 * 4 * 1.5, 16 * 64 * 4]
+    assert [*comparison.table["mesh"]] == ["tensor 2", "tensor 2", "data 3"]
+    comparison.picture.save(tmp_path / "both.png")
+    found[0].picture.save(tmp_path / "one.png")
+    assert Image.open(tmp_path / "both.png").width == 2 * Image.open(tmp_path / "one.png").width
+
+
+def test_a_compared_mesh_keeps_no_axis_of_the_experiment():
+    split = EXPERIMENT.replace(mesh={"data": 1, "stage": 2})
+    [row] = research.inspect(split, mesh=[{"fsdp": 8}]).table.to_dict("records")
+    assert (row["mesh"], row["reason"]) == ("fsdp 8", "")
+
+
 def test_a_run_is_inspected_on_its_mesh_and_its_page_has_the_pictures(tmp_path):
     settings = {"mesh": {"data": 1, "stage": 2}, "microbatches": 2, "steps": 1}
     run = research.train(EXPERIMENT, directory=str(tmp_path / "run"), **settings)

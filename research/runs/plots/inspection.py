@@ -3,7 +3,7 @@
 import math
 import re
 from dataclasses import asdict
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from rich import box
 from rich.console import Console, Group, RenderableType
@@ -17,6 +17,9 @@ from research.errors import UserError
 from research.runs.plots.console import WIDTH, as_html, report_console
 from research.runs.plots.placement import alike, mesh_text, model_placement, sharding_text
 from research.runs.plots.timeline import timeline
+
+if TYPE_CHECKING:
+    from research.runs.plots.picture import Picture
 
 MAX_TICKS = 100
 """Maximum length of a printed timeline. Longer ones are only in the JSON output."""
@@ -52,6 +55,11 @@ class InspectionView(Inspection):
         rows |= {"memory": [content["memory"]], "kernels": kernels}
         return {name: pandas.DataFrame([*each]) for name, each in rows.items()}
 
+    @property
+    def picture(self) -> "Picture":
+        """The placement of the parameters. `picture.save(path)` writes it."""
+        return model_placement([(self.mesh, self.placed)])
+
     def __repr__(self) -> str:
         memory, sent = size_text(self.memory.total), size_text(_sent(self))
         return f"<Inspection of {mesh_text(self.mesh)}: a device holds {memory} and sends {sent}>"
@@ -80,6 +88,12 @@ class MeshComparison:
         sizes = "parameters", "optimizer", "activations", "memory", "sent"
         return pandas.DataFrame(rows, columns=["mesh", *sizes, "seconds", "reason"])
 
+    @property
+    def picture(self) -> "Picture | None":
+        """The placements side by side, if any mesh fits. `picture.save(path)` writes them."""
+        models = [(x.mesh, x.placed) for _, x in self._results if isinstance(x, Inspection)]
+        return model_placement(models) if models else None
+
     def _report(self) -> Table:
         frame = self.table.dropna(axis=1, how="all").rename(columns={"seconds": "step"})
         table = _table("per device and step", *frame, numbers=len(frame.columns) - 2)
@@ -92,8 +106,7 @@ class MeshComparison:
         return printable(self.table.to_string(index=False))
 
     def _repr_html_(self) -> str:
-        models = [(x.mesh, x.placed) for _, x in self._results if isinstance(x, Inspection)]
-        pictures: Any = [model_placement(models)] if models else []
+        pictures: Any = filter(None, [self.picture])
         return as_html(Group(self._report(), *pictures))
 
 
@@ -157,7 +170,12 @@ def _heading(inspection: Inspection) -> Text:
     if inspection.attention is not None:
         lines.insert(2, f"attention: {ATTENTION[inspection.attention]}")
     lines += [f"{name}: {line}" for name, line in inspection.passes.items()]
-    return Text(printable("\n".join(lines)))
+    return Text(printable(_without_cell_files("\n".join(lines))))
+
+
+def _without_cell_files(text: str) -> str:
+    """A notebook's cells have temporary files, whose names tell the reader nothing."""
+    return re.sub(r"\S*ipykernel\S*:", "a cell's line ", text)
 
 
 def _flops(inspection: Inspection) -> str:
@@ -284,7 +302,7 @@ def _lines(inspection: Inspection) -> Table:
     columns = "collective", "calls", "sent", "operation", "your line"
     table = _table("largest messages", *columns, numbers=2)
     for row in inspection.messages[:MAX_ROWS]:
-        place = re.sub(r".*ipykernel.*:", "a cell's line ", row["line"]).rpartition("/")[2]
+        place = _without_cell_files(row["line"]).rpartition("/")[2]
         code = place and f"{place}: {row['code']:.90}"
         kind, size = f"{row['collective']} over {row['axes']}", size_text(row["sent"])
         table.add_row(kind, f"{row['calls']:,}", size, row["operation"], code)
