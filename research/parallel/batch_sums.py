@@ -23,6 +23,7 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxprs_in_params
 
 from research.base import Tree
 from research.errors import UserError
+from research.hosts.system.jax_internals import source_of
 from research.parallel.growth import Growth, growth_of_results
 from research.parallel.mixing import find_mixing, row_axes
 from research.parallel.rewriting import (
@@ -338,7 +339,7 @@ def _inlined(program: Any) -> Any:
 
         for each in closed.eqns:
             if each.primitive.name == "jit" and _has_sum(each):
-                call = each.source_info if is_from(each.params["jaxpr"], JAX) else None
+                call = source_of(each) if is_from(each.params["jaxpr"], JAX) else None
                 results = add(each.params["jaxpr"], read(each.invars), source or call)
             else:
                 results = [Var(v.aval) for v in each.outvars]

@@ -105,7 +105,7 @@ def inlined(
     def renamed(atoms: Any) -> list[Any]:
         return [names.get(each, each) if isinstance(each, Var) else each for each in atoms]
 
-    source = equation.source_info
+    source = jax_internals.source_of(equation)
     return [
         e.replace(renamed(e.invars), renamed(e.outvars), source_info=source) for e in jaxpr.eqns
     ]

@@ -19,6 +19,7 @@ from research.experiment import Experiment
 from research.learner import learner, stack
 from research.models.parameters import by_name_alone
 from research.parallel import embedding_lookup
+from research.parallel import gradient as passes
 from research.runs.storage.checkpoints import Checkpoints
 from tests.laws import (
     test_communication,
@@ -58,7 +59,7 @@ def test_the_layout_law_catches_gradients_that_depend_on_the_mesh(factor, plant)
             gradients = jax.tree.map(lambda leaf: factor * leaf, gradients)
         return gradients, sums
 
-    plant(learner, "accumulated_gradient", scaled)
+    plant(passes, "accumulated_gradient", scaled)
     with pytest.raises(AssertionError, match="the mesh changes"):
         test_layout.assert_equal_on_one_device(SYNCHRONOUS, SYNCHRONOUS.run(SYNCHRONOUS.places[0]))
 

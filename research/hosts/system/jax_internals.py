@@ -111,6 +111,11 @@ def mesh_of(equation: Any) -> Any:
         return jax.sharding.get_abstract_mesh()
 
 
+def source_of(equation: Any) -> Any:
+    """Returns the place and the scopes of `equation`, which its `replace` can give another one."""
+    return equation.source_info
+
+
 def scopes_of(equation: Any) -> str:
     """Returns the `jax.named_scope`s around `equation` within its program, as `outer/inner`."""
     return str(equation.source_info.name_stack)
