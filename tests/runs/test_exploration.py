@@ -96,7 +96,8 @@ def test_inspections_before_and_after_a_rule_share_a_picture(tmp_path):
     assert [*comparison.table["mesh"]] == ["tensor 2", "tensor 2", "data 3"]
     comparison.picture.save(tmp_path / "both.png")
     found[0].picture.save(tmp_path / "one.png")
-    assert Image.open(tmp_path / "both.png").width == 2 * Image.open(tmp_path / "one.png").width
+    with Image.open(tmp_path / "both.png") as both, Image.open(tmp_path / "one.png") as one:
+        assert both.width == 2 * one.width
 
 
 def test_a_compared_mesh_keeps_no_axis_of_the_experiment():
