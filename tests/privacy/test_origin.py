@@ -59,12 +59,12 @@ def stored(run):
     return RunFolder(run).read("guarantee")["violations"]
 
 
-def make_old(run, ancestors):
+def make_old(run, ancestors, **entries):
     """Gives a run the records of an earlier version, by which ε holds."""
     folder = RunFolder(run)
     parent = folder.read("parent")
     del parent["is_complete"], parent["ancestors"]
-    folder.write("parent", parent | ({"ancestors": ancestors} if ancestors else {}))
+    folder.write("parent", parent | entries | ({"ancestors": ancestors} if ancestors else {}))
     if guarantee := folder.read("guarantee", missing_ok=True):
         folder.write("guarantee", guarantee | {"holds": True, "violations": []})
     return folder
@@ -88,7 +88,8 @@ def test_an_epsilon_for_rows_is_none_for_persons(tmp_path):
         for metrics in (["epsilon"], ["loss"], None):
             table = research.compare_runs([each], metrics=metrics)
             assert ("not hold" in table.to_latex()) == ("not hold" in table.to_csv()) == is_void
-    old = make_old(run, [{"is_private": False, "is_chosen": False}])
+    # Earlier versions began new data with an offset of minus the examples so far.
+    old = make_old(run, [{"is_private": False, "is_chosen": False}], offset=-8)
     assert judge(old) == (OTHER_UNIT,)
     shutil.rmtree(parent)
     assert judge(old) == (UNKNOWN_UNIT,)
