@@ -153,7 +153,7 @@ PUBLISHED = [
         origin="log of 2024-10-13",
     ),
 ]
-"""Of KellerJordan/modded-nanogpt at f411b3d: `track_3_optimization`, and `track_1_short`."""
+"""Entries of KellerJordan/modded-nanogpt at f411b3d: `track_3_optimization`, `track_1_short`."""
 
 
 def runs_in(folder: Path) -> list[Path]:

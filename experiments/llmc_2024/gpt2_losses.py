@@ -23,13 +23,13 @@ CUDA_LOSSES = (
     *(5.270009, 4.060681, 3.320085, 2.717550, 2.181066),
     *(1.653923, 1.168050, 0.736873, 0.401021, 0.187493),
 )
-"""Of `test_gpt2.cu`: β₂ = 0.95, no weight decay, and gradients clipped to a norm of 1."""
+"""Losses of `test_gpt2.cu`: β₂ = 0.95, no weight decay, and gradients clipped to a norm of 1."""
 
 C_LOSSES = (
     *(5.270007, 4.059707, 3.375123, 2.800783, 2.315382),
     *(1.849029, 1.394656, 0.999147, 0.624080, 0.376511),
 )
-"""Of `test_gpt2.c`, rounded: β₂ = 0.999, a weight decay of 0.01, and no clipping."""
+"""Losses of `test_gpt2.c`, rounded: β₂ = 0.999, a weight decay of 0.01, and no clipping."""
 
 
 @dataclass(frozen=True)

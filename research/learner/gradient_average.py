@@ -1,4 +1,4 @@
-"""What the learner takes out of a gradient: fixed parameters, and batches that are not finite.
+"""Takes fixed parameters, and batches that are not finite, out of a gradient.
 
 `screened` takes a batch that is not finite out of everything but the optimizer, which skips it
 itself. The number of such batches travels among the sums of a step. So every family that adds the

@@ -52,7 +52,7 @@ class _Share(NamedTuple):
 
     variable: Any
     axis: int | None = None
-    """Its dimension of examples, if it is a result such as the logits."""
+    """The dimension of examples, if the variable is a result such as the logits."""
     extreme: Callable[..., jax.Array] | None = None
     degree: int = 1
     """1 for a sum, and 0 for a mean."""

@@ -30,7 +30,7 @@ Rewrite = Callable[[Any, Nesting], list[Any] | None]
 
 
 class Note(NamedTuple):
-    """What a rewrite has replaced, or why it has left a pattern as it is."""
+    """A report that a rewrite has replaced a pattern, or why it has left the pattern as it is."""
 
     text: str
     place: str | None

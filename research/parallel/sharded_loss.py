@@ -53,7 +53,7 @@ class ShardedLoss:
     stages: Stages | None
     rewrites: Callable[[list[Note]], list[Rewrite]]
     notes: list[Note]
-    """What the rewrites have replaced and left, in all traces."""
+    """The patterns that the rewrites have replaced or left, in all traces."""
     warn: Callable[[str], None]
 
     def __call__(self, backward: bool, weights: Tree, batch: Tree, others: Tree) -> Any:

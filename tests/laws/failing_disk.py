@@ -31,7 +31,7 @@ IMPORTS = (
 
 
 class Fault(NamedTuple):
-    """What the `number`-th `operation` meets (from 1): a full disk, an error, or a kill."""
+    """A full disk, an error or a kill, which meets the `number`-th `operation` (from 1)."""
 
     kind: str = ""
     operation: str = ""

@@ -452,7 +452,7 @@ class Mixture(Joined):
         self.starts = {n: (first, 0) for n, first in zip(self._names, self._firsts, strict=True)}
         """The shuffle of each source, and the number of examples that it has given before."""
         self.stages: Stages = ()
-        """What takes the place of `shares` in a run with a past."""
+        """The stages that replace `shares` if the run has already consumed examples."""
 
     @staticmethod
     def given(positions: Any, stages: Stages) -> dict[str, np.ndarray]:

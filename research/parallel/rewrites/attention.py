@@ -34,7 +34,7 @@ STEPS |= {"reduce_sum exp": "sum", "broadcast_in_dim sum": "divisor", "div exp d
 
 
 class Value(NamedTuple):
-    """What a variable between the two matmuls holds."""
+    """The content of a variable between the two matmuls."""
 
     kind: str
     axes: list[int]

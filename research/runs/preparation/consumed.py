@@ -1,4 +1,4 @@
-"""What the steps of a run have consumed. Only this file reads and writes `consumed.json`.
+"""Records the data that a run has consumed. Only this file reads and writes `consumed.json`.
 
 Settings say what later steps will take. What earlier steps have taken is recorded, by step, so it
 holds for every checkpoint and snapshot. Budgets and the position in the data follow from both.

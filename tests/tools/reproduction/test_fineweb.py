@@ -180,7 +180,7 @@ def test_shards_on_the_disk_are_checked_and_only_damaged_ones_replaced(benchmark
 
 
 def test_the_rule_of_significance_gives_the_benchmarks_own_verdicts(benchmark):
-    """Its entries 7, 6 and 35 have a check mark, and 1, 2 and 3 have none."""
+    """The benchmark's entries 7, 6 and 35 have a check mark, and 1, 2 and 3 have none."""
     passes = benchmark.results.is_significant
     assert all(passes([loss] * runs) for loss, runs in ((3.2752, 1), (3.2788, 20), (3.2767, 2)))
     assert not any(passes([loss]) for loss in (3.2777, 3.2790, 3.2767))
