@@ -168,7 +168,8 @@ class _Run:
         self._events, self._grace, self._watchdog = events, grace, watchdog
         self._ended: list[_Process] = []  # in order of time
         self._seconds, self._looked = 0.0, time.monotonic()
-        self._all_ran, self._patience = 0.0, heartbeat_seconds()  # when none was stopped alone
+        self._patience = heartbeat_seconds()
+        self._partly_stopped: float | None = None  # since when we see some stopped, but not all
 
     def _now(self) -> float:
         """Returns the seconds of this launch, without those for which it was suspended."""
@@ -253,8 +254,10 @@ class _Run:
         first report on."""
         now, stopped = self._now(), self._stopped()
         if len(stopped) in (0, len(self.children)):
-            self._all_ran = now
-        elif now - self._all_ran > self._patience:
+            self._partly_stopped = None
+        elif self._partly_stopped is None:
+            self._partly_stopped = now
+        elif now - self._partly_stopped > self._patience:
             return (
                 f"process {stopped[0]} of {len(self.children)} was stopped by a signal, so that "
                 f"the others could not continue{self._how_to_resume()}"

@@ -344,14 +344,18 @@ sys.exit(launch(2, [sys.argv[2]], program=[sys.executable, sys.argv[1]]))
 
 @pytest.mark.distributed
 def test_a_suspended_job_continues_but_not_one_stopped_process(tmp_path, monkeypatch):
-    """SLURM suspends a job with SIGSTOP for all its processes."""
-    monkeypatch.setenv("RESEARCH_HEARTBEAT_SECONDS", "2")
+    """SLURM suspends a job with SIGSTOP for all its processes, and wakes one after another."""
+    monkeypatch.setenv("RESEARCH_HEARTBEAT_SECONDS", "3")
     command = [sys.executable, "-c", SUSPENDED, script(tmp_path, LOOP)[1], tmp_path]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as launcher:
         try:
             pids = read(tmp_path, "pid", 2)
-            for number, seconds in ((signal.SIGSTOP, 4), (signal.SIGCONT, 3)):
-                for pid in (launcher.pid, *pids):
+            for number, receivers, seconds in (
+                (signal.SIGSTOP, (launcher.pid, *pids), 4),
+                (signal.SIGCONT, (pids[0], launcher.pid), 1.3),
+                (signal.SIGCONT, pids[1:], 3),
+            ):
+                for pid in receivers:
                     os.kill(pid, number)
                 time.sleep(seconds)
             assert launcher.poll() is None and all(map(is_running, pids))
