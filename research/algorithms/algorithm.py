@@ -95,12 +95,15 @@ class Setup(NamedTuple):
         rate: optax.Schedule | None = None,
         outside: tuple[str, ...] = ("replica",),
         kind: type[Learner] = Learner,
+        any_order: bool = False,
     ) -> Learner:
         """Returns the learner of one model. The algorithm uses the mesh axes `outside` itself.
 
         `schedule` replaces the learning-rate schedule of the optimizer. `rate` replaces only the
-        factor of the updates, while `schedule` is still logged as the learning rate.
+        factor of the updates, while `schedule` is still logged as the learning rate. With
+        `any_order`, the algorithm leaves the rows of stacks to the learner.
         """
+        any_order &= self.optimizer.takes_any_order and self.after_step is None
         specification = self.data.specification
         factors = getattr(self.optimizer, "rate_factors", {})
         optimizer = self.optimizer.build(self.steps, rate or schedule)
@@ -128,6 +131,7 @@ class Setup(NamedTuple):
             self.optimizer.skip_non_finite,
             self.after_step,
             self.zero,
+            any_order and not isinstance(self.loss, Turns),
         )
         learner.inputs, learner.independent_examples = inputs, self.independent_examples
         learner.batch_size = self.batch_size

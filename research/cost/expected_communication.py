@@ -301,7 +301,7 @@ def _stages(step: Step, passes: Passes) -> Iterator[Expected]:
     reads += (passes.ticks + passes.ticks_back) * (not step.model.sequence_parallel)
     formula = "A (n-1)/n per pass"
     yield _along(step.mesh, "tensor", "all-gather", "shares", formula, step.activation, reads)
-    moved = np.mean(ticks.schedule.chunks % stages != np.arange(stages))
+    moved = np.mean(ticks.schedule.homes != np.arange(stages))
     layers = [w for path, w in jax.tree.leaves_with_path(step.weights) if step.is_of_layers(path)]
     sent = 2 * float(moved) * bytes_per_device(layers)
     yield Expected("collective-permute", ("stage",), "chunks and their gradients", "2 P/R", sent)

@@ -292,7 +292,7 @@ def inspect(
         utilization = model_flops * units / found.time.total / peak
     return replace(
         found,
-        parameters=sum(leaf.size for leaf in jax.tree.leaves(single.abstract_state.parameters)),
+        parameters=sum(leaf.size for leaf in jax.tree.leaves(single.own_shapes)),
         traffic=tuple(traffic(sent, [*_theory(program, sent, step)])),
         attention=found.attention or ("xla" if isinstance(step.model, TransformerConfig) else None),
         unit=unit,
@@ -509,9 +509,9 @@ def formula_flops(step: Step) -> float | None:
     if not isinstance(model, TransformerConfig):
         return None
     active = 0.0  # parameters
-    for path, leaf in jax.tree_util.tree_leaves_with_path(step.single.abstract_state.parameters):
+    for path, leaf in jax.tree_util.tree_leaves_with_path(step.single.own_shapes):
         of_experts = model.experts and path[-1].key in ("up", "gate", "down")
         active += leaf.size * (model.experts_per_token / model.experts if of_experts else 1)
-    frozen = sum(leaf.size for leaf in jax.tree.leaves(step.single.frozen.abstract))
+    frozen = sum(leaf.size for leaf in jax.tree.leaves(step.single.structure.frozen))
     heads = model.heads * model.size_of_head
     return 6 * active + 4 * frozen + 12 * model.layers * heads * step.single.specification.shape[0]

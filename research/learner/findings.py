@@ -133,10 +133,8 @@ def _blocks(learner: Learner) -> str:
     size, name = len(learner.stack.group), learner.stack.name or path_text(path)
     blocks = f"{count} {f'groups of {size} ' * (size > 1)}blocks of {name}"
     if learner.pipeline and learner.pipeline.padding:
-        return (
-            f"{blocks} take the time of {count + learner.pipeline.padding}, and their weights "
-            "travel to their stages in each step"
-        )
+        travel = ", and their weights travel to their stages in each step" * learner.is_uneven
+        return f"{blocks} take the time of {count + learner.pipeline.padding}{travel}"
     remat = learner.compute.remat
     return (
         f"{blocks} run in a scan" + f", with remat {remat}" * bool(remat)

@@ -108,15 +108,19 @@ class Learner(PlacedModel):
         skips: bool = False,
         after_step: Callable[..., None] | None = None,
         zero: int = 3,
+        any_order: bool = False,
     ):
         """`learning_rate` is only logged (None: unknown). `outside` are the mesh axes that the
         algorithm uses outside the model. `loss` is cross-entropy if it is None. `is_fixed` says by
         its name whether a parameter gets no gradient. `skips` says that the optimizer skips
         gradients that are not finite. `after_step(module, context)` can change the module. `zero`
-        is the stage of ZeRO."""
-        pipeline = pipeline or PipelineConfig()
-        rounds = pipeline.rounds_of(mesh.shape["stage"], microbatches)
-        PlacedModel.__init__(self, model, specification, mesh, seed, rounds, outside, zero)
+        is the stage of ZeRO. `any_order` says that the optimizer and the algorithm accept stacks
+        with any `LayerOrder`."""
+        pipeline, stages = pipeline or PipelineConfig(), mesh.shape["stage"]
+        rounds, chunks = pipeline.rounds_of(stages, microbatches), None
+        if any_order and stages > 1 and not pipeline.stores_in_order:
+            chunks = partial(pipeline.chunks, stages, microbatches)
+        PlacedModel.__init__(self, model, specification, mesh, seed, rounds, outside, zero, chunks)
         self.microbatches, self.loss = microbatches, loss or CrossEntropy()
         self._learning_rate, self.skips, self._outside = learning_rate, skips, outside
         self.compiler.tells_step = self.has_own_objective or after_step is not None
@@ -124,7 +128,9 @@ class Learner(PlacedModel):
         self.after_step = AfterStep(self, after_step)
         """`after_step(key, parameters, buffers)`: both after the user's function, if any."""
         structure, parameters = self.structure, self.abstract_model.parameters
-        self.lists = self.stack.lists(self.own_shapes, parameters, pipeline.joins_layers)
+        self.lists = self.stack.lists(
+            self.own_shapes, parameters, pipeline.joins_layers, self.order
+        )
         """Where the state has the parameters of the module's lists."""
         if isinstance(self.loss, Turns):
             self.loss = replace(self.loss, lists=self.lists)
@@ -136,7 +142,7 @@ class Learner(PlacedModel):
         self.mixing: Callable[[bool], Mixing | None] = cache(self._mixing)
         """`mixing(train)`: how the module mixes the examples of a batch, or None."""
         self.pipeline = None
-        if mesh.shape["stage"] > 1:
+        if stages > 1:
             sequence = specification.shape[0] if specification.shape else 0
             self.pipeline = self.compiler.pipeline = Pipelined(
                 structure,
@@ -148,6 +154,7 @@ class Learner(PlacedModel):
                 lambda: self.traits,
                 self.shards,
                 lambda: self.mixing(True) is not None,
+                bool(self.order),
             )
 
         if self.zero == 1:  # the float32 copy of a parameter with 16 bits is sharded, too
@@ -448,7 +455,7 @@ class Learner(PlacedModel):
         """How the state stores each parameter, by its name."""
         structure, own = self.structure, self.own_shapes
         if structure.is_model and not self.stack.members:
-            return describe_parameters(self.shapes, own, self.shards, None)
+            return describe_parameters(self.shapes, own, self.shards, None, self.order)
         run: Callable[[Any, Batch], Any] = call_in_training
         if self.has_own_objective:
             run = partial(totals_of, self.loss, train=True)
@@ -465,7 +472,7 @@ class Learner(PlacedModel):
             found = scanned_dimensions(call, *without_shardings((own, others)))
         paths = {"/".join(map(str, path)): path for path in nnx.traversals.flatten_mapping(own)}
         uses = {paths[name]: dimensions for name, dimensions in found.items()}
-        return describe_parameters(self.shapes, own, self.shards, uses)
+        return describe_parameters(self.shapes, own, self.shards, uses, self.order)
 
     @property
     def changed_buffers(self) -> Tree:

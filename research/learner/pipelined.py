@@ -57,10 +57,11 @@ class Pipelined(Stages):
         traits: Callable[[], Traits] = lambda: Traits({}, 0, 1),
         shards: Tree = None,
         mixes: Callable[[], bool] = lambda: False,
+        is_arranged: bool = False,
     ):
         """`structure` is that of the model, and `sequence` the number of tokens in an example.
         `traits()` says what the model does in training, and `shards` how its parameters are split.
-        `mixes()` says whether it mixes the examples of a batch.
+        `mixes()` says whether it mixes the examples of a batch. See `Stages` for `is_arranged`.
 
         Raises UserError if the number of stages does not fit `microbatches` or `sequence`, or if
         the stages cannot compute the loss.
@@ -79,7 +80,9 @@ class Pipelined(Stages):
         self._traits, self._mixes = traits, mixes
         blocks = find_blocks(module).get(self._path)
         remat = structure.compute.remat or (blocks and settings_of(blocks).remat)
-        super().__init__(config, mesh, microbatches, count, remat == "full")
+        super().__init__(
+            config, mesh, microbatches, count, remat == "full", is_arranged=is_arranged
+        )
 
     @property
     def separates_examples(self) -> bool:
@@ -126,7 +129,7 @@ class Pipelined(Stages):
         stored = tuple(
             split_at(each, path)[0] for each in (self._shards or parameters, weights.abstract)
         )
-        is_in_rounds = self.schedule.rounds > 1 and not self.padding  # as the state has them
+        is_in_rounds = self.schedule.rounds > 1 and not self.gathers_layers  # as the state has them
         stacks = stacks if is_in_rounds else jax.tree.map(self.in_rounds, stacks, stored)
         changes = (train and self._changes) or jax.tree.map(lambda _: False, buffers)
         model = layered(self._structure, loss, self._shards, buffers, changes, train)

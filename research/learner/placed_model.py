@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from flax import nnx
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
@@ -51,7 +52,7 @@ from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.sharded_loss import partitionable
-from research.parallel.stacked_layers import across_stages
+from research.parallel.stacked_layers import LayerOrder, across_stages, order_for
 
 
 class Compiler(Compilation):
@@ -162,16 +163,21 @@ class PlacedModel:
         rounds: int,
         outside: Sequence[str],
         zero: int = 3,
+        chunks: Callable[[], np.ndarray] | None = None,
     ):
-        """`rounds` are those of a pipeline. The algorithm uses the mesh axes `outside` itself."""
+        """`rounds` are those of a pipeline. The algorithm uses the mesh axes `outside` itself.
+        With the `chunks()` of a schedule, each stage stores the layers that it computes."""
         self.zero = zero if mesh.shape["fsdp"] > 1 else 3
         """Stage of ZeRO. Without the axis `fsdp`, all stages have the program of stage 3."""
         self.mesh, self.specification, self.seed = mesh, specification, seed
         self._config, self.inputs = model, ProgramInputs()
         self.shapes = module = abstract_module(model, specification, self._initial_key)
         check_stages(module, mesh.shape["stage"], rounds)
-        self.is_uneven = (staged_layers(module) or ((), 0))[1] % (mesh.shape["stage"] * rounds) > 0
-        """Whether the chunks of a pipeline do not divide the layers."""
+        count = (staged_layers(module) or ((), 0))[1]
+        self.order: LayerOrder = order_for(chunks(), count) if chunks and count else ()
+        """The layers in the rows of the staged stacks."""
+        self.is_uneven = not self.order and count % (mesh.shape["stage"] * rounds) > 0
+        """Whether the chunks of a pipeline do not divide these rows."""
         self._rounds, self.compute = 1 if self.is_uneven else rounds, compute_of(module)
         self._blocks, self.stack = staged_path(module) or (), stack_of(module)
         self.structure = structure = Structure(module)
@@ -183,6 +189,9 @@ class PlacedModel:
         outside = (*outside, *["stage"] * self.is_uneven)
         states = structure.parameters, structure.frozen
         states = jax.eval_shape(lambda states: tuple(map(self.to_pipeline_layout, states)), states)
+        for path, variable in (each for state in states for each in nnx.to_flat_state(state)):
+            if self._rounds > 1 and path[: len(self._blocks)] == self._blocks:
+                variable.set_metadata(rounds=1)  # a further dimension before those of the layers
         parameters, self.frozen.abstract = place(module, states, specification, mesh, outside)
         self.shards: Tree = parameters
         """Shapes and shardings of the gradients, and of the parameters in an update."""
@@ -266,7 +275,7 @@ class PlacedModel:
         """Returns `parameters` of the state in the layout of the model. If it `spreads` them, every
         pipeline stage gets a part of each layer."""
         parameters = self._spread(parameters) if spreads else parameters
-        return self.stack.listed(out_of_rounds(parameters, self._rounds, self._blocks))
+        return self.stack.listed(out_of_rounds(parameters, self._rounds, self._blocks, self.order))
 
     def _spread(self, parameters: Tree) -> Tree:
         mesh = jax.sharding.get_abstract_mesh()
@@ -288,13 +297,22 @@ class PlacedModel:
     def stored_weights(self) -> dict[str, Parameter]:
         """Returns how the parameters and the frozen weights are stored, without a trace."""
         frozen = nnx.to_pure_dict(self.structure.frozen), self.frozen.abstract
-        trained = describe_parameters(self.shapes, self.own_shapes, self.shards, None)
-        return trained | describe_parameters(self.shapes, *frozen, None)
+        trained = describe_parameters(self.shapes, self.own_shapes, self.shards, None, self.order)
+        return trained | describe_parameters(self.shapes, *frozen, None, self.order)
+
+    @property
+    def orders(self) -> dict[str, LayerOrder]:
+        """The `order` of each stack that has one, by its name. What stores a state records them."""
+        return (
+            {name: p.order for name, p in self.stored_weights().items() if p.order}
+            if self.order
+            else {}
+        )
 
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Returns the model's `parameters` in the layout of the state. Inverts `in_order`."""
         stacked = self.stack.stacked(parameters)
-        return into_rounds(stacked, self._rounds, self._blocks)
+        return into_rounds(stacked, self._rounds, self._blocks, self.order)
 
     @property
     def own_shapes(self) -> Tree:

@@ -10,7 +10,8 @@ A stored array can have leading dimensions that are not those of a layer:
       interleaved               [rounds, layers per round, a, b]            2        0
 
 What is defined for each *matrix*, like PowerSGD, skips `layers` dimensions. What is defined for
-each *array of the module*, like the scale of int8, skips `listed` dimensions.
+each *array of the module*, like the scale of int8, skips `listed` dimensions. Only synchronous
+training stores layers in another `order` than the module's.
 """
 
 import math
@@ -31,6 +32,7 @@ from research.models.stacks.blocks import Path, find_blocks
 from research.models.wrapping.pipeline_stages import stack_of, staged_path
 from research.parallel.layout import array_shardings, path_text
 from research.parallel.repeated_layers import lists_in
+from research.parallel.stacked_layers import LayerOrder
 
 
 class Parameter(NamedTuple):
@@ -51,6 +53,8 @@ class Parameter(NamedTuple):
     """The user's path of each of the module's arrays in it, such as `layers.0.kernel`."""
     shape: tuple[int, ...] = ()
     """The shape of these arrays in the module."""
+    order: LayerOrder = ()
+    """The layers in its rows. `paths` and `numbers` have the module's order."""
 
     def count(self, leaf: Any) -> int:
         """Returns how many arrays of the module the stored `leaf` has."""
@@ -92,7 +96,11 @@ def without_model(name: str) -> Parameter:
 
 
 def describe_parameters(
-    module: nnx.Module, own: Tree, stored: Tree, uses: Mapping[Path, int] | None
+    module: nnx.Module,
+    own: Tree,
+    stored: Tree,
+    uses: Mapping[Path, int] | None,
+    layer_order: LayerOrder = (),
 ) -> dict[str, Parameter]:
     """Returns the description of every `stored` parameter by name. `own` are those of `module`.
 
@@ -119,8 +127,8 @@ def describe_parameters(
             per_stage = leaf.sharding.shard_shape(leaf.shape)[0] if spec[0] == "stage" else 0
         numbers = tuple(order[each] for each in arrays if order)
         place: Any = "each" if layers and depth is None else depth
-        paths = tuple(map(path_text, arrays))
-        return Parameter(layers, listed, place, numbers, per_stage, paths, own[source].shape)
+        paths, rows = tuple(map(path_text, arrays)), () if per_stage is None else layer_order
+        return Parameter(layers, listed, place, numbers, per_stage, paths, own[source].shape, rows)
 
     return {path_text(path): describe(path, leaf) for path, leaf in stored.items()}
 

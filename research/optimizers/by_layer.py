@@ -22,7 +22,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.optimizer_sharding import lists_in_use, with_layer_shardings
-from research.parallel.stacked_layers import Position, layer_at
+from research.parallel.stacked_layers import Position, arranged, layer_at
 from research.parallel.stacked_lists import Rows, StackedLists, keys_of
 
 
@@ -84,9 +84,9 @@ def _array(value: Any) -> Any:
 
 def _stack(rows: Rows, *layers: Any) -> Any:
     places = [(id(x.stack), x.position) for x in layers if isinstance(x, _Layer)]
-    if places and places == [(places[0][0], each) for each in np.ndindex(rows.sizes)]:
+    if places and places == [(places[0][0], each) for each in rows.positions]:
         return layers[0].stack
-    array = jnp.stack([*map(_array, layers)])
+    array = arranged(jnp.stack([*map(_array, layers)]), rows.order)
     return array.reshape(*rows.sizes, *array.shape[1:])
 
 

@@ -30,6 +30,8 @@ from research.optimizers.groups import with_rate_factors
 from research.optimizers.matrix_parameters import MatrixChoice, with_forms
 from research.optimizers.weight_average import with_average
 
+_BY_LAYER = {f"research.optimizers.{name}" for name in ("standard", "muon", "shampoo", "soap")}
+
 
 @dataclass(frozen=True)
 class Optimizer:
@@ -72,6 +74,12 @@ class Optimizer:
         """Whether `build` treats each layer of a stack as the module's own array."""
         methods = self.build, getattr(self, "transformation", self.build)
         return all(method.__module__.startswith("research.") for method in methods)
+
+    @property
+    def takes_any_order(self) -> bool:
+        """Whether it is known to ignore the order of a stack's layers, and to leave rows of zeros
+        as they are."""
+        return type(self).__module__ in _BY_LAYER
 
     def constant(self) -> Self:
         """Returns the same optimizer with its peak learning rate in every step."""

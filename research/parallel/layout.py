@@ -216,7 +216,7 @@ def array_shardings(
         names: Axes | None = metadata.get("axes")
         is_open = names is None or (metadata.get("stated", False) and not states_fsdp)
         if names is None:
-            names = (None,) * (len(shape) - metadata.get("stacked", 0))
+            names = (None,) * (len(shape) - metadata.get("stacked", 0) - metadata.get("rounds", 0))
         stacked = len(shape) - len(names)  # [layers, ...], or [rounds, layers per round, ...]
         if metadata.get("stated") or metadata.get("must_divide"):
             _check_division(path, names, shape[stacked:], mesh)

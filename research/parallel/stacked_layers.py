@@ -17,6 +17,42 @@ from research.parallel.layout import axes_of_dimension, spread
 Position = tuple[int, ...]
 """The index of a layer: (layer,), or (round, layer of the round)."""
 
+LayerOrder = tuple[int, ...]
+"""The layer in each row of a stored stack, or `PADDING` (empty: row n has layer n)."""
+PADDING = -1
+"""A row of zeros that stands for no layer."""
+
+
+def order_for(chunks: np.ndarray, count: int) -> LayerOrder:
+    """Returns the order in which each stage has the `chunks` [rounds, stages] of `count` layers."""
+    size = -(-count // chunks.size)
+    layers = (chunks.reshape(-1, 1) * size + np.arange(size)).ravel().tolist()
+    return () if layers == [*range(count)] else tuple(n if n < count else PADDING for n in layers)
+
+
+def rows_of(order: LayerOrder) -> LayerOrder:
+    """Returns the row of each layer. As an order, that undoes `order`."""
+    return tuple(map(order.index, range(max(order, default=-1) + 1)))
+
+
+def positions(sizes: Sequence[int], order: LayerOrder) -> list[Position]:
+    """Returns the position of each layer in a stack [*sizes, ...] with this `order`."""
+    everywhere = [*np.ndindex(*sizes)]
+    return [everywhere[row] for row in rows_of(order)] or everywhere
+
+
+def arranged(stack: jax.Array, order: LayerOrder, axis: int = 0) -> jax.Array:
+    """Returns the layers of `stack` in this `order`. XLA partitions slices, but not a gather."""
+    runs: list[list[int]] = []
+    for layer in order:
+        if runs and layer == runs[-1][-1] + 1 > 0:
+            runs[-1].append(layer)
+        else:
+            runs.append([layer])
+    part = partial(jax.lax.slice_in_dim, stack, axis=axis)
+    parts = [jnp.zeros_like(part(0, 1)) if r[0] < 0 else part(r[0], r[-1] + 1) for r in runs]
+    return jnp.concatenate(parts, axis) if order else stack
+
 
 @partial(jax.jit, static_argnums=1)
 def across_stages(stack: jax.Array, spec: PartitionSpec) -> jax.Array:

@@ -14,7 +14,7 @@ import numpy as np
 
 from research.base import Tree
 from research.parallel.layout import axes_of_spec, spread
-from research.parallel.stacked_layers import Position, layer_at
+from research.parallel.stacked_layers import LayerOrder, Position, arranged, layer_at, positions
 
 Path = tuple[Any, ...]
 
@@ -33,6 +33,12 @@ class Rows(NamedTuple):
     paths: list[Path]
     rank: int
     sizes: tuple[int, ...]
+    order: LayerOrder = ()
+
+    @property
+    def positions(self) -> list[Position]:
+        """The position of each of the `paths`."""
+        return positions(self.sizes, self.order)
 
     def axis(self, stack: Any) -> int:
         """Returns the first dimension of layers. Those before it count clients or models."""
@@ -53,7 +59,8 @@ class Rows(NamedTuple):
     def stack(self, *layers: jax.Array) -> jax.Array:
         """Inverts `layer`."""
         shape, axis = layers[0].shape, max(layers[0].ndim - self.rank, 0)
-        return jnp.stack(layers, axis).reshape(*shape[:axis], *self.sizes, *shape[axis:])
+        rows = arranged(jnp.stack(layers, axis), self.order, axis)
+        return rows.reshape(*shape[:axis], *self.sizes, *shape[axis:])
 
 
 class StackedLists:
@@ -85,6 +92,7 @@ class StackedLists:
         if chosen.all() == chosen.any():
             return bool(chosen[0])
         rows = self.stacks[keys_of(path)]
+        chosen = chosen[[*rows.order]] if rows.order else chosen  # padding stays 0 anyway
         return chosen.reshape(*rows.sizes, *[1] * rows.rank)
 
     def differ_in(self, choice: Callable[[str], Any]) -> bool:
@@ -97,7 +105,7 @@ class StackedLists:
         def split(flat: Any) -> None:
             for path in [path for path in flat if path in self.stacks]:
                 rows, stack = self.stacks[path], flat.pop(path)
-                for own, position in zip(rows.paths, np.ndindex(rows.sizes), strict=True):
+                for own, position in zip(rows.paths, rows.positions, strict=True):
                     flat[own] = jax.tree.map(partial(layer, rows, position), stack)
 
         return _in_parts(split, self.stacks, tree)

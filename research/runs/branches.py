@@ -324,7 +324,7 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     on_process_0(remove)
     if state is not None:
         with contextlib.closing(Checkpoints(folder.checkpoints, identity=folder.identity())) as new:
-            new.position = lambda: position
+            new.position, new.orders = lambda: position, run_setup.training.functions.single.orders
             new.save(step, state)
             new.wait()
     on_process_0(write)
@@ -365,8 +365,12 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     training, functions = run_setup.training, run_setup.training.functions
     like, before = functions.single.abstract_state, old.functions.single.abstract_state
 
+    orders = old.functions.single.orders
+
     def translation(stored: Tree, wanted: Tree) -> Translation:
-        return Translation(Weights.of(stored), wanted, lambda: functions.single.descriptions)
+        return Translation(
+            Weights.of(stored, orders), wanted, lambda: functions.single.descriptions
+        )
 
     is_one_model = not (old.functions.is_ensemble or functions.is_ensemble)
     keeps_optimizer = (

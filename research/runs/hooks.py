@@ -469,6 +469,7 @@ def _take_snapshots(run: ActiveRun) -> None:
         snapshots = TimedSnapshots.from_environment(*place, 0, **start)
     if snapshots is not None:
         snapshots.position = run.checkpoints.position
+        snapshots.order = run.training.functions.single.order
         run.on_step.append(partial(plan_snapshot, run, snapshots))
         run.on_end.append(lambda _: snapshots.wait())
 

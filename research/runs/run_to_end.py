@@ -167,6 +167,7 @@ def _restore(run: ActiveRun, restoring: bool) -> None:
     address, state = address_in(folder.path), run.training.functions.abstract_state
     if not restoring or (run.checkpoints.latest() or 0) < run.end:  # or it saves nothing
         check_disk_space(folder.path, state, count() if address else 1, restoring)
+    run.checkpoints.orders = run.training.functions.single.orders
     send_report(folder=str(folder.path.absolute()), identity=run.identity, address=address)
     dump_stacks_to(folder.stacks)
     report_phase("restoring")
@@ -245,7 +246,7 @@ def _report_end(run: ActiveRun, is_stopped: bool, lacks_upload: bool) -> None:
 def _print_introduction(run_setup: RunSetup) -> None:
     mesh, functions = run_setup.mesh, run_setup.training.functions
     # those of a single one of several models
-    trained = functions.single.abstract_state.parameters
+    trained = functions.single.own_shapes
     model = functions.jit(functions.parameters).eval_shape(functions.abstract_state)
     devices = f"{mesh.size} {mesh.devices.flat[0].device_kind} device{'s' if mesh.size > 1 else ''}"
     if mesh.size < jax.device_count():

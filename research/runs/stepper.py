@@ -392,6 +392,7 @@ class Stepper:
                 report_guarantee(None, folder, setup.experiment)
             checkpoints, _ = open_checkpoints(folder, setup.experiment, stack)
             checkpoints.position = getattr(self._training.batches, "position", None)
+            checkpoints.orders = self._training.functions.single.orders
             checkpoints.save(self._step, self._state)
             checkpoints.wait()
             if is_first():

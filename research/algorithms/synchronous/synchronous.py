@@ -21,7 +21,9 @@ class Synchronous(AuditableAlgorithm):
     uses_replicas: ClassVar[bool] = False
 
     def build(self, setup: Setup) -> Training:
-        functions = SynchronousFunctions(setup.learner(outside=()))
+        functions = SynchronousFunctions(
+            setup.learner(outside=(), any_order=type(self) is Synchronous)
+        )
         return on_shared_batches(setup, functions, kind=AuditableTraining)
 
 

@@ -7,7 +7,7 @@ Blocks that differ in a repeating group, such as dense and expert layers in turn
 The state then has `layers.0_of_2.kernel` for even blocks, and `layers.1_of_2.kernel` for odd ones.
 
 With several rounds, the state stores the staged blocks as [rounds, layers per round, ...], so that
-every stage has a part of each round.
+every stage has a part of each round. A `LayerOrder` gives each stage the layers that it computes.
 """
 
 import math
@@ -39,6 +39,7 @@ from research.parallel.layout import path_text
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.repeated_layers import lists_in, longest_repetition, period_of
 from research.parallel.rewriting import pruned
+from research.parallel.stacked_layers import LayerOrder, arranged, rows_of
 from research.parallel.stacked_lists import Rows, StackedLists
 
 
@@ -106,13 +107,13 @@ class Stack:
         number, size = self.members.index(path[: len(self.members[0])]), len(self.group)
         return [(*each, *path[len(each) :]) for each in self.members[number % size :: size]]
 
-    def lists(self, own: Tree, stored: Tree, joins: bool) -> StackedLists:
+    def lists(self, own: Tree, stored: Tree, joins: bool, order: LayerOrder = ()) -> StackedLists:
         """Returns where the `stored` parameters have the module's `own` ones."""
         own, stored, stacks = flatten_mapping(own), flatten_mapping(stored), {}
         for path, w in own.items():
             if (place := self.stored_path(path)) != path and place not in stacks:
                 sizes = stored[place].shape[: stored[place].ndim - w.ndim]
-                stacks[place] = Rows(self.alike(path), w.ndim, sizes)
+                stacks[place] = Rows(self.alike(path), w.ndim, sizes, order)
         return StackedLists(stacks, own, joins)
 
     def _check_equal(self, blocks: list[dict[Path, Any]]) -> None:
@@ -303,20 +304,27 @@ def join_at(part: Tree, rest: Tree, path: Path) -> Tree:
     return rest | {path[0]: join_at(part, rest.get(path[0], {}), path[1:]) if path[1:] else part}
 
 
-def into_rounds(parameters: Tree, rounds: int, blocks: Path = (LAYERS,)) -> Tree:
-    """Reshapes the `blocks` from [layers, ...] to [rounds, layers per round, ...]."""
+def into_rounds(
+    parameters: Tree, rounds: int, blocks: Path = (LAYERS,), order: LayerOrder = ()
+) -> Tree:
+    """Turns the `blocks` [layers, ...] into [rounds, layers per round, ...], in this `order`."""
 
     def reshape(leaf: jax.Array) -> jax.Array:
-        return leaf.reshape(rounds, -1, *leaf.shape[1:])
+        rows = arranged(leaf, order)
+        return rows if rounds == 1 else rows.reshape(rounds, -1, *leaf.shape[1:])
 
-    return parameters if rounds == 1 else _map_at(reshape, parameters, blocks)
+    return _map_at(reshape, parameters, blocks) if rounds > 1 or order else parameters
 
 
-def out_of_rounds(parameters: Tree, rounds: int, blocks: Path = (LAYERS,)) -> Tree:
+def out_of_rounds(
+    parameters: Tree, rounds: int, blocks: Path = (LAYERS,), order: LayerOrder = ()
+) -> Tree:
     """Inverts `into_rounds`."""
-    if rounds == 1:
-        return parameters
-    return _map_at(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), parameters, blocks)
+
+    def reshape(leaf: jax.Array) -> jax.Array:
+        return arranged(leaf if rounds == 1 else leaf.reshape(-1, *leaf.shape[2:]), rows_of(order))
+
+    return _map_at(reshape, parameters, blocks) if rounds > 1 or order else parameters
 
 
 def _map_at(function: Any, tree: Tree, path: Path) -> Tree:

@@ -16,8 +16,8 @@ Communication over `stage`, with activations of A bytes per microbatch, and t de
     gradients     of the parameters that all stages have (embedding, last norm, head): one
                   all-reduce per step
 
-The state has chunk c on stage c mod S. If a schedule runs it elsewhere, as ZB-V does, its weights
-go there before the first tick, and their gradients return after the last one.
+If a schedule runs a chunk on another stage than the one that stores it, its weights go there before
+the first tick, and their gradients return after the last one.
 
 The names of scopes tell `research.cost` how often a loop or a branch runs.
 """
@@ -67,14 +67,14 @@ def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
     """Returns this device's share of the gradients, and (its share of the reports of the layers
     and of the loss, its buffers). Without a backward pass, there are no gradients.
     """
-    chunks = context.schedule.chunks % context.schedule.stages
-    layers, frozen = _moved((context.layers, context.frozen), chunks)
+    homes = context.schedule.homes
+    layers, frozen = _moved((context.layers, context.frozen), homes)
     stage = _Stage(model, context._replace(layers=layers, frozen=frozen))
     carry = stage.start()
     for ticks, names in stage.ticks.phases():
         numbers = jnp.arange(ticks.start, ticks.stop, dtype=jnp.int32)
         carry, _ = jax.lax.scan(partial(stage.tick, ticks, names), carry, numbers)
-    gradients = carry.gradients._replace(layers=_moved(carry.gradients.layers, chunks.argsort()))
+    gradients = carry.gradients._replace(layers=_moved(carry.gradients.layers, homes.argsort()))
     return gradients, (carry.reports["forward"], carry.reports["loss"], carry.buffers)
 
 

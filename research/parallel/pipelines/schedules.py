@@ -55,6 +55,8 @@ class Schedule:
     """Whether each stage runs only its own units. Otherwise the tables are in lockstep."""
     has_slow_backward: bool = False
     """Whether B recomputes the forward pass, and so takes as long as F and W together."""
+    stored: np.ndarray | None = None
+    """[rounds, stages] chunk whose weights a stage stores (None: they follow the stages)"""
 
     @property
     def units(self) -> int:
@@ -79,6 +81,14 @@ class Schedule:
         """[rounds, stages] chunk of the layers that a stage runs in a round"""
         in_order = np.arange(self.rounds * self.stages).reshape(self.rounds, self.stages)
         return in_order if self.placement is None else self.placement
+
+    @property
+    def homes(self) -> np.ndarray:
+        """[rounds, stages] stage that stores the chunk that a stage runs"""
+        places = self.chunks % self.stages
+        return (
+            places if self.stored is None else np.take_along_axis(self.stored.argsort(), places, 1)
+        )
 
     @property
     def owners(self) -> np.ndarray:
@@ -210,6 +220,10 @@ class PipelineConfig:
     """Whether noise, clipping by layer and subclasses of optimizers take the layers that `blocks`
     stacks for one array, as in runs of versions up to 0.7."""
 
+    stores_in_order: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    """Whether the state keeps the layers in the model's order, even if a step then has to send them
+    to the stages that compute them."""
+
     @property
     def name(self) -> str:
         """The name of the schedule."""
@@ -265,6 +279,10 @@ class PipelineConfig:
                 "leave out --pipeline.skip-idle False, or use --pipeline.schedule 1f1b"
             )
         return replace(schedule, recomputes=self.recompute)
+
+    def chunks(self, stages: int, microbatches: int) -> np.ndarray:
+        """Returns the `chunks` of the schedule. Raises the errors of `build`."""
+        return self.build(stages, microbatches).chunks
 
     def forward(self, stages: int, microbatches: int) -> Schedule:
         """Returns a schedule without a backward pass, with the layers divided as in `build`."""

@@ -1,7 +1,8 @@
 """Runs a `Layered` function on the pipeline stages of a mesh, by a schedule that cannot hang.
 
-If the chunks do not divide the layers, each stage stores a part of every layer. A step sends the
-layers to their stages, pads the last chunks, and sends the gradients back.
+A stage computes with the layers that it stores, if the stacks are arranged for the schedule (see
+`LayerOrder`). Stacks in the model's order may not fit. A step then sends layers to their stages,
+and gradients back. If the chunks do not divide them, each stage stores a part of every layer.
 """
 
 from collections.abc import Callable
@@ -42,10 +43,16 @@ class Stages:
         count: int,
         has_full_remat: bool,
         warn: Callable[[str], None] = warn_once,
+        is_arranged: bool = False,
     ):
-        """Raises UserError if the number of stages does not fit `microbatches`."""
+        """`is_arranged` says that the stacks have the `order_for` the schedule's chunks.
+
+        Raises UserError if the number of stages does not fit `microbatches`.
+        """
         stages, config = mesh.shape["stage"], config.on(mesh.devices.flat[0].platform)
-        self.schedule = config.build(stages, microbatches, has_full_remat)
+        schedule = config.build(stages, microbatches, has_full_remat)
+        stored = schedule.chunks if is_arranged else None
+        self.schedule = replace(schedule, stored=stored)
         """The schedule of training. `accepts` may replace it."""
         self.checks: list[Schedule] | None = None
         """While a program is traced that will be shown to `accepts`: the schedules that need it."""
@@ -53,7 +60,9 @@ class Stages:
         """Whether all stages have computed a part of the loss, in the last trace of training."""
         self.padding = -count % (stages * self.schedule.rounds)
         """Number of further layers, which do nothing, with which all chunks have the same size."""
-        self._forward_schedule = config.forward(stages, microbatches)
+        self.gathers_layers = self.padding > 0 and not is_arranged
+        """Whether each step collects the layers from all stages, and adds the padding."""
+        self._forward_schedule = replace(config.forward(stages, microbatches), stored=stored)
         self._count, self._warn = count, warn
 
     def run(
@@ -101,7 +110,7 @@ class Stages:
     def _in_lockstep(self) -> Schedule:
         own = self.schedule
         table = in_lockstep(own.name, own.stages, own.microbatches, own.rounds)
-        return replace(table, recomputes=own.recomputes)
+        return replace(table, recomputes=own.recomputes, stored=own.stored)
 
     def _safe_schedule(self, by_device: bool) -> Schedule:
         """Returns the schedule for the current trace. If XLA partitions the passes, stages skip
@@ -116,14 +125,14 @@ class Stages:
     def in_rounds(self, stack: jax.Array, stored: Any) -> jax.Array:
         """Returns a `stack` [layers, ...] in rounds. Copies of its last layer keep the padding
         finite. `stored` has its shape and sharding."""
-        if not self.padding and self.schedule.rounds == 1:
+        if not self.gathers_layers and self.schedule.rounds == 1:
             return stack[None]
         padded = jnp.concatenate([stack, *[stack[-1:]] * self.padding])
         return _as_stored(padded.reshape(self.schedule.rounds, -1, *stack.shape[1:]), stored)
 
     def in_order(self, rounds: jax.Array, stored: Any) -> jax.Array:
         """Inverts `in_rounds`."""
-        if not self.padding and self.schedule.rounds == 1:
+        if not self.gathers_layers and self.schedule.rounds == 1:
             return rounds[0]
         return _as_stored(rounds, stored).reshape(-1, *rounds.shape[2:])[: self._count]
 

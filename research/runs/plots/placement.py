@@ -39,6 +39,7 @@ def with_places(learner: Any, stored: Any) -> Any:
     import jax
 
     from research.parallel.layout import path_text
+    from research.parallel.stacked_layers import positions
 
     ordered = learner.in_order(stored)
     arrays = {path_text(path): leaf for path, leaf in jax.tree.leaves_with_path(ordered)}
@@ -47,7 +48,8 @@ def with_places(learner: Any, stored: Any) -> Any:
         parameter, spec = weights[path_text(path)], tuple(leaf.sharding.spec)
         listed, part = parameter.listed, leaf.sharding.shard_shape(leaf.shape)
         inner = leaf.sharding.update(spec=jax.P(*spec[listed:]))
-        for name, index in zip(parameter.paths, np.ndindex(leaf.shape[:listed]), strict=True):
+        places = positions(leaf.shape[:listed], parameter.order if listed else ())
+        for name, index in zip(parameter.paths, places, strict=True):
             stages = (index[n] // part[n] for n in range(listed) if "stage" in spec[n : n + 1])
             if (key := id(arrays[name])) not in _places:
                 _places[key] = leaf.shape[listed:], inner, next(stages, None)

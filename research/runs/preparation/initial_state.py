@@ -127,8 +127,10 @@ def _from_snapshot(
     state: Any = None
     failure = ""
     try:
-        abstract_state = run_setup.training.functions.abstract_state
-        state = host_memory.restore(folder, identity, step, abstract_state)
+        functions = run_setup.training.functions
+        state = host_memory.restore(
+            folder, identity, step, functions.abstract_state, functions.single.order
+        )
     except (OSError, ValueError, StopIteration) as error:
         failure = f"process {index()}: {error or 'it is incomplete'}"
     failures = [text for text in gather_from_processes("snapshot", failure) if text]

@@ -21,6 +21,7 @@ from research.models.classifiers import ClassifierConfig
 from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
 from research.models.huggingface.transformer_weights import TransformerWeights
 from research.models.wrapping.lora import ADAPTER_MATRICES
+from research.parallel.stacked_layers import PADDING, LayerOrder
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
 from research.runs.storage.translation import (
     Translation,
@@ -122,7 +123,10 @@ class Fit:
             arrays = weights.read(likes)
             return {name: as_key(like, arrays[loaded[name]]) for name, like in wanted.items()}
 
-        given = Weights({name: self._shapes[name] for name in loaded}, read)
+        orders = {
+            n: o for n in loaded for s, o in weights.orders.items() if loaded[n].endswith(f".{s}")
+        }
+        given = Weights({name: self._shapes[name] for name in loaded}, read, orders)
         translation, initial = Translation(given, abstract, learner.stored_weights), None
         targets = {move.target for moves in translation.moves.values() for move in moves}
         if mixed := targets.intersection(translation.misfits):  # stacks with some new layers
@@ -248,7 +252,9 @@ def pretrained_weights(
     unless it `is_part`. Raises UserError if they have another form.
     """
     weights = TransformerWeights(huggingface.find_model(place))
-    _check_form(place, weights, getattr(functions, "single", functions), abstract, is_part)
+    learner: Any = getattr(functions, "single", functions)
+    _check_form(place, weights, learner, abstract, is_part)
+    orders = learner.orders
 
     def placed(path: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
         name = tuple(key.key for key in path)
@@ -257,7 +263,9 @@ def pretrained_weights(
         def shard(index: Any) -> np.ndarray:
             ranges = tuple(range(size)[part] for size, part in zip(like.shape, index, strict=True))
             if ranges not in shards:
-                shards[ranges] = _read_shard(weights, name, like, ranges)
+                shards[ranges] = _read_shard(
+                    weights, name, like, ranges, orders.get(".".join(name), ())
+                )
             return shards[ranges]
 
         return jax.make_array_from_callback(like.shape, like.sharding, shard).block_until_ready()
@@ -266,19 +274,25 @@ def pretrained_weights(
 
 
 def _read_shard(
-    weights: TransformerWeights, name: tuple[str, ...], like: Any, ranges: tuple[range, ...]
+    weights: TransformerWeights,
+    name: tuple[str, ...],
+    like: Any,
+    ranges: tuple[range, ...],
+    order: LayerOrder,
 ) -> np.ndarray:
     """Returns a part of the parameter `like`, whose layers may be divided into pipeline rounds."""
     shard = _aligned_zeros([*map(len, ranges)], like.dtype)
     if (shape := weights.shapes.get(name)) is None:
         return shard
-    if like.shape == shape:
+    if like.shape == shape and not order:
         weights.read_into(shard, name, ranges)
         return shard
     leading = like.ndim - len(shape) + 1  # [rounds, layers per round]
     layers = np.ravel_multi_index(np.ix_(*ranges[:leading]), like.shape[:leading]).ravel()
     stacked = shard.reshape(len(layers), *shard.shape[leading:])
-    weights.read_into(stacked, name, (layers, *ranges[leading:]))
+    for row, layer in enumerate(np.take(order, layers) if order else layers):
+        if layer != PADDING:
+            weights.read_into(stacked[row : row + 1], name, ([layer], *ranges[leading:]))
     return shard
 
 

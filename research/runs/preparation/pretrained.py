@@ -28,6 +28,7 @@ from research.models.huggingface.hub import with_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files, index_in
 from research.models.huggingface.transformer_weights import TransformerWeights
 from research.runs.storage import digests
+from research.runs.storage.checkpoints import orders_in
 from research.runs.storage.disk_errors import quiet_orbax
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.kept_steps import Step, fetch_chosen
@@ -138,13 +139,13 @@ def orbax_weights(folder: Path) -> Weights:
             raise UserError(f"{path} cannot be read ({problem}): restore it from a copy") from None
 
     with explained():
-        tree = reader.metadata(path).item_metadata.tree
+        tree, orders = reader.metadata(path).item_metadata.tree, orders_in(path.parent)
 
     def read(wanted: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
         with explained():
             return by_path(reader.restore(path, args=restore_arguments(tree, wanted)))
 
-    return Weights(shapes_of(tree), read)
+    return Weights(shapes_of(tree), read, orders)
 
 
 def with_known_base(experiment: Experiment) -> Experiment:

@@ -19,7 +19,7 @@ from research.hosts.group.log import warn, warn_once
 from research.models.wrapping.any_module import buffers_of
 from research.models.wrapping.pipeline_stages import used_inputs
 from research.parallel.mesh import AXES, MeshConfig
-from research.parallel.stacked_layers import Layers
+from research.parallel.stacked_layers import Layers, positions
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.pretrained import find_start, weights_in_files, with_known_base
 from research.runs.preparation.saved_experiment import config_at, own_source, saved_experiment
@@ -125,7 +125,8 @@ def stored_modules(functions: Functions, state: Any) -> list[Any]:
         for name, parameter in learner.stored_weights().items():
             stack, shape, paths = arrays[name], parameter.shape, parameter.paths
             if parameter.layers:
-                rows = [*np.ndindex(stack.shape[: parameter.listed or stack.ndim - len(shape) + 1])]
+                sizes = stack.shape[: parameter.listed or stack.ndim - len(shape) + 1]
+                rows = positions(sizes, parameter.order)
                 for number, path in enumerate(paths):
                     arrays[path] = Layers(stack, rows[number :: len(paths)], shape, stack.dtype)
         own = learner.own_shapes, nnx.to_pure_dict(learner.structure.frozen)
@@ -149,11 +150,14 @@ def given_weights(experiment: Experiment) -> Weights:
                 if run.experiment.adapter or functions.is_ensemble or run.mesh.shape["stage"] == 1:
                     own = functions.parameters(run.state)
                 arrays = by_path(own) | by_path(buffers_of(module))
-                shapes, model = shapes_of(arrays), functions.single.stored_weights()
+                shapes, model, orders = shapes_of(arrays), functions.single.stored_weights(), {}
                 for name, parameter in model.items():  # the stacks stay on their stages
                     if isinstance(arrays.get(parameter.paths[0]), Layers):
                         first, *_ = map(arrays.pop, parameter.paths)
-                        arrays[name] = first.stack.astype(first.dtype)
+                        arrays[name], orders[name] = (
+                            first.stack.astype(first.dtype),
+                            parameter.order,
+                        )
     except UserError as error:
         stored, config = weights_in_files(experiment), config_at(folder, None)
         names = [name for name in stored.shapes if name.startswith(("parameters.", "buffers."))]
@@ -163,7 +167,9 @@ def given_weights(experiment: Experiment) -> Weights:
         return stored._replace(shapes={name: stored.shapes[name] for name in names})
     if run.functions.is_ensemble:
         warn(f"{path} has an ensemble, and this run starts from one of its members")
-    return Weights(shapes, lambda likes: Translation(Weights.of(arrays), likes, model.copy).read())
+    stacked = Weights.of(arrays, orders)
+    as_module = {name: each._replace(order=()) for name, each in model.items()}
+    return Weights(shapes, lambda likes: Translation(stacked, likes, as_module.copy).read())
 
 
 def loaded_beside(

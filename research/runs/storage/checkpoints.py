@@ -1,8 +1,8 @@
 """Saves, restores and deletes checkpoints with Orbax. `kept_steps` decides which ones stay.
 
 Checkpoints are saved asynchronously and atomically, and restored onto any mesh. Of the names and
-shapes of the saved arrays, only these may change: the division of layers into pipeline rounds, and
-whether blocks are stacked (see `translation`).
+shapes of the saved arrays, only these may change: the rows and rounds in which a pipeline has its
+layers, and whether blocks are stacked (see `translation`).
 
 A save copies the arrays to the host, and writes them to disk while training continues. The folder
 gets its final name when all processes have written their files and the digests. So a crash never
@@ -18,7 +18,7 @@ import shutil
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from research.errors import RunError, UserError, in_one_line
 from research.hosts.group import failures, processes
 from research.hosts.group.log import warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first
+from research.parallel.stacked_layers import LayerOrder
 from research.runs.storage import digests, disk_errors
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.kept_steps import AUTO as AUTO
@@ -66,6 +67,13 @@ def describe(shape: Shape | None) -> str:
     return "is missing" if shape is None else f"has shape {tuple(shape)}"
 
 
+def orders_in(checkpoint: Path) -> dict[str, LayerOrder]:
+    """Returns the `Weights.orders` of a checkpoint."""
+    file = checkpoint / digests.ORDERS
+    stored = json.loads(file.read_text()) if file.exists() else {}
+    return {name: tuple(order) for name, order in stored.items()}
+
+
 FILES_ARE_WRITTEN = "async_write_complete"
 """Part of the name of Orbax's barrier after all processes have written their files."""
 
@@ -94,6 +102,8 @@ class Checkpoints:
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples, for a save. All processes call it."""
         self._position = ""  # of the last save
+        self.orders: Mapping[str, LayerOrder] = {}
+        """The `orders` of the learner whose states are saved."""
         self._run = RunFolder(folder.parent)
         self._is_durable = True
         self._retention = Retention(keep, keep_every)
@@ -299,7 +309,9 @@ class Checkpoints:
                 self._check_digests(step, report, dict.fromkeys(shapes) | wanted)
             return by_path(self._manager.restore(step, args=restore_arguments(stored, wanted)))
 
-        translation = Translation(Weights(shapes, read), abstract, model)
+        translation = Translation(
+            Weights(shapes, read, orders_in(self.folder / str(step))), abstract, model
+        )
         for name in (name for name in translation.misfits if name not in translation.regrouped):
             saved, expected = (describe(each.get(name)) for each in (shapes, shapes_of(abstract)))
             raise UserError(
@@ -337,6 +349,8 @@ class Checkpoints:
         self._run.check_owned()
         if self._position:
             (unnamed / digests.POSITION).write_text(self._position + "\n")
+        if self.orders:
+            (unnamed / digests.ORDERS).write_text(json.dumps(self.orders) + "\n")
         write(unnamed, self._identity, self._saving, written)
         with ThreadPoolExecutor(digests.THREADS) as pool:  # or a power cut could damage it
             list(pool.map(sync, [*unnamed.rglob("*"), unnamed]))

@@ -32,6 +32,8 @@ COVERED = "default"
 
 POSITION = "stream.json"
 """File of a checkpoint with the position in a stream of examples. It is covered too."""
+ORDERS = "layer_orders.json"
+"""File of a checkpoint with its `Weights.orders`, if it has any. It is covered too."""
 
 THREADS = 8
 
@@ -111,8 +113,8 @@ def write(
 
 def record(checkpoint: Path, run: str, step: int | None, digests: dict[str, str]) -> None:
     """Writes the given `digests` of a checkpoint's arrays, with its origin."""
-    if (checkpoint / POSITION).exists():
-        digests = digests | {POSITION: of_file(checkpoint / POSITION)}
+    beside = (name for name in (POSITION, ORDERS) if (checkpoint / name).exists())
+    digests = digests | {name: of_file(checkpoint / name) for name in beside}
     content = {"run": run, "step": step, "sha256": dict(sorted(digests.items()))}
     (checkpoint / NAME).write_text(
         json.dumps(formats.CHECKPOINT.numbered(content), indent=2) + "\n"

@@ -29,6 +29,7 @@ from research.data.source import cores
 from research.hosts.group import processes
 from research.hosts.launcher.supervision import report_slow_work, send_report
 from research.hosts.system.private_folders import make_private
+from research.parallel.stacked_layers import LayerOrder
 from research.runs.storage import disk_errors, snapshot_files
 from research.runs.storage.snapshot_files import SnapshotFile
 
@@ -62,6 +63,8 @@ class Snapshots:
         self._has_warned = False
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples. All processes call it."""
+        self.order: LayerOrder = ()
+        """That of the learner whose states are saved."""
 
     @classmethod
     def from_environment(cls, identity: str, run: Path, every: int, **options: Any) -> Self | None:
@@ -126,6 +129,7 @@ class Snapshots:
                 "parts": plan.parts,
                 "leaves": plan.leaves,
                 "position": self._position,
+                "order": self.order,
             }
         ).encode()
         complete = self.folder / snapshot_files.file_name(self._generation, step, self._rank)
@@ -243,7 +247,7 @@ def stream_position(identity: str, run: Path, step: int) -> str:
     return ""
 
 
-def restore(folder: Path, identity: str, step: int, abstract: Tree) -> Tree:
+def restore(folder: Path, identity: str, step: int, abstract: Tree, order: LayerOrder = ()) -> Tree:
     """Returns the state of the snapshot at `step`, with the shardings of `abstract`.
 
     Raises ValueError if the snapshot holds other arrays, and OSError if it cannot be read.
@@ -253,6 +257,8 @@ def restore(folder: Path, identity: str, step: int, abstract: Tree) -> Tree:
     chosen: dict[str, SnapshotFile] = {f.part: f for f in files if f.version == version}
     reader = disk_errors.repeated(lambda: _Reader([file.path for file in chosen.values()]))
     paths, tree = jax.tree_util.tree_flatten_with_path(abstract)
+    if reader.order != order:
+        raise ValueError("its pipeline stages hold other layers")
     if len(paths) != len(reader.leaves):
         raise ValueError(f"it holds {len(reader.leaves)} arrays instead of {len(paths)}")
     leaves: list[Any] = []
@@ -327,6 +333,7 @@ class _Reader:
             header = formats.SNAPSHOT.read(header, path)
             mapped = np.memmap(path, np.uint8, "r", begin) if path.stat().st_size > begin else None
             if not self.leaves:
+                self.order: LayerOrder = tuple(header.get("order", ()))
                 self.leaves = [(tuple(e["shape"]), e["dtype"]) for e in header["leaves"]]
                 self._pieces = [[] for _ in self.leaves]
             for pieces, described in zip(self._pieces, header["leaves"], strict=True):

@@ -23,14 +23,21 @@ import orbax.checkpoint as ocp
 from research.base import Tree
 from research.models.parameters import Parameter, possible_stacks
 from research.parallel.layout import axes_of_spec, bytes_per_device
-from research.parallel.stacked_layers import Position, layer_at, spread, with_layer
+from research.parallel.stacked_layers import (
+    LayerOrder,
+    Position,
+    layer_at,
+    rows_of,
+    spread,
+    with_layer,
+)
 
 SMALL_BATCH = 2**23
 """Bytes below which it does not pay to read in batches."""
 
 Shape = tuple[int, ...]
 Descriptions = Callable[[], Mapping[str, Parameter]]
-"""Returns the descriptions of a model's parameters. It is not called if all arrays agree."""
+"""Returns the descriptions of a model's parameters. It is called only if it may matter."""
 
 
 class Weights(NamedTuple):
@@ -39,12 +46,16 @@ class Weights(NamedTuple):
     shapes: dict[str, Shape]
     read: Callable[[dict[str, Any]], dict[str, Any]]
     """Returns some of the arrays. Those from files get the given types and shardings."""
+    orders: Mapping[str, LayerOrder] = {}
+    """The order of each stacked parameter that has one, and so of its moments."""
 
     @classmethod
-    def of(cls, tree: Tree) -> "Weights":
+    def of(cls, tree: Tree, orders: Mapping[str, LayerOrder] = {}) -> "Weights":
         """Returns the arrays of a tree, which may be on another mesh."""
         arrays = by_path(tree)
-        return cls(shapes_of(arrays), lambda wanted: {name: arrays[name] for name in wanted})
+        return cls(
+            shapes_of(arrays), lambda wanted: {name: arrays[name] for name in wanted}, orders
+        )
 
 
 class Move(NamedTuple):
@@ -64,11 +75,13 @@ class Translation:
         self._stored, self._tree, self._wanted = stored, wanted, by_path(wanted)
         self.moves: dict[str, list[Move]] = defaultdict(list)
         shapes = shapes_of(wanted)
-        described = {} if shapes == stored.shapes else model()
+        is_same = shapes == stored.shapes and not (stored.orders or _has_stages(wanted))
+        described = {} if is_same else model()
+        orders = {name: each.order for name, each in described.items()}
         own = {path: parameter for parameter in described.values() for path in parameter.paths}
         stacks = possible_stacks(own, stored.shapes)
-        sources = _layers(stored.shapes, own, stacks)
-        targets = _layers(shapes, own, stacks | {n: p.paths for n, p in described.items()})
+        sources = _layers(stored.shapes, own, stacks, stored.orders)
+        targets = _layers(shapes, own, stacks | {n: p.paths for n, p in described.items()}, orders)
         copied = {name.partition(".parameters.")[0] for name in shapes if ".parameters." in name}
         misfits = {place.name for layer, place in sources.items() if layer not in targets}
         for layer, after in targets.items():
@@ -160,8 +173,18 @@ def abstract_layer(target: Any, move: Move) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(shape, target.dtype, sharding=sharding)
 
 
+def _has_stages(tree: Tree) -> bool:
+    shardings = (getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(tree))
+    return any(
+        s.mesh.shape.get("stage", 1) > 1 for s in shardings if isinstance(s, jax.NamedSharding)
+    )
+
+
 def _layers(
-    shapes: dict[str, Shape], own: Mapping[str, Parameter], stacks: Mapping[str, Collection[str]]
+    shapes: dict[str, Shape],
+    own: Mapping[str, Parameter],
+    stacks: Mapping[str, Collection[str]],
+    orders: Mapping[str, LayerOrder],
 ) -> dict[str, "_Place"]:
     """Returns the places of all layers in arrays with these `shapes`, by the user's paths."""
 
@@ -181,7 +204,8 @@ def _layers(
         paths = [each for each in stacks.get(path, ()) if path not in own and each in stacked]
         layers = [".".join([*prefix, each, *suffix]) for each in paths]
         place = partial(_Place, name, shapes[name], own.get([*paths, path][0], Parameter()), layers)
-        result |= {layer: place(number) for number, layer in enumerate(layers or [name])}
+        order = orders.get(path, ()) if math.prod(shapes[name]) > 1 else ()
+        result |= {layer: place(number, order) for number, layer in enumerate(layers or [name])}
     return result
 
 
@@ -193,23 +217,28 @@ class _Place(NamedTuple):
     parameter: Parameter
     layers: Sized
     number: int
+    order: LayerOrder
 
     def positions(self) -> dict[tuple[Shape, Shape], Position]:
         """Returns the position of the layer for each choice of outer and inner dimensions."""
         shape, ends = self.shape, range(len(self.shape) + 1)
         if not self.layers:
             return {(shape[:axis], shape[axis:]): () for axis in ends}
+        rows = rows_of(self.order) or range(len(self.layers))
         return {
-            (shape[:a], shape[b:]): tuple(map(int, np.unravel_index(self.number, shape[a:b])))
+            (shape[:a], shape[b:]): tuple(map(int, np.unravel_index(rows[self.number], shape[a:b])))
             for a, b in combinations(ends, 2)
-            if b - a <= 2 and math.prod(shape[a:b]) == len(self.layers)
+            if b - a <= 2
+            and math.prod(shape[a:b]) == len(self.order or rows)
+            and len(rows) == len(self.layers)
         }
 
 
 def _moves(before: _Place, after: _Place, has_copies: bool) -> list[Move]:
     """Returns the moves for one array of the module, or none if the shapes disagree."""
     pairs, shape, moves = [[before, after]], after.parameter.shape, []
-    if not (before.layers or after.layers) and after.parameter.layers > after.parameter.listed:
+    is_stack = after.parameter.layers > after.parameter.listed or before.order
+    if is_stack and shape and not (before.layers or after.layers):
         layers, shape = range(shape[0]), shape[1:]  # the module's own stack, in other rounds
         pairs = [[place._replace(layers=layers, number=n) for place in pairs[0]] for n in layers]
     for there, here in (map(_Place.positions, pair) for pair in pairs):
