@@ -18,8 +18,7 @@ program, and computes nothing.
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, NamedTuple
@@ -35,7 +34,7 @@ from research.errors import UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_once
 from research.losses.loss import Batch, Objective, Totals, checked_totals, scaled
 from research.models.decoder.mixture import Mixture
-from research.models.model import Extras, Model
+from research.models.model import CALL, Extras, Model
 from research.models.specification import Specification, with_positions
 from research.models.wrapping.any_module import Structure, buffers_of, count_changes, ready_to_call
 from research.models.wrapping.batch_invariance import Rows, find_streams
@@ -48,22 +47,15 @@ from research.models.wrapping.sharding_annotations import call_sharded
 from research.parallel.growth import Growth, growth_of_results
 from research.parallel.side_by_side import side_by_side
 
-_step: ContextVar[jax.Array | None] = ContextVar("step", default=None)
 
-
-@contextmanager
-def at_step(step: jax.Array | None) -> Iterator[None]:
+def at_step(step: jax.Array | None) -> AbstractContextManager[Any]:
     """Makes `step` [] the step of all that is traced in this context (None: leaves it as it is)."""
-    token = _step.set(_step.get() if step is None else step)
-    try:
-        yield
-    finally:
-        _step.reset(token)
+    return CALL.changed(step=CALL.now.step if step is None else step)
 
 
 def current_step() -> jax.Array | None:
     """Returns the step of the program that is being traced, if it has one."""
-    return _step.get()
+    return CALL.now.step
 
 
 @dataclass(frozen=True)

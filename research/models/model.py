@@ -10,8 +10,7 @@ document. The tokens of a document follow each other.
 
 import inspect
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from contextlib import AbstractContextManager, contextmanager
 from typing import Annotated, Any, ClassVar, NamedTuple
 
 import jax
@@ -20,6 +19,7 @@ from flax import nnx
 from jax.extend.core import get_opaque_trace_state
 
 from research.base.configuration import Range
+from research.base.scoped import Scoped
 from research.errors import UserError
 from research.models.specification import Specification
 
@@ -72,25 +72,39 @@ class Model(nnx.Module):
         """Raises UserError if the current mesh cannot split examples of this `specification`."""
 
 
-_dropout_rate: ContextVar[jax.Array | None] = ContextVar("dropout_rate", default=None)
+class Rows(NamedTuple):
+    """Keys and padding of the rows of the current batch."""
+
+    keys: jax.Array | None  # [batch]
+    present: jax.Array | None  # [batch] bool: false for padding (None: there is none)
+    rngs: nnx.Rngs | None = None  # the argument `rngs` of the model
+    streams: tuple[str, ...] = ()  # the random streams of Linen modules
 
 
-@contextmanager
-def override_dropout(rate: jax.Array | None) -> Iterator[None]:
+class Call(NamedTuple):
+    """What passes between a step and the layers of a model, past the arguments of a user's code."""
+
+    step: jax.Array | None = None  # []
+    rows: Rows = Rows(None, None)
+    dropout_rate: jax.Array | None = None  # [] in the place of the model's rate
+    collector: "Collector | None" = None
+    axis_names: set[str] | None = None  # receives those that the model's constraints use
+
+
+CALL = Scoped(Call())
+
+
+def override_dropout(rate: jax.Array | None) -> AbstractContextManager[Any]:
     """Makes dropout that is traced in this context use `rate` [] (None: the rate of the model).
 
     With a traced `rate`, one program can train several models with different rates.
     """
-    token = _dropout_rate.set(rate)
-    try:
-        yield
-    finally:
-        _dropout_rate.reset(token)
+    return CALL.changed(dropout_rate=rate)
 
 
 def uses_dropout(rate: float) -> bool:
     """Returns whether a model with this `rate` has any dropout."""
-    return rate > 0 or _dropout_rate.get() is not None
+    return rate > 0 or CALL.now.dropout_rate is not None
 
 
 def dropout(x: jax.Array, rate: float, keys: jax.Array | None, layer: int | jax.Array) -> jax.Array:
@@ -101,7 +115,7 @@ def dropout(x: jax.Array, rate: float, keys: jax.Array | None, layer: int | jax.
     """
     if keys is None or not uses_dropout(rate):
         return x
-    traced_rate = _dropout_rate.get()
+    traced_rate = CALL.now.dropout_rate
     keep = 1 - (rate if traced_rate is None else traced_rate)
 
     def sample(key: jax.Array) -> jax.Array:
@@ -120,18 +134,11 @@ class Collector:
         self.trace = get_opaque_trace_state()
 
 
-_collector: ContextVar[Collector | None] = ContextVar("collector", default=None)
-
-
 @contextmanager
 def collect_extras() -> Iterator[Collector]:
     """Adds up what layers report in this context."""
-    collector = Collector()
-    token = _collector.set(collector)
-    try:
+    with CALL.changed(collector=(collector := Collector())):
         yield collector
-    finally:
-        _collector.reset(token)
 
 
 def report(extras: Extras) -> None:
@@ -139,7 +146,7 @@ def report(extras: Extras) -> None:
 
     Raises UserError inside a transformation that the values cannot leave.
     """
-    collector = _collector.get()
+    collector = CALL.now.collector
     if collector is None or not jax.tree.leaves(extras):
         return
     if collector.trace != get_opaque_trace_state():

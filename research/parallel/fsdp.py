@@ -13,9 +13,8 @@ Stages 1 and 2 have whole parameters throughout a step: see `whole_parameters`. 
 P (n-1)/n bytes for them and as many for the gradients, which is as much as in data parallelism.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -26,6 +25,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.system import jax_internals
 from research.parallel.layout import Axes, axes_of_dimension, constrain, is_split, path_text
+from research.parallel.surroundings import AROUND
 
 DATA_MOVEMENT = {
     *("sharding_constraint", "convert_element_type", "reshape", "transpose", "squeeze"),
@@ -39,22 +39,15 @@ LARGE_LAYER = 2**22
 """Size of one layer's matrix from which `gather_once` sends a stack layer by layer. XLA gathers
 into a transposed array, and for whole stacks it needs room for both copies."""
 
-_are_whole: ContextVar[bool] = ContextVar("are_whole", default=False)
 
-
-@contextmanager
-def whole_parameters() -> Iterator[None]:
+def whole_parameters() -> AbstractContextManager[Any]:
     """Traces a model whose parameters are gathered already. Its layers only scatter gradients."""
-    token = _are_whole.set(True)
-    try:
-        yield
-    finally:
-        _are_whole.reset(token)
+    return AROUND.changed(are_whole=True)
 
 
 def are_whole() -> bool:
     """Returns whether the model is traced within `whole_parameters`."""
-    return _are_whole.get()
+    return AROUND.now.are_whole
 
 
 def without_fsdp(arrays: Tree) -> Tree:

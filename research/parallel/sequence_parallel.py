@@ -11,7 +11,6 @@ sequence also saves the transposition that XLA needs to gather along the second 
 
 import math
 from collections.abc import Callable
-from contextvars import ContextVar
 from operator import itemgetter
 from typing import Any
 
@@ -19,6 +18,7 @@ import jax
 import jax.numpy as jnp
 
 from research.parallel.layout import constrain, into_microbatches, num_parts
+from research.parallel.surroundings import AROUND
 
 TOKENS = ("sequence", "tensor")
 """Name of the sequence between the matmuls."""
@@ -26,12 +26,10 @@ TOKENS = ("sequence", "tensor")
 PIECES = 4
 """Number of copies of a layer in the program, at most."""
 
-_is_active = ContextVar("splits_tokens", default=False)
-
 
 def splits_tokens() -> bool:
     """Returns whether the caller is a layer in `run_split`."""
-    return _is_active.get()
+    return AROUND.now.splits_tokens
 
 
 def can_split(length: int) -> bool:
@@ -52,11 +50,8 @@ def run_split(
     rows = len(x) // num_parts("batch") if len(x) % num_parts("batch") == 0 else 1
     count = rows if rows <= PIECES else math.gcd(rows, PIECES)
     pieces = jax.tree.map(lambda array: into_microbatches(array, count), (x, *others))
-    token = _is_active.set(True)
-    try:
+    with AROUND.changed(splits_tokens=True):
         results = [layer(*jax.tree.map(itemgetter(number), pieces)) for number in range(count)]
-    finally:
-        _is_active.reset(token)
     outputs, sums = zip(*results, strict=True)
     return jnp.stack(outputs, axis=1).reshape(x.shape), jax.tree.map(lambda *s: sum(s), *sums)
 

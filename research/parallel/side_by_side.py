@@ -5,27 +5,23 @@ from its arrays that it is mapped, so it asks `is_side_by_side` and chooses anot
 """
 
 from collections.abc import Callable
-from contextvars import ContextVar
 from typing import Any
 
 import jax
 
-_is_mapped = ContextVar("is_mapped", default=False)
+from research.parallel.surroundings import AROUND
 
 
 def side_by_side(function: Callable[..., Any]) -> Callable[..., Any]:
     """Returns `jax.vmap(function)`, for a function that may call a model."""
 
     def mapped(*arguments: Any) -> Any:
-        token = _is_mapped.set(True)
-        try:
+        with AROUND.changed(is_mapped=True):
             return jax.vmap(function)(*arguments)
-        finally:
-            _is_mapped.reset(token)
 
     return mapped
 
 
 def is_side_by_side() -> bool:
     """Returns whether the caller is traced by `side_by_side`."""
-    return _is_mapped.get()
+    return AROUND.now.is_mapped

@@ -12,7 +12,6 @@ import uuid
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, NamedTuple
 
@@ -21,19 +20,9 @@ import jax.numpy as jnp
 from flax import linen, nnx
 from flax.errors import InvalidRngError, TraceContextError
 
+from research.models.model import CALL
+from research.models.model import Rows as Rows
 from research.parallel.mesh import AXES
-
-
-class Rows(NamedTuple):
-    """Keys and padding of the rows of the current batch."""
-
-    keys: jax.Array | None  # [batch]
-    present: jax.Array | None  # [batch] bool: false for padding (None: there is none)
-    rngs: nnx.Rngs | None = None  # the argument `rngs` of the model
-    streams: tuple[str, ...] = ()  # the random streams of Linen modules
-
-
-_rows: ContextVar[Rows] = ContextVar("rows")
 
 
 def drops_by_example(layer: Any) -> bool:
@@ -44,8 +33,7 @@ def drops_by_example(layer: Any) -> bool:
 @contextmanager
 def aware_of_rows(module: nnx.Module, rows: Rows) -> Iterator[None]:
     """Lets the Dropout, BatchNorm and Linen layers of `module` know the `rows` of a batch."""
-    with ExitStack() as stack:
-        stack.callback(_rows.reset, _rows.set(rows))
+    with CALL.changed(rows=rows), ExitStack() as stack:
         for _, layer in nnx.iter_graph(module):
             call: Any
             if rows.keys is not None and drops_by_example(layer):
@@ -84,7 +72,7 @@ def _subclass(base: type, call: Callable[..., Any], *settings: Any) -> type:
 
 
 def _dropout(call: Callable[..., Any], layer: nnx.Dropout, inputs: Any, **options: Any) -> Any:
-    keys, _, given, _ = _rows.get()
+    keys, _, given, _ = CALL.now.rows
     is_off = options.get("deterministic")
     is_off = layer.deterministic if is_off is None else is_off
     rngs = options.get("rngs")
@@ -101,7 +89,7 @@ def _dropout(call: Callable[..., Any], layer: nnx.Dropout, inputs: Any, **option
 
 
 def _attention(call: Callable[..., Any], layer: Any, *inputs: Any, **options: Any) -> Any:
-    keys, _, given, _ = _rows.get()
+    keys, _, given, _ = CALL.now.rows
     if given is not None and options.get("rngs") is given:
         del options["rngs"]
     attend = layer.attention_fn
@@ -138,7 +126,7 @@ def _keys_of_call(keys: jax.Array, of_layer: jax.Array) -> jax.Array:
 def _batch_norm(
     call: Callable[..., Any], layer: Any, x: jax.Array, *arguments: Any, **options: Any
 ) -> Any:
-    present = _rows.get().present
+    present = CALL.now.rows.present
     if present is not None and x.ndim > 1 and len(x) % len(present) == 0:
         present = present | ~jnp.any(present)  # no statistics of nothing
         mask = jnp.repeat(present, len(x) // len(present)).reshape(-1, *[1] * (x.ndim - 1))
@@ -190,13 +178,13 @@ def _linen_call(call: Callable[..., Any], layer: Any, *arguments: Any, **options
     """Calls a wrapped Linen module. Its wrapper advances its streams in every call, which Flax
     forbids inside a transform of JAX. There, a module that draws nothing runs without streams."""
     try:
-        if _rows.get().streams:
+        if CALL.now.rows.streams:
             return _with_streams(call, layer, *arguments, **options)
         return call(*arguments, **options)
     except TraceContextError:
         with suppress(InvalidRngError), recording_streams() as requests:
             result = call(*arguments, **options | {"rngs": nnx.Rngs()})
-            if not {*requests.tested} & {*_rows.get().streams}:
+            if not {*requests.tested} & {*CALL.now.rows.streams}:
                 return result
         raise
 
@@ -209,7 +197,7 @@ def _with_streams(call: Callable[..., Any], layer: Any, *arguments: Any, **optio
     if "default" not in own and (given is not None or "params" not in own):
         return call(*arguments, **options)  # the caller has named the streams
     source = own.pop("params") if "params" in own else own.pop("default")
-    key, names = source.key[...], dict.fromkeys((*_rows.get().streams, "params"))
+    key, names = source.key[...], dict.fromkeys((*CALL.now.rows.streams, "params"))
     keys = {
         name: jax.random.fold_in(key, zlib.crc32(name.encode())) if number else key
         for number, name in enumerate(name for name in names if name not in own)

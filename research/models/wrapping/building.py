@@ -7,10 +7,9 @@ import dis
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -19,6 +18,7 @@ from flax.errors import InvalidRngError
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base.configuration import is_shipped
+from research.base.scoped import Scoped
 from research.errors import UserError
 from research.models.model import Model, inputs_of
 from research.models.specification import Specification
@@ -76,7 +76,16 @@ from research.parallel.mesh import AXES
 from research.parallel.sharding_rules import ShardingConfig
 
 ONE_DEVICE = AbstractMesh((1,) * len(AXES), AXES, (jax.sharding.AxisType.Auto,) * len(AXES))
-_mesh_of_program: ContextVar[AbstractMesh] = ContextVar("mesh_of_program", default=NO_MESH)
+
+
+class _Building(NamedTuple):
+    """What passes the `build` of a config that wraps another one."""
+
+    mesh: AbstractMesh = NO_MESH  # of the program that builds the module
+    known_shapes: list[tuple[Any, Specification, Any]] | None = None
+
+
+_BUILDING = Scoped(_Building())
 
 
 def traced_module(
@@ -87,11 +96,8 @@ def traced_module(
 
     def build(rngs: nnx.Rngs, computes_constants: bool) -> nnx.Module:
         # A copy is another object, under which `plain_module` sets no mesh.
-        token = _mesh_of_program.set(mesh.update() if computes_constants else mesh)
-        try:
+        with _BUILDING.changed(mesh=mesh.update() if computes_constants else mesh):
             return build_module(config, specification, nnx.clone(rngs))
-        finally:
-            _mesh_of_program.reset(token)
 
     return build_traced(partial(build, nnx.Rngs(key)))
 
@@ -138,7 +144,7 @@ def plain_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> n
 
     if is_shipped(type(config)):
         return build(rngs)
-    mesh, unused = _mesh_of_program.get(), nnx.clone(rngs)
+    mesh, unused = _BUILDING.now.mesh, nnx.clone(rngs)
     try:  # with a mesh, because some modules skip `reshard` without one
         with use_abstract_mesh(mesh if mesh is ONE_DEVICE else NO_MESH):
             module = build(rngs)
@@ -285,17 +291,15 @@ def has_linen(module: nnx.Module) -> bool:
     return any(wrapped_linen(layer) is not None for _, layer in nnx.iter_graph(module))
 
 
-_known_shapes: ContextVar[list[tuple[Any, Specification, Any]]] = ContextVar("known_shapes")
-
-
 @contextmanager
 def reusing_shapes() -> Iterator[None]:
     """Lets `abstract_module` trace each model only once in this context."""
-    token = _known_shapes.set(_known_shapes.get([]))
-    try:
+    with _BUILDING.changed(known_shapes=_known_shapes()):
         yield
-    finally:
-        _known_shapes.reset(token)
+
+
+def _known_shapes() -> list[tuple[Any, Specification, Any]]:
+    return [] if (known := _BUILDING.now.known_shapes) is None else known
 
 
 def abstract_module(
@@ -305,7 +309,7 @@ def abstract_module(
 
     `key()` is that of its initialization, on which its settings may depend.
     """
-    known = _known_shapes.get([])
+    known = _known_shapes()
     for other_config, other_specification, parts in known:
         if other_config is config and other_specification == specification:
             return nnx.merge(*parts, copy=True)

@@ -16,9 +16,8 @@ these two functions, only while the module is being called.
 
 import difflib
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -30,6 +29,7 @@ from jax.sharding import AbstractMesh, PartitionSpec
 from research.base import Tree
 from research.errors import UserError, place_of_error
 from research.hosts.group.log import warn_once
+from research.models.model import CALL
 from research.models.stacks.blocks import Path
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.explicit_sharding import (
@@ -223,7 +223,6 @@ OF_ACTIVATIONS = {"data": "batch", "context": "sequence"}
 SEQUENCE = ("sequence", "seq", "length")
 
 _OF_LINEN = Hook(linen.with_logical_constraint)
-_seen: ContextVar[set[str]] = ContextVar("seen")
 
 
 @contextmanager
@@ -295,7 +294,7 @@ def call_sharded(function: Callable[..., Tree], module: nnx.Module, *arguments: 
 
 
 def _note_axis(module: nnx.Module, name: str, error: BaseException) -> None:
-    _seen.get(set()).add(name)
+    _note_names([name])
     named_axes(module)[name] = place_of_error(error)
 
 
@@ -319,7 +318,7 @@ def _asked_names(module: nnx.Module) -> list[str]:
 
 def mesh_axes_of(module: nnx.Module, name: str) -> tuple[str, ...]:
     """Returns the axes of our mesh that `module` means by `name`."""
-    _seen.get(set()).add(name)
+    _note_names([name])
     table = dict(reversed(get_logical_axis_rules())) | stated_axes(module)
     return rule_of(resolve(name, table, [])).mesh_axes
 
@@ -327,11 +326,13 @@ def mesh_axes_of(module: nnx.Module, name: str) -> tuple[str, ...]:
 @contextmanager
 def collecting_names() -> Iterator[set[str]]:
     """Yields a set that receives the names in all constraints of this context."""
-    token = _seen.set(set())
-    try:
-        yield _seen.get()
-    finally:
-        _seen.reset(token)
+    with CALL.changed(axis_names=(names := set[str]())):
+        yield names
+
+
+def _note_names(names: Iterable[str]) -> None:
+    if (seen := CALL.now.axis_names) is not None:
+        seen.update(names)
 
 
 def _is_spec(node: Any) -> bool:
@@ -351,7 +352,7 @@ def _constrain(spec: Any, table: dict[str, Name], array: Any) -> Any:
             f"the model's sharding constraint {names} names {len(names)} dimensions, but its array "
             f"{list(shape)} has {len(shape)}: give it one axis or None for each dimension"
         )
-    _seen.get(set()).update(name_parts(names))
+    _note_names(name_parts(names))
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.empty or mesh.size == 1 or mesh.explicit_axes:
         return array

@@ -1,0 +1,28 @@
+"""A record that a function sets for all code that it calls, past a user's code between them."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Generic, TypeVar
+
+Record = TypeVar("Record", bound=tuple[Any, ...])
+
+
+class Scoped(Generic[Record]):
+    """A named tuple whose fields can change for a context. Each thread has its own."""
+
+    def __init__(self, default: Record):
+        self._variable = ContextVar(type(default).__name__, default=default)
+
+    @property
+    def now(self) -> Record:
+        return self._variable.get()
+
+    @contextmanager
+    def changed(self, **fields: Any) -> Iterator[Record]:
+        """Yields the record with these `fields`, which holds in this context."""
+        token = self._variable.set(self.now._replace(**fields))  # type: ignore[attr-defined]
+        try:
+            yield self.now
+        finally:
+            self._variable.reset(token)

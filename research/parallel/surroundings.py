@@ -1,0 +1,19 @@
+"""The transformations around the layer that is being traced. Its arrays do not show them."""
+
+from typing import NamedTuple
+
+from research.base.scoped import Scoped
+
+
+class Surroundings(NamedTuple):
+    """All that a layer can learn about the way in which it runs, besides the mesh."""
+
+    are_whole: bool = False
+    """Whether its parameters are gathered already: see `fsdp`."""
+    is_mapped: bool = False
+    """Whether it runs under a `vmap`: see `side_by_side`."""
+    splits_tokens: bool = False
+    """Whether `tensor` splits its tokens: see `sequence_parallel`."""
+
+
+AROUND = Scoped(Surroundings())
