@@ -4,12 +4,12 @@ import operator
 import os
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import compress
+from itertools import compress, takewhile
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, Jaxpr, Var, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, Var, jaxpr_as_fun, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
@@ -19,6 +19,7 @@ from research.hosts.system import jax_internals
 JAX = jax.__path__[0] + os.sep
 PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 CALLS = ("jit", "remat2", "closed_call")
+CUSTOM = ("custom_jvp_call", "custom_vjp_call")
 LINEAR = {
     *("add", "add_any", "sub", "neg", "reduce_sum", "stop_gradient", "sharding_constraint"),
     *("reshape", "squeeze", "broadcast_in_dim", "transpose", "slice", "concatenate", "stack"),
@@ -58,6 +59,7 @@ def with_rewrites(
     if not rewrites:
         return function
     traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    traced = without_closures(traced)
     values = dict(zip(traced.jaxpr.constvars, traced.consts, strict=True))
     known = set(map(id, jax.tree.leaves(parameters)))
     inputs = {each: values.pop(each) for each in [*values] if id(values[each]) in known}
@@ -75,10 +77,49 @@ def with_rewrites(
     return lambda: jax.tree.unflatten(jax.tree.structure(shapes), run())
 
 
+def without_closures(program: Any) -> Any:
+    """Returns a freshly traced program, whose custom derivatives get the traced arrays that their
+    rules close over as operands. JAX calls a rule only later, when these tracers are dead."""
+    return _rewritten(program, _with_closure, ())
+
+
+def _with_closure(equation: Any, nesting: Nesting) -> list[Any] | None:
+    if equation.primitive.name not in CUSTOM or is_from(
+        call := equation.params["call_jaxpr"], JAX, PACKAGE
+    ):
+        return None
+    if (rule := derivative_of(equation)) is None:
+        return None
+    program, atoms = nesting[-1][0], [*map(jax_internals.variable_of, rule.consts)]
+    earlier = takewhile(lambda each: each is not nesting[-1][1], program.eqns)
+    known = {*program.constvars, *program.invars, *(v for each in earlier for v in each.outvars)}
+    closed = {n: x for n, x in enumerate(atoms) if isinstance(x, Literal) or x in known}
+    if not closed:
+        return None
+    size, fixed = len(equation.invars), equation.params.get("num_consts", 0)
+    constants = [None if n in closed else value for n, value in enumerate(rule.consts)]
+
+    def backward(inputs: Any, cotangents: Any) -> tuple[Any, ...]:
+        values = dict(enumerate(constants)) | dict(zip(closed, inputs[size:], strict=True))
+        given = dict(zip(rule.jaxpr.constvars, values.values(), strict=True))
+        run = as_function(rule, rule.eqns, rule.jaxpr.invars, rule.jaxpr.outvars, given)
+        found = iter(run(*inputs[:size], *compress(cotangents, map(is_float, equation.outvars))))
+        own = (next(found) if is_float(each) else None for each in equation.invars[fixed:])
+        return (*[None] * fixed, *own, *[None] * len(closed))
+
+    function = jax.custom_vjp(lambda *inputs: jaxpr_as_fun(call)(*inputs[:size]))
+    function.defvjp(lambda *inputs: (function(*inputs), inputs), backward)
+    [new] = inlined(equation, function, [*equation.invars, *closed.values()], equation.outvars)
+    # The user's own program tells all later passes that the rule is theirs.
+    inputs = [*call.jaxpr.invars, *(Var(each.aval) for each in closed.values())]
+    own = ClosedJaxpr(call.jaxpr.replace(invars=inputs), call.consts)
+    return [new.replace(params={**new.params, "call_jaxpr": own})]
+
+
 def _closed_derivatives(jaxpr: Any) -> Iterator[Any]:
     """Yields the custom derivatives that JAX cannot compute after their trace has ended."""
     for equation in jaxpr.eqns:
-        if equation.primitive.name not in ("custom_jvp_call", "custom_vjp_call"):
+        if equation.primitive.name not in CUSTOM:
             for body in jaxprs_in_params(equation.params):
                 yield from _closed_derivatives(body)
         elif not is_from(equation.params["call_jaxpr"], JAX, PACKAGE):

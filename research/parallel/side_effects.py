@@ -22,7 +22,7 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun, jaxprs_in_params
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.system import jax_internals
-from research.parallel.rewriting import Nesting, as_call, call_rewritten, place_of
+from research.parallel.rewriting import Nesting, as_call, call_rewritten, place_of, without_closures
 
 PRINTS = ("debug_print", "debug_callback")
 KERNELS = ("pallas_call", "mpmd_map")
@@ -37,7 +37,7 @@ def pure_program(
     """
     program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
     _check_inner_refs(program)
-    program = without_refs(program)
+    program = without_refs(without_closures(program))
     for equation in with_effects(program.eqns):
         if allowed is not None and equation.primitive.name not in (*PRINTS, *allowed):
             raise unknown_effect(equation)

@@ -52,3 +52,23 @@ def test_custom_derivatives_outlive_the_refs(form):
 def test_a_custom_derivative_that_would_be_lost_is_refused():
     with pytest.raises(UserError, match="gets a ref and has a custom derivative"):
         as_scan_body(filled(with_slope(0.3)), repeats=False)(jnp.ones(3))
+
+
+def closing_over_a_mask(kind, x):
+    mask = x > 0.15
+    if kind == "vjp":
+        function = jax.custom_vjp(lambda y: jnp.sin(y))
+        function.defvjp(lambda y: (jnp.sin(y), y), lambda y, gradient: (gradient * y * mask,))
+    else:
+        function = jax.custom_jvp(lambda y: jnp.sin(y))
+        function.defjvp(lambda y, tangent: (jnp.sin(y[0]), tangent[0] * y[0] * mask))
+    return function(2 * x)
+
+
+@pytest.mark.parametrize("kind", ["vjp", "jvp"])
+def test_a_custom_derivative_may_close_over_an_array_of_the_program(kind):
+    def gradient(function):
+        return jax.jit(jax.grad(lambda x: function(x).sum()))(np.float32([0.1, 0.2, 0.4]))
+
+    body = as_scan_body(lambda x: closing_over_a_mask(kind, x), repeats=True)
+    np.testing.assert_allclose(gradient(body), [0, 0.8, 1.6], rtol=1e-6)

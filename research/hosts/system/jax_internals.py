@@ -116,6 +116,11 @@ def source_of(equation: Any) -> Any:
     return equation.source_info
 
 
+def variable_of(value: Any) -> Any:
+    """Returns the variable or the literal for which a tracer of `make_jaxpr` stands, or None."""
+    return value.val if type(value).__name__ == "DynamicJaxprTracer" else None
+
+
 def scopes_of(equation: Any) -> str:
     """Returns the `jax.named_scope`s around `equation` within its program, as `outer/inner`."""
     return str(equation.source_info.name_stack)

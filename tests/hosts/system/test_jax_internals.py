@@ -121,6 +121,13 @@ def test_an_equation_knows_its_mesh_its_scopes_and_its_line():
     assert lines[0] == function.__code__.co_firstlineno + 2
 
 
+def test_a_tracer_knows_its_variable():
+    seen = []
+    program = jax.make_jaxpr(seen.append)(1.0)
+    assert jax_internals.variable_of(seen[0]) is program.jaxpr.invars[0]
+    assert jax_internals.variable_of(jnp.ones(2)) is None
+
+
 def test_a_program_without_refs_has_the_same_result_and_no_effect():
     def shifted(x):
         ref = jax.new_ref(jnp.zeros(3))

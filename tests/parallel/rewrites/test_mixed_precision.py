@@ -91,12 +91,17 @@ def test_each_call_of_a_function_is_judged_by_its_own_arguments():
     np.testing.assert_array_equal(found, results(lambda w, x: x @ x + by_hand(jnp.matmul)(x, w))[0])
 
 
-def test_a_derivative_that_closes_over_an_array_still_runs():
+def test_a_derivative_that_closes_over_an_array_is_rewritten_too():
     def function(w, x):
         mask, masked = x > 0, jax.custom_vjp(lambda y: y)
         masked.defvjp(lambda y: (y, None), lambda _, gradient: (gradient * mask,))
         return masked(x @ w)
 
-    found, [note] = results(function, in_bfloat16)
-    np.testing.assert_array_equal(found, results(function)[0])
-    assert not note.is_replaced and "closes over" in note.text
+    def with_residual(w, x):
+        masked = jax.custom_vjp(lambda y, mask: y)
+        masked.defvjp(lambda y, mask: (y, mask), lambda mask, gradient: (gradient * mask, None))
+        return masked(x @ w, x > 0)
+
+    found, notes = results(function, in_bfloat16)
+    np.testing.assert_array_equal(found, results(with_residual, in_bfloat16)[0])
+    assert notes and all(note.is_replaced for note in notes)

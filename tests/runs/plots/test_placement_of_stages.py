@@ -16,12 +16,17 @@ def drawn_devices(array: jax.Array) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("schedule", "blocks", "devices"),
-    [("1f1b", 4, 4), ("interleaved", 4, 4), ("1f1b", 3, 8)],  # unequal stages share all blocks
+    ("schedule", "blocks", "in_order", "devices"),
+    [
+        ("1f1b", 4, False, 4),
+        ("interleaved", 4, False, 4),
+        ("zb-v", 7, False, 4),
+        ("1f1b", 3, True, 8),
+    ],
 )
-def test_a_block_is_drawn_on_the_devices_that_have_its_numbers(schedule, blocks, devices):
+def test_a_block_is_drawn_on_the_devices_that_have_its_numbers(schedule, blocks, in_order, devices):
     experiment = research.Experiment(Network((0,) * blocks), research.TableConfig(batch=16))
-    pipeline = research.PipelineConfig(schedule)
+    pipeline = research.PipelineConfig(schedule, stores_in_order=in_order)
     stepper = research.Stepper(experiment, mesh=MESH, pipeline=pipeline, microbatches=2)
     parameters, order = stepper.parameters(), [*MESH.build().devices.flat]
     shards = [s for w in jax.tree.leaves(stepper.state.parameters) for s in w.addressable_shards]
