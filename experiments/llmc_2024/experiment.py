@@ -99,17 +99,23 @@ def in_plain_jax(_: Run, **layout: Any) -> list[float]:
     return plain_gpt2.train(weights, batch, len(CUDA_LOSSES), **layout)
 
 
-FOLLOWERS = {
+IN_LIBRARY: dict[str, dict[str, Any]] = {
+    ONE_DEVICE: {},
+    DATA: {"mesh": {"data": 2}},
+    **{f"ZeRO-{stage}": {"mesh": {"fsdp": 2}, "zero": stage} for stage in (1, 2, 3)},
+    "tensor 2": {"mesh": {"tensor": 2}},
+    **{
+        f"stage 2, {name}": {"mesh": {"stage": 2}, "schedule": name, "microbatches": 4}
+        for name in SCHEDULES
+    },
+    THREE_AXES: {"mesh": {"fsdp": 2, "tensor": 2, "stage": 2}, "microbatches": 2},
+    "bfloat16": {"mesh": {"data": 1}, "dtype": "bfloat16"},
+}
+FOLLOWERS: dict[str, Any] = {
     "two processes, killed at step 5": (DATA, with_a_kill),
-    "plain Flax, one device": (ONE_DEVICE, in_plain_jax),
-    "plain Flax, stage 2, zb-v": (
-        "stage 2, zb-v",
-        partial(in_plain_jax, mesh={"stage": 2}, schedule="zb-v", microbatches=4),
-    ),
-    f"plain Flax, {THREE_AXES}": (
-        THREE_AXES,
-        partial(in_plain_jax, mesh={"fsdp": 2, "tensor": 2, "stage": 2}, microbatches=2),
-    ),
+    **{
+        f"plain Flax, {k}": (k, partial(in_plain_jax, **layout)) for k, layout in IN_LIBRARY.items()
+    },
 }
 """Variants that are no single run. Each is measured if the variant before its function was run."""
 
@@ -143,7 +149,7 @@ def draw(axes: Axes, results: Results) -> None:
     colors = {"float32, each mesh": SERIES[0], "bfloat16": SERIES[1], C_TEST: SERIES[2]}
     lines = {}
     for name, seeds in differences(results).items():
-        label = name if name in colors else "float32, each mesh"
+        label = next((each for each in colors if name.endswith(each)), "float32, each mesh")
         for each in seeds:
             steps = 1 + np.arange(len(each))
             [lines[label]] = axes.plot(steps, 1e6 * each, color=colors[label], linewidth=1)
