@@ -45,6 +45,8 @@ def test_commands_give_the_experiments_that_they_gave(stored):
         expected = Experiment.from_json(stored[name])
         if name == "adasum":  # only stored runs keep its former rule
             expected = replace(expected, algorithm=replace(expected.algorithm, combines="steps"))
+        in_order = replace(experiment.pipeline, stores_in_order=True)  # as in all stored runs
+        experiment = replace(experiment, pipeline=in_order)
         # Only new runs give an unedited model our kernels.
         former = {"local_experts": False, "fused_attention": False, "max_logits": None}
         experiment = replace(experiment, compute=replace(experiment.compute, **former))
