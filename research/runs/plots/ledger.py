@@ -602,6 +602,10 @@ def statement(rows: Sequence[Row], paper: Paper | None = None) -> list[str]:
     return lines
 
 
+LONG_LIST = 8
+"""Number of rows above which a note does not name them."""
+
+
 def _notes(findings: Sequence[Finding], field: str) -> list[str]:
     """Returns each different text in a field of the findings once, after those that it is for."""
     groups: dict[str, list[str]] = {}
@@ -610,6 +614,14 @@ def _notes(findings: Sequence[Finding], field: str) -> list[str]:
             groups.setdefault(getattr(finding, field), []).append(finding.name)
         elif finding.is_negative:
             groups.setdefault(finding.cause or "not examined", []).append(finding.name)
+    most = max(groups, key=lambda text: len(groups[text]), default="")
+    if (
+        field != "cause"
+        and "" not in groups
+        and LONG_LIST < len(groups.get(most, ())) < len(findings)
+    ):
+        del groups[most]
+        groups[most] = ["all other rows"]
     groups.pop("", None)
     title = {"cause": "Cause", "note": "Note", "source": "Source"}[field]
     return [
