@@ -254,7 +254,7 @@ def pretrained_weights(
     weights = TransformerWeights(huggingface.find_model(place))
     learner: Any = getattr(functions, "single", functions)
     _check_form(place, weights, learner, abstract, is_part)
-    orders = learner.orders
+    orders = getattr(learner, "orders", {})
 
     def placed(path: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
         name = tuple(key.key for key in path)

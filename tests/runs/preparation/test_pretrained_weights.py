@@ -12,11 +12,14 @@ from types import SimpleNamespace
 import jax
 import ml_dtypes
 import numpy as np
+import optax
 import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from research import MeshConfig, PipelineConfig
 from research.errors import UserError
 from research.experiment import Experiment, HuggingFace, LoRA
+from research.learner import Learner
 from research.models.huggingface import export, find_model
 from research.models.huggingface.hub import with_revision
 from research.models.huggingface.tensors import WeightFiles
@@ -55,6 +58,20 @@ def test_any_sharding_gets_the_exported_parameters(name, tmp_path):
     export(config, TEXT, result, tmp_path / "again", shard_bytes=20_000)
     for file in tmp_path.glob("*.safetensors") if name != "gemma3" else ():
         assert (tmp_path / "again" / file.name).read_bytes() == file.read_bytes()
+
+
+def test_a_stage_reads_the_layers_that_it_stores(tmp_path):
+    config = replace(CONFIGS["llama"], layers=7)
+    export(config, TEXT, parameters := parameters_of(config), tmp_path)
+    parts = optax.sgd(0.1), None, MeshConfig(data=1, stage=2).build(jax.devices()[:2])
+    settings = {"microbatches": 4, "pipeline": PipelineConfig("zb-v"), "any_order": True}
+    learner = Learner(config, TEXT, *parts, **settings)
+    found = pretrained_weights(str(tmp_path), learner, learner.abstract_state.parameters)
+    for stored, layers in zip(
+        *(jax.tree.leaves(x["blocks"]) for x in (found, parameters)), strict=True
+    ):
+        rows = np.concatenate([layers, np.zeros_like(layers[:1])])[[0, 1, 2, 3, 6, 7, 4, 5]]
+        np.testing.assert_array_equal(np.reshape(stored, rows.shape), rows)
 
 
 def test_shards_together_read_each_matrix_once(tmp_path, monkeypatch):
