@@ -54,8 +54,8 @@ from research.communication.message import Expected, expected_sum, wire_share
 from research.cost.collectives import Collective
 from research.cost.step import Passes, Step, passes_of
 from research.models import TransformerConfig
-from research.models.experts.dropless import rows_of_further_round
 from research.models.experts.routing import capacity_of
+from research.parallel.expert_exchange import rows_of_further_round
 from research.parallel.layout import axes_of_spec, bytes_per_device
 from research.parallel.optimizer_sharding import Transfer, parameter_layout
 from research.parallel.remat import REMAT_POLICIES

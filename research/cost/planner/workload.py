@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from research.cost.hardware import Hardware
 from research.models import TransformerConfig
-from research.models.experts.dropless import FURTHER
+from research.parallel.expert_exchange import FURTHER
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks

@@ -28,9 +28,10 @@ from flax import nnx
 from research.errors import UserError
 from research.models.decoder.config import TransformerSettings
 from research.models.experts import dropless, routing
-from research.models.experts.routing import Routing, assign_slots, capacity_of, gather_rows
+from research.models.experts.routing import Routing, assign_slots, capacity_of
 from research.models.kernels.elementwise import activate, scale_rows
 from research.models.model import Extras
+from research.parallel.expert_exchange import gather_rows
 from research.parallel.kernels.grouped_matmul import batched
 from research.parallel.layout import constrain, is_split, num_parts
 

@@ -42,6 +42,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from research.parallel.expert_exchange import sort_by_expert
+
 
 class Routing(NamedTuple):
     """The experts of every token, with their weights."""
@@ -105,24 +107,6 @@ def entropy(routing: Routing) -> jax.Array:
     return -jnp.mean(jnp.sum(routing.probabilities * logarithms, axis=-1), axis=-1)
 
 
-class SortedAssignments(NamedTuple):
-    """A stable sort of `n` assignments by their expert."""
-
-    assignments: jax.Array  # [n] int32: the assignment at each position
-    positions: jax.Array  # [n] int32: the position of each assignment
-    counts: jax.Array  # [experts] int32
-    starts: jax.Array  # [experts] int32: the first position of each expert
-
-
-def sort_by_expert(experts: jax.Array, count: int) -> SortedAssignments:
-    """Sorts assignments by `experts` [n]. Those with number `count` or more come last."""
-    assignments = jnp.argsort(experts, stable=True).astype(jnp.int32)
-    positions = jnp.argsort(assignments).astype(jnp.int32)
-    chosen = experts[:, None] == jnp.arange(count)
-    counts = jnp.sum(chosen, axis=0, dtype=jnp.int32)
-    return SortedAssignments(assignments, positions, counts, jnp.cumsum(counts) - counts)
-
-
 class Slots(NamedTuple):
     """The slots of every sequence: `capacity` of them for each expert."""
 
@@ -155,30 +139,3 @@ def assign_slots(experts: jax.Array, count: int, capacity: int) -> Slots:
         )
 
     return jax.vmap(assign_sequence)(experts)
-
-
-@jax.custom_vjp
-def gather_rows(rows: jax.Array, index: jax.Array, inverse: jax.Array) -> jax.Array:
-    """Returns `rows` [batch, n, width] at `index` [batch, m], as [batch, m, width].
-
-    An index of n gives zeros. `inverse` [batch, n, r] is used for the gradient. It has the
-    positions in the result of the at most r copies of each row (m: no copy).
-    """
-    return jnp.take_along_axis(rows, index[..., None], axis=1, mode="fill", fill_value=0)
-
-
-def _forward(
-    rows: jax.Array, index: jax.Array, inverse: jax.Array
-) -> tuple[jax.Array, tuple[jax.Array, ...]]:
-    return gather_rows(rows, index, inverse), (index, inverse)
-
-
-def _backward(saved: tuple[jax.Array, ...], gradient: jax.Array) -> tuple[jax.Array, None, None]:
-    _, inverse = saved
-    batch, rows, copies = inverse.shape
-    flat = inverse.reshape(batch, rows * copies)
-    gathered = jnp.take_along_axis(gradient, flat[..., None], axis=1, mode="fill", fill_value=0)
-    return jnp.sum(gathered.reshape(batch, rows, copies, -1), axis=2), None, None
-
-
-gather_rows.defvjp(_forward, _backward)

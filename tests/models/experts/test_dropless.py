@@ -11,6 +11,7 @@ from flax import nnx
 from research.models import TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.models.experts import dropless
+from research.parallel import expert_exchange
 from research.parallel.kernels import grouped_matmul
 from research.parallel.mesh import MeshConfig
 
@@ -68,7 +69,7 @@ def gradients(is_even: bool = True) -> tuple[Any, ...]:
 
 
 def use_the_form_for_accelerators(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (dropless, grouped_matmul):
+    for module in (dropless, expert_exchange, grouped_matmul):
         monkeypatch.setattr(module, "platform", lambda: "gpu")
     monkeypatch.setattr(jax.lax, "ragged_all_to_all", ragged_all_to_all)
 
