@@ -250,7 +250,9 @@ def derivative_of(equation: Any) -> Any:
     try:
         with jax_internals.context_of(equation):
             cotangents = [*map(shape_of, filter(is_float, equation.outvars))]
-            return jax.make_jaxpr(derivative)([*map(shape_of, inputs)], cotangents)
+            mesh = jax.sharding.get_abstract_mesh()  # in a `shard_map`, it may have collectives
+            axes = [(axis, mesh.shape[axis]) for axis in mesh.manual_axes]
+            return jax.make_jaxpr(derivative, axis_env=axes)([*map(shape_of, inputs)], cotangents)
     except Exception:
         return None
 
