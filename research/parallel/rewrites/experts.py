@@ -7,10 +7,12 @@
 
 XLA cannot split this sort, so every device would multiply all rows. But y is the same for any
 order, as long as each row keeps its expert. The rewrite reads the experts from `order` and `sizes`,
-and computes the rows again in an order in which none leaves its device. So it assumes nothing about
-the router, and only integers are still sorted across devices. XLA removes the original rows.
+and each device sorts its own rows. So it assumes nothing about the router, and only integers are
+still sorted across devices. XLA removes the original rows. With the mesh axis `expert`, the rows
+travel to their experts as in our own mixture, and all operations on them run there.
 """
 
+import math
 from functools import cache, partial
 from typing import Any
 
@@ -19,9 +21,11 @@ import jax.numpy as jnp
 from jax.extend.core import Literal, Var, jaxprs_in_params
 
 from research.hosts.system.jax_internals import mesh_of
-from research.parallel.kernels.grouped_matmul import grouped_matmul, obstacle_to_kernel
-from research.parallel.layout import constrain, num_parts, partition_spec
+from research.parallel.expert_exchange import dispatch
+from research.parallel.kernels.grouped_matmul import grouped, obstacle_to_kernel
+from research.parallel.layout import num_parts, partition_spec
 from research.parallel.mesh import AXES, summable
+from research.parallel.rewrites.by_row import call_by_row, is_by_row
 from research.parallel.rewriting import (
     JAX,
     Nesting,
@@ -39,10 +43,8 @@ LEFT = (
     "each row alone, in one function, one type and with the default precision"
 )
 _RAGGED, _TOKENS = "ragged_dot_general", ("batch", "sequence")
-_BY_ROW = """add sub mul div rem neg max min abs sign clamp exp log log1p expm1 tanh logistic erf
-    erfc sqrt rsqrt square pow integer_pow lt le gt ge eq ne and or not select_n stop_gradient name
-    convert_element_type copy sharding_constraint reshape squeeze slice split concatenate stack
-    unstack reduce_sum reduce_max"""
+_CHOSEN, _LEFT_OUT = 1, 2
+"""Kinds of rows: those in a group, and those after all groups. The padding of an exchange has 0."""
 
 
 def with_local_experts(notes: list[Note]) -> Rewrite:
@@ -85,13 +87,22 @@ class _Mixture:
         _require(last.invars[0].aval.shape[0] * k == self.count)
         _require(mesh.empty or {*AXES} == {*mesh.auto_axes, *mesh.manual_axes})
         self.sizes = [*filter(_is_ragged, needed_for(program.eqns, [rows]))][-1].invars[2]
-        self.experts, self.new = Var(self.order.aval), {self.order: Var(self.order.aval)}
-        results = self.new[self.order], self.experts
-        self.equations = inlined(last, _sort, [self.order, self.sizes], results)
-        self.products: list[Var] = []
-        inputs = [self.new[self.order], self.moved(rows), *last.invars[:adds]]
-        _require(bool(self.products))
-        self.equations += inlined(last, _add if adds else _unsort, inputs, last.outvars)
+        self.numbers, experts = Var(self.order.aval), Var(self.order.aval)
+        self.equations = inlined(last, _unsorted, [self.order, self.sizes], [self.numbers, experts])
+        # The program of the experts has these operations. Its inputs stand for those of `program`:
+        # tokens travel to the experts, matrices are split by expert, and the others stay whole.
+        self.operations, self.new = list[Any](), dict[Var, Var]()
+        self.tokens, self.matrices, self.others = (dict[Any, Any]() for _ in range(3))
+        outputs = [self.moved(rows)]
+        _require(bool(self.matrices))
+        inputs = self.tokens | self.matrices | self.others
+        self.program = program.replace(
+            constvars=[], invars=[*inputs], outvars=outputs, eqns=self.operations, effects=set()
+        )
+        results = [Var(rows.aval)] if adds else last.outvars
+        self.equations += inlined(last, self.mix, [experts, *inputs.values()], results)
+        if adds:
+            self.equations += inlined(last, _add, [*results, last.invars[0]], last.outvars)
 
     def divided(self, index: Any) -> tuple[Any, int]:
         """Returns (x, k) such that `index` is x // k, provided that x is not negative."""
@@ -109,32 +120,82 @@ class _Mixture:
         return index, 1
 
     def moved(self, rows: Any) -> Any:
-        """Returns the variable with these `rows` in the new order, and adds its equations."""
+        """Returns the variable for these `rows` in the program of the experts, which it extends."""
         if rows.aval.shape[:1] != (self.count,):
-            return rows
+            return rows if isinstance(rows, Literal) else _input(self.others, rows)
         if rows in self.new:
             return self.new[rows]
+        if rows is self.order:
+            return self.new.setdefault(rows, _input(self.tokens, self.numbers))
         source = self.sources[id(rows)]
         inputs, outputs = source.invars, [Var(each.aval) for each in source.outvars]
         if _is_ragged(source):
             _require(_is_plain(source) and inputs[2] is self.sizes)
-            inputs = [self.moved(inputs[0]), inputs[1], self.experts]
-            earlier = (v for each in needed_for(self.equations, inputs[:1]) for v in each.outvars)
-            multiply = partial(_multiply, not {*self.products}.isdisjoint(earlier))
-            new = inlined(source, multiply, inputs, outputs)
-            self.products += outputs
+            inputs = [self.moved(inputs[0]), _input(self.matrices, inputs[1])]
         elif _moves_rows(source) and _name(source) != "scatter-add":
             base, k = self.divided(inputs[1])
             if base is self.order and inputs[0].aval.shape[0] * k == self.count:
-                new = inlined(source, _take, [self.new[base], inputs[0]], outputs)
-            else:  # such as the bias of each row's expert
-                new = [source.replace([inputs[0], self.moved(inputs[1])], outputs)]
+                self.tokens[outputs[0]] = inputs[0]
+                return self.new.setdefault(rows, outputs[0])
+            inputs = [_input(self.others, inputs[0]), self.moved(inputs[1])]  # such as a bias
         else:
-            _require(_is_by_row(source, self.count))
-            new = [source.replace([*map(self.moved, inputs)], outputs)]
-        self.equations += new
+            _require(is_by_row(source, self.count))
+            inputs = [*map(self.moved, inputs)]
+        self.operations.append(source.replace(inputs, outputs))
         self.new.update(zip(source.outvars, outputs, strict=True))
         return self.new[rows]
+
+    def mix(self, experts: jax.Array, *inputs: jax.Array) -> jax.Array:
+        """Returns the rows in the order of the tokens, given the expert of each."""
+        mesh, count, rest = jax.sharding.get_abstract_mesh(), self.sizes.aval.size, iter(inputs)
+        parts = self.tokens, self.matrices, self.others
+        tokens, *weights = ([next(rest) for _ in part] for part in parts)
+        arguments = experts, [x.reshape(len(x), -1) for x in tokens], weights
+
+        def local(numbers: jax.Array, *converted: Any) -> jax.Array:
+            originals = jax.tree.map(lambda x, like: x.astype(like.dtype), converted, arguments)
+            experts, rows, weights = originals
+            devices, experts = count // len(weights[0][0]), experts[:, None]
+            rows = jnp.where(experts < count, _CHOSEN, _LEFT_OUT), rows
+            experts = jnp.minimum(experts, count - 1)
+            return dispatch(self.apply, rows, experts, weights, count, devices, numbers[0])
+
+        numbers, shape = jnp.arange(num_parts("expert")), self.program.outvars[0].aval.shape
+        # XLA splits the hidden units between the matmuls, as in a fused gate.
+        manual = {axis for axis in mesh.auto_axes if axis != "tensor" or mesh.shape[axis] == 1}
+        if mesh.size <= 1 or not manual:
+            return local(numbers, *arguments).reshape(shape)
+        length = math.gcd(len(experts), *map(len, tokens))
+        by_token, by_expert = (
+            partition_spec((name,), (size,), mesh, strict=False)
+            for name, size in ((_TOKENS, length), ("expert", count))
+        )
+        specs = by_expert, by_token, by_token, [by_expert, jax.P()]
+        mapped = jax.shard_map(
+            local, in_specs=specs, out_specs=by_token, axis_names=manual, check_vma=False
+        )
+        return mapped(numbers, *jax.tree.map(summable, arguments)).reshape(shape)
+
+    def apply(self, rows: Any, weights: Any, sizes: jax.Array) -> jax.Array:
+        """Runs the program of the experts on any number of sorted rows."""
+        kinds, length = rows[0], len(rows[0])
+
+        def multiply(equation: Any, operands: Any) -> jax.Array | None:
+            if not _is_ragged(equation):
+                return None
+            is_second = any(map(_is_ragged, needed_for(self.operations, equation.invars)))
+            return jnp.where(kinds == _CHOSEN, _multiply(is_second, sizes, *operands), 0)
+
+        pairs = zip(rows[1], self.tokens, strict=True)
+        inputs = [x.reshape(length, *v.aval.shape[1:]) for x, v in pairs] + jax.tree.leaves(weights)
+        run = partial(call_by_row, self.count, length, is_used=kinds[:, 0] > 0, otherwise=multiply)
+        return run(self.program, *inputs)[0].reshape(length, -1)
+
+
+def _input(inputs: dict[Var, Any], outer: Any) -> Var:
+    """Returns a new variable, which `inputs` then maps to the `outer` one."""
+    inputs[inner := Var(outer.aval)] = outer
+    return inner
 
 
 def _require(condition: bool) -> None:
@@ -157,7 +218,7 @@ def _is_ragged(equation: Any) -> bool:
 
 
 def _is_plain(ragged: Any) -> bool:
-    """Returns whether a `ragged_dot` is one that `grouped_matmul` computes."""
+    """Returns whether a `ragged_dot` is one that `grouped` computes."""
     rows, weights, result = (each.aval for each in (*ragged.invars[:2], *ragged.outvars))
     numbers = ragged.params["ragged_dot_dimension_numbers"]
     axes = jax.tree.leaves((numbers.dot_dimension_numbers, numbers.lhs_ragged_dimensions))
@@ -180,76 +241,35 @@ def _moves_rows(equation: Any) -> bool:
     return tuple(equation.params["dimension_numbers"]) == numbers and rows == (*index[:-1], *x[1:])
 
 
-def _is_by_row(equation: Any, count: int) -> bool:
-    """Returns whether `equation` computes each row from the same row of its arrays [count, ...]."""
-    name, options = equation.primitive.name, equation.params
-    has_rows = [each.aval.shape[:1] == (count,) for each in (*equation.invars, *equation.outvars)]
-    if not all(has_rows[len(equation.invars) :]):
-        return not any(has_rows)
-    if name == "jit" or (name == "custom_jvp_call" and is_from(options["call_jaxpr"], JAX)):
-        [body] = jaxprs_in_params(options)
-        return not body.constvars and all(_is_by_row(each, count) for each in body.eqns)
-    if name == "broadcast_in_dim":
-        kept = options["broadcast_dimensions"]
-        return kept[0] == 0 if has_rows[0] or 0 in kept else True
-    axes = *options.get("axes", ()), options.get("axis"), options.get("dimension")
-    is_reordered = name == "reshape" and options["dimensions"] is not None
-    keeps_rows = has_rows[0] or name not in ("reshape", "squeeze", "slice")
-    return name in _BY_ROW.split() and 0 not in axes and keeps_rows and not is_reordered
+def _unsorted(order: jax.Array, sizes: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Returns the number and the expert of each row before the sort. Rows after all groups get
+    the expert `len(sizes)`."""
+    experts = jnp.sum(jnp.argsort(order)[:, None] >= jnp.cumsum(sizes), axis=-1)
+    return jnp.arange(len(order), dtype=order.dtype), experts.astype(order.dtype)
 
 
-def _by_device(x: jax.Array, count: int) -> jax.Array:
-    """Returns `x` as [device, row, ...], with one device unless the devices divide `count`."""
-    devices = num_parts("batch") * num_parts("sequence")
-    x = x.reshape(1 if count % devices else devices, -1, *x.shape[1:])
-    return constrain(x, _TOKENS, *[None] * (x.ndim - 1))
+def _add(rows: jax.Array, y: jax.Array) -> jax.Array:
+    return y + rows.reshape(len(y), -1, *y.shape[1:]).sum(1, y.dtype)
 
 
-def _sort(order: jax.Array, sizes: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Returns the new order, and each row's expert in it. Rows after all groups have none."""
-    ranks = _by_device(jnp.argsort(order), len(order))
-    experts = jnp.sum(ranks[..., None] >= jnp.cumsum(sizes), axis=-1)
-    numbers = jnp.arange(len(order)).reshape(ranks.shape)
-    experts, numbers = jax.lax.sort_key_val(experts, numbers)
-    return numbers.ravel().astype(order.dtype), experts.ravel().astype(order.dtype)
-
-
-def _take(order: jax.Array, x: jax.Array) -> jax.Array:
-    parts, index = _by_device(x, len(x)), _by_device(order // (len(order) // len(x)), len(x))
-    return jax.vmap(lambda x, i: x[i % len(x)])(parts, index).reshape(-1, *x.shape[1:])
-
-
-def _unsort(order: jax.Array, rows: jax.Array) -> jax.Array:
-    parts, inverse = _by_device(rows, len(rows)), jnp.argsort(_by_device(order, len(rows)))
-    return jax.vmap(lambda x, i: x.at[i].get(unique_indices=True))(parts, inverse).reshape(
-        rows.shape
-    )
-
-
-def _add(order: jax.Array, rows: jax.Array, y: jax.Array) -> jax.Array:
-    return y + _unsort(order, rows).reshape(len(y), -1, *y.shape[1:]).sum(1, y.dtype)
-
-
-def _multiply(is_second: bool, rows: jax.Array, weights: jax.Array, experts: Any) -> jax.Array:
+def _multiply(is_second: bool, sizes: jax.Array, rows: jax.Array, weights: jax.Array) -> jax.Array:
     """Multiplies each row by its expert. `tensor` splits the columns of the first matrices, and
     the rows of the second ones."""
-    mesh, dtype, count = jax.sharding.get_abstract_mesh(), rows.dtype, len(weights)
+    mesh, dtype = jax.sharding.get_abstract_mesh(), rows.dtype
 
-    def local(rows: jax.Array, weights: jax.Array, experts: jax.Array, axis: Any = None) -> Any:
+    def local(rows: jax.Array, weights: jax.Array, sizes: jax.Array, axis: Any = None) -> Any:
         rows, weights = rows.astype(dtype), weights.astype(dtype)
-        sizes = jnp.sum(jnp.minimum(experts, count - 1)[:, None] == jnp.arange(count), 0, jnp.int32)
-        y = grouped_matmul(rows, weights, sizes, "xla" if obstacle_to_kernel(weights) else "auto")
-        y = jnp.where(experts[:, None] < count, y, 0)
+        y = grouped(rows, weights, sizes, "xla" if obstacle_to_kernel(weights) else "auto")
         return jax.lax.psum(summable(y), axis).astype(dtype) if axis else y
 
-    if mesh.empty or not mesh.auto_axes or mesh.size == 1:
-        return local(rows, weights, experts)
-    names = (_TOKENS, "mlp", None) if is_second else (_TOKENS, None, "mlp")
-    tokens, inner, outer = partition_spec(names, (len(rows), *weights.shape[1:]), mesh, False)
+    if not mesh.auto_axes or mesh.size == 1:
+        return local(rows, weights, sizes)
+    names = ("mlp", None) if is_second else (None, "mlp")
+    inner, outer = partition_spec(names, weights.shape[1:], mesh, strict=False)
     return jax.shard_map(
         partial(local, axis=inner),
-        in_specs=(jax.P(tokens, inner), jax.P(None, inner, outer), jax.P(tokens)),
-        out_specs=jax.P(tokens, outer),
+        in_specs=(jax.P(None, inner), jax.P(None, inner, outer), jax.P()),
+        out_specs=jax.P(None, outer),
         axis_names={*mesh.auto_axes},
         check_vma=False,
-    )(summable(rows), summable(weights), experts)
+    )(summable(rows), summable(weights), sizes)

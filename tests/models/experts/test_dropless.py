@@ -51,7 +51,8 @@ def ragged_all_to_all(
     row = first[part] + jnp.arange(len(output)) - output_first[part]
     rows = jax.lax.all_gather(operand, axis_name)[part // (len(size) // devices), row]
     is_valid = jnp.all(size == recv_sizes) & (jnp.sum(is_inside.any(axis=1)) == jnp.sum(size))
-    return jnp.where(is_valid, jnp.where(is_inside.any(axis=1)[:, None], rows, output), jnp.nan)
+    invalid = jnp.nan if jnp.issubdtype(output.dtype, jnp.floating) else -1
+    return jnp.where(is_valid, jnp.where(is_inside.any(axis=1)[:, None], rows, output), invalid)
 
 
 def gradients(is_even: bool = True) -> tuple[Any, ...]:

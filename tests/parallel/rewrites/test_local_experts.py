@@ -11,8 +11,10 @@ from flax import nnx
 from research import ComputeConfig, MeshConfig
 from research.learner.findings import findings
 from research.models.wrapping.effects import equations_of
+from research.parallel.rewrites import experts
 from research.parallel.rewrites.experts import with_local_experts
 from research.parallel.rewriting import pruned, with_rewrites
+from tests.models.experts.test_dropless import use_the_form_for_accelerators
 from tests.own_models.axes import (
     VOCABULARY,
     Built,
@@ -29,6 +31,7 @@ SHAPES = {"router": (WIDTH, EXPERTS), "up": (EXPERTS, WIDTH, 16), "down": (EXPER
 
 def mixture(w, x, form=""):
     shares, chosen = jax.lax.top_k(jax.nn.softmax(x @ w["router"]), K)
+    chosen = jnp.ones_like(chosen) if form == "all choose one expert" else chosen
     order = jnp.argsort(chosen.ravel())
     sizes = jnp.bincount(chosen.ravel(), length=EXPERTS)
     sizes = jnp.minimum(sizes, 5) if form == "sizes that leave out rows" else sizes
@@ -36,9 +39,12 @@ def mixture(w, x, form=""):
     rows = jnp.take(jnp.repeat(x, K, 0), order, 0) if form == "take" else x[order // K]
     rows = x[order % len(x)] if form == "tokens of other devices" else rows
     gate, value = jnp.split(multiply(rows, w["up"], sizes), 2, axis=1)
-    hidden = jax.nn.relu(gate) * value
+    hidden = (
+        jax.nn.relu(gate - jax.lax.stop_gradient(gate) if form == "relu at 0" else gate) * value
+    )
     hidden = {
         "bias": lambda: hidden + w["down"][..., 0][chosen.ravel()[order]],
+        "norm": lambda: value / jnp.linalg.norm(value, axis=1, keepdims=True) * w["up"][0, :1, :8],
         "mean over rows": lambda: hidden - hidden.mean(0),
         "dropout": lambda: hidden * jax.random.bernoulli(jax.random.key(0), 0.5, hidden.shape),
         "positions": lambda: jax.jit(lambda h: h * jnp.arange(len(h))[:, None])(hidden),
@@ -75,15 +81,40 @@ def with_gradients(function, arguments):
     ("form", "tokens", "mesh"),
     [
         ("", 16, {"data": 2, "fsdp": 2, "tensor": 2}),
-        ("scatter", 6, {"data": 4}),  # the devices divide only the rows
+        ("scatter", 6, {"data": 4}),  # the devices do not divide the tokens
         ("take", 16, {"data": 1}),
         ("bias", 16, {"data": 2}),
         ("sizes that leave out rows", 16, {"data": 2}),
         ("tokens of other devices", 16, {"data": 2}),
+        ("relu at 0", 16, {"data": 1}),  # its custom derivative is 0, and that of `max` is 0.5
+        ("scatter", 6, {"data": 1, "expert": 4}),
+        ("all choose one expert", 16, {"data": 1, "expert": 4}),
+        ("norm", 16, {"data": 2, "expert": 2}),  # of the padding, it would be NaN
+        ("sizes that leave out rows", 16, {"data": 1, "fsdp": 2, "expert": 2, "tensor": 2}),
     ],
     ids=str,
 )
 def test_a_rewritten_mixture_equals_plain_jax(form, tokens, mesh):
+    compare(form, tokens, mesh)
+
+
+@pytest.mark.parametrize(
+    ("form", "mesh"),
+    [
+        ("all choose one expert", {"expert": 4}),
+        ("bias", {"expert": 2, "tensor": 2}),
+        ("scatter", {"expert": 2, "fsdp": 2}),
+        ("norm", {"expert": 2}),
+    ],
+    ids=str,
+)
+def test_the_rounds_of_accelerators_equal_plain_jax(form, mesh, monkeypatch):
+    use_the_form_for_accelerators(monkeypatch)
+    monkeypatch.setattr(experts, "obstacle_to_kernel", lambda _: "runs on no CPU")
+    compare(form, 16, {"data": 1} | mesh)
+
+
+def compare(form, tokens, mesh):
     function, plain, arguments, notes = rewritten(form, tokens)
     expected, config = with_gradients(plain, arguments), MeshConfig(**mesh)
     with jax.set_mesh(config.build(jax.devices()[: config.named_devices])):
@@ -92,7 +123,9 @@ def test_a_rewritten_mixture_equals_plain_jax(form, tokens, mesh):
     assert all(each.primitive.name != "ragged_dot_general" for each in needed)
     assert notes and all(note.is_replaced and __file__ in note.place for note in notes)
     for own, right in zip(*map(jax.tree.leaves, (found, expected)), strict=True):
-        np.testing.assert_allclose(own, right, atol=1e-4 * np.abs(right).max())  # float32
+        np.testing.assert_allclose(
+            own, right, atol=1e-4 * np.abs(right).max(), equal_nan=False
+        )  # float32
 
 
 @pytest.mark.parametrize(
