@@ -368,7 +368,8 @@ REMEDIES = {
     "tensor": "annotate its parameters or give --sharding.rules",
     "stage": "wrap its blocks in research.layers.Blocks or name them with --pipeline.blocks",
     "context": "give it sequences as inputs, with --compute.fused-attention True",
-    "expert": "call research.layers.MixtureOfExperts in it",
+    "expert": "give it a mixture with `ragged_dot`, `einsum` or research.layers.MixtureOfExperts, "
+    "and no --sharding.rules that omit `expert`",
 }
 """How a user's model can use an axis."""
 
@@ -417,8 +418,9 @@ def _check_mesh(
         names = " and ".join(f"`{axis}` = {mesh.shape[axis]}" for axis in unused)
         flags = " ".join(f"--mesh.{axis} 1" for axis in unused)
         remedy = None if isinstance(module, Model) else REMEDIES.get(unused[0])
-        if unknown and unused[0] == "tensor":
-            remedy = f"map one of its names {', '.join(unknown)} with --sharding.axes NAME=tensor"
+        if unknown and unused[0] in ("tensor", "expert"):
+            option = f"--sharding.axes NAME={unused[0]}"
+            remedy = f"map one of its names {', '.join(unknown)} with {option}"
         raise UserError(
             f"mesh {describe(mesh)}: this model does not use {names}: set {flags}, and use the "
             f"devices for another axis{f', or {remedy}' if remedy else ''}"

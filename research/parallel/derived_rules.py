@@ -1,4 +1,4 @@
-"""Derives rules of tensor parallelism from the traced program of a model.
+"""Derives rules of tensor and expert parallelism from the traced program of a model.
 
 Dimensions that must be split together form a *group*. The hidden units of an MLP are one: the
 columns of its first matrix, its activations, and the rows of its second matrix. Splitting a group
@@ -6,6 +6,9 @@ divides the work of its matmuls, and sends the values of the operations that sum
 whole. Groups are chosen by their work for each value sent, and no array is split twice.
 
 For a transformer, this gives the rules of Shoeybi et al. 2019, *Megatron-LM*, arXiv:1909.08053.
+
+The experts of a mixture are a group too. It has the first dimension of `ragged_dot`'s weights, the
+only batch dimension of a matmul with weights, or the last dimension of a one-hot choice.
 """
 
 import math
@@ -16,7 +19,7 @@ from itertools import product
 from statistics import median_low
 from typing import Any
 
-from jax.extend.core import Literal, jaxprs_in_params
+from jax.extend.core import Literal, Var, jaxprs_in_params
 
 from research.parallel.layout import Axes
 from research.parallel.sharding_rules import matches
@@ -34,14 +37,57 @@ LARGE_TABLE = 2**24
 CALLS = ("jit", "closed_call", "remat2", "custom_jvp_call", "custom_vjp_call", "scan", "cond")
 
 
-def split_dimensions(jaxpr: Any, count: int, devices: int) -> list[int | None]:
-    """Returns the dimension that `devices` should split in each of the first `count` inputs."""
-    groups = _Groups(devices)
-    weights = [groups.array(variable) for variable in jaxpr.invars[:count]]
-    groups.stored = [dimension for array in weights for dimension in array]
-    groups.follow(jaxpr, weights, 1)
-    chosen = groups.choose(weights)
-    return [next((n for n, d in enumerate(w) if groups.of(d) in chosen), None) for w in weights]
+def split_dimensions(
+    jaxpr: Any, count: int, devices: int, taken: Sequence[int | None] = ()
+) -> list[int | None]:
+    """Returns the dimension that `devices` should split in each of the first `count` inputs.
+    Another axis splits their `taken` dimensions."""
+    groups = _Groups(jaxpr, count, devices)
+    pairs = zip(groups.weights, taken, strict=False)
+    chosen = groups.choose({groups.of(w[n]) for w, n in pairs if n is not None})
+    return [groups.find(w, chosen) for w in groups.weights]
+
+
+def expert_dimensions(jaxpr: Any, count: int) -> list[int | None]:
+    """Returns the dimension of the experts in those of the first `count` inputs that are their
+    matrices. A router and biases have none."""
+    groups = _Groups(jaxpr, count, 1)
+    experts = groups.experts()
+    matrices = (w for w in groups.matrices if groups.find(w, experts) is not None)
+    inputs = {number for w in matrices for number in groups.origins_of(w)}
+    return [groups.find(w, experts) if n in inputs else None for n, w in enumerate(groups.weights)]
+
+
+def axes_in_mixtures(jaxpr: Any) -> dict[Var, list[Axes]]:
+    """Returns the logical axes of the operands and the result of each matmul in a mixture, by its
+    result. All inputs of `jaxpr` are parameters.
+
+    The experts' matmuls are split by expert. Those that dispatch and combine are split by example.
+    """
+    groups = _Groups(jaxpr, len(jaxpr.invars), 1)
+    experts, examples, found = groups.experts(), set[int](), dict[Var, list[Axes]]()
+    for result, arrays, mapped in groups.matmuls:
+        if groups.find(sum(arrays, ()), experts) is None:
+            continue
+        if any(w in groups.matrices for w in arrays):
+            names = dict.fromkeys(examples, "group") | dict.fromkeys(experts, "expert")
+        elif mapped and (first := groups.of(mapped[0])) not in experts:
+            examples.add(first)
+            names = {first: "batch"}
+        else:
+            continue
+        found[result] = [tuple(names.get(groups.of(d)) for d in array) for array in arrays]
+    return found
+
+
+def with_axis(name: str, axes: Axes | None, ndim: int, dimension: int | None) -> Any:
+    """Returns the `axes` of an array's last dimensions, with `name` added to this `dimension`."""
+    if dimension is None:
+        return axes
+    names: list[Any] = [*[None] * ndim, *(axes or ())][-ndim:]
+    own = names[dimension]
+    names[dimension] = (name, *(own if isinstance(own, tuple) else [own])) if own else name
+    return tuple(names)
 
 
 def as_rules(axes: Mapping[str, Axes]) -> dict[str, Axes]:
@@ -64,7 +110,7 @@ def as_rules(axes: Mapping[str, Axes]) -> dict[str, Axes]:
 class _Groups:
     """The dimensions of all arrays that depend on parameters."""
 
-    def __init__(self, devices: int):
+    def __init__(self, jaxpr: Any, count: int, devices: int):
         self.devices = devices
         self.sizes: list[int] = []
         self.parents: list[int] = []
@@ -74,10 +120,19 @@ class _Groups:
         """A dimension, an array that is sent if it is split, and how often."""
         self.tables: list[int] = []
         """The rows of large embeddings."""
-        self.stored: list[int] = []
-        """The dimensions of the parameters."""
         self.fused: list[int] = []
         """The dimensions in which a parameter has its gate beside its value."""
+        self.matmuls: list[tuple[Var, tuple[Dimensions, ...], Dimensions]] = []
+        """The result of each `dot_general`, its three arrays, and its batch dimensions."""
+        self.matrices: set[Dimensions] = set()
+        """The operands of matmuls that are weights with three or more dimensions."""
+        self.choices: list[int] = []
+        """The dimensions that count experts, if such weights have them."""
+        self.weights = [self.array(variable) for variable in jaxpr.invars[:count]]
+        self.stored = [dimension for array in self.weights for dimension in array]
+        self.origins = {w[-1]: {n} for n, w in enumerate(self.weights) if w}
+        """The parameters behind each array that depends on nothing else, by its last dimension."""
+        self.follow(jaxpr, self.weights, 1)
 
     def array(self, variable: Any) -> Dimensions:
         start = len(self.sizes)
@@ -95,8 +150,19 @@ class _Groups:
     def size(self, array: Sequence[int]) -> int:
         return math.prod(self.sizes[dimension] for dimension in array)
 
-    def choose(self, weights: list[Dimensions]) -> set[int]:
-        """Returns the groups to split."""
+    def find(self, array: Dimensions, groups: set[int]) -> int | None:
+        """Returns the first axis of `array` that is in one of the `groups`."""
+        return next((n for n, d in enumerate(array) if self.of(d) in groups), None)
+
+    def origins_of(self, array: Dimensions | None) -> set[int]:
+        return self.origins.get(array[-1], set()) if array else set()
+
+    def experts(self) -> set[int]:
+        """Returns the groups of experts."""
+        return {self.of(d) for w in self.matrices for d in w} & {*map(self.of, self.choices)}
+
+    def choose(self, taken: set[int]) -> set[int]:
+        """Returns the groups to split, of those that are not `taken`."""
         work, sent = defaultdict[int, int](int), defaultdict[int, int](int)
         for dimensions, multiplications in self.work:
             for group in {*map(self.of, dimensions)}:
@@ -107,18 +173,18 @@ class _Groups:
         for array in self.arrays:
             for dimension in array:
                 neighbors[self.of(dimension)] |= {self.of(d) for d in array if d != dimension}
-        uneven = {self.of(d) for d, size in enumerate(self.sizes) if size % self.devices}
+        barred = taken | {self.of(d) for d, size in enumerate(self.sizes) if size % self.devices}
         merits = {
             group: work[group] / max(sent[group], 1)
-            for group in (self.of(d) for array in weights for d in array)
-            if work[group] and group not in uneven
+            for group in map(self.of, self.stored)
+            if work[group] and group not in barred
         }
         least = min(WORTHWHILE, max(merits.values(), default=0) / 8)
         least = max(least, min(WORTHWHILE_IF_WIDE, median_low(merits.values() or [0]) / 8))
         ranked = sorted((g for g in merits if merits[g] >= least), key=lambda g: -merits[g])
         chosen: set[int] = set()
         for group in (*ranked, *map(self.of, self.tables)):
-            if group not in uneven and neighbors[group].isdisjoint({group, *chosen}):
+            if group not in barred and neighbors[group].isdisjoint({group, *chosen}):
                 chosen.add(group)
         return chosen
 
@@ -132,11 +198,17 @@ class _Groups:
 
         for equation in jaxpr.eqns:
             operands = read(equation.invars)
-            if any(operands):
+            if equation.primitive.name == "optimization_barrier":
+                known.update(zip(equation.outvars, operands, strict=True))
+            elif any(operands):
                 add = self._call if equation.primitive.name in CALLS else self._operation
                 results = [*map(self.array, equation.outvars)]
                 add(equation, operands, results, times)
                 known.update(zip(equation.outvars, results, strict=True))
+                pairs = zip(operands, equation.invars, strict=True)
+                origins = [self.origins_of(x) for x, v in pairs if getattr(v.aval, "size", 0) > 1]
+                if all(origins):
+                    self.origins |= {y[-1]: set().union(*origins) for y in results if y}
         return read(jaxpr.outvars)
 
     def _join(self, first: Sequence[int], second: Sequence[int]) -> list[int]:
@@ -193,6 +265,13 @@ class _Groups:
             sends(columns, given[0])  # the sums of the backward pass
             sends(rows, given[1])
             self.work.append((x + columns, times * self.size(x + columns)))
+            matrices = {each for each in (x, w) if len(each) > 2 and self.origins_of(each)}
+            self.matrices |= matrices
+            if ragged:
+                self.choices += _at(w, ragged.rhs_group_dimensions)
+            else:
+                self.matmuls.append((equation.outvars[0], (x, w, y), _at(x, mapped[0])))
+                self.choices += _at(x, mapped[0]) if matrices and len(mapped[0]) == 1 else ()
         elif name == "conv_general_dilated":
             x, w, y = map(_at, (x, operands[1], y), options["dimension_numbers"])
             self._join((x[0], w[0]), y)  # the examples, and the channels of the result
@@ -220,6 +299,8 @@ class _Groups:
             sends([*rows, *self._join(kept, _at(y, numbers.offset_dims))], y)
             self.tables += rows[:1] if len(x) == 2 and self.size(x) >= LARGE_TABLE else ()
         else:
+            if name == "eq" and any(each and self.sizes[each[-1]] == 1 for each in given):
+                self.choices += y[-1:]  # as in `one_hot`
             axis = options.get("axis", options.get("dimension"))
             for x, y in product(operands, results):
                 if name in ("stack", "unstack"):

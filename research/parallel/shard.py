@@ -44,8 +44,9 @@ USUAL_NAMES = {
     **dict.fromkeys(("model", "tp", "mp"), "tensor"),
     **dict.fromkeys(("batch", "dp"), "data"),
     **dict.fromkeys(("pipeline", "pp"), "stage"),
+    "ep": "expert",
 }
-USED_AXES = ("stage", "data", "fsdp", "tensor")
+USED_AXES = ("stage", "data", "fsdp", "tensor", "expert")
 
 
 def shard(
@@ -74,17 +75,17 @@ def shard(
         parameters: any pytree, as arrays or shapes. Its floats get gradients.
         batch: any pytree of arrays or shapes [examples, ...].
         *others: examples of further arguments, such as a state. A single key can be left out.
-        mesh: the sizes of `data`, `fsdp`, `tensor` and `stage`, of which one may be -1 for all
+        mesh: the sizes of `data`, `fsdp`, `tensor`, `expert` and `stage`. One may be -1 for all
             remaining devices. Or a `jax.sharding.Mesh` with these names.
         has_aux: as in `jax.value_and_grad`. Return a state that changes in this way.
         rules: mesh axes by the end of a parameter's path, as in `{"up.kernel": (None, "tensor")}`.
-            If none names `tensor`, those for it are derived.
+            Those for `tensor` and `expert` are derived, unless one names that axis.
         zero: the stage of ZeRO over `fsdp`.
         microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
         blocks: the path of the repeated blocks, if there are several lists of them.
         remat: a level of `--compute.remat`, such as `full`. The blocks then run in a scan.
         dtype: the type in which matmuls and convolutions compute (None: as written).
-        kernels: whether attention, sorted experts and a large head get our kernels.
+        kernels: whether attention, experts and a large head get our kernels.
         schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1`, `zb-v`, or a function of your own.
         rounds: the chunks of layers on each stage, for `interleaved`.
         recompute: whether a stage saves only its input.
@@ -385,7 +386,7 @@ class Sharded:
             )
         if not isinstance(self._count, int) or self._count < 1:
             raise UserError(f"microbatches must be 1 or more, but is {self._count!r}")
-        parts = {axis: self.mesh.shape[axis] for axis in ("data", "fsdp")}
+        parts = {axis: self.mesh.shape[axis] for axis in ("data", "fsdp", "expert")}
         parts = {name: n for name, n in (parts | {"microbatches": self._count}).items() if n > 1}
         if (size := sizes.pop()[0]) % (total := math.prod(parts.values())) or not size:
             product = " × ".join(f"{name} {count}" for name, count in parts.items())

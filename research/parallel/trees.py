@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import jax
@@ -11,7 +12,7 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.base import Tree
 from research.errors import UserError
-from research.parallel.derived_rules import split_dimensions
+from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
 from research.parallel.layout import Axes, array_shardings, path_text, rule_of
 from research.parallel.repeated_layers import Repeated, outer_lists
 from research.parallel.sharding_rules import ShardingConfig, matches
@@ -69,20 +70,23 @@ def shardings_for(
     shapes = [each.aval.shape for each in jaxpr.invars[: len(paths)]]
     axes: list[Any] = _axes(paths, shapes, ShardingConfig(rules).parsed_rules())  # type: ignore[arg-type]
     devices, names = mesh.shape["tensor"], tuple(name for each in axes for name in each or ())
-    if devices > 1 and not any("tensor" in rule_of(name).mesh_axes for name in names):
-        split = split_dimensions(jaxpr, len(paths), devices)
+    named, ranks = {axis for n in names for axis in rule_of(n).mesh_axes}, [*map(len, shapes)]
+    experts: list[int | None] = []
+    if (count := mesh.shape["expert"]) > 1 and "expert" not in named:
+        if {*(experts := expert_dimensions(jaxpr, len(paths)))} == {None}:
+            raise UserError(
+                f"`expert` = {count} finds no mixture of experts: multiply by weights [experts, "
+                "inputs, outputs] with `ragged_dot` or `einsum`, give `rules`, or use `fsdp`"
+            )
+        axes = [*map(partial(with_axis, "expert"), axes, ranks, experts)]
+    if devices > 1 and "tensor" not in named:
+        split = split_dimensions(jaxpr, len(paths), devices, experts)
         if {*split} == {None}:
             raise UserError(
                 f"`tensor` = {devices} finds no matmul to split: make the sizes of the weights "
                 f"multiples of {devices}, give `rules`, or use `fsdp`"
             )
-        for number, chosen in ((n, each) for n, each in enumerate(split) if each is not None):
-            own = (*[None] * len(shapes[number]), *(axes[number] or ()))[-len(shapes[number]) :]
-            axes[number] = (
-                *own[:chosen],
-                ("tensor", *filter(None, [own[chosen]])),
-                *own[chosen + 1 :],
-            )
+        axes = [*map(partial(with_axis, "tensor"), axes, ranks, split)]
     first = {n: column[0] for column in (layers.columns if layers else ()) for n in column}
     is_listed, arrays = bool(layers and not layers.is_stacked), {}
     for number, (path, shape) in enumerate(zip(paths, shapes, strict=True)):

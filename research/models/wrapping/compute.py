@@ -72,7 +72,8 @@ class ComputeConfig:
     """Whether bfloat16 also reaches the matmuls and convolutions outside of Flax's layers."""
 
     local_experts: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
-    """Whether a mixture with `jax.lax.ragged_dot` sorts on each device, and gets our kernel."""
+    """Whether a mixture with `jax.lax.ragged_dot` sorts on each device, and gets our kernel.
+    Without it, --mesh.expert may gather the weights of a mixture, and not send its tokens."""
 
     fused_attention: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
     """Give attention a kernel that stores no scores. --mesh.context needs this."""

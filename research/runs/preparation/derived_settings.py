@@ -29,7 +29,7 @@ from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
 from research.models.wrapping.pipeline_stages import repeated_blocks, user_class
 from research.models.wrapping.sharding_annotations import name_parts
-from research.parallel.derived_rules import as_rules, split_dimensions
+from research.parallel.derived_rules import as_rules, expert_dimensions, split_dimensions, with_axis
 from research.parallel.layout import path_text, rule_of
 from research.parallel.sharding_rules import ShardingConfig
 
@@ -48,10 +48,11 @@ def with_derived_settings(
     Raises UserError if the model has no blocks, several candidates, or no useful split.
     """
     sharding, pipeline, options = experiment.sharding, experiment.pipeline, list[str]()
-    lacks_rules = mesh.shape["tensor"] > 1 and not (sharding.rules or sharding.axes)
+    has_rules = sharding.rules or sharding.axes
+    unruled = {axis for axis in ("expert", "tensor") if mesh.shape[axis] > 1 and not has_rules}
     is_staged = mesh.shape["stage"] > 1
     lacks_blocks = pipeline.blocks is None and (is_staged or experiment.compute.runs_blocks)
-    if is_shipped(type(experiment.model)) or not (lacks_rules or lacks_blocks):
+    if is_shipped(type(experiment.model)) or not (unruled or lacks_blocks):
         return experiment, ""
     module = abstract_module(model, specification)
     if isinstance(module, Model) and not experiment.compute.runs_blocks:
@@ -59,15 +60,15 @@ def with_derived_settings(
     variables = [each for _, each in nnx.to_flat_state(nnx.state(module, nnx.Param))]
     names = [name for each in variables for name in each.get_metadata("axes", ())]
     is_unknown = any(each.get_metadata("unknown_axes", ()) for each in variables)
-    may_name_tensor = is_unknown or "tensor" in rule_of(name_parts(tuple(names))).mesh_axes
+    unruled -= unruled if is_unknown else {*rule_of(name_parts(tuple(names))).mesh_axes}
     with located(user_class(module)):
         if lacks_blocks and not find_blocks(module):
             option = "--compute.remat" if experiment.compute.remat else "--compute.scan"
             blocks = _only_blocks(module, "--mesh.stage" if is_staged else option)
             pipeline = replace(pipeline, blocks=blocks)
             options += ["--pipeline.blocks", blocks]
-        if lacks_rules and not may_name_tensor:
-            sharding = replace(sharding, rules=_rules(module, loss, specification, mesh))
+        if unruled and (rules := _rules(module, loss, specification, mesh, unruled)):
+            sharding = replace(sharding, rules=rules)
             options += ["--sharding.rules", *sharding.rules]
     return replace(experiment, sharding=sharding, pipeline=pipeline), shlex.join(options)
 
@@ -88,7 +89,10 @@ def _only_blocks(module: nnx.Module, option: str) -> str:
     return next(iter(found))
 
 
-def _rules(module: nnx.Module, loss: Objective, specification: Specification, mesh: Mesh) -> Any:
+def _rules(
+    module: nnx.Module, loss: Objective, specification: Specification, mesh: Mesh, unruled: set[str]
+) -> Any:
+    """Returns rules for the `unruled` mesh axes. There are none for `expert` without a mixture."""
     structure, devices = Structure(module), mesh.shape["tensor"]
     states = structure.parameters, structure.frozen, structure.buffers
     *weights, buffers = map(nnx.to_pure_dict, states)
@@ -101,18 +105,22 @@ def _rules(module: nnx.Module, loss: Objective, specification: Specification, me
     with on_one_device(mesh):
         jaxpr = jax.make_jaxpr(objective)(weights, buffers, specification.batch(ROWS)).jaxpr
     arrays = {path_text(path[1:]): w for path, w in jax.tree.leaves_with_path(weights)}
-    split = split_dimensions(jaxpr, len(arrays), devices)
-    variables = {path_text(p): each for p, each in nnx.to_flat_state(nnx.state(module, nnx.Param))}
-    axes = {}
-    for (path, w), chosen in zip(arrays.items(), split, strict=True):
-        stated = variables[path].get_metadata("axes", ()) if path in variables else ()
-        names = enumerate((*[None] * (w.ndim - len(stated)), *stated))
-        axes[path] = tuple(name_parts(("tensor", x)) if n == chosen else x for n, x in names)
-    if all(chosen is None for chosen in split):
+    experts = split = list[int | None]([None] * len(arrays))
+    if "expert" in unruled:
+        experts = expert_dimensions(jaxpr, len(arrays))
+    if "tensor" in unruled:
+        split = split_dimensions(jaxpr, len(arrays), devices, experts)
+    if "tensor" in unruled and {*split} == {None}:
         by_size = sorted(arrays, key=lambda path: -arrays[path].size)
         largest = listed([f"{path} {list(arrays[path].shape)}" for path in by_size], 3)
         raise UserError(
             f"--mesh.tensor {devices} finds no matmul to split, and would leave {largest} whole: "
             f"make their sizes multiples of {devices}, give --sharding.rules, or use --mesh.fsdp"
         )
-    return as_rules(axes)
+    variables = {path_text(p): each for p, each in nnx.to_flat_state(nnx.state(module, nnx.Param))}
+    axes = {}
+    for (path, w), by_expert, by_tensor in zip(arrays.items(), experts, split, strict=True):
+        stated = variables[path].get_metadata("axes", ()) if path in variables else ()
+        own = with_axis("expert", (*[None] * (w.ndim - len(stated)), *stated), w.ndim, by_expert)
+        axes[path] = with_axis("tensor", own, w.ndim, by_tensor)
+    return as_rules(axes) if {*experts, *split} != {None} else {}

@@ -1,0 +1,60 @@
+"""Shards the tokens of a mixture that dispatches them by matmuls, or gives all to every expert.
+
+    rows = einsum("btec,btd->ebcd", dispatch, x)         split by example
+    rows = einsum("ebcd,edh->ebch", rows, weights)       split by expert, once or several times
+    y    = einsum("btec,ebcd->btd", combine, rows)       split by example
+
+XLA turns each change into an all-to-all, as in GShard, Lepikhin et al. 2020, arXiv:2006.16668.
+Without these constraints, it would gather the weights. They change no value.
+"""
+
+from functools import cache
+from typing import Any
+
+import jax
+
+from research.hosts.system.jax_internals import mesh_of
+from research.parallel.derived_rules import axes_in_mixtures
+from research.parallel.layout import Axes, partition_spec
+from research.parallel.mesh import AXES
+from research.parallel.rewriting import (
+    PACKAGE,
+    Nesting,
+    Note,
+    Rewrite,
+    caller_of,
+    inlined,
+    place_of,
+)
+
+REPLACED = "experts that receive their tokens"
+
+
+def with_sent_tokens(notes: list[Note]) -> Rewrite:
+    """Returns the rewrite, for a mesh with the axis `expert`."""
+    axes_in = cache(axes_in_mixtures)
+
+    def rewrite(equation: Any, nesting: Nesting) -> list[Any] | None:
+        if equation.primitive.name != "dot_general" or PACKAGE + "models" in caller_of(equation):
+            return None
+        axes, mesh = axes_in(nesting[0][0]).get(equation.outvars[0]), mesh_of(equation)
+        if not axes or {*AXES} != {*mesh.auto_axes, *mesh.manual_axes}:
+            return None
+        if any("expert" in each for each in axes):
+            notes.append(Note(REPLACED, place_of(equation), True))
+
+        def multiply(*operands: jax.Array) -> jax.Array:
+            result = equation.primitive.bind(*map(_constrained, operands, axes), **equation.params)
+            return _constrained(result, axes[2])
+
+        return inlined(equation, multiply, equation.invars, equation.outvars)
+
+    return rewrite
+
+
+def _constrained(array: jax.Array, axes: Axes) -> jax.Array:
+    """Returns `array`, split by its `axes`. XLA shards the dimensions without a name."""
+    spec = partition_spec(axes, array.shape, jax.sharding.get_abstract_mesh(), strict=False)
+    pairs = zip(spec, axes, strict=True)
+    entries = (entry if name else jax.P.UNCONSTRAINED for entry, name in pairs)
+    return jax.lax.with_sharding_constraint(array, jax.P(*entries))
