@@ -11,6 +11,7 @@ from flax import nnx
 from research.models import TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.models.experts import dropless
+from research.parallel import expert_exchange
 from research.parallel.kernels import grouped_matmul
 from research.parallel.mesh import MeshConfig
 
@@ -50,7 +51,8 @@ def ragged_all_to_all(
     row = first[part] + jnp.arange(len(output)) - output_first[part]
     rows = jax.lax.all_gather(operand, axis_name)[part // (len(size) // devices), row]
     is_valid = jnp.all(size == recv_sizes) & (jnp.sum(is_inside.any(axis=1)) == jnp.sum(size))
-    return jnp.where(is_valid, jnp.where(is_inside.any(axis=1)[:, None], rows, output), jnp.nan)
+    invalid = jnp.nan if jnp.issubdtype(output.dtype, jnp.floating) else -1
+    return jnp.where(is_valid, jnp.where(is_inside.any(axis=1)[:, None], rows, output), invalid)
 
 
 def gradients(is_even: bool = True) -> tuple[Any, ...]:
@@ -68,7 +70,7 @@ def gradients(is_even: bool = True) -> tuple[Any, ...]:
 
 
 def use_the_form_for_accelerators(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (dropless, grouped_matmul):
+    for module in (dropless, expert_exchange, grouped_matmul):
         monkeypatch.setattr(module, "platform", lambda: "gpu")
     monkeypatch.setattr(jax.lax, "ragged_all_to_all", ragged_all_to_all)
 
