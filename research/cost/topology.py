@@ -8,9 +8,13 @@ from typing import Any
 from research.base.optional_packages import install_command
 from research.cost.hardware import GPUS, Hardware
 from research.errors import UserError
-from research.parallel.compilation import AMPERE, assume_gpus
+from research.hosts.system.jax_internals import assume_cudnn
+from research.parallel.compilation import AMPERE
 
 KNOWN = f"GPUs such as {', '.join(f'{name}:8' for name in GPUS)}, or TPUs such as v5e:2x4"
+
+CUDNN_VERSION = 91000
+"""Version of cuDNN that is assumed for absent GPUs: 9.10."""
 
 
 def devices_of(topology: str) -> list[Any]:
@@ -28,9 +32,9 @@ def devices_of(topology: str) -> list[Any]:
 
 @contextmanager
 def compiling_for(topology: str) -> Iterator[list[Any]]:
-    """Yields `devices_of(topology)`. Meanwhile, models choose their kernels for these devices."""
+    """Yields `devices_of(topology)`. Meanwhile, JAX accepts cuDNN's kernels for these devices."""
     devices, gpu = devices_of(topology), GPUS.get(topology.partition(":")[0])
-    with assume_gpus(gpu.cuda.capability) if gpu and gpu.cuda else nullcontext():
+    with assume_cudnn(gpu.cuda.capability, CUDNN_VERSION) if gpu and gpu.cuda else nullcontext():
         yield devices
 
 

@@ -28,7 +28,6 @@ import platform
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -45,7 +44,7 @@ from research.hosts.group.processes import (
     is_first,
     rendezvous,
 )
-from research.hosts.system.jax_internals import assume_cudnn, hash_devices_with
+from research.hosts.system.jax_internals import hash_devices_with
 from research.hosts.system.private_folders import check_parents, make_private
 from research.parallel import mesh
 
@@ -182,7 +181,7 @@ def compile_program(lowered: Any, deterministic: bool = False, traced: bool = Fa
     try:
         return lowered.compile(options)
     except jax.errors.JaxRuntimeError as error:
-        if _assumed.get() is not None and "deviceless cudnn" in str(error).lower():
+        if "deviceless cudnn" in str(error).lower():
             return lowered.compile((options or {}) | {WITHOUT_CUDNN: True})
         if not re.search("Unsupported algorithm.*ALG_DOT_BF16", str(error)) or not lacks_bfloat16():
             raise
@@ -253,22 +252,31 @@ def processor() -> str:
 AMPERE, HOPPER = 8, 9
 """Major compute capabilities of the A100 and the H100."""
 
-CUDNN_VERSION = 91000
-"""Version of cuDNN that is assumed for absent GPUs: 9.10."""
+CAPABILITIES = {
+    "T4": 7,
+    "A100": 8,
+    "L4": 8,
+    "4090": 8,
+    "H100": 9,
+    "H200": 9,
+    "B200": 10,
+    "5090": 12,
+}
+"""Major compute capabilities of the GPUs that may be absent, by a word in their name."""
 
 HOPPER_CORES = 132
 """Streaming multiprocessors that are assumed for an absent H100 or H200."""
 
-_assumed: ContextVar[int | None] = ContextVar("assumed", default=None)
-
 
 def compute_capability() -> int:
-    """Returns CUDA's major compute capability, or 0 for GPUs of other makers.
+    """Returns CUDA's major compute capability of the current mesh, or 0 for GPUs of other makers.
 
-    Absent GPUs count as A100, as they do in JAX, except within `assume_gpus`.
+    Unknown absent GPUs count as A100, as they do in JAX.
     """
-    if (assumed := _assumed.get()) is not None:
-        return assumed
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    for word in re.split("[ -]", device.device_kind) if device else ():
+        if word in CAPABILITIES:
+            return CAPABILITIES[word]
     if jax.default_backend() != "gpu":
         return AMPERE
     major = str(getattr(jax.local_devices()[0], "compute_capability", "")).partition(".")[0]
@@ -289,14 +297,3 @@ def counting_cores() -> Iterator[None]:
     device = own if own.platform == "gpu" else SimpleNamespace(core_count=HOPPER_CORES)
     with patch("jax.devices", lambda: [device]):
         yield
-
-
-@contextmanager
-def assume_gpus(capability: int) -> Iterator[None]:
-    """Traces programs for GPUs of this major compute `capability`."""
-    token = _assumed.set(capability)
-    try:
-        with assume_cudnn(capability, CUDNN_VERSION):
-            yield
-    finally:
-        _assumed.reset(token)

@@ -10,9 +10,11 @@ import jax
 import pytest
 from jax.experimental.custom_partitioning import custom_partitioning
 
+from research.cost.hardware import GPUS
 from research.errors import UserError
 from research.parallel import compilation
-from research.parallel.compilation import GPU_OPTIONS, compiler_options
+from research.parallel.compilation import GPU_OPTIONS, compiler_options, compute_capability
+from tests.absent_gpus import on_absent_gpu
 from tests.ports import free_port
 
 ROOT = Path(__file__).parents[2]
@@ -154,3 +156,9 @@ def test_flags_of_the_user_replace_our_options_for_gpus(monkeypatch: pytest.Monk
     monkeypatch.setattr("research.parallel.mesh.platform", lambda: "gpu")
     monkeypatch.setenv("XLA_FLAGS", "--xla_gpu_enable_triton_gemm=true")
     assert GPU_OPTIONS.keys() - compiler_options().keys() == {"xla_gpu_enable_triton_gemm"}
+
+
+def test_the_mesh_tells_the_compute_capability_of_every_absent_gpu() -> None:
+    for name, gpu in GPUS.items():
+        with on_absent_gpu(name):
+            assert compute_capability() == gpu.cuda.capability, name

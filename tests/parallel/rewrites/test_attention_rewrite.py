@@ -9,10 +9,10 @@ import pytest
 from flax import linen, nnx
 
 from research import MeshConfig
-from research.parallel.compilation import HOPPER, assume_gpus
 from research.parallel.rewrites import attention
 from research.parallel.rewrites.patterns import replacing
 from research.parallel.rewriting import call_rewritten
+from tests.absent_gpus import on_absent_gpu
 
 LENGTH, HEADS, WIDTH = 16, 4, 8
 CAUSAL = "runs in blocks, causal"
@@ -244,8 +244,7 @@ def settings_of_cudnn(jaxpr):
     ],
 )
 def test_cudnn_gets_the_mask_the_scale_and_the_shared_heads(name, settings, monkeypatch):
-    monkeypatch.setattr(attention, "platform", lambda: "gpu")
     monkeypatch.setattr(attention, "BLOCK", 8)
-    with assume_gpus(HOPPER):
+    with on_absent_gpu("h100"):
         traced = jax.make_jaxpr(rewritten(REPLACED[name][0], []))(*inputs(dtype=jnp.bfloat16))
     assert [*settings_of_cudnn(traced.jaxpr)] == [settings]

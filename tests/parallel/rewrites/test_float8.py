@@ -12,10 +12,10 @@ from research import ComputeConfig, TransformerConfig
 from research.errors import UserError
 from research.learner.findings import unreached
 from research.models.wrapping.effects import equations_of
-from research.parallel.compilation import assume_gpus
 from research.parallel.kernels.float8 import in_8_bits
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
 from research.parallel.rewriting import with_rewrites
+from tests.absent_gpus import on_absent_gpu
 from tests.laws.run import largest_error
 from tests.own_models import gpt
 from tests.own_models.axes import TOKENS, learner_of, step_of, token_batch
@@ -90,9 +90,8 @@ def test_our_transformer_rounds_the_factors_of_its_layers():
         traced(replace(OURS, dtype="float32"))
 
 
-def test_gpus_before_the_h100_are_refused(monkeypatch):
-    monkeypatch.setattr("research.parallel.kernels.float8.platform", lambda: "gpu")
-    with assume_gpus(9):
+def test_gpus_before_the_h100_are_refused():
+    with on_absent_gpu("h100"):
         in_float8([])
-    with assume_gpus(8), pytest.raises(UserError, match="needs NVIDIA's H100"):
+    with on_absent_gpu("a100"), pytest.raises(UserError, match="needs NVIDIA's H100"):
         in_float8([])

@@ -15,13 +15,14 @@ from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
 from research.hosts.group.log import warn_once
 from research.models.decoder.attention import choose_kernel
-from research.parallel.compilation import assume_gpus, compile_on_all_processes
+from research.parallel.compilation import compile_on_all_processes
 from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.side_by_side import side_by_side
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.setup import RunSetup
 from research.tools.cli.main import main
 from research.tools.cli.options import override
+from tests.absent_gpus import on_absent_gpu
 
 pytestmark = pytest.mark.skipif(
     find_spec("jax_plugins") is None, reason="needs a compiler: make setup EXTRA=cuda13"
@@ -111,19 +112,24 @@ def test_a_profiled_step_has_no_command_buffers(monkeypatch):
     assert seen[0]["xla_gpu_enable_command_buffer"] == ""
 
 
-def test_only_absent_gpus_compile_again_without_the_plans_of_cudnn():
+def test_absent_gpus_compile_again_without_the_plans_of_cudnn():
     """The error is that of JAX 0.12.1, with which the tests above reach it too."""
 
+    @dataclass
     class Lowered:
+        error: str
+
         def compile(self, options):
             if not (options or {}).get("xla_gpu_experimental_disable_binary_libraries"):
-                raise jax.errors.JaxRuntimeError("deviceless cuDNN compilation is not enabled")
+                raise jax.errors.JaxRuntimeError(self.error)
             return "program"
 
-    with assume_gpus(9):
-        assert compile_on_all_processes(Lowered()) == "program"
+    assert (
+        compile_on_all_processes(Lowered("deviceless cuDNN compilation is not enabled"))
+        == "program"
+    )
     with pytest.raises(jax.errors.JaxRuntimeError):
-        compile_on_all_processes(Lowered())
+        compile_on_all_processes(Lowered("cuDNN has no plan for these shapes"))
 
 
 def test_an_h100_keeps_cudnn_for_wide_heads_and_masks(capsys):
@@ -132,16 +138,16 @@ def test_an_h100_keeps_cudnn_for_wide_heads_and_masks(capsys):
 
 
 @pytest.mark.parametrize(
-    ("platform", "capability", "dtype", "reason"),
+    ("platform", "gpu", "dtype", "reason"),
     [
-        ("gpu", 7, "bfloat16", "from the A100 on"),
-        ("gpu", 9, "float32", "--model.dtype bfloat16"),
-        ("tpu", 9, "bfloat16", "on a TPU"),
+        ("gpu", "t4", "bfloat16", "from the A100 on"),
+        ("gpu", "h100", "float32", "--model.dtype bfloat16"),
+        ("tpu", "h100", "bfloat16", "on a TPU"),
     ],
 )
-def test_cudnn_needs_bfloat16_on_a_recent_gpu(platform, capability, dtype, reason):
+def test_cudnn_needs_bfloat16_on_a_recent_gpu(platform, gpu, dtype, reason):
     query = jax.ShapeDtypeStruct((1, 16, 2, 16), dtype)
-    with assume_gpus(capability):
+    with on_absent_gpu(gpu):
         assert choose_kernel(MODEL, platform, query, False) == "xla"  # too short for splash
         with pytest.raises(UserError, match=reason):
             choose_kernel(replace(MODEL, attention="cudnn"), platform, query, False)

@@ -1,0 +1,21 @@
+"""Traces programs for GPUs without a compiler for them."""
+
+from contextlib import contextmanager
+
+import jax
+
+from research.cost.hardware import GPUS
+from research.cost.topology import CUDNN_VERSION
+from research.hosts.system.jax_internals import assume_cudnn
+from research.parallel.mesh import AXES
+
+
+@contextmanager
+def on_absent_gpu(name):
+    """Sets an abstract mesh with one GPU that has this `name` in --topology."""
+    gpu = GPUS[name]
+    device = jax.sharding.AbstractDevice(gpu.name, gpu.cuda.cores, "gpu")
+    types = (jax.sharding.AxisType.Auto,) * len(AXES)
+    mesh = jax.sharding.AbstractMesh((1,) * len(AXES), AXES, types, abstract_device=device)
+    with jax.sharding.use_abstract_mesh(mesh), assume_cudnn(gpu.cuda.capability, CUDNN_VERSION):
+        yield
