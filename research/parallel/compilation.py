@@ -44,6 +44,7 @@ from research.hosts.group.processes import (
     is_first,
     rendezvous,
 )
+from research.hosts.system.accelerators import RAISED_SHARE, memory_share
 from research.hosts.system.jax_internals import hash_devices_with
 from research.hosts.system.private_folders import check_parents, make_private
 from research.parallel import mesh
@@ -60,6 +61,10 @@ GPU_OPTIONS = {
     "xla_gpu_enable_latency_hiding_scheduler": True,
 }
 """Options of XLA for GPUs, unless the user sets them in XLA_FLAGS."""
+
+MEMORY_LIMIT, XLA_MEMORY_SHARE = "xla_gpu_memory_limit_slop_factor", 0.8
+"""Option of XLA that scales its limit of memory (percent), and the share of a GPU's memory that it
+scales. Above the limit, XLA overlaps no messages and recomputes results, even if the step fits."""
 
 DETERMINISTIC = "xla_gpu_deterministic_ops"
 """Option of XLA that fixes the order of sums, and chooses kernels without timing them."""
@@ -159,6 +164,9 @@ def compiler_options(deterministic: bool = False) -> dict[str, Any] | None:
     if mesh.platform() != "gpu":
         return None
     options = GPU_OPTIONS | ({DETERMINISTIC: True} if deterministic else {})
+    share = memory_share()[1] if jax.default_backend() == "gpu" else RAISED_SHARE
+    if share > XLA_MEMORY_SHARE:
+        options[MEMORY_LIMIT] = int(100 * share / XLA_MEMORY_SHARE)
     return {name: value for name, value in options.items() if _flag(name) is None}
 
 

@@ -42,6 +42,7 @@ from research.data import load_data
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import spinner
+from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.models import TransformerConfig
 from research.models.decoder.attention import FUSED
 from research.models.frozen import is_frozen
@@ -67,6 +68,7 @@ NO_FLASH = "attention falls back to XLA's slower kernel; `research inspect --top
 UNKNOWN_BASE = "the frozen weights are float32; --adapter.base-dtype bfloat16 halves them"
 ROUNDING = "these options select bfloat16, which changes the numbers: compare a short run's loss"
 DIVIDED = "microbatches change batch statistics and losses that compare examples, if you have any"
+MORE_MEMORY = f"you set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}: JAX's default is too small"
 NO_REPLICAS = "--network changes these times, but DiLoCo is planned only for our transformer"
 
 
@@ -143,6 +145,9 @@ def plan_experiment(
         warnings += (ROUNDING,) * ("bfloat16" in plans[0].options)
         warnings += (DIVIDED,) * (plans[0].division.microbatches > 1)
         found |= {"left_out": search.left_out, "warnings": warnings, "unit": search.data.unit}
+    is_limited = hardware.platform == "gpu" and hardware.usable < 1  # a report has JAX's share
+    if is_limited and plans[0].memory.total > JAX_MEMORY_SHARE * hardware.memory:
+        assumptions += (MORE_MEMORY,)
     goodput = remaining(devices, hours_between_failures)
     tokens = experiment.batch_sizes.before(experiment.run.steps) * step // batch
     length = length_of(plans[0], step, goodput["synchronous"], budget or Budget(tokens=tokens))

@@ -162,3 +162,14 @@ def test_the_mesh_tells_the_compute_capability_of_every_absent_gpu() -> None:
     for name, gpu in GPUS.items():
         with on_absent_gpu(name):
             assert compute_capability() == gpu.cuda.capability, name
+
+
+@pytest.mark.parametrize(
+    ("backend", "share", "percent"),
+    [("gpu", "", None), ("gpu", "0.96", 120), ("cpu", "", 118)],  # of 80 %; 95 % if absent
+)
+def test_xla_schedules_for_the_memory_that_jax_may_take(backend, share, percent, monkeypatch):
+    monkeypatch.setattr(jax, "default_backend", lambda: backend)
+    monkeypatch.setenv("XLA_PYTHON_CLIENT_MEM_FRACTION", share)
+    with on_absent_gpu("h100"):
+        assert compiler_options().get("xla_gpu_memory_limit_slop_factor") == percent

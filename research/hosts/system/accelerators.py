@@ -21,6 +21,9 @@ from research.hosts.system.network import host_name
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
+JAX_MEMORY_SHARE, RAISED_SHARE = 0.75, 0.95
+"""Shares of a GPU's memory that JAX takes: by default, and as we advise for a larger step."""
+
 
 def visible_gpus() -> list[str]:
     """Returns the GPUs that this process was given, as entries for CUDA_VISIBLE_DEVICES."""
@@ -95,15 +98,20 @@ def job_environments(jobs: int, command: Sequence[str]) -> list[dict[str, str]]:
     if not 0 < len(gpus) < jobs:
         return process_environments(jobs, command)
     chosen = [gpus[job % len(gpus)] for job in range(jobs)]
-    # JAX has two names for the share of the memory, and refuses to get both.
+    name, total = memory_share()
+    shares = {gpu: math.floor(1000 * total / chosen.count(gpu)) / 1000 for gpu in chosen}
+    return [{VISIBLE: gpu, name: f"{shares[gpu]:.3f}"} for gpu in chosen]
+
+
+def memory_share() -> tuple[str, float]:
+    """Returns the variable for the share of a GPU's memory that JAX takes, and that share."""
+    # JAX has two names for it, and refuses to get both.
     names = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
     name = next((name for name in names if os.environ.get(name)), names[1])
     try:
-        total = float(os.environ.get(name) or 0.75)
+        return name, float(os.environ.get(name) or JAX_MEMORY_SHARE)
     except ValueError:
         raise UserError(f"{name} must be a share such as 0.9, but is {os.environ[name]}") from None
-    shares = {gpu: math.floor(1000 * total / chosen.count(gpu)) / 1000 for gpu in chosen}
-    return [{VISIBLE: gpu, name: f"{shares[gpu]:.3f}"} for gpu in chosen]
 
 
 def group_launches(platform: str, devices: int) -> None:

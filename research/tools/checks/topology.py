@@ -17,12 +17,10 @@ from research.data.user_examples import indexed
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn_once
+from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.parallel.compilation import compile_program
 from research.runs.inspect import LESS_MEMORY, data_for_shapes
 from research.runs.preparation.setup import RunSetup
-
-JAX_MEMORY_SHARE = 0.75
-"""Share of a GPU's memory that JAX takes by default."""
 
 
 def check_topology(experiment: Experiment, topology: str) -> list[str]:
@@ -92,7 +90,8 @@ def _problem(run: RunSetup, lower: Callable[[], Any], must_fit: bool) -> str | N
     if needed > gpu.memory:
         return f"{amount}: {LESS_MEMORY}"
     if needed > JAX_MEMORY_SHARE * gpu.memory:
-        log(f"  it {amount}, more than JAX takes: set XLA_PYTHON_CLIENT_MEM_FRACTION=0.95")
+        advice = f"set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}"
+        log(f"  it {amount}, more than JAX takes: {advice}")
     return None
 
 

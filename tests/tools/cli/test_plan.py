@@ -62,6 +62,14 @@ def test_a_plan_holds_the_largest_batch_and_divides_the_smallest(capsys) -> None
     assert planning["length"]["tokens"] == (10 * 8 + 20 * 32) * 8192
 
 
+@pytest.mark.parametrize(("batch", "is_large"), [(8, False), (16, True)])
+def test_a_plan_says_if_it_needs_more_memory_than_jax_takes(batch, is_large, capsys) -> None:
+    assert main([*LLAMA, *f"--hardware h100 --devices 8 --data.batch {batch} --json".split()]) == 0
+    planning = json.loads(capsys.readouterr().out)
+    assert (planning["plans"][0]["memory"]["total"] > 0.75 * 80e9) == is_large
+    assert ("MEM_FRACTION=0.95" in str(planning["assumptions"])) == is_large
+
+
 def test_lora_fits_where_full_training_does_not(capsys: pytest.CaptureFixture[str]) -> None:
     options = ["--hardware", "a100", "--devices", "1", "--adapter.matrices", "query", "--json"]
     assert main(["plan", *TUNED.split(), "lora", *options]) == 0
