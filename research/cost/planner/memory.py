@@ -44,9 +44,12 @@ def planned_memory(step: OwnStep) -> PlannedMemory:
         saved = of_chunk + sizes["forward"] * of_slot
         saved += sizes.get("backward", 0) * max(factors - of_slot, 0)
     gradients = 4 * step.trained * (step.mesh.fsdp // step.gradient_parts)
-    if step.accumulates and step.loops_over_layers:  # the sum, and those of the next microbatch
-        share = step.layers * step.layer_weights / step.mesh.fsdp / step.stored
-        gradients *= 1 + share * (step.gathered_bytes or 4) / 4
+    share = step.layers * step.layer_weights / step.mesh.fsdp / step.stored
+    of_layers = step.accumulates * gradients * share * (step.gathered_bytes or 4) / 4
+    if step.loops_over_layers:  # the sum, and those of the next microbatch
+        gradients += of_layers
+    else:  # each layer saves a copy of its weights, whose memory the sum cannot share
+        saved += of_layers
     frozen = step.workload.frozen_bytes * step.stored * step.is_frozen
     frozen *= step.mesh.fsdp if step.zero < 3 else 1
     has_shards = step.zero > 1 or step.gathered_bytes < 4  # in float32
@@ -112,5 +115,7 @@ def _working(step: OwnStep) -> float:
     head = logits + (2 if step.is_frozen else 8) * step.table
     layer = (1 if step.remat == "none" else 1.5) * _of_all(step) + 4 * step.layer_weights
     layer += 8 * step.expert_weights * bool(step.tiles)  # sums of their gradients
-    # The arrays of a loop do not share their memory with those outside of it.
-    return head + layer if step.loops_over_layers else max(head, layer)
+    if step.loops_over_layers:  # its arrays do not share their memory with those outside of it
+        return head + layer
+    # The chunks leave the head's gradient in float32, which XLA scatters after the layers.
+    return max(head, layer + 4 * step.table * (step.chunks > 1 and not step.is_frozen))

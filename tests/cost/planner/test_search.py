@@ -98,6 +98,16 @@ def test_the_search_misses_no_plan_with_more_microbatches() -> None:
     assert min(plan.time.total for plan in search(setting, 8)) == min(fitting)
 
 
+@pytest.mark.parametrize(("microbatches", "compiled"), [(1, 71.7e9), (8, 77.2e9)])
+def test_unrolled_layers_fit_in_a_plan_only_if_their_program_fits(microbatches, compiled) -> None:
+    """The memory is that of `research inspect --topology h100:8`, with JAX 0.12.1."""
+    setting = Setting(
+        Workload(replace(LLAMA, unroll=32), 8192, 16 * microbatches), HARDWARE["h100"]
+    )
+    plan = estimate(setting, Division(fsdp=8, microbatches=microbatches), "dots_without_batch")
+    assert (plan.memory.total <= USABLE * 80e9) == (compiled <= USABLE * 80e9)
+
+
 def test_the_period_of_diloco_is_inverse_to_the_bandwidth() -> None:
     """If a replica is one host, then only exchanges use the network."""
 
@@ -197,7 +207,8 @@ def test_stages_1_and_2_of_zero_send_no_more_than_data_parallelism(zero) -> None
 
 
 def test_a_slow_network_makes_the_search_choose_stage_2_of_zero():
-    slow = replace(SETTING, hardware=replace(SETTING.hardware, network=1e9))
+    """The batch is too small to hide the second all-gather of ZeRO-3 behind its computation."""
+    slow = Setting(Workload(LLAMA, 8192, 32), replace(SETTING.hardware, network=1e9))
     plan = next(each for each in search_stages_of_zero(slow, 16) if each.division.fsdp == 16)
     assert plan.zero == 2 and "--sharding.zero 2" in plan.options
 
