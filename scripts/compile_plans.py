@@ -36,6 +36,10 @@ LLAMA, GPT = "llama3_8b --model.unroll 1", "gpt2_124m --model.unroll 1"
 LORA = f"{LLAMA} --adapter lora --adapter.base-dtype bfloat16 --run.initialize-from weights"
 LONG = f"{LLAMA} --data.context 16384"
 SHORT = f"{LLAMA} --data.context 2048 --data.batch 16"
+LLAMA_70B = (
+    f"{LLAMA} --model.layers 80 --model.width 8192 --model.heads 64 --model.hidden 28672 "
+    "--model.vocabulary-size 32000 --data.context 4096 --data.batch 128"
+)
 
 SEARCHES = {
     (f"{LLAMA} --data.batch 32", "h100:16"): [
@@ -106,6 +110,16 @@ OTHERS = [
     ("mixtral_8x7b --data.batch 64", "a100:64", mesh(fsdp=32, expert=2, remat="full")),
     (f"{LORA} --data.batch 8", "h100:8", mesh(fsdp=8)),
     (f"{LORA} --data.batch 16 --adapter.matrices query value", "h100:8", mesh(2, "full", data=8)),
+    ("llama3_8b --data.batch 128", "h100:8", mesh(16, "none", fsdp=8)),
+    (f"{LLAMA} --data.batch 16", "h100:8", mesh(1, "attention_output", fsdp=8)),
+    (LLAMA_70B, "h100:64", mesh(1, "narrow_dots", fsdp=64)),
+    (f"{LLAMA} --data.batch 8", "h100:8", mesh(1, "narrow_dots", fsdp=4, tensor=2)),
+    (f"{LONG} --data.batch 2", "h100:8", mesh(1, "attention_output", fsdp=2, context=2, tensor=2)),
+    (
+        "mixtral_8x7b --model.unroll 1 --data.batch 64",
+        "h100:64",
+        mesh(1, "narrow_dots", fsdp=8, expert=8),
+    ),
 ]
 """Experiments, their devices and their plan."""
 

@@ -58,7 +58,7 @@ from research.models.experts.dropless import rows_of_further_round
 from research.models.experts.routing import capacity_of
 from research.parallel.layout import axes_of_spec, bytes_per_device
 from research.parallel.optimizer_sharding import Transfer, parameter_layout
-from research.parallel.remat import REMAT_POLICIES
+from research.parallel.remat import REMAT_POLICIES, REPEATS_MLP, REPEATS_PROJECTIONS
 
 
 def expected(step: Step) -> list[Expected]:
@@ -185,7 +185,7 @@ class LayerRuns:
         """Yields the all-reduces around `attention` and `mlp`, if they are split. A backward pass
         has `separate` further ones, and the compiler removes `unused` ones in all."""
         forward = attention + mlp
-        backward = forward + separate + attention * (self.remat == "full")
+        backward = forward + separate + attention * (self.remat in REPEATS_PROJECTIONS)
         count = forward * self.forward + backward * self.backward - unused
         formula = f"{forward} · 2 A (n-1)/n per layer, and {backward} back"
         yield _along(self.mesh, "tensor", "all-reduce", "activations", formula, size, count)
@@ -196,7 +196,7 @@ class LayerRuns:
         count, formula = 2 * (self.forward + self.backward), "2 A (n-1)/n per layer and pass"
         gathers = count + 2 * is_checkpoint * self.backward + ends
         yield _along(self.mesh, "tensor", "all-gather", "tokens", formula, size, gathers)
-        scatters = count + (self.remat == "full") * self.backward
+        scatters = count + (self.remat in REPEATS_PROJECTIONS) * self.backward
         yield _along(self.mesh, "tensor", "reduce-scatter", "tokens", formula, size, scatters)
 
     def context(self, method: str, query: float, key: float, itemsize: int) -> Iterator[Expected]:
@@ -221,7 +221,7 @@ class LayerRuns:
         """Yields the exchanges with experts. Rows without a capacity may travel in rounds: the
         first round and one `further` round count, as in a compiled program."""
         # Recomputation sends the rows again, and also their results unless it has saved them.
-        is_full, formula = self.remat == "full", "(n-1)/n, twice per layer, and twice back"
+        is_full, formula = self.remat in REPEATS_MLP, "(n-1)/n, twice per layer, and twice back"
         again = (self.remat in REMAT_POLICIES) * (2 if is_full or has_capacity else 1)
         count = 2 * self.forward + (2 + again) * self.backward
         size += further * (2 * self.forward + (3 + 2 * is_full) * self.backward) / count
@@ -264,9 +264,9 @@ def _layers(step: Step, passes: Passes) -> Iterator[Expected]:
             rows *= step.tokens // sequence
         elif platform != "cpu":
             rows, further = step.tokens * k, rows_of_further_round(step.tokens * k)
-        else:  # enough for every possible choice, which only `full` sends again
+        else:  # enough for every possible choice, which only recomputed experts send again
             rows = mesh["expert"] * step.tokens * min(k, model.experts // mesh["expert"])
-            runs = runs if step.recomputes else replace(runs, remat="none")
+            runs = runs if model.remat in REPEATS_MLP else replace(runs, remat="none")
         row = step.width * step.itemsize
         yield from runs.experts(rows * row, further * row, model.capacity_factor is not None)
 

@@ -13,6 +13,11 @@ Policy = Callable[..., bool]
 Level = Literal["none", "full", "attention_output", "narrow_dots", "dots", "dots_without_batch"]
 """The names of `REMAT_POLICIES`, and `none`."""
 
+REPEATS_PROJECTIONS = ("full", "attention_output")
+"""Levels whose backward pass computes the matmuls around attention again."""
+REPEATS_MLP = (*REPEATS_PROJECTIONS, "narrow_dots")
+"""Levels whose backward pass computes the MLP or the experts again."""
+
 ADAPTED_MATMUL = "adapted matmul"
 """Name of a layer's output with its adapter. Policies save this sum instead of both matmuls."""
 ATTENDED = "attended"

@@ -296,10 +296,10 @@ def configured_plan(experiment: Experiment, setting: Setting, devices: int) -> P
     if not is_possible(setting, mesh):
         return None
     # On a GPU, attention saves no scores: `attention` saves as much as `none`.
-    saved: dict[str, Saved] = {"none": "none", "attention": "none"}
-    saved |= dict.fromkeys(("full", "attention_output", "narrow_dots"), "full")
+    saved: dict[str, Saved] = {"attention": "none", "dots": "dots_without_batch"}
     assert isinstance(experiment.model, TransformerConfig)
-    return estimate(setting, mesh, saved.get(experiment.model.remat, "dots_without_batch"))
+    remat: Any = experiment.model.remat
+    return estimate(setting, mesh, saved.get(remat, remat))
 
 
 def _check_hosts(devices: int, hardware: Hardware) -> None:

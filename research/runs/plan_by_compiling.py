@@ -18,7 +18,7 @@ from flax import nnx
 from research.base.configuration import divisors, is_shipped
 from research.cost.hardware import Hardware
 from research.cost.inspect_program import Inspection
-from research.cost.planner.search import REMATS, Plan, compiled_figures, ranked
+from research.cost.planner.search import Plan, compiled_figures, ranked
 from research.cost.planner.workload import Division
 from research.cost.topology import compiling_for
 from research.errors import UserError
@@ -142,7 +142,7 @@ class CompilingSearch:
         plan = lighter = self._compile(mesh, form)
         if plan is None or self._fitting():
             return plan is not None
-        for remat in REMATS[1:] if "none" in form.values() else ():
+        for remat in ("dots_without_batch", "full") if "none" in form.values() else ():
             if not self._fitting():
                 lighter, plan = plan, self._compile(mesh, self._with_remat(form, remat)) or plan
         while plan and not self._fitting():

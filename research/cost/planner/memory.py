@@ -78,8 +78,11 @@ def memory_like_megatron(step: OwnStep) -> PlannedMemory:
 
 def saved_by_layer(step: OwnStep) -> float:
     """Returns the bytes that a layer saves for the backward pass of a microbatch."""
-    if step.remat == "full":
-        return 2 * step.tokens * step.stream
+    if step.repeats_mlp:  # the input, attention's result, and the four matmuls around attention
+        narrow = (step.remat == "narrow_dots") * (step.queries + 2 * step.keys + step.stream)
+        narrow += step.saves_outputs * step.choices * step.model.width
+        attended = (step.remat != "full" and step.attention != "whole") * step.queries
+        return 2 * step.tokens * (step.stream + attended + narrow)
     if step.remat != "none":
         again = (step.attention != "flash") * step.queries + step.repeats_experts * _of_mlp(step)
         return _of_matmuls(step) - 2 * step.tokens * again

@@ -22,6 +22,7 @@ from research.cost.hardware import Hardware, Rates
 from research.cost.planner.memory import saved_by_layer
 from research.cost.planner.time import PlannedTime
 from research.cost.planner.workload import Matmul, OwnStep
+from research.parallel.remat import REPEATS_PROJECTIONS
 
 
 class Scores(NamedTuple):
@@ -81,8 +82,8 @@ def work_of_run(step: OwnStep) -> Work:
 def _matmuls(step: OwnStep, forward: int) -> Work:
     """Returns the matmuls with the weights of a layer."""
     workload, model, mesh = step.workload, step.model, step.mesh
-    backward, is_full = 1 if step.is_frozen else 2, step.remat == "full"
-    passes = forward + is_full + backward
+    backward = 1 if step.is_frozen else 2
+    passes = forward + backward
 
     def once(matmul: Matmul, rows: float) -> Work:
         size = rows * (matmul.inputs + matmul.outputs) + step.pieces * matmul.weights
@@ -92,12 +93,14 @@ def _matmuls(step: OwnStep, forward: int) -> Work:
     rows = step.choices * step.tokens
     up, down = (once(p, rows) for p in workload.mlp_matmuls(mesh.tensor, mesh.expert))
     # Keys, values and the gate have matmuls of their own, which read the input again.
-    inputs = Work(operands=2 * step.tokens * model.width * (4 if model.gated else 3))
-    work = passes * (projections + output + inputs)
+    read = Work(operands=2 * step.tokens * model.width)
+    work = (passes + (step.remat in REPEATS_PROJECTIONS)) * (projections + output + 2 * read)
+    work += (passes + step.repeats_mlp) * (1 + model.gated) * read
     if not model.experts:  # the backward pass does not need the result of the last matmul
-        return work + passes * up + (passes - is_full) * down
-    passes = forward + step.repeats_experts + backward
-    mlp = passes * (up + down) + step.further * ((passes + 1) * up + passes * down)
+        return work + (passes + step.repeats_mlp) * up + passes * down
+    passes += step.repeats_experts
+    mlp = passes * up + (passes - step.saves_outputs) * down
+    mlp += step.further * ((passes + 1) * up + passes * down)
     if not step.tiles:
         return work + mlp
     # Each tile copies and reads an expert's matrices, and adds to their gradients in float32.
@@ -143,7 +146,7 @@ def _elementwise(step: OwnStep, forward: int) -> float:
         numbers += step.hidden * (2 * forward + 4)
     if (adapters := step.workload.adapters) is not None:  # inputs and outputs of thin matmuls
         widths = adapters / step.workload.rank / model.layers / step.mesh.tensor
-        numbers += (3 * (forward + (step.remat == "full")) + 3) * widths
+        numbers += (3 * (forward + step.repeats_mlp) + 3) * widths
     if model.experts:
         numbers += 4 * step.hidden + (8 * forward + 16) * step.choices * model.width
     return 2 * step.tokens * numbers
@@ -336,7 +339,7 @@ class OwnCost:
         busy = step.mesh.microbatches * step.stored_layers  # runs
         idle: float = step.runs - busy
         if step.tables:  # in forward passes, B takes one more for each recomputation
-            passes = {"forward": 1, "backward": 2 + (step.remat == "full") + step.repeats_stage}
+            passes = {"forward": 1, "backward": 2 + step.repeats_mlp + step.repeats_stage}
             if "weights" in step.tables.units:
                 passes |= {"backward": passes["backward"] - 1, "weights": 1}
             idle = step.runs / (1 - step.tables.bubble(passes)) - busy

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from itertools import product
 from operator import itemgetter
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from research.base.configuration import divisors
 from research.cost.goodput import METHODS, Assumptions, goodput
@@ -33,7 +33,7 @@ from research.parallel.kernels.grouped_matmul import LANES
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import IN_LOCKSTEP, PipelineConfig
 
-REMATS: tuple[Saved, ...] = ("none", "dots_without_batch", "full")
+REMATS: tuple[Saved, ...] = get_args(Saved)
 Program = Literal["research", "megatron"]
 """The program of a step: that of this project, or one that communicates like Megatron-LM. That one
 always sends activations during its matmuls."""
@@ -132,7 +132,7 @@ def estimate(setting: Setting, mesh: Division, remat: Saved) -> Plan:
     if setting.program == "megatron":
         division = replace(
             division,
-            repeated=float(remat == "full"),
+            repeated=float(step.repeats_mlp),
             fuses_attention=setting.has_flash,
             hides_activations=True,
             hides_stages=True,

@@ -21,6 +21,7 @@ from research.models.experts.dropless import FURTHER
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks
+from research.parallel.remat import REPEATS_MLP
 from research.parallel.sequence_parallel import PIECES
 
 
@@ -216,8 +217,8 @@ class Division:
         return hardware.across_hosts(getattr(self, axis), neighbors, to_all)
 
 
-Saved = Literal["none", "dots_without_batch", "full"]
-"""Values of --model.remat between which the planner chooses."""
+Saved = Literal["none", "dots_without_batch", "narrow_dots", "attention_output", "full"]
+"""Values of --model.remat between which the planner chooses, from the one that saves most."""
 
 
 @lru_cache(maxsize=64)
@@ -363,11 +364,21 @@ class OwnStep:
         return self.remat != "none" or self.gathers_layers or self.mesh.stage > 1 or self.is_frozen
 
     @property
+    def repeats_mlp(self) -> bool:
+        return self.remat in REPEATS_MLP
+
+    @property
     def repeats_experts(self) -> bool:
         """Whether the backward pass computes the experts again. With a capacity, their matmuls
         have a batch dimension."""
         is_batched = self.model.capacity_factor is not None and self.remat != "none"
-        return self.model.experts > 0 and (is_batched or self.remat == "full")
+        return self.model.experts > 0 and (is_batched or self.repeats_mlp)
+
+    @property
+    def saves_outputs(self) -> bool:
+        """Whether narrow_dots saves the experts' outputs. A single expert has plain matmuls."""
+        is_single = self.model.experts == self.mesh.expert and self.model.capacity_factor is None
+        return is_single and self.remat == "narrow_dots"
 
     @cached_property
     def context_method(self) -> str | None:

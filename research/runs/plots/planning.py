@@ -12,6 +12,9 @@ from research.runs.plots.console import report_console
 from research.runs.plots.inspection import size_text, time_text
 from research.runs.plots.placement import mesh_text
 
+RECOMPUTED = {"none": "nothing", "full": "all"}
+RECOMPUTED |= {"attention_output": "all but attention", "narrow_dots": "wide matmuls"}
+
 
 def print_planning(planning: Planning, top: int, console: Console | None = None) -> None:
     """Prints the `top` fastest plans to `console` (default: standard output)."""
@@ -103,7 +106,7 @@ def _mesh(plan: Plan) -> str:
 def _cells(plan: Plan) -> tuple[str, ...]:
     return (
         f"{plan.division.microbatches:,}",
-        {"none": "nothing", "full": "all"}.get(plan.remat, "all but matmuls"),
+        RECOMPUTED.get(plan.remat, "all but matmuls"),
         size_text(plan.memory.total),
         time_text(plan.time.total),
         time_text(plan.lower_bound),

@@ -108,6 +108,15 @@ def test_unrolled_layers_fit_in_a_plan_only_if_their_program_fits(microbatches, 
     assert (plan.memory.total <= USABLE * 80e9) == (compiled <= USABLE * 80e9)
 
 
+@pytest.mark.parametrize(("batch", "remat"), [(64, "narrow_dots"), (128, "attention_output")])
+def test_a_model_of_70_b_parameters_saves_as_much_as_fits(batch, remat) -> None:
+    """For each sequence, all matmuls take 60 GB, the narrow ones 23 GB, and attention with the
+    layer's input 11 GB. The state takes 17 GB of 72, and microbatches would gather it again."""
+    model = replace(LLAMA, layers=80, width=8192, heads=64, hidden=28_672, vocabulary_size=32_000)
+    plans = search(Setting(Workload(model, 4096, batch), HARDWARE["h100"]), 64)
+    assert next(plan for plan in plans if plan.division.fsdp == 64).remat == remat
+
+
 def test_the_period_of_diloco_is_inverse_to_the_bandwidth() -> None:
     """If a replica is one host, then only exchanges use the network."""
 
