@@ -234,7 +234,10 @@ def setting_of(experiment: Experiment, hardware: Hardware) -> Setting:
     model.check(specification)
     (sequence,) = specification.shape
     workload = Workload(model.complete(specification), sequence, max(batches))
-    workload = replace(workload, has_after_step=experiment.after_step is not None)
+    has_after_step = experiment.after_step is not None
+    in_order = has_after_step or experiment.pipeline.stores_in_order
+    any_order = experiment.optimizer.takes_any_order and not in_order
+    workload = replace(workload, has_after_step=has_after_step, any_order=any_order)
     if isinstance(experiment.adapter, LoRA):
         workload = _adapted(workload, experiment.adapter, specification)
     setting = Setting(

@@ -301,6 +301,8 @@ def _splits_layers(setting: Setting, mesh: Division) -> bool:
     """Returns whether each stage stores only its share: whole layers, or a part of each matrix."""
     model, chunks = setting.workload.model, mesh.stage * setting.rounds(mesh.stage)
     common = math.gcd(model.size_of_head, int(setting.workload.hidden(mesh.tensor)))
+    if setting.program == "research" and setting.workload.any_order:
+        return model.layers >= chunks
     if setting.program == "research" and model.layers % mesh.stage:
         return model.layers > chunks and common % mesh.stage == 0
     return model.layers % chunks == 0

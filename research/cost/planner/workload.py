@@ -59,6 +59,8 @@ class Workload:
     """Bytes of a frozen parameter."""
     has_after_step: bool = False
     """Whether the experiment has an `after_step`, for which ZeRO-1 keeps float32 weights whole."""
+    any_order: bool = False
+    """Whether a stage stores the layers that it computes, and their padding."""
 
     def gathered_bytes(self, zero: int) -> int:
         """Returns the bytes of a trained parameter that stage 1 or 2 of ZeRO gathers."""
@@ -452,14 +454,16 @@ class OwnStep:
     def stored(self) -> float:
         """Parameters of the device's shard, without adapters."""
         others = self.workload.other_parameters * self.vocabulary / self.workload.vocabulary
-        return (self.stored_layers * self.layer_weights + others) / self.mesh.fsdp
+        layers = self.layers if self.workload.any_order else self.stored_layers
+        return (layers * self.layer_weights + others) / self.mesh.fsdp
 
     @property
     def moved_bytes(self) -> float:
         """Bytes of the weights that a padded pipeline brings to the device in each step."""
         size = self.workload.frozen_bytes if self.is_frozen else self.gathered_bytes or 4
         weights = self.layers * self.layer_weights / (self.mesh.fsdp if self.zero == 3 else 1)
-        return size * weights if self.layers > self.stored_layers else 0.0
+        is_moved = self.layers > self.stored_layers and not self.workload.any_order
+        return size * weights if is_moved else 0.0
 
     @property
     def trained(self) -> float:

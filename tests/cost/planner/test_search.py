@@ -181,6 +181,16 @@ def test_stages_that_do_not_divide_the_layers_compute_padding_and_fetch_their_we
     assert padded.memory.total / even.memory.total == pytest.approx(1.038, abs=0.03)
 
 
+def test_three_stages_that_store_their_own_layers_send_no_weights() -> None:
+    setting = replace(SETTING, workload=Workload(LLAMA, 2048, 16, any_order=True))
+    mesh = Division(fsdp=2, stage=3, microbatches=8)
+    assert mesh in divisions(setting, 6)
+    plan = estimate(setting, mesh, "dots_without_batch")
+    # The figures are those of `research inspect --topology h200:6`, with JAX 0.12.1.
+    assert plan.counts.sent == pytest.approx(93.98e9, rel=1e-3)
+    assert plan.memory.total == pytest.approx(51.0e9, rel=0.03)
+
+
 def test_a_schedule_may_be_an_object_without_a_hash() -> None:
     @dataclass
     class Order:
