@@ -6,7 +6,8 @@ The models have 8 blocks of width 256: residual MLPs on 1,024 vectors, or a GPT 
 128 tokens. Pipelines have 4 microbatches. Our side is the whole command, and PyTorch's a bare loop.
 Each process has one CPU. All sides start from the same weights and batch, and their losses must
 agree to 1e-3 at steps 1 and 3. Then they train in turns. A speed is the time of PyTorch's fastest
-method, divided by the time of a side in the same round. Each case has its own result file.
+method, divided by the time of a side in the same round. Each case has its own result file, which
+also has the speeds beside PyTorch's other schedules.
 """
 
 import os
@@ -49,7 +50,6 @@ def compare(model: str, ours: dict[str, str], theirs: list[str], rounds: int) ->
     """Returns the figures of all sides. `ours` has the options of each of our commands."""
     paths = os.pathsep.join(map(str, (BENCHMARKS, REPOSITORY)))
     os.environ.update(BENCHMARK_MODEL=model, PYTHONPATH=paths, GLOO_SOCKET_IFNAME="lo")
-    os.environ.setdefault("NPROC", "1")  # XLA gets one thread in each process, like PyTorch
     cpus, turns, losses = workers.choose_cpus(2), {}, {}
     with tempfile.TemporaryDirectory() as folder, ExitStack() as running:
         for name, text in ours.items():
@@ -72,10 +72,11 @@ def compare(model: str, ours: dict[str, str], theirs: list[str], rounds: int) ->
         timings = workers.interleave(turns, rounds)
     figures = {name: results.summary(each) for name, each in timings.items()}
     best = min(theirs, key=lambda name: figures[name]["seconds"]["median"])
-    return {
-        name: own | {"speed": results.paired_ratio(timings[best].wall, timings[name].wall)}
-        for name, own in figures.items()
-    }
+    peers = {"speed": best} | {f"speed beside {name}": name for name in theirs if theirs[1:]}
+    for name, own in figures.items():
+        for key, peer in peers.items():
+            own[key] = results.paired_ratio(timings[peer].wall, timings[name].wall)
+    return figures
 
 
 def main() -> None:

@@ -13,13 +13,11 @@ Another one shards the update, with stage 1 of ZeRO. `--other-python` adds our s
 """
 
 import contextlib
-import re
 import statistics
 import subprocess
 import sys
 import tempfile
 from argparse import Namespace
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -109,12 +107,6 @@ class Apart:
         return self._commands[0].losses
 
 
-def peak_megabytes(pids: Sequence[int]) -> float:
-    """Returns the largest peak memory of some running processes."""
-    texts = [Path(f"/proc/{pid}/status").read_text() for pid in pids]
-    return max(int(re.findall(r"VmHWM:\s*(\d+)", text)[0]) for text in texts) * 1024 / 1e6
-
-
 def jax_of(python: str) -> str:
     """Returns the version of JAX in another interpreter, such as 0.12."""
     code = "import jax; print(*jax.__version_info__[:2], sep='.')"
@@ -157,7 +149,7 @@ def compare(
                     )
                     for form in options.forms
                 },
-                "megabytes": peak_megabytes(side.pids()),
+                "megabytes": workers.peak_megabytes(side.pids()),
                 "losses": side.losses,
             }
             for name, side in sides.items()

@@ -1,4 +1,4 @@
-"""A worker of `plain_flax.py`: a user's script that trains a Flax module, with Reigen or without.
+"""A user's script that trains a Flax module, with Reigen or without. It runs as a worker.
 
 python -m harness.user_script PROBLEM.npz reigen|Flax|bound
 """

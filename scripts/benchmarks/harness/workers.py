@@ -9,12 +9,14 @@ the same round, which run within seconds of each other.
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import TracebackType
 from typing import Any
 
@@ -133,6 +135,12 @@ def timed(once: Callable[[], object], count: int) -> tuple[list[float], list[flo
         wall.append(time.perf_counter() - began)
         cpu.append(time.process_time() - began_cpu)
     return wall, cpu
+
+
+def peak_megabytes(pids: Sequence[int]) -> float:
+    """Returns the largest peak memory of some running processes."""
+    texts = [Path(f"/proc/{pid}/status").read_text() for pid in pids]
+    return max(int(re.findall(r"VmHWM:\s*(\d+)", text)[0]) for text in texts) * 1024 / 1e6
 
 
 def step_functions(step: Callable[[], float]) -> dict[str, Callable[..., Any]]:
