@@ -513,10 +513,7 @@ class Learner(PlacedModel):
 
     @property
     def _sends_bucket(self) -> bool:
-        """Whether processes on CPUs compute their gradients apart, and add them in one message.
-
-        A user's module is searched for mixed examples only if it has microbatches.
-        """
+        """Whether processes on CPUs compute their gradients apart, and add them in one message."""
         mesh = self.mesh
         is_cpu = mesh.devices.flat[0].platform == "cpu"
         is_data_parallel = mesh.shape["data"] == mesh.size and not self._outside
@@ -524,7 +521,8 @@ class Learner(PlacedModel):
             return False
         is_ours = type(self.shapes).__module__.startswith("research.")
         is_known = is_ours and self.structure.is_model and isinstance(self.loss, CrossEntropy)
-        return (is_known or self.microbatches > 1) and self.separates_examples
+        is_wanted = self.compute.bucket_gradients and not is_shipped(user_class(self.shapes))
+        return (is_known or is_wanted or self.microbatches > 1) and self.separates_examples
 
     @property
     def separates_examples(self) -> bool:

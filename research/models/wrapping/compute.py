@@ -83,6 +83,9 @@ class ComputeConfig:
     """Number of logits that a device holds at most. With more, a linear head and its loss run on
     chunks of tokens (None: never)."""
 
+    bucket_gradients: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    """Whether CPU processes on --mesh.data add all small gradients in one message."""
+
     @property
     def runs_blocks(self) -> bool:
         """Whether these settings need the repeated blocks."""

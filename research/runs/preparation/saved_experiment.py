@@ -480,6 +480,7 @@ KERNELS = (
     "compute.local_experts",
     "compute.own_matmuls",
     "compute.max_logits",
+    "compute.bucket_gradients",
 )
 """Settings that are off in old runs, and change only rounding. They make no other run."""
 
