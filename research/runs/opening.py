@@ -65,6 +65,7 @@ from research.runs.preparation.saved_experiment import (
     own_source,
     remember_config,
     report_changes,
+    restore_threads,
     save_changes,
     save_experiment,
     saved_experiment,
@@ -360,6 +361,7 @@ def stored(path: Path | str) -> Iterator[RunFolder]:
         folder = RunFolder.existing(address)
     if isinstance(run := folder.read("config").get("run"), dict):  # or it is refused later
         choose_dispatch(run.get("initialize_from"))
+    restore_threads(folder)
     with own_source(folder, for_training=True):
         yield folder
 

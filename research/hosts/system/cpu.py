@@ -64,15 +64,27 @@ def core_pool() -> str:
     return repr((host_name(), _cores()))
 
 
+_divided_cores: list[int] = []
+
+
 def take_cores(position: int, processes: int) -> None:
     """Confines this process to its share of the cores, if `processes` can divide them equally."""
-    cores = _cores()
+    cores = _divided_cores[:] = _cores()
     each, left = divmod(len(cores), processes)
     if each and not left:
-        # XLA's number of threads stays, since it can change the order of sums.
-        os.environ.setdefault("NPROC", str(len(cores)))
         with contextlib.suppress(OSError):
             os.sched_setaffinity(0, cores[position * each : (position + 1) * each])
+
+
+def num_threads() -> int:
+    """Returns the number of XLA's threads: NPROC, or else one for each core of this process."""
+    return int(os.environ.get("NPROC") or len(_cores()) or os.cpu_count() or 1)
+
+
+def keep_threads(count: int | None) -> None:
+    """Gives XLA `count` threads, unless NPROC is set. None means one for each of the cores that
+    the processes have divided. Call it before JAX is first used."""
+    os.environ.setdefault("NPROC", str(count or len(_divided_cores) or num_threads()))
 
 
 def heap_environment(processes: int) -> dict[str, str]:

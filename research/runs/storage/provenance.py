@@ -30,6 +30,7 @@ from research.base.configuration import IMPORT
 from research.base.run_config import IDENTITY, settings_with
 from research.base.user_code.source import DIGESTS, digest_of_source, read_source
 from research.hosts.group.processes import count
+from research.hosts.system.cpu import num_threads
 from research.runs.storage.folder import RunFolder, read_json
 from research.runs.storage.origin import Origin
 
@@ -240,6 +241,7 @@ def environment(seed: int) -> dict[str, Any]:
         "devices": len(devices),
         "hardware": hardware(),
         "processes": count(),
+        "threads": num_threads(),
         "seed": seed,
         "git": _git_commit(),
     }

@@ -16,24 +16,62 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
 REPORT = """
 import json, os, pathlib, sys
+from research.hosts.system import cpu
 from research.parallel import processes
 os.sched_setaffinity(0, json.loads(sys.argv[2]))
 os.environ.pop("NPROC", None)
 processes.initialize(cpu_devices=1)
-found = [sorted(os.sched_getaffinity(0)), os.sched_getscheduler(0), os.environ.get("NPROC")]
+found = [sorted(os.sched_getaffinity(0)), os.sched_getscheduler(0), cpu.num_threads()]
 pathlib.Path(sys.argv[1], str(processes.index())).write_text(json.dumps(found))
 processes.barrier("written")
 """
 
 
 @pytest.mark.distributed
-def test_two_processes_divide_two_cores_and_keep_their_number_of_threads(tmp_path):
+def test_two_processes_divide_two_cores_and_have_one_thread_each(tmp_path):
     cores = sorted(os.sched_getaffinity(0))[:2]
     program = [sys.executable, "-c", REPORT, str(tmp_path), json.dumps(cores)]
     assert launch(2, [], program=program) == 0
     found = [json.loads((tmp_path / name).read_text()) for name in "01"]
     assert [each[:2] for each in found] == [[[cores[i]], os.SCHED_BATCH] for i in (0, -1)]
-    assert len(cores) == 1 or [each[2] for each in found] == ["2", "2"]
+    assert [each[2] for each in found] == [1, 1]
+
+
+THREADS = """
+import os, pathlib, sys
+import research
+from research.parallel import processes
+os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])
+os.environ.pop("NPROC", None)
+processes.initialize(cpu_devices=1)
+folder, steps = pathlib.Path(sys.argv[1]), int(sys.argv[2])
+if steps == 1:
+    parts = {"model": research.LinearConfig(), "data": research.ImagesConfig(name="digits")}
+    research.train(research.Experiment(**parts), steps=steps, directory=str(folder / "run"))
+else:
+    research.resume(folder / "run", steps=steps)
+names = [file.read_text() for file in pathlib.Path("/proc/self/task").glob("*/comm")]
+(folder / str(processes.index())).write_text(str(sum("XLAEigen" in name for name in names)))
+"""
+
+
+@pytest.mark.distributed
+@pytest.mark.skipif(len(cpu._cores()) < 2, reason="needs two cores")
+def test_a_resume_has_the_threads_of_its_run(tmp_path):
+    path = tmp_path / "run" / "environment.json"
+
+    def threads(steps):
+        program = [sys.executable, "-c", THREADS, str(tmp_path), str(steps)]
+        assert launch(2, [], program=program) == 0
+        counted = {int((tmp_path / name).read_text()) for name in "01"}
+        return counted | {json.loads(path.read_text())["threads"]}
+
+    assert threads(steps=1) == {1}
+    environment = json.loads(path.read_text())
+    del environment["threads"]  # as in version 0.7, whose processes had a thread for every core
+    path.write_text(json.dumps(environment))
+    assert threads(steps=2) == {2}
+    assert threads(steps=3) == {2}
 
 
 HEAPS = """
