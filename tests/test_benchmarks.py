@@ -82,8 +82,14 @@ def beside(peer):
     return f"{times('reigen', peer)} {{{peer}/speed_of_ours:speed}} |"
 
 
-def of_axis(peer, *ours):
-    return [f"{times(side, peer)} {{{side}/speed:speed}} |" for side in ours]
+def of_axis(peer, *ours, speed="speed"):
+    return [f"{times(side, peer)} {{{side}/{speed}:speed}} |" for side in ours]
+
+
+def of_stages(peer):
+    equal = of_axis("1F1B", "1f1b", speed="speed beside 1F1B")
+    cpu = f"| {{zb-h1/cpu_seconds/median:ms}} ms | {{{peer}/cpu_seconds/median:ms}} ms |"
+    return [*equal, *of_axis(peer, "1f1b", "zb-h1", speed=f"speed beside {peer}"), cpu]
 
 
 PROGRAMS = [
@@ -103,8 +109,8 @@ FIGURES = {
     "beside_maxtext_cpu": [beside("MaxText")],
     "axes_mlp_data": of_axis("DDP", "data"),
     "axes_mlp_tensor": of_axis("DTensor", "tensor"),
-    "axes_mlp_stage": of_axis("ZBVZeroBubble", "1f1b", "zb-h1"),
-    "axes_gpt_stage": of_axis("InterleavedZeroBubble", "zb-h1"),
+    "axes_mlp_stage": of_stages("ZBVZeroBubble"),
+    "axes_gpt_stage": of_stages("InterleavedZeroBubble"),
     "nanogpt_cpu_1_threads": [beside("eager"), beside("eager, memory kept")],
     "nanogpt_cpu_2_threads": [
         *map(beside, ("eager", "compiled", "compiled, memory kept, fused AdamW")),
@@ -117,6 +123,10 @@ FIGURES = {
     ],
     "plain_flax_jax_0.10": PLAIN_FLAX,
     "plain_flax_jax_0.12": PLAIN_FLAX,
+    "long_sequence_65": [
+        times("reigen", "Flax", form=".1f", unit="s") + " {ratio:1/speed} |",
+        "| {reigen/megabytes:,.0f} MB | {Flax/megabytes:,.0f} MB |",
+    ],
     "resnet_step_2_threads": [
         *(
             f"{times('reigen, JAX 0.12', peer)} {{reigen, JAX 0.12/over {peer}:1/speed}} |"

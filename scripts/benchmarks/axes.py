@@ -73,9 +73,9 @@ def compare(model: str, ours: dict[str, str], theirs: list[str], rounds: int) ->
     figures = {name: results.summary(each) for name, each in timings.items()}
     best = min(theirs, key=lambda name: figures[name]["seconds"]["median"])
     peers = {"speed": best} | {f"speed beside {name}": name for name in theirs if theirs[1:]}
-    for name, own in figures.items():
+    for name, side in figures.items():
         for key, peer in peers.items():
-            own[key] = results.paired_ratio(timings[peer].wall, timings[name].wall)
+            side[key] = results.paired_ratio(timings[peer].wall, timings[name].wall)
     return figures
 
 

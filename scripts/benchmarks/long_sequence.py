@@ -12,6 +12,7 @@ import contextlib
 import tempfile
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from harness import contestants, results, workers
@@ -44,7 +45,7 @@ def main() -> None:
         turns = {side: partial(run, stack.enter_context(script(side, problem))) for side in SIDES}
         timings = workers.interleave(turns, rounds)
     contestants.check_parity(losses[OURS], losses[PLAIN], PLAIN, 1e-3, 1e-3)
-    sides = {
+    sides: dict[str, Any] = {
         side: results.summary(each) | {"megabytes": megabytes[side], "losses": losses[side]}
         for side, each in timings.items()
     }

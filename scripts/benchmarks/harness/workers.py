@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
@@ -193,7 +193,7 @@ class Timings:
 
 
 def interleave(
-    contestants: dict[str, Callable[[], tuple[list[float], list[float]]]], rounds: int
+    contestants: Mapping[str, Callable[[], tuple[list[float], list[float]]]], rounds: int
 ) -> dict[str, Timings]:
     """Runs a block of every contestant in each round. Each round starts with another contestant.
 
