@@ -81,7 +81,7 @@ class ComputeConfig:
         default=MAX_LOGITS, kw_only=True, metadata={IF_ABSENT: None}
     )
     """Number of logits that a device holds at most. With more, a linear head and its loss run on
-    chunks of tokens (None: never)."""
+    chunks of tokens. A CPU holds at most 2²⁴ (None: never use chunks)."""
 
     bucket_gradients: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
     """Whether CPU processes on --mesh.data add all small gradients in one message."""

@@ -11,15 +11,19 @@ import jax
 import jax.numpy as jnp
 
 from research.parallel.layout import constrain, num_parts
+from research.parallel.mesh import platform
 from research.parallel.rewrites import patterns
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, is_call_of, is_matmul
 from research.parallel.rewriting import PACKAGE, is_float, needed_for
 
 NORMALIZER = f"log_normalizer at {PACKAGE}"
+MAX_ON_CPUS = 2**24
+"""Number of logits that a CPU holds at most. Chunks of this size save time there, too."""
 
 
 def find_head(max_logits: int, graph: Graph, head: Any) -> Any:
     """Finds for `replacing` a head of which a device would hold more than `max_logits` results."""
+    max_logits = min(max_logits, MAX_ON_CPUS) if platform() == "cpu" else max_logits
     if not is_matmul(head) or not has_size(head.outvars, max_logits + 1):
         return None
     (summed, shared), shape = head.params["dimension_numbers"], head.outvars[0].aval.shape
