@@ -31,7 +31,7 @@ FLAGS = {
 
 KEYS = ("key", "rng", "rng_key", "dropout_key", "dropout_rng")
 """Parameters of `__call__` that get a random key, like `z_rng` or a required `noise_key`. `rngs`
-gets an `nnx.Rngs`."""
+gets an `nnx.Rngs`, unless it is annotated as an array or a key."""
 
 SWITCHES = ("deterministic", "use_running_average")
 """Attributes of layers that `module.eval()` sets."""
@@ -168,7 +168,9 @@ def call_arguments(module: nnx.Module, inputs: Any, train: bool, key: jax.Array)
     parameters = further_parameters(module, inputs)
     arguments: dict[str, Any] = {}
     if "rngs" in parameters and wrapped_linen(module) is None:
-        arguments["rngs"] = nnx.Rngs(key)
+        kind = str(parameters["rngs"].annotation)
+        takes_key = "Rngs" not in kind and ("array" in kind.lower() or "PRNGKey" in kind)
+        arguments["rngs"] = key if takes_key else nnx.Rngs(key)
     for name, parameter in parameters.items():
         # A module with an optional key takes its absence for evaluation.
         if is_key(parameter) and (train or parameter.default is parameter.empty):
