@@ -184,8 +184,10 @@ def _is_lookup(equation: Any, is_own: bool) -> bool:
     """Returns whether `equation` gathers or scatters several rows in a user's module, or entries
     of each example anywhere, as `take_along_axis` does."""
     numbers = equation.params["dimension_numbers"]
-    has_rows, has_several = bool(numbers[0]), math.prod(equation.invars[1].aval.shape[:-1]) > 1
-    return has_several and (is_own if has_rows else bool(numbers.operand_batching_dims))
+    rows = equation.outvars[0] if equation.primitive.name == "gather" else equation.invars[2]
+    are_entries = all(rows.aval.shape[n] == 1 for n in numbers[0])  # `vmap` leaves axes of size 1
+    is_lookup = (is_own and numbers[0]) or (are_entries and numbers.operand_batching_dims)
+    return bool(is_lookup) and math.prod(equation.invars[1].aval.shape[:-1]) > 1
 
 
 def _with_whole_table(equation: Any) -> list[Any]:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from research.parallel.embedding_lookup import take_rows
+from research.parallel.embedding_lookup import take_rows, with_whole_tables
 from research.parallel.layout import constrain
 from research.parallel.mesh import MeshConfig
 
@@ -72,3 +72,19 @@ def test_rows_and_gradients_equal_those_of_a_whole_table(mesh_config, vocabulary
 def test_without_a_mesh_the_lookup_is_take():
     table = np.arange(12.0).reshape(4, 3)
     np.testing.assert_array_equal(take_rows(table, np.array([[1, 3]])), table[[[1, 3]]])
+
+
+def test_a_loss_of_single_examples_takes_its_targets_from_split_logits():
+    """An evaluation maps a user's loss over its examples. XLA would end the process."""
+    logits, targets = WEIGHTS[:2], np.arange(24).reshape(2, 12, 1) % 16
+
+    def on_stage(logits: jax.Array, targets: jax.Array) -> jax.Array:
+        logits, targets = constrain(logits, "batch", None, "vocab"), targets[:, None]
+        return jax.vmap(lambda x, y: jnp.take_along_axis(x, y, -1))(logits[:, None], targets)[:, 0]
+
+    mapped = jax.shard_map(
+        on_stage, in_specs=P(), out_specs=P(), axis_names={"stage", "data"}, check_vma=False
+    )
+    with jax.set_mesh(MeshConfig(stage=2, data=1, fsdp=2, tensor=2).build(jax.devices("cpu"))):
+        found = jax.jit(with_whole_tables(mapped))(logits, targets)
+    np.testing.assert_array_equal(found, np.take_along_axis(logits, targets, -1))
