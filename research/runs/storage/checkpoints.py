@@ -58,6 +58,7 @@ from research.runs.storage.translation import (
     by_path,
     restore_arguments,
     shapes_of,
+    without_empty,
 )
 
 
@@ -177,7 +178,7 @@ class Checkpoints:
             if step in self._manager.all_steps():
                 return
             self._check_disks(state)
-            if self._manager.save(step, args=ocp.args.PyTreeSave(state)) is False:
+            if self._manager.save(step, args=ocp.args.PyTreeSave(without_empty(state))) is False:
                 raise RunError(
                     f"step {step} was not saved, because {self.folder} has the later step "
                     f"{self.latest()}: continue with `research resume {self._run.place}`"

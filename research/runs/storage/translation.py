@@ -93,6 +93,9 @@ class Translation:
         """Returns the wanted tree, with None for the arrays that are not `needed` or not stored.
         It uses up `initial`, the first values of stacks of which only some layers are stored."""
         arrays, needed = by_path(initial), self._wanted if needed is None else needed
+        for name in sorted({*needed} - by_path(without_empty(self._tree)).keys()):
+            like = self._wanted[name]
+            arrays[name] = jnp.zeros(like.shape, like.dtype, device=getattr(like, "sharding", None))
         for batch in self._batches(needed):
             sources = self._stored.read(batch)
             for name in batch:
@@ -266,8 +269,14 @@ def restore_arguments(stored: Tree, wanted: Mapping[str, Any]) -> ocp.args.PyTre
 
 
 def shapes_of(tree: Tree) -> dict[str, Shape]:
-    """Returns the shapes of a tree's arrays by their paths."""
-    return {name: tuple(x.shape) for name, x in by_path(tree).items() if hasattr(x, "shape")}
+    """Returns the shapes of a tree's arrays by their paths, except those that are empty."""
+    arrays = by_path(without_empty(tree))
+    return {name: tuple(x.shape) for name, x in arrays.items() if hasattr(x, "shape")}
+
+
+def without_empty(tree: Tree) -> Tree:
+    """Returns `tree` with None for arrays of size 0, which Orbax cannot save."""
+    return jax.tree.map(lambda x: None if 0 in (getattr(x, "shape", None) or ()) else x, tree)
 
 
 def by_path(tree: Tree) -> dict[str, Any]:
