@@ -25,6 +25,7 @@ from research.parallel.sharded_attention import attend_by_heads, attend_locally
 from research.parallel.side_by_side import is_side_by_side
 
 HIDDEN = -1e8  # a mask with a higher score, such as -1e4, is a bias
+UNIT = -2  # labels an axis of size 1, which `@` removes before a matmul and restores after it
 TYPES = jnp.bfloat16, jnp.float32
 PRECISIONS = None, (jax.lax.Precision.DEFAULT,) * 2, jax.lax.DotAlgorithmPreset.BF16_BF16_F32
 STEPS = {"reduce_max scores": "max", "max max": "max", "broadcast_in_dim max": "shift"}
@@ -47,7 +48,11 @@ def find_attention(graph: Graph, first: Any) -> Any:
     """Finds for `replacing` the attention that begins at `first`, if its sequence is long."""
     if is_split("sequence") and is_call_of(first, f"_dot_product_attention at {JAX}"):
         return partial(_split_cudnn, graph, first)
-    if not is_matmul(first) or not (shared := len(first.params["dimension_numbers"][1][0])):
+    if not is_matmul(first):
+        return None
+    shared = len(first.params["dimension_numbers"][1][0])
+    makers = {str(getattr(graph.origin(v), "primitive", "")) for v in first.invars}
+    if not (shared or makers == {"squeeze"}):
         return None
     short = 1 if is_split("sequence") else BLOCK - 1 if platform() == "gpu" else LONGEST_WHOLE
     is_long = sum(size > short for size in first.outvars[0].aval.shape[shared:]) > 1
@@ -77,7 +82,7 @@ def _replace(graph: Graph, first: Any) -> str:
     of_pairs, rest = [axes[n] for n in paired[side]], [n for n in axes if n in rows]
     fits = kind == "weights" and [axes[n] for n in summed[side]] == [keys] and id(v) not in values
     fits &= sorted(of_pairs) == common and k.aval.ndim == v.aval.ndim == len(common) + 2
-    fits &= k.aval.size == v.aval.size and q.aval.ndim == len(sizes)
+    fits &= k.aval.size == v.aval.size and q.aval.ndim == len(sizes) and sorted(axes) == labels
     if not (fits and (of_q or keys == labels[-1])):
         raise NearMiss("its keys and values differ in shape, or get no plain softmax")
     q_axes = _axes(first, of_q, common, -1, rows)
@@ -85,7 +90,8 @@ def _replace(graph: Graph, first: Any) -> str:
     v_axes = _axes(last, not side, of_pairs, keys, [-1])
     y_axes = [*of_pairs, *([-1, *rest] if side else [*rest, -1])]
     order, queries = [n for n in q_axes if n in common], max(rows, key=sizes.__getitem__)
-    batch = order[:-1] if order[1:] or q_axes[0] != order[0] else order
+    is_one_example = any(each.axes[:1] == [UNIT] for each in values.values())
+    batch = order[:-1] if is_one_example or q_axes[:1] != order else order
     heads, group = order[len(batch) :], [n for n in rows if n != queries]
     of_queries, of_keys = (batch, [queries], heads + group, [-1]), (batch, [keys], heads, [-1])
 
@@ -151,6 +157,11 @@ def _step(graph: Graph, equation: Any, operands: list[Any]) -> Value:
         return y._replace(kind=kind)
     elif name == "transpose":
         return x._replace(axes=[x.axes[n] for n in options["permutation"]])
+    elif name == "broadcast_in_dim" and x.kind == "scores":
+        kept = dict(zip(options["broadcast_dimensions"], x.axes, strict=True))
+        return x._replace(axes=[kept.get(n, UNIT) for n in range(len(options["shape"]))])
+    elif name == "squeeze" and all(x.axes[n] == UNIT for n in options["dimensions"]):
+        return x._replace(axes=np.delete(x.axes, options["dimensions"]).tolist())
     elif name == "sharding_constraint" or options.get("new_dtype", int) in TYPES:
         return x
     elif (name == "mul" or (name == "div" and operands[0])) and number > 0:
@@ -221,5 +232,7 @@ def _axes(matmul: Any, side: int, shared: list[int], summed: Any, free: Any) -> 
 
 def _grouped(x: jax.Array, labels: list[int], groups: Any) -> jax.Array:
     """Returns `x` with one axis for each of the `groups` of its `labels`."""
+    x = x.squeeze([axis for axis, label in enumerate(labels) if label == UNIT])
+    labels = [label for label in labels if label != UNIT]
     sizes = [math.prod(x.shape[labels.index(n)] for n in group) for group in groups]
     return x.transpose([labels.index(n) for group in groups for n in group]).reshape(sizes)

@@ -63,6 +63,12 @@ def by_matmul(q, k, v, _):
     return powers / powers.sum(-1, keepdims=True) @ v
 
 
+def of_one_example(q, k, v, present, key_heads=2):
+    q, k, v = (x[:1, :, :n].swapaxes(1, 2) for x, n in ((q, 2), (k, key_heads), (v, key_heads)))
+    scores = causal(q @ k.mT) if key_heads > 1 else jnp.where(present[0], q @ k.mT, -1e9)
+    return jax.nn.softmax(scores) @ v
+
+
 def with_one_head_of_keys(q, k, v, _):
     weights = jax.nn.softmax(causal(jnp.einsum("bqhd,bkd->bhqk", q, k[:, :, 0])))
     return jnp.einsum("bhqk,bkd->bqhd", weights, v[:, :, 0])
@@ -119,6 +125,9 @@ REPLACED = {
     "flax": (by_flax, CAUSAL),
     "linen": (by_linen, CAUSAL),
     "matmul": (by_matmul, CAUSAL),
+    "matmul of one example": (of_one_example, CAUSAL),
+    "matmul of one example and one head of keys": (partial(of_one_example, key_heads=1), MASKED),
+    "matmul of one head": (lambda *x: by_matmul(*(y[:, :, :1] for y in x[:3]), None), CAUSAL),
     "one head of keys": (with_one_head_of_keys, CAUSAL),
     "added mask": (partial(by_einsum, before=lambda x: x + causal(jnp.zeros(x.shape[2:]))), CAUSAL),
     "scan": (in_a_scan, CAUSAL),
