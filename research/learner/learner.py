@@ -61,6 +61,7 @@ from research.models.parameters import Parameter, describe_parameters
 from research.models.specification import Specification
 from research.models.wrapping.any_module import (
     Predictor,
+    batch_multiple,
     buffers_of,
     check_same_buffers,
     with_overwritten,
@@ -547,6 +548,8 @@ class Learner(PlacedModel):
     def _mixing(self, train: bool) -> Mixing | None:
         if self.has_own_objective or is_shipped(user_class(self.shapes)):
             return None  # the user's statement decides, or the laws
+        if batch_multiple(self.shapes) > 1:
+            return Mixing(None, is_certain=True)
         may_run = not self.traits.draws and not self.independent_examples
         arguments = self.module, self.abstract_model, self.frozen, self.specification.batch
         found = mixing_of(*arguments, train, may_run)

@@ -165,5 +165,7 @@ def _explained(failure: str, error: Exception) -> UserError:
     """Returns an error with one line about the exception `error` of the user's code."""
     if isinstance(error, UserError):
         return error
-    place = place_of_error(error)
-    return UserError(f"{failure}: {reason_of(error, 'rngs')}{f' ({place})' if place else ''}")
+    place, reason = place_of_error(error), reason_of(error, "rngs")
+    if "does not evenly divide" in str(error):
+        reason += "; if it needs groups of n examples, give its config `batch_multiple = n`"
+    return UserError(f"{failure}: {reason}{f' ({place})' if place else ''}")

@@ -76,6 +76,15 @@ def forward(
     if keys is None:
         keys = jax.random.split(jax.random.key(0), len(jax.tree.leaves(inputs)[0]))
     keys = keys.reshape(-1)
+    count = len(jax.tree.leaves(inputs)[0]) if batch_multiple(module) > 1 else 0
+    if missing := -count % batch_multiple(module):
+        rows, is_own = np.arange(count + missing) % count, np.arange(count + missing) < count
+        inputs, keys, present = jax.tree.map(lambda x: x[rows], (inputs, keys, present))
+        present = jnp.asarray(is_own if present is None else is_own & present)
+        outputs, extras = forward(module, inputs, train=train, keys=keys, present=present, key=key)
+        return jax.tree.map(
+            lambda y: y[:count] if y.shape[:1] == rows.shape else y, outputs
+        ), extras
 
     def call(module: Any, inputs: Any, keys: Any, present: Any, key: Any) -> tuple[Any, Extras]:
         arguments = call_arguments(module, inputs, train, jax.random.fold_in(key, 2**31 - 1))
@@ -93,6 +102,12 @@ def forward(
             f"{name_of(module)} draws from a stream or changes a variable inside a transform of "
             "JAX: draw the key before it, or use the transform of nnx with the module and streams"
         ).at(place_of_error(error)) from error
+
+
+def batch_multiple(module: nnx.Module) -> int:
+    """Returns the size of the groups of examples that `module` needs, as its config states.
+    `forward` fills other batches with copies of their examples."""
+    return vars(module).get("to_nnx__multiple", 1)
 
 
 @contextmanager

@@ -24,6 +24,7 @@ from research.models.model import Model, inputs_of
 from research.models.specification import Specification
 from research.models.stacks.blocks import arrays_as_data, find_blocks
 from research.models.wrapping.any_module import (
+    batch_multiple,
     buffers_of,
     call_with,
     count_changes,
@@ -158,19 +159,22 @@ def plain_module(config: Any, specification: Specification, rngs: nnx.Rngs) -> n
 def _initialized(config: Any, specification: Specification, rngs: nnx.Rngs) -> nnx.Module:
     with translating_constraints({}):
         module: Any = config.build(specification, rngs)
-    if isinstance(module, nnx.Module):
-        return _knowing_streams(module, specification)
+    is_linen = not isinstance(module, nnx.Module)
     if isinstance(module, LinenWithModes):
         training, evaluation = map(dict, (module.modes.training, module.modes.evaluation))
         module = with_modes(nnx.bridge.ToNNX(module.module, rngs), training, evaluation)
     elif isinstance(module, linen.Module):
         module = nnx.bridge.ToNNX(module, rngs)
-    else:
+    elif is_linen:
         raise UserError(
             f"{type(config).__name__}.build returns a {type(module).__name__}, but must return a "
             "Flax nnx.Module or linen.Module"
         )
-    inputs = jax.tree.map(jnp.zeros_like, specification.batch(2)["inputs"])
+    if (multiple := getattr(config, "batch_multiple", 1)) > 1:
+        module.to_nnx__multiple = multiple
+    if not is_linen:
+        return _knowing_streams(module, specification)
+    inputs = jax.tree.map(jnp.zeros_like, specification.batch(max(multiple, 2))["inputs"])
     give_mesh(module)
     with in_mode(module, train=True), translating_constraints({}):
         try:
@@ -255,7 +259,8 @@ def _knowing_streams(module: Any, specification: Specification) -> nnx.Module:
     """Returns `module` with the names of the random streams of its Linen modules."""
     if isinstance(module, Model) or not has_linen(module):
         return module
-    inputs = jax.tree.map(jnp.zeros_like, inputs_of(module, specification.batch(2)))
+    batch = specification.batch(max(batch_multiple(module), 2))
+    inputs = jax.tree.map(jnp.zeros_like, inputs_of(module, batch))
 
     def call(train: bool, module: Any, streams: tuple[str, ...]) -> None:
         arguments = call_arguments(module, inputs, train, jax.random.key(0))
