@@ -50,7 +50,10 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.layout import path_text
+from research.parallel.mesh import platform
 from research.parallel.pipelines.pipeline import OVERWRITTEN
+from research.parallel.rewrites.order import rewrites_for
+from research.parallel.rewriting import with_rewrites
 
 
 def forward(
@@ -169,8 +172,29 @@ class Predictor:
         self.module = module
 
     def __call__(self, inputs: Any) -> Any:
-        # A call sets the module's generators, which a caller's loop may do only in a copy.
-        return forward(nnx.merge(*nnx.split(self.module), copy=True), inputs)[0]
+        return predicted(lambda module: forward(module, inputs)[0], self.module)
+
+
+def predicted(call: Callable[[Any], Any], module: nnx.Module, is_exported: bool = False) -> Any:
+    """Returns `call(module)`, with the bfloat16 and the kernels of training.
+
+    Float8 is left out, because its scales depend on the other examples. An export gets no kernel
+    that works only on these devices, or with this version of JAX.
+    """
+    compute, is_plain, parts = compute_of(module), not isinstance(module, Model), nnx.split(module)
+    rewrites = rewrites_for(
+        [],
+        bfloat16=bool(compute.dtype and compute.own_matmuls),
+        float8=False,
+        attention=compute.fused_attention
+        and is_plain
+        and not (is_exported and platform() == "gpu"),
+        experts=compute.local_experts and is_plain and not is_exported,
+        max_logits=None,
+    )
+    # A call sets the module's generators, which a caller's loop may do only in a copy.
+    weights = nnx.state(module, nnx.Param)
+    return with_rewrites(lambda: call(nnx.merge(*parts, copy=True)), weights, rewrites, [])()
 
 
 def arrange(module: nnx.Module, targets: Any) -> Any:

@@ -42,7 +42,7 @@ from research.models.huggingface.classifier_weights import export_classifier
 from research.models.huggingface.families import write_config
 from research.models.huggingface.tensors import SHARD_BYTES, write_files
 from research.models.specification import by_position
-from research.models.wrapping.any_module import forward, linen_streams, ready_to_call
+from research.models.wrapping.any_module import forward, linen_streams, predicted, ready_to_call
 from research.models.wrapping.batch_invariance import Rows
 from research.models.wrapping.effects import methods_of
 from research.models.wrapping.lora import LoRA, unmerged
@@ -358,7 +358,8 @@ def _pure_function(
         outputs = []
         for graph, keys, tree, names in members:
             state = jax.tree.unflatten(tree, [as_key(own[name], weights[name]) for name in names])
-            outputs.append(_plain(call(nnx.merge(graph, keys, state, copy=True), inputs)))
+            module = nnx.merge(graph, keys, state)
+            outputs.append(predicted(lambda m: _plain(call(m, inputs)), module, is_exported=True))
         if not decodes and model.is_ensemble:  # [records, members, ...]
             outputs = [jax.tree.map(lambda *x: jnp.stack(x, min(x[0].ndim, 1)), *outputs)]
         if not decodes:
@@ -401,13 +402,15 @@ def _serialized(function: Any, weights: Weights, inputs: Any) -> bytes:
             jax.export.export(jax.jit(function), platforms=platforms)(shapes, batch).serialize()
         )
 
-    def one_by_one(weights: Weights, inputs: Any) -> Any:
+    def one_by_one(weights: Weights, inputs: Any, in_a_loop: bool = False) -> Any:
         def of_record(record: Any) -> Any:
             results = function(weights, jax.tree.map(lambda array: array[None], record))
             return jax.tree.map(lambda x: x[0] if x.shape[:1] == (1,) else x, results)
 
-        return jax.vmap(of_record)(inputs)
+        return jax.lax.map(of_record, inputs) if in_a_loop else jax.vmap(of_record)(inputs)
 
     with contextlib.suppress(Exception):  # a module that needs the size of its batch, as in len(x)
         return exported(function)
-    return exported(one_by_one)
+    with contextlib.suppress(NotImplementedError):  # `vmap` lacks some operations, as `ragged_dot`
+        return exported(one_by_one)
+    return exported(lambda weights, inputs: one_by_one(weights, inputs, in_a_loop=True))
