@@ -25,6 +25,12 @@ BETWEEN_BLOCKS = (
     *("exits", "shared", "depth", "penalty", "last_norm", "spread", "encoder", "after_step"),
     *("hash", "clipped", "inject_first", "detached", "fixed_point", "logged", "balance"),
 )
+PATTERNS = {
+    "attention": "attention runs in blocks",
+    "ragged": "experts with a sort on each device",
+    "head": "the head runs in",
+}
+"""The idioms that get one of our kernels, and the words in which a run says so."""
 
 
 class Statistic(nnx.Variable):
@@ -123,7 +129,7 @@ def make_block(self, make):
         self.loop = make.parameter("loop", normal(WIDTH, WIDTH))
     if "convolution" in has:
         self.convolution = make.convolution(padding="CAUSAL", feature_group_count=2)
-    if {"experts", "capacity", "sorted"} & {*has}:
+    if {"experts", "capacity", "sorted", "ragged"} & {*has}:
         self.router = make.linear(WIDTH, EXPERTS)
         self.experts = make.parameter("experts", normal(EXPERTS, WIDTH, WIDTH))
     if "x0" in has:
@@ -164,6 +170,15 @@ def experts(self, h):
         order = jnp.argsort(gates.argmax(-1))
         y = jnp.einsum("ni,nio->no", tokens[order], weights[gates.argmax(-1)[order]])
         tokens = tokens + gates.max(-1, keepdims=True) * y[jnp.argsort(order)]
+    if "ragged" in has:  # the third block is a near miss
+        shares, chosen = map(jnp.ravel, jax.lax.top_k(gates, 2))
+        order, precision = jnp.argsort(chosen), "highest" if self.number == 2 else None
+        sizes = jnp.bincount(chosen, length=EXPERTS)
+        y = jnp.tanh(jax.lax.ragged_dot(tokens[order // 2], weights, sizes, precision))
+        if self.number % 2:
+            tokens = tokens.at[order // 2].add(shares[order, None] * y)
+        else:
+            tokens = tokens + (shares[:, None] * y[jnp.argsort(order)]).reshape(-1, 2, WIDTH).sum(1)
     return tokens.reshape(h.shape)
 
 

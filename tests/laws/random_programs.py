@@ -37,6 +37,8 @@ BATCH, STEPS = 24, 2
 TOLERANCE = 2e-3
 """Accepted share of an array's change. Sums in another order differ by 1e-6, which Muon and
 Adafactor amplify."""
+MAX_LOGITS = models.WORDS
+"""Limit with which the head of the idiom `head` runs in chunks on every layout."""
 
 
 # Optimizers: each sees the module's own tree ------------------------------------------------------
@@ -135,7 +137,11 @@ def draw(seed, index):
         layout += [rng.choice(["", "", "recompute", "remat", "three", lockstep])]
     layout += [rng.choice(["", "", "", "data", "tensor", "zero1", "zero2", "zero3"])]
     layers = rng.choice([6, 7] if "three" in layout else [4, 4, 5])
-    return Program(tuple(idioms), tuple(filter(None, layout)), rng.choice([*OPTIMIZERS]), layers)
+    optimizer, pattern = rng.choice([*OPTIMIZERS]), rng.choice(["", "", "", *models.PATTERNS])
+    idioms += [pattern]
+    if pattern == "attention":  # only a split sequence gets a kernel at this length
+        layout = [word for word in layout if word != "three"] + ["context"]
+    return Program(tuple(filter(None, idioms)), tuple(filter(None, layout)), optimizer, layers)
 
 
 # The reference ------------------------------------------------------------------------------------
@@ -214,6 +220,8 @@ def judge(program):
     }
     if "encoder" in has and {"mesh.stage", "compute.scan", "compute.remat"} & {*settings}:
         settings["pipeline.blocks"] = "blocks"
+    if "head" in has:
+        settings["compute.max_logits"] = MAX_LOGITS
     train, validation = models.examples(2 * BATCH, 0), models.examples(BATCH, 1)
     experiment = research.Experiment(
         model=model,
@@ -230,6 +238,9 @@ def judge(program):
             batches.append(jax.device_get(dict(stepper.next_batch())))
             losses.append(stepper.step()["loss"])
         found = variables(stepper.module)
+        replaced = sorted(
+            {note.text for note in stepper._training.functions.single.notes if note.is_replaced}
+        )
     except UserError as error:
         is_crash = "fails" in str(error) or "Error" in str(error)
         return "crash" if is_crash else "refused", str(error)
@@ -240,6 +251,7 @@ def judge(program):
     error, name = largest_error(first, found, tuple(expected))
     is_right = error < TOLERANCE and np.allclose(losses, right, rtol=1e-4)
     detail = f"{error:.1e} in {name}; loss {losses[0]:.6f}, plain {right[0]:.6f}"
+    detail += "".join(f"; {text}" for text in replaced)
     return "right" if is_right else "wrong", detail
 
 
@@ -272,6 +284,7 @@ def judge_library(program):
 
     settings = {k: v for name in program.layout for k, v in LAYOUTS[name].items()}
     mesh = {name[5:]: settings.pop(name) for name in [*settings] if name.startswith("mesh.")}
+    mesh.pop("context", None)  # the library lacks this axis
     options = {name.split(".")[1]: value for name, value in settings.items()} | {"blocks": "blocks"}
     options = ({"remat": "none"} if options.pop("scan", False) else {}) | options
     warn_once.cache_clear()

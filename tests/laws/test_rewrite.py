@@ -4,6 +4,7 @@ import jax.numpy as jnp
 import pytest
 
 from research.parallel.pipelines import executor
+from tests.laws.random_models import PATTERNS
 from tests.laws.random_programs import Program, draw, judge, judge_library, smallest
 
 DRAWS_IN_A_TEST = 20
@@ -31,6 +32,20 @@ DRAWS_IN_A_TEST = 20
 def test_idioms_that_were_rewritten_wrongly_are_right(program):
     verdict, detail = judge(Program.parse(program))
     assert verdict == "right", detail
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "attention+ragged+head plain+context sgd 2",
+        pytest.param(
+            "attention+ragged+head+linen 1f1b+context sgd 4", marks=pytest.mark.exhaustive
+        ),
+    ],
+)
+def test_the_idioms_of_patterns_get_their_kernels(program):
+    verdict, detail = judge(Program.parse(program))
+    assert verdict == "right" and all(words in detail for words in PATTERNS.values()), detail
 
 
 @pytest.mark.parametrize(
