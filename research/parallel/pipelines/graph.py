@@ -197,9 +197,11 @@ class Graph:
         if name in ("reshard", "convert_element_type") and reads_stack:
             aval = outputs[0].aval
             change: Any = partial(jax.lax.convert_element_type, new_dtype=aval.dtype)
-            change = partial(_on_mesh, mesh=aval.sharding.mesh) if name == "reshard" else change
+            if name == "reshard":
+                change = partial(_on_mesh, mesh=aval.sharding.mesh, origin=_mesh_of(inputs[0]))
             layers_before = enumerate(self.stacks[inputs[0]])
-            self.stacks[outputs[0]] = [self._call(change, [w], j) for j, w in layers_before]
+            with jax_internals.context_of(equation):
+                self.stacks[outputs[0]] = [self._call(change, [w], j) for j, w in layers_before]
         if name in ("slice", "dynamic_slice", "dynamic_update_slice") and self._unrolls:
             self._follow_row(equation, inputs, outputs[0], scope)
         return outputs
@@ -380,9 +382,9 @@ def _as_one_operation(function: Callable[..., Any]) -> Callable[..., Any]:
     return whole
 
 
-def _on_mesh(value: Any, mesh: Any) -> Any:
+def _on_mesh(value: Any, mesh: Any, origin: Any = None) -> Any:
     """Moves `value` to or from the own mesh of a model with explicit sharding."""
-    if not _are_different(jax.typeof(value).sharding.mesh, mesh):
+    if not _are_different(origin or jax.typeof(value).sharding.mesh, mesh):
         return value
     with jax.sharding.use_abstract_mesh(mesh):
         return jax.sharding.reshard(value, jax.NamedSharding(mesh, jax.P()))
