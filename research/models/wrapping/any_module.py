@@ -85,9 +85,8 @@ def forward(
         inputs, keys, present = jax.tree.map(lambda x: x[rows], (inputs, keys, present))
         present = jnp.asarray(is_own if present is None else is_own & present)
         outputs, extras = forward(module, inputs, train=train, keys=keys, present=present, key=key)
-        return jax.tree.map(
-            lambda y: y[:count] if y.shape[:1] == rows.shape else y, outputs
-        ), extras
+        own = jax.tree.map(lambda y: y[:count] if y.shape[:1] == rows.shape else y, outputs)
+        return own, extras
 
     def call(module: Any, inputs: Any, keys: Any, present: Any, key: Any) -> tuple[Any, Extras]:
         arguments = call_arguments(module, inputs, train, jax.random.fold_in(key, 2**31 - 1))
