@@ -14,8 +14,11 @@ from safetensors.numpy import load_file
 import research
 from research.errors import UserError
 from research.models.wrapping.any_module import forward
+from research.models.wrapping.effects import equations_of
+from research.parallel.embedding_lookup import with_whole_tables
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from tests.own_models.axes import (
+    LENGTH,
     VOCABULARY,
     Built,
     assert_same,
@@ -185,7 +188,7 @@ class ScanOfShardMaps(nnx.Module):
             activation = jax.shard_map(jnp.tanh, mesh=jax.sharding.get_abstract_mesh(), **specs)
 
         def layer(x, weights):
-            return x + activation((weights[1] * x) @ weights[0]), None
+            return x + activation((weights[1] * x) @ weights[0])[:, np.arange(LENGTH) // 2], None
 
         weights = self.layers.kernel[...], self.layers.scale[...]
         return self.embed.attend(jax.lax.scan(layer, self.embed(tokens), weights)[0])
@@ -195,3 +198,23 @@ def test_stages_cut_a_scan_on_the_mesh_of_the_model():
     learner = learner_of(Built(ScanOfShardMaps), {"stage": 2}, blocks="layers")
     result, plain = step_of(learner, token_batch()), ScanOfShardMaps(nnx.Rngs(0), has_mesh=False)
     assert_same(result, *in_plain_flax(plain, result.parameters, token_batch()))
+
+
+def test_a_lookup_inside_a_scan_gets_a_whole_table_on_stages():
+    """XLA would end the process for some shardings of the lookup's gradient."""
+    model, mesh = (
+        Built(partial(ScanOfShardMaps, has_mesh=False)),
+        {"stage": 2, "fsdp": 2, "tensor": 2},
+    )
+    learner = learner_of(model, mesh, blocks="layers", rules={"kernel": (None, "tensor")})
+    with jax.set_mesh(learner.mesh):
+        update = with_whole_tables(learner.update)
+        program = jax.make_jaxpr(update)(learner.abstract_state, token_batch()).jaxpr
+    equations = list(equations_of(program))
+    whole = {id(e.outvars[0]) for e in equations if e.primitive.name == "sharding_constraint"}
+    lookups = [
+        e
+        for e in equations
+        if e.primitive.name == "gather" and e.invars[0].aval.shape[1:] == (LENGTH, 8)
+    ]
+    assert lookups and all(id(each.invars[0]) in whole for each in lookups)

@@ -18,6 +18,7 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.repeated_layers import Repeated
 from research.parallel.rewriting import CALLS, is_float, scan_inputs, shape_of
 from research.parallel.side_effects import pure_program, with_effects
@@ -146,6 +147,8 @@ class Graph:
         )
         values = (known[each] if each in known else self.constants[each] for each in inputs)
         mesh, run = jax.sharding.get_abstract_mesh(), jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
+        if any(OWN_MODULE in jax_internals.scopes_of(each) for each in self._traced.eqns):
+            run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
         # A literal has no mesh, and gets that of the operation which reads it.
         readers = {v: jax_internals.mesh_of(each) for each in equations for v in each.invars}
         meshes = [_mesh_of(each) for each in inputs]
