@@ -18,6 +18,7 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.repeated_layers import Repeated
 from research.parallel.rewriting import CALLS, is_float, scan_inputs, shape_of
 from research.parallel.side_effects import pure_program, with_effects
@@ -146,6 +147,8 @@ class Graph:
         )
         values = (known[each] if each in known else self.constants[each] for each in inputs)
         mesh, run = jax.sharding.get_abstract_mesh(), jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
+        if any(OWN_MODULE in jax_internals.scopes_of(each) for each in self._traced.eqns):
+            run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
         # A literal has no mesh, and gets that of the operation which reads it.
         readers = {v: jax_internals.mesh_of(each) for each in equations for v in each.invars}
         meshes = [_mesh_of(each) for each in inputs]
@@ -197,9 +200,11 @@ class Graph:
         if name in ("reshard", "convert_element_type") and reads_stack:
             aval = outputs[0].aval
             change: Any = partial(jax.lax.convert_element_type, new_dtype=aval.dtype)
-            change = partial(_on_mesh, mesh=aval.sharding.mesh) if name == "reshard" else change
+            if name == "reshard":
+                change = partial(_on_mesh, mesh=aval.sharding.mesh, origin=_mesh_of(inputs[0]))
             layers_before = enumerate(self.stacks[inputs[0]])
-            self.stacks[outputs[0]] = [self._call(change, [w], j) for j, w in layers_before]
+            with jax_internals.context_of(equation):
+                self.stacks[outputs[0]] = [self._call(change, [w], j) for j, w in layers_before]
         if name in ("slice", "dynamic_slice", "dynamic_update_slice") and self._unrolls:
             self._follow_row(equation, inputs, outputs[0], scope)
         return outputs
@@ -380,9 +385,9 @@ def _as_one_operation(function: Callable[..., Any]) -> Callable[..., Any]:
     return whole
 
 
-def _on_mesh(value: Any, mesh: Any) -> Any:
+def _on_mesh(value: Any, mesh: Any, origin: Any = None) -> Any:
     """Moves `value` to or from the own mesh of a model with explicit sharding."""
-    if not _are_different(jax.typeof(value).sharding.mesh, mesh):
+    if not _are_different(origin or jax.typeof(value).sharding.mesh, mesh):
         return value
     with jax.sharding.use_abstract_mesh(mesh):
         return jax.sharding.reshard(value, jax.NamedSharding(mesh, jax.P()))
