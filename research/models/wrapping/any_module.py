@@ -81,11 +81,11 @@ def forward(
     keys = keys.reshape(-1)
     count = len(jax.tree.leaves(inputs)[0]) if batch_multiple(module) > 1 else 0
     if missing := -count % batch_multiple(module):
-        rows, is_own = np.arange(count + missing) % count, np.arange(count + missing) < count
-        inputs, keys, present = jax.tree.map(lambda x: x[rows], (inputs, keys, present))
+        filled, is_own = np.arange(count + missing) % count, np.arange(count + missing) < count
+        inputs, keys, present = jax.tree.map(lambda x: x[filled], (inputs, keys, present))
         present = jnp.asarray(is_own if present is None else is_own & present)
         outputs, extras = forward(module, inputs, train=train, keys=keys, present=present, key=key)
-        own = jax.tree.map(lambda y: y[:count] if y.shape[:1] == rows.shape else y, outputs)
+        own = jax.tree.map(lambda y: y[:count] if y.shape[:1] == filled.shape else y, outputs)
         return own, extras
 
     def call(module: Any, inputs: Any, keys: Any, present: Any, key: Any) -> tuple[Any, Extras]:
