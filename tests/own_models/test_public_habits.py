@@ -174,6 +174,10 @@ class Stack(nnx.Module):
         self.scale = nnx.Param(jnp.ones((2, 8)))
 
 
+def of_rank(x):
+    return jax.lax.psum(jnp.tanh(x + jax.lax.axis_index("ep")), "ep")
+
+
 class ScanOfShardMaps(nnx.Module):
     """Scans over stacked weights, and names an axis of its own mesh in each layer."""
 
@@ -185,7 +189,7 @@ class ScanOfShardMaps(nnx.Module):
         activation = jnp.tanh
         if self.has_mesh:
             specs = {"in_specs": jax.P(), "out_specs": jax.P(), "axis_names": {"ep"}}
-            activation = jax.shard_map(jnp.tanh, mesh=jax.sharding.get_abstract_mesh(), **specs)
+            activation = jax.shard_map(of_rank, mesh=jax.sharding.get_abstract_mesh(), **specs)
 
         def layer(x, weights):
             return x + activation((weights[1] * x) @ weights[0])[:, np.arange(LENGTH) // 2], None
@@ -218,3 +222,9 @@ def test_a_lookup_inside_a_scan_gets_a_whole_table_on_stages():
         if e.primitive.name == "gather" and e.invars[0].aval.shape[1:] == (LENGTH, 8)
     ]
     assert lookups and all(id(each.invars[0]) in whole for each in lookups)
+
+
+def test_an_axis_that_the_mesh_lacks_has_the_index_0():
+    result = step_of(learner_of(Built(ScanOfShardMaps), {"fsdp": 2}), token_batch())
+    plain = ScanOfShardMaps(nnx.Rngs(0), has_mesh=False)
+    assert_same(result, *in_plain_flax(plain, result.parameters, token_batch()))

@@ -35,7 +35,7 @@ from research.models.wrapping.effects import layers_of
 from research.parallel.fsdp import are_whole
 from research.parallel.layout import LAYOUT, axes_of_dimension, rule_of
 from research.parallel.mesh import AXES
-from research.parallel.rewriting import Nesting, call_rewritten
+from research.parallel.rewriting import Nesting, call_rewritten, inlined
 from research.parallel.side_by_side import is_side_by_side
 
 OwnAxes = Mapping[str, str | None]
@@ -370,7 +370,11 @@ def _renamed(equation: Any, _: Nesting) -> list[Any] | None:
         if "check_vma" in options:  # the types inside keep the module's names
             options["check_vma"] = False
         return [equation.replace(params=jax.tree.map(translated, options))]
+    # Outside of manual axes, XLA refuses a device's number and a reduction, even over one device.
+    if equation.primitive.name == "axis_index" and not axes(options["axis_name"]):
+        return inlined(equation, lambda: jax.lax.iota("int32", 1).squeeze(), [], equation.outvars)
     for key in {"axes", "axis_name"} & {*options}:
         if {*jax.tree.leaves(options[key])} & {*own.axis_names}:
-            return [equation.replace(params=options | {key: axes(options[key]) or tuple(idle)})]
+            kept = axes(options[key]) or tuple(idle if key == "axis_name" else ())
+            return [equation.replace(params=options | {key: kept})]
     return None
