@@ -113,9 +113,12 @@ def test_rules_that_leave_most_weights_whole_are_warned_of(capfd):
     assert "splits only 1%" in printed and "first for blocks.0.down.kernel" in printed
 
 
-@pytest.mark.parametrize(("stages", "layers", "warns"), [(2, 3, False), (3, 4, True)])
-def test_stages_that_divide_neither_layers_nor_width_are_warned_of(stages, layers, warns, capfd):
-    print_inferred(setup_of(gpt.GPTConfig(layers=layers), {"stage": stages}))
+@pytest.mark.parametrize(
+    ("stages", "in_order", "warns"), [(2, True, False), (3, True, True), (3, False, False)]
+)
+def test_stages_that_divide_neither_layers_nor_width_are_warned_of(stages, in_order, warns, capfd):
+    pipeline = research.PipelineConfig(stores_in_order=in_order)
+    print_inferred(setup_of(gpt.GPTConfig(layers=stages + 1), {"stage": stages}, pipeline=pipeline))
     assert ("every stage stores" in "".join(capfd.readouterr())) == warns
 
 
