@@ -542,8 +542,7 @@ def _differences(given: Experiment, stored: Experiment) -> list[str]:
     def compare(new: Any, old: Any, path: str) -> Iterator[str]:
         if (
             new in (old, "auto")
-            or path in ("callbacks", "run.consumed", *KERNELS)
-            or path in ("pipeline.joins_layers", "pipeline.stores_in_order")
+            or path in ("callbacks", "pipeline.joins_layers", "run.consumed", *KERNELS)
             or may_change(path)
         ):
             return

@@ -500,8 +500,9 @@ KERNELS = (
     "compute.own_matmuls",
     "compute.max_logits",
     "compute.bucket_gradients",
+    "pipeline.stores_in_order",
 )
-"""Settings that are off in old runs, and change only rounding. They make no other run."""
+"""Settings that differ in old runs, and change only rounding. They make no other run."""
 
 
 def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:
@@ -524,7 +525,6 @@ def _filled(stored: Any, current: Any) -> Any:
         # Old runs continue with other values.
         defaults: dict[str, Any] = {"joins_layers": False, "joins_adapters": False}
         defaults |= {"find_matrices": "use", "find_layers": "auto", "windows": "consecutive"}
-        defaults |= {"stores_in_order": False}
         current = {key: defaults.get(key, value) for key, value in current.items()}
         return current | {key: _filled(value, current.get(key)) for key, value in stored.items()}
     if isinstance(stored, list) and isinstance(current, list) and len(stored) == len(current):
