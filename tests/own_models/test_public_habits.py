@@ -228,3 +228,29 @@ def test_an_axis_that_the_mesh_lacks_has_the_index_0():
     result = step_of(learner_of(Built(ScanOfShardMaps), {"fsdp": 2}), token_batch())
     plain = ScanOfShardMaps(nnx.Rngs(0), has_mesh=False)
     assert_same(result, *in_plain_flax(plain, result.parameters, token_batch()))
+
+
+class SplitByHand(nnx.Module):
+    """Each device along `ep` picks its own half of the features."""
+
+    def __init__(self, rngs, has_mesh=True):
+        self.embed, self.has_mesh = nnx.Embed(VOCABULARY, 8, rngs=rngs), has_mesh
+        self.scale = nnx.Param(jnp.arange(8.0), out_sharding=("ep",), eager_sharding=False)
+
+    def __call__(self, tokens):
+        def of_device(x, scale):
+            start = jax.lax.axis_index("ep") * len(scale)
+            own = jax.lax.dynamic_slice_in_dim(x, start, len(scale), 2)
+            return jax.lax.psum(own @ scale, "ep")
+
+        x, weigh = self.embed(tokens), jnp.matmul
+        if self.has_mesh:
+            specs = {"in_specs": (jax.P(), jax.P("ep")), "out_specs": jax.P(), "axis_names": {"ep"}}
+            weigh = jax.shard_map(of_device, mesh=jax.sharding.get_abstract_mesh(), **specs)
+        return self.embed.attend(x * jnp.tanh(weigh(x, self.scale[...]))[..., None])
+
+
+def test_a_device_knows_its_place_on_an_axis_of_the_model():
+    result = step_of(learner_of(Built(SplitByHand), {"expert": 2, "data": 2}), token_batch())
+    plain = SplitByHand(nnx.Rngs(0), has_mesh=False)
+    assert_same(result, *in_plain_flax(plain, result.parameters, token_batch()))

@@ -111,6 +111,19 @@ def mesh_of(equation: Any) -> Any:
         return jax.sharding.get_abstract_mesh()
 
 
+def under_mesh(equation: Any, mesh: Any) -> Any:
+    """Returns `equation`, as if it were traced under this abstract `mesh`."""
+    import jax
+
+    with (
+        context_of(equation),
+        jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())),
+        jax.sharding.use_abstract_mesh(mesh),
+    ):
+        [example] = jax.make_jaxpr(lambda: jax.lax.iota("int32", 1))().eqns
+    return equation.replace(ctx=example.ctx)
+
+
 def source_of(equation: Any) -> Any:
     """Returns the place and the scopes of `equation`, which its `replace` can give another one."""
     return equation.source_info

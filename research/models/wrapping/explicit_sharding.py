@@ -29,7 +29,7 @@ from jax.sharding import PartitionSpec as P
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.hosts.group.log import warn_once
-from research.hosts.system.jax_internals import mesh_of
+from research.hosts.system.jax_internals import mesh_of, under_mesh
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.effects import layers_of
 from research.parallel.fsdp import are_whole
@@ -373,6 +373,8 @@ def _renamed(equation: Any, _: Nesting) -> list[Any] | None:
     # Outside of manual axes, XLA refuses a device's number and a reduction, even over one device.
     if equation.primitive.name == "axis_index" and not axes(options["axis_name"]):
         return inlined(equation, lambda: jax.lax.iota("int32", 1).squeeze(), [], equation.outvars)
+    if equation.primitive.name == "axis_index":  # JAX lowers it to a `shard_map` over its mesh
+        equation = under_mesh(equation, translated(own))
     for key in {"axes", "axis_name"} & {*options}:
         if {*jax.tree.leaves(options[key])} & {*own.axis_names}:
             kept = axes(options[key]) or tuple(idle if key == "axis_name" else ())
