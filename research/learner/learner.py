@@ -61,6 +61,7 @@ from research.models.parameters import Parameter, describe_parameters
 from research.models.specification import Specification
 from research.models.wrapping.any_module import (
     Predictor,
+    batch_multiple,
     buffers_of,
     check_same_buffers,
     with_overwritten,
@@ -520,10 +521,7 @@ class Learner(PlacedModel):
 
     @property
     def _sends_bucket(self) -> bool:
-        """Whether processes on CPUs compute their gradients apart, and add them in one message.
-
-        A user's module is searched for mixed examples only if it has microbatches.
-        """
+        """Whether processes on CPUs compute their gradients apart, and add them in one message."""
         mesh = self.mesh
         is_cpu = mesh.devices.flat[0].platform == "cpu"
         is_data_parallel = mesh.shape["data"] == mesh.size and not self._outside
@@ -531,7 +529,8 @@ class Learner(PlacedModel):
             return False
         is_ours = type(self.shapes).__module__.startswith("research.")
         is_known = is_ours and self.structure.is_model and isinstance(self.loss, CrossEntropy)
-        return (is_known or self.microbatches > 1) and self.separates_examples
+        is_wanted = self.compute.bucket_gradients and not is_shipped(user_class(self.shapes))
+        return (is_known or is_wanted or self.microbatches > 1) and self.separates_examples
 
     @property
     def separates_examples(self) -> bool:
@@ -554,6 +553,8 @@ class Learner(PlacedModel):
     def _mixing(self, train: bool) -> Mixing | None:
         if self.has_own_objective or is_shipped(user_class(self.shapes)):
             return None  # the user's statement decides, or the laws
+        if batch_multiple(self.shapes) > 1:
+            return Mixing(None, is_certain=True)
         may_run = not self.traits.draws and not self.independent_examples
         arguments = self.module, self.abstract_model, self.frozen, self.specification.batch
         found = mixing_of(*arguments, train, may_run)

@@ -21,6 +21,7 @@ from research.parallel.expert_exchange import FURTHER
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks
+from research.parallel.remat import REPEATS_MLP
 from research.parallel.sequence_parallel import PIECES
 
 
@@ -58,6 +59,8 @@ class Workload:
     """Bytes of a frozen parameter."""
     has_after_step: bool = False
     """Whether the experiment has an `after_step`, for which ZeRO-1 keeps float32 weights whole."""
+    any_order: bool = False
+    """Whether a stage stores the layers that it computes, and their padding."""
 
     def gathered_bytes(self, zero: int) -> int:
         """Returns the bytes of a trained parameter that stage 1 or 2 of ZeRO gathers."""
@@ -216,8 +219,8 @@ class Division:
         return hardware.across_hosts(getattr(self, axis), neighbors, to_all)
 
 
-Saved = Literal["none", "dots_without_batch", "full"]
-"""Values of --model.remat between which the planner chooses."""
+Saved = Literal["none", "dots_without_batch", "narrow_dots", "attention_output", "full"]
+"""Values of --model.remat between which the planner chooses, from the one that saves most."""
 
 
 @lru_cache(maxsize=64)
@@ -363,11 +366,21 @@ class OwnStep:
         return self.remat != "none" or self.gathers_layers or self.mesh.stage > 1 or self.is_frozen
 
     @property
+    def repeats_mlp(self) -> bool:
+        return self.remat in REPEATS_MLP
+
+    @property
     def repeats_experts(self) -> bool:
         """Whether the backward pass computes the experts again. With a capacity, their matmuls
         have a batch dimension."""
         is_batched = self.model.capacity_factor is not None and self.remat != "none"
-        return self.model.experts > 0 and (is_batched or self.remat == "full")
+        return self.model.experts > 0 and (is_batched or self.repeats_mlp)
+
+    @property
+    def saves_outputs(self) -> bool:
+        """Whether narrow_dots saves the experts' outputs. A single expert has plain matmuls."""
+        is_single = self.model.experts == self.mesh.expert and self.model.capacity_factor is None
+        return is_single and self.remat == "narrow_dots"
 
     @cached_property
     def context_method(self) -> str | None:
@@ -441,14 +454,16 @@ class OwnStep:
     def stored(self) -> float:
         """Parameters of the device's shard, without adapters."""
         others = self.workload.other_parameters * self.vocabulary / self.workload.vocabulary
-        return (self.stored_layers * self.layer_weights + others) / self.mesh.fsdp
+        layers = self.layers if self.workload.any_order else self.stored_layers
+        return (layers * self.layer_weights + others) / self.mesh.fsdp
 
     @property
     def moved_bytes(self) -> float:
         """Bytes of the weights that a padded pipeline brings to the device in each step."""
         size = self.workload.frozen_bytes if self.is_frozen else self.gathered_bytes or 4
         weights = self.layers * self.layer_weights / (self.mesh.fsdp if self.zero == 3 else 1)
-        return size * weights if self.layers > self.stored_layers else 0.0
+        is_moved = self.layers > self.stored_layers and not self.workload.any_order
+        return size * weights if is_moved else 0.0
 
     @property
     def trained(self) -> float:

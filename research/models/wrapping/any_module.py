@@ -50,7 +50,10 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.layout import path_text
+from research.parallel.mesh import platform
 from research.parallel.pipelines.pipeline import OVERWRITTEN
+from research.parallel.rewrites.order import rewrites_for
+from research.parallel.rewriting import with_rewrites
 
 
 def forward(
@@ -76,6 +79,14 @@ def forward(
     if keys is None:
         keys = jax.random.split(jax.random.key(0), len(jax.tree.leaves(inputs)[0]))
     keys = keys.reshape(-1)
+    count = len(jax.tree.leaves(inputs)[0]) if batch_multiple(module) > 1 else 0
+    if missing := -count % batch_multiple(module):
+        filled, is_own = np.arange(count + missing) % count, np.arange(count + missing) < count
+        inputs, keys, present = jax.tree.map(lambda x: x[filled], (inputs, keys, present))
+        present = jnp.asarray(is_own if present is None else is_own & present)
+        outputs, extras = forward(module, inputs, train=train, keys=keys, present=present, key=key)
+        own = jax.tree.map(lambda y: y[:count] if y.shape[:1] == filled.shape else y, outputs)
+        return own, extras
 
     def call(module: Any, inputs: Any, keys: Any, present: Any, key: Any) -> tuple[Any, Extras]:
         arguments = call_arguments(module, inputs, train, jax.random.fold_in(key, 2**31 - 1))
@@ -93,6 +104,12 @@ def forward(
             f"{name_of(module)} draws from a stream or changes a variable inside a transform of "
             "JAX: draw the key before it, or use the transform of nnx with the module and streams"
         ).at(place_of_error(error)) from error
+
+
+def batch_multiple(module: nnx.Module) -> int:
+    """Returns the size of the groups of examples that `module` needs, as its config states.
+    `forward` fills other batches with copies of their examples."""
+    return vars(module).get("to_nnx__multiple", 1)
 
 
 @contextmanager
@@ -154,8 +171,29 @@ class Predictor:
         self.module = module
 
     def __call__(self, inputs: Any) -> Any:
-        # A call sets the module's generators, which a caller's loop may do only in a copy.
-        return forward(nnx.merge(*nnx.split(self.module), copy=True), inputs)[0]
+        return predicted(lambda module: forward(module, inputs)[0], self.module)
+
+
+def predicted(call: Callable[[Any], Any], module: nnx.Module, is_exported: bool = False) -> Any:
+    """Returns `call(module)`, with the bfloat16 and the kernels of training.
+
+    Float8 is left out, because its scales depend on the other examples. An export gets no kernel
+    that works only on these devices, or with this version of JAX.
+    """
+    compute, is_plain, parts = compute_of(module), not isinstance(module, Model), nnx.split(module)
+    rewrites = rewrites_for(
+        [],
+        bfloat16=bool(compute.dtype and compute.own_matmuls),
+        float8=False,
+        attention=compute.fused_attention
+        and is_plain
+        and not (is_exported and platform() == "gpu"),
+        experts=compute.local_experts and is_plain and not is_exported,
+        max_logits=None,
+    )
+    # A call sets the module's generators, which a caller's loop may do only in a copy.
+    weights = nnx.state(module, nnx.Param)
+    return with_rewrites(lambda: call(nnx.merge(*parts, copy=True)), weights, rewrites, [])()
 
 
 def arrange(module: nnx.Module, targets: Any) -> Any:

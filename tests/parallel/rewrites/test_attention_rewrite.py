@@ -9,10 +9,10 @@ import pytest
 from flax import linen, nnx
 
 from research import MeshConfig
-from research.parallel.compilation import HOPPER, assume_gpus
 from research.parallel.rewrites import attention
 from research.parallel.rewrites.patterns import replacing
 from research.parallel.rewriting import call_rewritten
+from tests.absent_gpus import on_absent_gpu
 
 LENGTH, HEADS, WIDTH = 16, 4, 8
 CAUSAL = "runs in blocks, causal"
@@ -61,6 +61,12 @@ def by_matmul(q, k, v, _):
     scores = jnp.where(distances() < 0, -jnp.inf, 0.3 * (q @ k.mT))
     powers = jnp.exp(scores - scores.max(-1, keepdims=True))
     return powers / powers.sum(-1, keepdims=True) @ v
+
+
+def of_one_example(q, k, v, present, key_heads=2):
+    q, k, v = (x[:1, :, :n].swapaxes(1, 2) for x, n in ((q, 2), (k, key_heads), (v, key_heads)))
+    scores = causal(q @ k.mT) if key_heads > 1 else jnp.where(present[0], q @ k.mT, -1e9)
+    return jax.nn.softmax(scores) @ v
 
 
 def with_one_head_of_keys(q, k, v, _):
@@ -119,6 +125,9 @@ REPLACED = {
     "flax": (by_flax, CAUSAL),
     "linen": (by_linen, CAUSAL),
     "matmul": (by_matmul, CAUSAL),
+    "matmul of one example": (of_one_example, CAUSAL),
+    "matmul of one example and one head of keys": (partial(of_one_example, key_heads=1), MASKED),
+    "matmul of one head": (lambda *x: by_matmul(*(y[:, :, :1] for y in x[:3]), None), CAUSAL),
     "one head of keys": (with_one_head_of_keys, CAUSAL),
     "added mask": (partial(by_einsum, before=lambda x: x + causal(jnp.zeros(x.shape[2:]))), CAUSAL),
     "scan": (in_a_scan, CAUSAL),
@@ -244,8 +253,7 @@ def settings_of_cudnn(jaxpr):
     ],
 )
 def test_cudnn_gets_the_mask_the_scale_and_the_shared_heads(name, settings, monkeypatch):
-    monkeypatch.setattr(attention, "platform", lambda: "gpu")
     monkeypatch.setattr(attention, "BLOCK", 8)
-    with assume_gpus(HOPPER):
+    with on_absent_gpu("h100"):
         traced = jax.make_jaxpr(rewritten(REPLACED[name][0], []))(*inputs(dtype=jnp.bfloat16))
     assert [*settings_of_cudnn(traced.jaxpr)] == [settings]
