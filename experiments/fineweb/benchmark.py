@@ -155,7 +155,8 @@ def on_devices(
     parts = max(replicas, sizes["replica"]) * sizes["data"] * sizes["fsdp"] * sizes["expert"]
     if data.batch % parts:
         fewer = max(n for n in range(1, count + 1) if data.batch % n == 0)
-        fix = f"{fewer} of the {count} devices, with CUDA_VISIBLE_DEVICES"
+        way = "--cpu-devices" if devices[0].platform == "cpu" else "CUDA_VISIBLE_DEVICES"
+        fix = f"{fewer} of the {count} devices, with {way}"
         fix = fix if fewer < count else "other --algorithm.replicas or another mesh"
         raise UserError(
             f"--data.batch {data.batch} does not divide into {parts} equal parts: use {fix}, or "
