@@ -137,7 +137,7 @@ def test_a_compiled_plan_has_the_memory_of_its_program(capsys: pytest.CaptureFix
         (f"{TUNED} lora --adapter.matrices nose", "nose is no linear layer"),
         (f"{TUNED} head --hardware v5e", "no formulas for this model"),
         (f"{TUNED} lora --program megatron", "trains all parameters"),
-        ("llama3_8b --devices 37", "no mesh can use --devices 37"),
+        ("llama3_8b --devices 7 --model.layers 4", "no mesh can use --devices 7"),
         ("llama3_8b --devices 12", "each has 8: use 8 or 16"),
         ("llama3_8b --devices 1 --hardware a100", "GB are missing"),
         ("llama3_8b --devices 1 --hardware h100", "or a smaller model"),
