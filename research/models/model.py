@@ -82,7 +82,7 @@ class Rows(NamedTuple):
 
 
 class Call(NamedTuple):
-    """What passes between a step and the layers of a model, past the arguments of a user's code."""
+    """The values that a step shares with the layers of a model, outside of their arguments."""
 
     step: jax.Array | None = None  # []
     rows: Rows = Rows(None, None)

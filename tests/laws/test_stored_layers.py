@@ -23,7 +23,7 @@ WIDTH = 16
 
 
 class Layer(nnx.Module):
-    """It divides by its norm, so a row of zeros gives NaN."""
+    """Divides by the norm of its kernel, so a row of zeros gives NaN."""
 
     def __init__(self, rngs):
         self.linear = nnx.Linear(WIDTH, WIDTH, rngs=rngs)

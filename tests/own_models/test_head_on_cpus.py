@@ -1,4 +1,4 @@
-"""By default, a CPU computes a head with more than 2²⁴ logits in chunks."""
+"""A CPU computes a head with more than 2²⁴ logits in chunks by default."""
 
 import jax
 import jax.numpy as jnp

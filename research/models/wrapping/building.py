@@ -80,7 +80,7 @@ ONE_DEVICE = AbstractMesh((1,) * len(AXES), AXES, (jax.sharding.AxisType.Auto,) 
 
 
 class _Building(NamedTuple):
-    """What passes the `build` of a config that wraps another one."""
+    """The settings that reach an inner config through the `build` of its wrapper."""
 
     mesh: AbstractMesh = NO_MESH  # of the program that builds the module
     known_shapes: list[tuple[Any, Specification, Any]] | None = None

@@ -64,7 +64,7 @@ class Snapshots:
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples. All processes call it."""
         self.order: LayerOrder = ()
-        """That of the learner whose states are saved."""
+        """The order of the layers in the saved stacks."""
 
     @classmethod
     def from_environment(cls, identity: str, run: Path, every: int, **options: Any) -> Self | None:
