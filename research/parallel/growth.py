@@ -7,7 +7,7 @@ import numpy as np
 from jax.extend.core import Literal, jaxprs_in_params
 
 from research.parallel.mixing import row_axes
-from research.parallel.rewriting import CALLS
+from research.parallel.rewriting import CALLS, CUSTOM
 
 
 class Growth(NamedTuple):
@@ -37,7 +37,7 @@ def growth_of_results(small: Any, large: Any, inputs: Any = ()) -> list[Growth |
 
     for first, second in zip(small.eqns, large.eqns, strict=True):
         operands = list(map(read, first.invars, second.invars))
-        if first.primitive.name in (*CALLS, "scan", "custom_jvp_call", "custom_vjp_call"):
+        if first.primitive.name in (*CALLS, "scan", *CUSTOM):
             [body], [other] = (jaxprs_in_params(each.params) for each in (first, second))
             results = growth_of_results(body, other, operands)
             if first.params.get("length") != second.params.get("length"):  # a loop over examples

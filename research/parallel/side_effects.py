@@ -22,7 +22,14 @@ from jax.extend.core import ClosedJaxpr, jaxpr_as_fun, jaxprs_in_params
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.system import jax_internals
-from research.parallel.rewriting import Nesting, as_call, call_rewritten, place_of, without_closures
+from research.parallel.rewriting import (
+    CUSTOM,
+    Nesting,
+    as_call,
+    call_rewritten,
+    place_of,
+    without_closures,
+)
 
 PRINTS = ("debug_print", "debug_callback")
 KERNELS = ("pallas_call", "mpmd_map")
@@ -74,7 +81,7 @@ def _check_inner_refs(program: Any, gets_ref: bool = False) -> None:
         return
     for each in (each for each in program.eqns if each.primitive.name not in KERNELS):
         has_ref = gets_ref or _gets_ref(each)
-        if has_ref and each.primitive.name in ("custom_jvp_call", "custom_vjp_call"):
+        if has_ref and each.primitive.name in CUSTOM:
             raise UserError(
                 "a loop or call of the model gets a ref and has a custom derivative, which a scan "
                 "or stage would lose: pass it the ref's value, and return the new one"

@@ -9,7 +9,7 @@ import numpy as np
 from jax.extend.core import Literal
 
 from research.hosts.system import jax_internals
-from research.parallel.rewriting import derivative_of
+from research.parallel.rewriting import CUSTOM, derivative_of
 
 
 def type_of_value(variable: Any) -> Any:
@@ -45,7 +45,7 @@ def form_of(
     form: list[Any] = [list(map(type_of_value, inputs))]
     for equation in equations:
         settings = equation.params
-        if equation.primitive.name in ("custom_jvp_call", "custom_vjp_call"):
+        if equation.primitive.name in CUSTOM:
             derivative = None if is_derivative else _form_of_derivative(equation)
             settings = {"call": settings["call_jaxpr"], "derivative": derivative}
         elif equation.primitive.name == "custom_vmap_call":
