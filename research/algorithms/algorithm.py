@@ -104,6 +104,7 @@ class Setup(NamedTuple):
         `any_order`, the algorithm leaves the rows of stacks to the learner.
         """
         any_order &= self.optimizer.takes_any_order and self.after_step is None
+        any_order &= not isinstance(self.loss, Turns)
         specification = self.data.specification
         factors = getattr(self.optimizer, "rate_factors", {})
         optimizer = self.optimizer.build(self.steps, rate or schedule)
@@ -131,7 +132,7 @@ class Setup(NamedTuple):
             self.optimizer.skip_non_finite,
             self.after_step,
             self.zero,
-            any_order and not isinstance(self.loss, Turns),
+            any_order,
         )
         learner.inputs, learner.independent_examples = inputs, self.independent_examples
         learner.batch_size = self.batch_size
