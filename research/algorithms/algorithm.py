@@ -103,8 +103,7 @@ class Setup(NamedTuple):
         factor of the updates, while `schedule` is still logged as the learning rate. With
         `any_order`, the algorithm leaves the rows of stacks to the learner.
         """
-        any_order &= self.optimizer.takes_any_order and self.after_step is None
-        any_order &= not isinstance(self.loss, Turns)
+        any_order &= fits_any_order(self.optimizer, self.after_step, isinstance(self.loss, Turns))
         specification = self.data.specification
         factors = getattr(self.optimizer, "rate_factors", {})
         optimizer = self.optimizer.build(self.steps, rate or schedule)
@@ -134,8 +133,8 @@ class Setup(NamedTuple):
             self.zero,
             any_order,
         )
-        learner.inputs, learner.independent_examples = inputs, self.independent_examples
-        learner.batch_size = self.batch_size
+        learner.inputs, learner.batch_size = inputs, self.batch_size
+        learner.analysis.independent_examples = self.independent_examples
         if outside and is_schedule_free(learner.abstract_state.optimizer):
             raise UserError(
                 "a schedule-free optimizer evaluates other parameters than it trains, and this "
@@ -160,6 +159,11 @@ class Setup(NamedTuple):
 
 
 State = Any
+
+
+def fits_any_order(optimizer: Optimizer, after_step: Any, takes_turns: bool) -> bool:
+    """Returns whether an update gives the same result for any `LayerOrder` of the stacks."""
+    return optimizer.takes_any_order and after_step is None and not takes_turns
 
 
 class Functions:

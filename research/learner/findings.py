@@ -14,15 +14,14 @@ from research.base.plain_text import listed
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings, warn_once
 from research.learner.learner import Learner
-from research.learner.objectives import Turns, switches_fields, totals_of
-from research.learner.traits import Traits, is_dropout, traits_of
+from research.learner.objectives import Turns, switches_fields
+from research.learner.traits import Traits, traits_of
 from research.losses import CrossEntropy, FunctionLoss
-from research.losses.objective import ROWS, function_name
+from research.losses.objective import function_name
 from research.models.model import inputs_of
 from research.models.wrapping import any_module, modes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.compute import types_of
-from research.models.wrapping.effects import layers_of
 from research.models.wrapping.pipeline_stages import staged_layers
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
@@ -177,22 +176,13 @@ def doubts_about_modes(learner: Learner) -> Iterator[str]:
         )
         return
 
-    def traced(train: bool) -> Traits:
-        def run(module: Any, batch: Any) -> Any:
-            if has_objective:
-                return totals_of(learner.loss, module, batch, train)
-            return any_module.forward(module, inputs_of(module, batch), train=train)
-
-        batch = learner.specification.batch(ROWS if has_objective else 2)
-        return traits_of(learner.module, learner.abstract_model, learner.frozen, batch, True, run)
-
     # The learner's traits leave out the dropout of NNX.
-    training = traced(True) if any(map(is_dropout, layers_of(module))) else learner.traits
+    training = traits_of(learner.analysis.trace(True))
     if training.has_dropout and not training.noise:
         yield f"{name} has dropout, but trains without it: {fix}"
     if training.has_batch_norm and not any(jax.tree.leaves(training.changes)):
         yield f"{name} has BatchNorm, but training never updates its statistics: {fix}"
-    if training.noise and (place := traced(False).noise):
+    if training.noise and (place := traits_of(learner.analysis.trace(False)).noise):
         yield (
             f"{name} draws dropout or other random numbers in evaluation (at {place}), so the "
             f"validation loss and the best step depend on them: {fix}"
@@ -209,13 +199,12 @@ def _switched(learner: Learner) -> str:
 def _traits_with(learner: Learner, name: str, value: bool) -> Traits | None:
     """Returns what the module does in training with this flag, or None if it fails with it."""
 
-    def module(parameters: Tree, buffers: Tree) -> Any:
-        module = learner.module(parameters, buffers)
-        return modes.with_modes(module, {**dict(modes.stated_modes(module).training), name: value})
+    def call(module: Any, batch: Any) -> Any:
+        flags = {**dict(modes.stated_modes(module).training), name: value}
+        return learner.analysis.call(modes.with_modes(module, flags), batch)
 
-    batch = learner.specification.batch(2)
     try:
-        return traits_of(module, learner.abstract_state, learner.frozen, batch, with_dropout=True)
+        return traits_of(learner.analysis.traced(call))
     except Exception:  # such as `decode=True` without a cache: no mode of training
         return None
 
@@ -335,7 +324,7 @@ def _microbatches(learner: Learner) -> str:
             "microbatches, so it differs from the loss of the whole batch"
         )
     count, lines = learner.microbatches, []
-    if mixing := learner.mixing(True):
+    if mixing := learner.analysis.mixing(True):
         line = f"the model {'mixes' if mixing.is_certain else 'may mix'} the examples of a batch"
         line += f" at {mixing.place}" * bool(mixing.place)
         if mixing.is_certain:
@@ -356,7 +345,7 @@ def _microbatches(learner: Learner) -> str:
 
 
 def _noise(learner: Learner) -> str:
-    if not learner.divides_noise or learner.draws(True) is not None:
+    if not learner.divides_noise or learner.analysis.draws(True) is not None:
         return ""
     return (
         "depends on the microbatches and the mesh, because it is not drawn as arrays [batch, ...] "

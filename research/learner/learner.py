@@ -10,15 +10,13 @@ gradients over `fsdp`, and all-reduces of activations over `tensor`.
 Stages 1 and 2 of ZeRO are a placement around any way to compute a gradient, in every family:
 
     `gathered` → gradient → `scattered_once` → the family's exchange → `apply_update`
-
-`find_draws` finds the random arrays of a model and its loss, and their dimensions of examples. The
-forward pass is traced for two sizes of the batch. A dimension that grows with it has examples.
 """
 
 import operator
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache, cached_property, partial, wraps
+from functools import cached_property, partial
 from typing import Any
 
 import jax
@@ -30,6 +28,8 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.configuration import is_shipped
 from research.errors import UserError, located
+from research.learner.after_step import AfterStep
+from research.learner.analysis import Analysis
 from research.learner.gradient_average import (
     screened,
     with_skipped,
@@ -41,27 +41,18 @@ from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
 from research.learner.rewrites import notes_of, rewritten
-from research.learner.state import Batch, StepMetrics, Sums, TrainState, without_shardings
-from research.learner.traits import (
-    Traits,
-    call_in_training,
-    mixing_of,
-    on_one_device,
-    traits_of,
-    types_in_use,
-)
-from research.losses import Context, CrossEntropy, Loss, Objective, Totals
+from research.learner.state import Batch, StepMetrics, Sums, TrainState
+from research.learner.traits import Traits
+from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.losses.cross_entropy import num_chunks
 from research.losses.loss import divisor, mean_loss
-from research.losses.objective import ROWS, at_step, described, equations_of, explaining
+from research.losses.objective import ROWS
 from research.models.decoder.transformer import Transformer
-from research.models.frozen import is_frozen
 from research.models.model import Model, num_rows
 from research.models.parameters import Parameter, describe_parameters
 from research.models.specification import Specification
 from research.models.wrapping.any_module import (
     Predictor,
-    batch_multiple,
     buffers_of,
     check_same_buffers,
     with_overwritten,
@@ -69,17 +60,15 @@ from research.models.wrapping.any_module import (
 from research.models.wrapping.lora import merged
 from research.models.wrapping.pipeline_stages import find_scanned, split_at, user_class
 from research.optimizers import trained_parameters, with_parameter_layout
-from research.optimizers.matrix_parameters import scanned_dimensions
 from research.parallel.fsdp import gather_once, placed_like
 from research.parallel.gradient import Division, summed_gradient
 from research.parallel.layout import constrain, into_microbatches
-from research.parallel.mixing import Mixing
 from research.parallel.optimizer_sharding import placed_state
 from research.parallel.pipelines.parts import in_a_scan
 from research.parallel.pipelines.pipeline import on_current_mesh
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewriting import Note
-from research.parallel.row_keys import NAME, Draw, RowKeys
+from research.parallel.row_keys import RowKeys
 
 
 class Learner(PlacedModel):
@@ -88,8 +77,6 @@ class Learner(PlacedModel):
     Raises UserError if the model cannot use the mesh.
     """
 
-    independent_examples: bool | None = None
-    """The user's statement about the examples of a batch, if there is one."""
     batch_size: int | None = None
     """Number of examples in a step, if it is known."""
 
@@ -137,25 +124,11 @@ class Learner(PlacedModel):
             self.loss = replace(self.loss, lists=self.lists)
         self.fixed = jax.tree.map_with_path(lambda p, _: self.lists.mask(is_fixed, p), parameters)
         """Whether each parameter stays as it starts: a bool, or a mask of a stack's layers."""
-        self.draws: Callable[[bool], frozenset[Draw] | None]
-        self.draws = cache(partial(find_draws, self, self.loss))
-        """`draws(train)`: see `find_draws`."""
-        self.mixing: Callable[[bool], Mixing | None] = cache(self._mixing)
-        """`mixing(train)`: how the module mixes the examples of a batch, or None."""
+        self.analysis = Analysis(structure, self.loss, specification, mesh)
         self.pipeline = None
         if stages > 1:
-            sequence = specification.shape[0] if specification.shape else 0
             self.pipeline = self.compiler.pipeline = Pipelined(
-                structure,
-                self.loss,
-                pipeline,
-                mesh,
-                microbatches,
-                sequence,
-                lambda: self.traits,
-                self.shards,
-                lambda: self.mixing(True) is not None,
-                bool(self.order),
+                self.analysis, pipeline, mesh, microbatches, self.shards, bool(self.order)
             )
 
         if self.zero == 1:  # the float32 copy of a parameter with 16 bits is sharded, too
@@ -242,7 +215,7 @@ class Learner(PlacedModel):
 
     def _with_keys(self, batch: Batch, keys: jax.Array, train: bool) -> Batch:
         """Returns `batch` with the `keys` of its examples, and with `row_keys` if it needs them."""
-        if self.divides_noise and (draws := self.draws(train)) is not None:
+        if self.divides_noise and (draws := self.analysis.draws(train)) is not None:
             batch = batch | {"row_keys": RowKeys.of(keys[0], len(keys), draws)}
         return batch | {"keys": keys}
 
@@ -438,12 +411,10 @@ class Learner(PlacedModel):
         """Whether a user's function calls the module."""
         return not isinstance(self.loss, Loss)
 
-    @cached_property
+    @property
     def traits(self) -> Traits:
-        if not self.has_own_objective:
-            return super().traits
-        run, batch = partial(totals_of, self.loss, train=True), self.specification.batch(ROWS)
-        return traits_of(self.module, self.abstract_model, self.frozen, batch, run=run)
+        """Effects and size of the model's forward pass in training."""
+        return self.analysis.traits
 
     @cached_property
     def notes(self) -> list[Note]:
@@ -454,39 +425,47 @@ class Learner(PlacedModel):
     @cached_property
     def descriptions(self) -> dict[str, Parameter]:
         """How the state stores each parameter, by its name."""
-        structure, own = self.structure, self.own_shapes
-        if structure.is_model and not self.stack.members:
-            return describe_parameters(self.shapes, own, self.shards, None, self.order)
-        run: Callable[[Any, Batch], Any] = call_in_training
-        if self.has_own_objective:
-            run = partial(totals_of, self.loss, train=True)
-
-        def call(parameters: Tree, others: Tree) -> None:
-            batch, buffers, frozen = others
-            keys = jax.random.split(jax.random.key(0), num_rows(batch))
-            with at_step(jnp.int32(0)):
-                run(structure.merge(parameters, buffers, frozen), batch | {"keys": keys})
-
-        batch = self.specification.batch(ROWS if self.has_own_objective else 2)
-        others = batch, self.abstract_model.buffers, nnx.to_pure_dict(structure.frozen)
-        with on_one_device(self.mesh):
-            found = scanned_dimensions(call, *without_shardings((own, others)))
-        paths = {"/".join(map(str, path)): path for path in nnx.traversals.flatten_mapping(own)}
-        uses = {paths[name]: dimensions for name, dimensions in found.items()}
-        return describe_parameters(self.shapes, own, self.shards, uses, self.order)
+        is_known = self.structure.is_model and not self.stack.members
+        uses = None if is_known else self.analysis.scanned_dimensions()
+        return describe_parameters(self.shapes, self.own_shapes, self.shards, uses, self.order)
 
     @property
     def changed_buffers(self) -> Tree:
+        """Whether a step changes each buffer, like the buffers."""
         changes = jax.tree.map(operator.or_, self.traits.changes, self.after_step.changes[1])
         scales = jax.tree.map(lambda _: True, self.structure.overwritten(changes))
         return with_overwritten(scales, changes)[1]
 
     @property
+    def keeps_statistics(self) -> bool:
+        """Whether a step changes buffers, as BatchNorm does."""
+        has_buffers = bool(jax.tree.leaves(self.abstract_model.buffers))
+        return has_buffers and any(jax.tree.leaves(self.changed_buffers))
+
+    @property
+    def has_batch_statistics(self) -> bool:
+        """Whether the forward or the backward pass itself changes buffers."""
+        if self.structure.overwritten(self.abstract_model.buffers):
+            return True
+        return self.keeps_statistics and any(jax.tree.leaves(self.traits.changes))
+
+    def with_statistics(self, buffers: Tree, changed: Callable[..., Any], *others: Tree) -> Tree:
+        """Returns `buffers` with `changed(buffer, *others)` in place of those that steps change.
+        Constants stay exact."""
+        if not jax.tree.leaves(buffers):
+            return buffers
+        return jax.tree.map(
+            lambda changes, *leaves: changed(*leaves) if changes else leaves[0],
+            self.changed_buffers,
+            buffers,
+            *others,
+        )
+
+    @property
     def divides_noise(self) -> bool:
         """Whether parts of a batch draw random numbers that the keys of examples do not give."""
-        if self.pipeline is None and self.microbatches == 1:
-            return False
-        return self.loss.uses_key or (not self.structure.is_model and self.traits.draws > 0)
+        is_divided = self.pipeline is not None or self.microbatches > 1
+        return is_divided and self.analysis.has_shared_noise
 
     @cached_property
     def sent_shards(self) -> Tree:
@@ -500,13 +479,24 @@ class Learner(PlacedModel):
                 lambda path, shard: shard.dtype if path[-1].key == "router" else narrow, self.shards
             )
         else:
-            batch = self.specification.batch(ROWS)
-            types = types_in_use(self.objective, self.abstract_model, self.frozen, batch)
+            types = self._stored_types(self.analysis.types_in_use())
 
         def sent(shard: Any, dtype: Any) -> Any:
             return shard.update(dtype=dtype) if "fsdp" in shard.sharding.spec else shard
 
         return jax.tree.map(sent, self.shards, types)
+
+    def _stored_types(self, of_module: Tree) -> Tree:
+        """Returns for each array of `shards` the type that all its layers have, or its own."""
+        found = defaultdict[Any, set[Any]](set)
+        for path, dtype in nnx.traversals.flatten_mapping(of_module).items():
+            found[self.stack.stored_path(path)].add(dtype)
+
+        def common(path: Any, shard: Any) -> Any:
+            types = found[tuple(key.key for key in path)]
+            return types.pop() if len(types) == 1 else shard.dtype
+
+        return jax.tree.map_with_path(common, self.shards)
 
     @property
     def _takes_narrow_weights(self) -> bool:
@@ -527,113 +517,25 @@ class Learner(PlacedModel):
         is_data_parallel = mesh.shape["data"] == mesh.size and not self._outside
         if not (is_cpu and is_data_parallel and mesh.is_multi_process):
             return False
-        is_ours = type(self.shapes).__module__.startswith("research.")
-        is_known = is_ours and self.structure.is_model and isinstance(self.loss, CrossEntropy)
-        is_wanted = self.compute.bucket_gradients and not is_shipped(user_class(self.shapes))
-        return (is_known or is_wanted or self.microbatches > 1) and self.separates_examples
+        is_wanted = self.compute.bucket_gradients
+        if is_shipped(user_class(self.shapes)):  # it has no such setting
+            is_wanted = self.structure.is_model and isinstance(self.loss, CrossEntropy)
+        return (is_wanted or self.microbatches > 1) and self.separates_examples
 
     @property
     def separates_examples(self) -> bool:
         """Whether a part of a batch can be computed without the others, with the same result."""
-        if self.loss.needs_whole_batch or self.loss.uses_key or self.has_batch_statistics:
+        if self.loss.needs_whole_batch or self.has_batch_statistics:
             return False
-        if not self.structure.is_model and (
-            self.traits.draws or self.traits.mapped_axes is not None
-        ):
-            return False
-        return self.mixing(True) is None
+        facts = self.analysis
+        return not (facts.has_shared_noise or facts.maps_axes or facts.mixing(True))
 
     @property
     def evaluates_microbatches(self) -> bool:
         """Whether an evaluation divides its batches as a pipeline does, because that matters."""
         if self.microbatches == 1 or self.loss.needs_whole_batch:
             return False
-        return self.mixing(True) is not None and self.mixing(False) is not None
-
-    def _mixing(self, train: bool) -> Mixing | None:
-        if self.has_own_objective or is_shipped(user_class(self.shapes)):
-            return None  # the user's statement decides, or the laws
-        if batch_multiple(self.shapes) > 1:
-            return Mixing(None, is_certain=True)
-        may_run = not self.traits.draws and not self.independent_examples
-        arguments = self.module, self.abstract_model, self.frozen, self.specification.batch
-        found = mixing_of(*arguments, train, may_run)
-        return None if found and self.independent_examples and not found.is_certain else found
-
-
-class AfterStep:
-    """A user's function that changes the module after each update, such as a moving teacher.
-
-    It sees the float32 copies of parameters with fewer bits, so that small changes are not lost.
-    """
-
-    def __init__(self, model: PlacedModel, function: Callable[..., None] | None):
-        """Raises UserError if the function fails."""
-        self._model, self.function = model, function
-        state = model.abstract_model
-        self.changes = jax.tree.map(lambda _: False, (state.parameters, state.buffers))
-        """Whether it assigns to each parameter and each buffer."""
-        if function is not None:
-
-            def trace(weights: Tree, parameters: Tree, buffers: Tree) -> None:
-                with model.frozen.replaced(weights), at_step(jnp.int32(0)):
-                    self(jax.random.key(0), parameters, buffers)
-
-            shapes = without_shardings((model.frozen.abstract, state.parameters, state.buffers))
-            with on_one_device(model.mesh), explaining("after_step", function):
-                jax.eval_shape(trace, *shapes)
-            model.shard_buffers(self.changes[1])
-        self._is_called = False
-
-    def __call__(self, key: jax.Array, parameters: Tree, buffers: Tree) -> tuple[Tree, Tree]:
-        """Returns `parameters` and `buffers` after the function. `key` is that of the step."""
-        if self.function is None:
-            return parameters, buffers
-        self._is_called, module = True, self._model.module(parameters, buffers)
-        nnx.update(module, before := self._model.in_order(parameters, spreads=False))
-        frozen = jax.tree.leaves(nnx.state(module, is_frozen))
-        result = self.function(module, Context(True, key=jax.random.fold_in(key, 2**31 - 3)))
-        who = f"after_step {described(self.function)}"
-        if result is not None and result is not module:
-            raise UserError(f"{who} returns a value: change the module in place, and return None")
-        if any(map(operator.is_not, frozen, jax.tree.leaves(nnx.state(module, is_frozen)))):
-            raise UserError(f"{who} changes weights that --adapter freezes: leave one of them out")
-        after = nnx.to_pure_dict(nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen))))
-        old, new = (before, buffers), (after, buffers_of(module))
-        if jax.tree.map(jnp.shape, new) != jax.tree.map(jnp.shape, old):
-            raise UserError(
-                f"{who} adds a variable or changes its shape: create all variables in `build`"
-            )
-        changes, stored = jax.tree.map(operator.is_not, new, old), self._model.stack.stored_path
-        flat = nnx.traversals.flatten_mapping(changes[0])
-        written = {stored(path) for path, is_changed in flat.items() if is_changed}
-        flags = {stored(path): stored(path) in written for path in flat}
-        self.changes = nnx.traversals.unflatten_mapping(flags), changes[1]
-        after, buffers = jax.tree.map(lambda a, b: jnp.asarray(a, b.dtype), new, old)
-        return self._model.to_pipeline_layout(after), buffers
-
-    def required_in(self, step: Callable[..., Any]) -> Callable[..., Any]:
-        """Returns an algorithm's `step`, whose trace raises UserError if it skips the function."""
-        if self.function is None:
-            return step
-
-        @wraps(step)
-        def checked(*arguments: Any) -> Any:
-            self._is_called = False
-            result = step(*arguments)
-            if not self._is_called:
-                self.refuse()
-            return result
-
-        return checked
-
-    def refuse(self) -> None:
-        """Raises UserError if there is a function, for an algorithm that cannot call it."""
-        if self.function is not None:
-            raise UserError(
-                "this algorithm cannot call --after-step after its updates: leave it out, or use "
-                "--algorithm synchronous, diloco or fedavg"
-            )
+        return all(map(self.analysis.mixing, (True, False)))
 
 
 def apply_gradients(
@@ -661,71 +563,3 @@ def _by_path(function: Callable[[Any, Any], Any], tree: Tree, other: Tree) -> Tr
     return jax.tree.map_with_path(
         lambda path, leaf: function(leaf, found[path]) if path in found else leaf, tree
     )
-
-
-SMALL, LARGE = 2, 4
-
-
-def find_draws(model: PlacedModel, loss: Objective, train: bool) -> frozenset[Draw] | None:
-    """Returns the draws, or None if a part of a batch cannot compute its share of them."""
-
-    def call(weights: Tree, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
-        with model.frozen.replaced(weights):
-            module = model.module(parameters, buffers)
-        key, rows = jax.random.key(0), num_rows(batch)
-        random = {
-            "keys": jax.random.split(key, rows),
-            "row_keys": RowKeys.of(key, rows, frozenset()),
-        }
-        with at_step(jnp.int32(0)):
-            return totals_of(loss, module, batch | random, train)
-
-    def traced(rows: int) -> Any:
-        state, batch = model.abstract_model, model.specification.batch(rows)
-        shapes = model.frozen.abstract, state.parameters, state.buffers, batch
-        with on_one_device(model.mesh):
-            return jax.make_jaxpr(call)(*without_shardings(shapes)).jaxpr
-
-    try:
-        small, large = (list(filter(_is_random, equations_of(traced(n)))) for n in (SMALL, LARGE))
-    except Exception:  # such as `jax.random.poisson`, which accepts only JAX's own keys
-        return None
-    if [each.primitive for each in small] != [each.primitive for each in large]:
-        return None  # a Python loop over the examples
-    draws = set()
-    for first, second in zip(small, large, strict=True):
-        name = first.primitive.name
-        if name in ("random_bits", "random_split"):
-            if (draw := _draw(name == "random_split", first, second)) is None:
-                return None
-            draws.add(draw)
-        elif _counts_examples(first, second):
-            return None
-    return frozenset(draws)
-
-
-def _is_random(equation: Any) -> bool:
-    """Returns whether `equation` uses a key of the rows, also within a loop."""
-    if equation.primitive.name == "scan":
-        return any(map(_is_random, equations_of(equation.params["jaxpr"])))
-    is_draw = equation.primitive.name in ("random_bits", "random_split", "random_fold_in")
-    return is_draw and NAME in str(equation.invars[0].aval.dtype)
-
-
-def _draw(is_split: bool, first: Any, second: Any) -> Draw | None:
-    small, large = (tuple(equation.params["shape"]) for equation in (first, second))
-    grown = [axis for axis, (a, b) in enumerate(zip(small, large, strict=False)) if a != b]
-    axis = grown[0] if grown else None
-    draw = Draw(is_split, tuple(n // SMALL if a == axis else n for a, n in enumerate(small)), axis)
-    return draw if (draw.shape_for(SMALL), draw.shape_for(LARGE)) == (small, large) else None
-
-
-def _counts_examples(first: Any, second: Any) -> bool:
-    """Returns whether a scan or a `fold_in` numbers the examples, which each part does from 0."""
-
-    def grows(read: Callable[[Any], Any]) -> bool:
-        return bool(read(first) != read(second))
-
-    if first.primitive.name == "scan":
-        return grows(lambda scan: scan.params["length"])
-    return grows(lambda e: e.outvars[0].aval.shape) and not grows(lambda e: e.invars[0].aval.shape)

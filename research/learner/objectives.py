@@ -46,11 +46,7 @@ def totals_of(
     objective: Objective, module: Any, batch: Batch, train: bool = False, of_each: bool = False
 ) -> tuple[Totals, Extras]:
     """Returns the totals of `batch`, or of each of its examples, and the model's extras."""
-    if (
-        is_split("sequence")
-        and not isinstance(module, Model)
-        and compute_of(module).fused_attention
-    ):
+    if is_split("sequence") and compute_of(module).fused_attention:
         batch = batch | jax.tree.map(_split_by_tokens, _examples(batch))
     keys = batch.get("keys")
     if keys is None and (needs_keys(objective) or not isinstance(module, Model)):

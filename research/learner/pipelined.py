@@ -1,6 +1,5 @@
 """Gradients of a Flax module on the pipeline stages of a mesh."""
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,6 +12,7 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.configuration import multiples_near
 from research.errors import UserError, located, place_of_class
+from research.learner.analysis import Analysis
 from research.learner.model_parts import (
     is_own,
     layered,
@@ -22,12 +22,10 @@ from research.learner.model_parts import (
 )
 from research.learner.objectives import Turns
 from research.learner.state import Batch, Sums
-from research.learner.traits import Traits
 from research.losses import Loss, Objective, TargetLoss, Totals
 from research.models.decoder.mixture import Mixture
 from research.models.model import num_rows
 from research.models.stacks.blocks import find_blocks, settings_of
-from research.models.wrapping.any_module import Structure
 from research.models.wrapping.pipeline_stages import (
     has_own_parts,
     join_at,
@@ -48,28 +46,23 @@ class Pipelined(Stages):
 
     def __init__(
         self,
-        structure: Structure,
-        loss: Objective,
+        analysis: Analysis,
         config: PipelineConfig,
         mesh: Mesh,
         microbatches: int,
-        sequence: int,
-        traits: Callable[[], Traits] = lambda: Traits({}, 0, 1),
         shards: Tree = None,
-        mixes: Callable[[], bool] = lambda: False,
         is_arranged: bool = False,
     ):
-        """`structure` is that of the model, and `sequence` the number of tokens in an example.
-        `traits()` says what the model does in training, and `shards` how its parameters are split.
-        `mixes()` says whether it mixes the examples of a batch. See `Stages` for `is_arranged`.
+        """`shards` say how the parameters are split. See `Stages` for `is_arranged`.
 
-        Raises UserError if the number of stages does not fit `microbatches` or `sequence`, or if
+        Raises UserError if the number of stages does not fit `microbatches` or the sequences, or if
         the stages cannot compute the loss.
         """
+        structure, loss, shape = analysis.structure, analysis.loss, analysis.specification.shape
         self._module = module = structure.shapes()
         self._path, count = staged_layers(module) or ((), 0)
         if reads_single_tokens(module, loss):
-            _check_sequence(sequence, mesh)
+            _check_sequence(shape[0] if shape else 0, mesh)
         if has_own_parts(module) and (loss.needs_whole_batch or not isinstance(loss, TargetLoss)):
             raise UserError(
                 f"each pipeline stage computes the loss of some tokens or examples, which "
@@ -77,7 +70,7 @@ class Pipelined(Stages):
                 "--loss cross-entropy"
             )
         self._structure, self._loss, self._shards = structure, loss, shards
-        self._traits, self._mixes = traits, mixes
+        self._analysis = analysis
         blocks = find_blocks(module).get(self._path)
         remat = structure.compute.remat or (blocks and settings_of(blocks).remat)
         super().__init__(
@@ -87,14 +80,13 @@ class Pipelined(Stages):
     @property
     def separates_examples(self) -> bool:
         """Whether a part of a microbatch can be computed without the others."""
-        is_mapped = not self._structure.is_model and self._traits().mapped_axes is not None
-        if self._loss.needs_whole_batch or is_mapped or any(jax.tree.leaves(self._changes)):
+        if self._loss.needs_whole_batch or any(jax.tree.leaves(self._changes)):
             return False
-        return not self._mixes()
+        return not (self._analysis.maps_axes or self._analysis.mixing(True))
 
     @property
     def _changes(self) -> Tree:
-        return self._traits().changes if jax.tree.leaves(self._structure.buffers) else {}
+        return self._analysis.traits.changes if jax.tree.leaves(self._structure.buffers) else {}
 
     def gradients(self, parameters: Tree, buffers: Tree, batch: Batch) -> tuple[Tree, Any]:
         """Returns the gradient of the losses and penalties summed over `batch`, and (the sums, the
@@ -150,7 +142,7 @@ class Pipelined(Stages):
         if not (self.separates_examples and isinstance(self._loss, Loss)):
             return None  # an objective may not know of the padding of a part
         # A part of a microbatch must draw the numbers that the microbatch drew before the blocks.
-        if self._loss.uses_key or (not self._structure.is_model and self._traits().draws):
+        if self._analysis.has_shared_noise:
             row_keys = batch.get("row_keys")
             sizes = range(1, row_keys.total + 1) if row_keys else ()
             if row_keys is None or any(ambiguous_shape(row_keys.draws, n) for n in sizes):
@@ -168,7 +160,7 @@ class Pipelined(Stages):
 
     def _check_buffers(self) -> None:
         for path, changes in jax.tree.leaves_with_path(self._changes):
-            if changes and (has_own_parts(self._module) or path in self._traits().reads):
+            if changes and (has_own_parts(self._module) or path in self._analysis.traits.reads):
                 raise UserError(
                     f"training changes {path_text(path)} and computes with it, which is not "
                     "implemented for pipeline stages: change it in `after_step`, or use "

@@ -8,7 +8,7 @@ first argument that its callers do not see, so they are stored once and never co
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cached_property, partial, wraps
+from functools import partial, wraps
 from typing import Any, Protocol
 
 import jax
@@ -21,7 +21,6 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.learner.state import TrainState, with_weights
-from research.learner.traits import Traits, traits_of
 from research.losses.objective import at_step
 from research.models.decoder.attention import check_context
 from research.models.decoder.layers import MixtureOfExperts, SelfAttention
@@ -334,41 +333,6 @@ class PlacedModel:
         batch = self.specification.batch(2)
         return self.jit(outputs).eval_shape(self.abstract_model, batch["inputs"])
 
-    @cached_property
-    def traits(self) -> Traits:
-        """Effects and size of the model's forward pass in training."""
-        return traits_of(self.module, self.abstract_model, self.frozen, self.specification.batch(2))
-
-    @property
-    def changed_buffers(self) -> Tree:
-        """Whether a step changes each buffer, like the buffers."""
-        return self.traits.changes
-
-    @property
-    def keeps_statistics(self) -> bool:
-        """Whether a step changes buffers, as BatchNorm does."""
-        has_buffers = bool(jax.tree.leaves(self.abstract_model.buffers))
-        return has_buffers and any(jax.tree.leaves(self.changed_buffers))
-
-    @property
-    def has_batch_statistics(self) -> bool:
-        """Whether the forward or the backward pass itself changes buffers."""
-        if self.structure.overwritten(self.abstract_model.buffers):
-            return True
-        return self.keeps_statistics and any(jax.tree.leaves(self.traits.changes))
-
-    def with_statistics(self, buffers: Tree, changed: Callable[..., Any], *others: Tree) -> Tree:
-        """Returns `buffers` with `changed(buffer, *others)` in place of those that steps change.
-        Constants stay exact."""
-        if not jax.tree.leaves(buffers):
-            return buffers
-        return jax.tree.map(
-            lambda changes, *leaves: changed(*leaves) if changes else leaves[0],
-            self.changed_buffers,
-            buffers,
-            *others,
-        )
-
 
 def key_of_model(key: jax.Array, number: int | jax.Array) -> jax.Array:
     """Returns the random key of model `number`. Model 0 uses `key` itself, like a single model."""
@@ -427,7 +391,7 @@ def _check_mesh(
     unknown = sorted({name for node in variables for name in node.get_metadata("unknown_axes", ())})
     splits = tuple(module.splits) if isinstance(module, Model) else ()
     splits += ("sequence",) if attentions else ()
-    if not (attentions or isinstance(module, Model)) and compute_of(module).fused_attention:
+    if not attentions and compute_of(module).fused_attention:
         for x in jax.tree.leaves(specification.batch(1).get("inputs")):
             if x.ndim == 3 or (x.ndim == 2 and x.dtype.kind in "iu"):
                 splits += ("sequence",)

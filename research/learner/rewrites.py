@@ -17,14 +17,14 @@ from research.parallel.rewriting import Note, Rewrite, with_rewrites
 
 
 def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
-    compute, is_plain = structure.compute, not structure.is_model
+    compute = structure.compute
     return rewrites_for(
         notes,
         bfloat16=bool(compute.dtype and compute.own_matmuls),
         float8=compute.dtype == "float8",
-        attention=compute.fused_attention and is_plain,
-        experts=compute.local_experts and is_plain,
-        max_logits=compute.max_logits if is_plain else None,
+        attention=compute.fused_attention,
+        experts=compute.local_experts,
+        max_logits=compute.max_logits,
     )
 
 

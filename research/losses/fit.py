@@ -24,9 +24,10 @@ from research.losses.objective import (
 )
 from research.losses.regression import SquaredError
 from research.models.specification import Specification
-from research.models.wrapping.any_module import Structure, forward
+from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import ShardedModel, abstract_module
 from research.models.wrapping.modes import name_of
+from research.models.wrapping.tracing import outputs_of, trace_of
 
 
 def usual_loss(specification: Specification) -> Loss:
@@ -143,19 +144,8 @@ def _outputs(module: nnx.Module, specification: Specification, rows: int) -> Any
     """Returns the shapes of the outputs of `module` for a batch of `rows` examples."""
     batch = specification.batch(rows)
     shapes = jax.tree.map(lambda leaf: f"{leaf.dtype} {leaf.shape}", batch["inputs"])
-    structure = Structure(module)
-    states = tuple(
-        map(nnx.to_pure_dict, (structure.parameters, structure.buffers, structure.frozen))
-    )
     try:
-        return jax.eval_shape(
-            lambda states, inputs, keys: forward(
-                structure.merge(*states), inputs, train=True, keys=keys
-            )[0],
-            states,
-            batch["inputs"],
-            jax.eval_shape(lambda: jax.random.split(jax.random.key(0), rows)),
-        )
+        return trace_of(Structure(module), outputs_of, batch).outputs
     except Exception as error:
         kind = name_of(module)
         raise _explained(f"{kind} fails for a batch with inputs {shapes}", error) from error

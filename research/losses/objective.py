@@ -25,11 +25,9 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from flax import nnx
 from flax.errors import InvalidRngError, TraceContextError
 
-from research.base import Tree
 from research.errors import UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_once
 from research.losses.loss import Batch, Objective, Totals, checked_totals, scaled
@@ -40,10 +38,9 @@ from research.models.wrapping.any_module import Structure, buffers_of, count_cha
 from research.models.wrapping.batch_invariance import Rows, find_streams
 from research.models.wrapping.building import has_linen
 from research.models.wrapping.effects import count_draws
-from research.models.wrapping.effects import equations_of as equations_of
 from research.models.wrapping.modes import may_switch_fields
-from research.models.wrapping.pipeline_stages import used_inputs
 from research.models.wrapping.sharding_annotations import call_sharded
+from research.models.wrapping.tracing import Trace, trace_of
 from research.parallel.growth import Growth, growth_of_results
 from research.parallel.side_by_side import side_by_side
 
@@ -220,8 +217,7 @@ ROWS = 8
 class _Trace(NamedTuple):
     """The program of an objective in one mode, and how its module was prepared."""
 
-    jaxpr: Any
-    totals: Totals
+    call: Trace
     draws: int
     changes: int  # number of changed buffers
     switches: bool
@@ -235,31 +231,25 @@ def traced_objective(
 
     Raises UserError if the function fails, returns means, or ignores weights that it must apply.
     """
-    structure = Structure(module)
-    parts = structure.parameters, structure.buffers, structure.frozen
-    states, changes = tuple(map(nnx.to_pure_dict, parts)), []
+    structure, changes = Structure(module), []
 
     def traced(train: bool, switches: bool, streams: tuple[str, ...], rows: int = ROWS) -> _Trace:
         traits = ObjectiveTraits(True, streams=(streams, streams), switches=(switches, switches))
         objective = FunctionObjective(function, traits=traits)
 
-        def call(weights: jax.Array, batch: Batch, states: Tree, step: jax.Array) -> Totals:
-            module = structure.merge(*states)
-            context = Context(train, jax.random.split(jax.random.key(0), rows))
-            with at_step(step):
-                totals, _ = objective.compute(module, batch | {"weights": weights}, context)
-            changes.append(count_changes(states[1], buffers_of(module)))
+        def call(module: Any, batch: Batch) -> Totals:
+            before, examples = buffers_of(module), dict(batch)
+            context = Context(train, examples.pop("keys"))
+            totals, _ = objective.compute(module, examples, context)
+            changes.append(count_changes(before, buffers_of(module)))
             return totals
 
         batch = specification.batch(rows)
         weights = batch.pop("weights", jax.ShapeDtypeStruct((rows,), jnp.float32))
         shapes = jax.tree.map(lambda leaf: leaf.shape, batch)
         with explaining("the objective", function, f" for a batch of {rows} examples {shapes}"):
-            program, totals = jax.make_jaxpr(call, return_shape=True)(
-                weights, batch, states, np.int32(0)
-            )
-        draws = count_draws(program.jaxpr)
-        return _Trace(program.jaxpr, totals, draws, changes[-1], switches, streams)
+            trace = trace_of(structure, call, batch | {"weights": weights})
+        return _Trace(trace, count_draws(trace.program.jaxpr), changes[-1], switches, streams)
 
     def with_streams(train: bool, switches: bool) -> _Trace:
         trace = partial(traced, train, switches)
@@ -280,9 +270,10 @@ def traced_objective(
 
     evaluation, training = in_mode(False), in_mode(True)
     larger = traced(True, training.switches, training.streams, 2 * ROWS)
-    _check_sums(function, training.totals, growth_of_results(training.jaxpr, larger.jaxpr))
+    growths = growth_of_results(training.call.program.jaxpr, larger.call.program.jaxpr)
+    _check_sums(function, training.call.outputs, growths)
     traits = ObjectiveTraits(
-        used_inputs(training.jaxpr, [True] * len(training.jaxpr.outvars))[0],
+        training.call.used().batch["weights"],
         evaluation.draws + training.draws > 0,
         evaluation.changes + training.changes > 0,
         (evaluation.streams, training.streams),

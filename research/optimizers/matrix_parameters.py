@@ -273,15 +273,13 @@ class _Value(NamedTuple):
     """Whether it depends on the inputs."""
 
 
-def hidden_matrices(
-    call: Callable[[Tree, Tree], Any], parameters: Tree, inputs: Tree
-) -> dict[str, str]:
-    """Returns the form of each matrix of a hidden layer in `call(parameters, inputs)`, by name.
+def hidden_matrices(jaxpr: Any, parameters: Tree) -> dict[str, str]:
+    """Returns the form of each matrix of a hidden layer, by name. The first inputs of `jaxpr` are
+    the `parameters`, which may be abstract.
 
-    A form has a letter for each of the last dimensions: `i` input, `o` output, `s` stack. The
-    arrays may be abstract.
+    A form has a letter for each of the last dimensions: `i` input, `o` output, `s` stack.
     """
-    uses, leaves = _traced_uses(call, parameters, inputs)
+    uses, leaves = _uses_in(jaxpr, parameters)
     return {
         name: "".join(
             "i" if axis in summed else "o" if axis in kept else "s"
@@ -293,31 +291,24 @@ def hidden_matrices(
     }
 
 
-def scanned_dimensions(
-    call: Callable[[Tree, Tree], Any], parameters: Tree, inputs: Tree
-) -> dict[str, int]:
-    """Returns over how many leading dimensions of each parameter `call(parameters, inputs)` scans.
-
-    The names are in the order in which the parameters first meet the inputs.
-    """
-    uses, _ = _traced_uses(call, parameters, inputs)
+def scanned_dimensions(jaxpr: Any, parameters: Tree) -> dict[str, int]:
+    """Returns over how many leading dimensions `jaxpr` scans each of the `parameters`, which are
+    its first inputs. The names are in the order in which they first meet the other inputs."""
+    uses, _ = _uses_in(jaxpr, parameters)
     return {
         name: next(axis for axis in itertools.count() if (name, axis) not in uses.scanned)
         for name in uses.order
     }
 
 
-def _traced_uses(
-    call: Callable[[Tree, Tree], Any], parameters: Tree, inputs: Tree
-) -> tuple["_Uses", dict[str, Any]]:
-    program = jax.make_jaxpr(call)(parameters, inputs).jaxpr
+def _uses_in(jaxpr: Any, parameters: Tree) -> tuple["_Uses", dict[str, Any]]:
     leaves = {name_of(path): leaf for path, leaf in jax.tree_util.tree_leaves_with_path(parameters)}
     values = [
         _Value(((name, tuple(frozenset({axis}) for axis in range(leaf.ndim))),))
         for name, leaf in leaves.items()
     ]
     uses = _Uses()
-    uses.follow(program, values + [_Value(is_data=True)] * len(jax.tree.leaves(inputs)))
+    uses.follow(jaxpr, values + [_Value(is_data=True)] * (len(jaxpr.invars) - len(values)))
     return uses, leaves
 
 

@@ -52,14 +52,14 @@ def call_rewritten(function: Callable[[], Any], *rewrites: Rewrite) -> Any:
 def with_rewrites(
     function: Callable[[], Any], parameters: Any, rewrites: Sequence[Rewrite], notes: list[Note]
 ) -> Callable[[], Any]:
-    """Returns `function` after these `rewrites`, or `function` itself if they change nothing.
+    """Returns `function` after these `rewrites`.
 
     The `parameters` that it closes over are the inputs of the program that the rewrites see.
     """
     if not rewrites:
         return function
-    traced, shapes = jax.make_jaxpr(function, return_shape=True)()
-    traced = without_closures(traced)
+    as_traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    traced = without_closures(as_traced)
     values = dict(zip(traced.jaxpr.constvars, traced.consts, strict=True))
     known = set(map(id, jax.tree.leaves(parameters)))
     inputs = {each: values.pop(each) for each in [*values] if id(values[each]) in known}
@@ -67,11 +67,11 @@ def with_rewrites(
     program = written = ClosedJaxpr(jaxpr, [*values.values()])
     for rewrite in rewrites:
         program = _rewritten(program, rewrite, ())
-    if program is written:
-        return function
+    if program is written and traced is not as_traced:
+        return function  # with the user's own rules
     for equation in _closed_derivatives(jaxpr):
         text = "nothing is rewritten, because a custom derivative closes over a traced array"
-        notes[:] = [Note(text, place_of(equation), False)]
+        notes[:] = notes if program is written else [Note(text, place_of(equation), False)]
         return function
     run = partial(jaxpr_as_fun(program), *inputs.values())
     return lambda: jax.tree.unflatten(jax.tree.structure(shapes), run())
@@ -174,6 +174,15 @@ def as_function(
         effects=frozenset(effect for each in equations for effect in each.effects),
     )
     return partial(jaxpr_as_fun(ClosedJaxpr(part, [])), *constants.values())
+
+
+def equations_of(jaxpr: Any) -> Iterator[Any]:
+    """Yields the equations of a traced program, with those of its loops and calls."""
+    for equation in jaxpr.eqns:
+        yield equation
+        for value in jax.tree.leaves(equation.params):
+            if hasattr(value, "eqns"):
+                yield from equations_of(value)
 
 
 def pruned(jaxpr: Any, outputs: Sequence[bool] | None = None, **options: Any) -> tuple[Any, Any]:

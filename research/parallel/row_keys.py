@@ -7,7 +7,7 @@ whole batch. For an array with a dimension of examples, it computes only their e
 does not depend on how microbatches and devices divide a batch.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import accumulate, groupby, pairwise
@@ -21,7 +21,7 @@ from jax.extend.random import define_prng_impl, threefry2x32_p
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.layout import constrain
-from research.parallel.rewriting import CALLS, as_function, place_of, scan_inputs
+from research.parallel.rewriting import CALLS, as_function, equations_of, place_of, scan_inputs
 
 NAME = "rows"
 Shape = tuple[int, ...]
@@ -224,3 +224,54 @@ def _rows_of_draw(equation: Any, axis: int, rows: jax.Array, total: int, key: ja
     if not is_split:
         return result
     return jax.random.wrap_key_data(jax.random.key_data(result)[..., :2], impl="threefry2x32")
+
+
+SMALL, LARGE = 2, 4
+
+
+def find_draws(traced: Callable[[int], Any]) -> frozenset[Draw] | None:
+    """Returns the draws from the key of `RowKeys` in the programs `traced(number of examples)`, or
+    None if a part of a batch cannot compute its share of them."""
+    try:
+        small, large = (list(filter(_is_random, equations_of(traced(n)))) for n in (SMALL, LARGE))
+    except Exception:  # such as `jax.random.poisson`, which accepts only JAX's own keys
+        return None
+    if [each.primitive for each in small] != [each.primitive for each in large]:
+        return None  # a Python loop over the examples
+    draws = set()
+    for first, second in zip(small, large, strict=True):
+        name = first.primitive.name
+        if name in ("random_bits", "random_split"):
+            if (draw := _draw(name == "random_split", first, second)) is None:
+                return None
+            draws.add(draw)
+        elif _counts_examples(first, second):
+            return None
+    return frozenset(draws)
+
+
+def _is_random(equation: Any) -> bool:
+    """Returns whether `equation` uses a key of the rows, also within a loop."""
+    if equation.primitive.name == "scan":
+        return any(map(_is_random, equations_of(equation.params["jaxpr"])))
+    is_draw = equation.primitive.name in ("random_bits", "random_split", "random_fold_in")
+    return is_draw and NAME in str(equation.invars[0].aval.dtype)
+
+
+def _draw(is_split: bool, first: Any, second: Any) -> Draw | None:
+    small, large = (tuple(equation.params["shape"]) for equation in (first, second))
+    grown = [axis for axis, (a, b) in enumerate(zip(small, large, strict=False)) if a != b]
+    axis = grown[0] if grown else None
+    draw = Draw(is_split, tuple(n // SMALL if a == axis else n for a, n in enumerate(small)), axis)
+    return draw if (draw.shape_for(SMALL), draw.shape_for(LARGE)) == (small, large) else None
+
+
+def _counts_examples(first: Any, second: Any) -> bool:
+    """Returns whether a scan or a `fold_in` numbers the examples, which each part does from 0."""
+
+    def grows(read: Callable[[Any], Any]) -> bool:
+        return bool(read(first) != read(second))
+
+    if first.primitive.name == "scan":
+        return grows(lambda scan: scan.params["length"])
+    return grows(lambda e: e.outvars[0].aval.shape) and not grows(lambda e: e.invars[0].aval.shape)

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from research.algorithms import Synchronous
+from research.algorithms.algorithm import fits_any_order
 from research.base.optional_packages import install_command
 from research.cost.hardware import GPUS, HARDWARE, Hardware, reported_hardware
 from research.cost.inspect_program import Inspection
@@ -234,10 +235,10 @@ def setting_of(experiment: Experiment, hardware: Hardware) -> Setting:
     model.check(specification)
     (sequence,) = specification.shape
     workload = Workload(model.complete(specification), sequence, max(batches))
-    has_after_step = experiment.after_step is not None
-    in_order = has_after_step or experiment.pipeline.stores_in_order
-    any_order = experiment.optimizer.takes_any_order and not in_order
-    workload = replace(workload, has_after_step=has_after_step, any_order=any_order)
+    after_step, has_turns = experiment.after_step, isinstance(experiment.objective, tuple)
+    any_order = fits_any_order(experiment.optimizer, after_step, has_turns)
+    any_order &= not experiment.pipeline.stores_in_order
+    workload = replace(workload, has_after_step=after_step is not None, any_order=any_order)
     if isinstance(experiment.adapter, LoRA):
         workload = _adapted(workload, experiment.adapter, specification)
     setting = Setting(

@@ -74,13 +74,17 @@ def of_block(prefix):
     return projections | {f"{prefix}/attn/out/kernel": "iio", f"{prefix}/output/kernel": "io"}
 
 
+def found_by(call, parameters, inputs):
+    return hidden_matrices(jax.make_jaxpr(call)(parameters, inputs).jaxpr, parameters)
+
+
 def found_in(module, inputs):
     graph, parameters, rest = nnx.split(module, nnx.Param, ...)
 
     def call(parameters, inputs):
         return nnx.merge(graph, parameters, rest, copy=True)(inputs)
 
-    return hidden_matrices(call, nnx.to_pure_dict(parameters), inputs)
+    return found_by(call, nnx.to_pure_dict(parameters), inputs)
 
 
 TOKENS = np.zeros((2, 5), np.int32)
@@ -114,7 +118,7 @@ class Linen(nn.Module):
 def test_a_linen_model_with_convolutions_a_recurrence_a_stack_and_two_heads():
     images = np.zeros((2, 6, 6, 3), np.float32)
     parameters = jax.eval_shape(Linen().init, jax.random.key(0), images)["params"]
-    found = hidden_matrices(lambda p, x: Linen().apply({"params": p}, x), parameters, images)
+    found = found_by(lambda p, x: Linen().apply({"params": p}, x), parameters, images)
     assert found == {
         "Conv_0/kernel": "iiio",
         "ConvTranspose_0/kernel": "iiio",
@@ -137,7 +141,7 @@ def test_plain_arrays_count_by_their_use():
             x = p["gains"][layer] * (x @ p["stack"][layer])
         return x @ p["last"]
 
-    found = hidden_matrices(call, {k: np.ones(v) for k, v in shapes.items()}, np.ones((7, 4)))
+    found = found_by(call, {k: np.ones(v) for k, v in shapes.items()}, np.ones((7, 4)))
     assert found == {"torch": "oi", "experts": "io", "routed": "io", "fused": "ioo", "stack": "io"}
 
 

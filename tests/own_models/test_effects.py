@@ -221,7 +221,7 @@ def test_a_sorting_model_is_tested_inside_the_trace_of_replicas():
     learner.mixing.cache_clear()
     found, specs = [], {"in_specs": (), "out_specs": jax.P(), "axis_names": {"replica"}}
     with jax.set_mesh(learner.mesh):
-        jax.eval_shape(jax.shard_map(lambda: found.append(learner.mixing(True)), **specs))
+        jax.eval_shape(jax.shard_map(lambda: found.append(learner.analysis.mixing(True)), **specs))
     assert found == [None]
 
 

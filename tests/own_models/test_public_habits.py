@@ -14,9 +14,9 @@ from safetensors.numpy import load_file
 import research
 from research.errors import UserError
 from research.models.wrapping.any_module import forward
-from research.models.wrapping.effects import equations_of
 from research.parallel.embedding_lookup import with_whole_tables
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.rewriting import equations_of
 from tests.own_models.axes import (
     LENGTH,
     VOCABULARY,

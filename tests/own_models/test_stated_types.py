@@ -12,8 +12,8 @@ from flax import linen, nnx
 from research import ComputeConfig
 from research.base.configuration import from_json, to_json
 from research.learner.findings import findings, unreached
-from research.learner.traits import call_in_training
-from research.models.wrapping.effects import equations_of
+from research.models.wrapping.tracing import outputs_of
+from research.parallel.rewriting import equations_of
 from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch, trace
 
 MIXED, WIDTH = ComputeConfig(dtype="bfloat16"), 8
@@ -29,7 +29,7 @@ def forward_types(learner):
     def call(state):
         module = learner.structure.merge(state.parameters, state.buffers)
         keys = jax.random.split(jax.random.key(0), 16)
-        return call_in_training(module, token_batch() | {"keys": keys})
+        return outputs_of(module, token_batch() | {"keys": keys})
 
     with jax.set_mesh(learner.mesh):
         equations = equations_of(jax.make_jaxpr(call)(learner.abstract_state).jaxpr)

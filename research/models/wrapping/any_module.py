@@ -180,15 +180,13 @@ def predicted(call: Callable[[Any], Any], module: nnx.Module, is_exported: bool 
     Float8 is left out, because its scales depend on the other examples. An export gets no kernel
     that works only on these devices, or with this version of JAX.
     """
-    compute, is_plain, parts = compute_of(module), not isinstance(module, Model), nnx.split(module)
+    compute, parts = compute_of(module), nnx.split(module)
     rewrites = rewrites_for(
         [],
         bfloat16=bool(compute.dtype and compute.own_matmuls),
         float8=False,
-        attention=compute.fused_attention
-        and is_plain
-        and not (is_exported and platform() == "gpu"),
-        experts=compute.local_experts and is_plain and not is_exported,
+        attention=compute.fused_attention and not (is_exported and platform() == "gpu"),
+        experts=compute.local_experts and not is_exported,
         max_logits=None,
     )
     # A call sets the module's generators, which a caller's loop may do only in a copy.

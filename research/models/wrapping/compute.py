@@ -24,17 +24,15 @@ from flax import linen, nnx
 
 from research.base.configuration import IF_ABSENT, PositiveInt
 from research.errors import UserError
+from research.models.model import Model
 from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
-from research.models.wrapping.effects import (
-    equations_of,
-    layers_of,
-    place_of_rounded_positions,
-)
+from research.models.wrapping.effects import layers_of, place_of_rounded_positions
 from research.parallel.layout import path_text
 from research.parallel.remat import Level
 from research.parallel.rewrites.order import MAX_LOGITS
 from research.parallel.rewrites.precision import pinned, widened
+from research.parallel.rewriting import equations_of
 
 DEFAULT_SHARE = 0.75
 """Share of the layers with matrices from which a stated float32 is the model's default."""
@@ -94,8 +92,11 @@ class ComputeConfig:
 
 
 def compute_of(module: nnx.Module) -> ComputeConfig:
-    """Returns the settings with which `module` was built."""
-    return vars(module).get("to_nnx__compute", ComputeConfig())
+    """Returns the settings with which `module` was built. A `Model` chooses its own kernels."""
+    compute = vars(module).get("to_nnx__compute", ComputeConfig())
+    if isinstance(module, Model):
+        return replace(compute, fused_attention=False, local_experts=False, max_logits=None)
+    return compute
 
 
 @dataclass(frozen=True)

@@ -12,18 +12,9 @@ from flax import linen, nnx
 
 from research.errors import user_place
 from research.hosts.system.jax_internals import frames_of
-from research.parallel.rewriting import JAX, place_of, pruned
+from research.parallel.rewriting import JAX, equations_of, place_of, pruned
 
 FLAX = flax.__path__[0] + os.sep
-
-
-def equations_of(jaxpr: Any) -> Iterator[Any]:
-    """Yields the equations of a traced program, with those of its loops and calls."""
-    for equation in jaxpr.eqns:
-        yield equation
-        for value in jax.tree.leaves(equation.params):
-            if hasattr(value, "eqns"):
-                yield from equations_of(value)
 
 
 def count_draws(jaxpr: Any) -> int:

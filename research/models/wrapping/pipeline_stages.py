@@ -38,7 +38,6 @@ from research.models.wrapping.batch_invariance import intercepting
 from research.parallel.layout import path_text
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.repeated_layers import lists_in, longest_repetition, period_of
-from research.parallel.rewriting import pruned
 from research.parallel.stacked_layers import LayerOrder, arranged, rows_of
 from research.parallel.stacked_lists import Rows, StackedLists
 
@@ -211,11 +210,6 @@ def find_scanned(module: nnx.Module) -> tuple[Path, int] | None:
 
 def _parameters(node: Any) -> list[nnx.Param]:
     return [each for _, each in nnx.iter_graph([node]) if isinstance(each, nnx.Param)]
-
-
-def used_inputs(jaxpr: Any, outputs: Sequence[bool]) -> list[bool]:
-    """Returns for each input of a traced program whether the chosen `outputs` depend on it."""
-    return list(pruned(jaxpr, outputs)[1])[-len(jaxpr.invars) :]  # without constants
 
 
 def user_class(module: nnx.Module) -> type:

@@ -52,6 +52,7 @@ class Graph:
         stack = jax.tree.map(lambda w: jnp.broadcast_to(w, (count, *w.shape)), layer)
         layers = stack if is_stacked else [layer] * count
         self._traced, shapes = pure_program(function, layers, others, allowed=("io_callback",))
+        self._is_of_user = any(OWN_MODULE in jax_internals.scopes_of(e) for e in self._traced.eqns)
         self.result: Any = jax.tree.structure(shapes)
         self.constants: dict[Var, Any] = {}
         self.remat: dict[str, Any] | None = None
@@ -147,7 +148,7 @@ class Graph:
         )
         values = (known[each] if each in known else self.constants[each] for each in inputs)
         mesh, run = jax.sharding.get_abstract_mesh(), jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
-        if any(OWN_MODULE in jax_internals.scopes_of(each) for each in self._traced.eqns):
+        if self._is_of_user:
             run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
         # A literal has no mesh, and gets that of the operation which reads it.
         readers = {v: jax_internals.mesh_of(each) for each in equations for v in each.invars}

@@ -8,20 +8,17 @@ from dataclasses import replace
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 from flax import nnx
 from jax.sharding import Mesh
 
-from research.base import Tree
 from research.base.configuration import is_shipped
 from research.base.plain_text import listed
 from research.errors import UserError, located
 from research.experiment import ComputeConfig, Experiment
 from research.learner.objectives import totals_of
 from research.learner.state import Batch
-from research.learner.traits import on_one_device
 from research.losses import Objective
-from research.losses.objective import ROWS, at_step
+from research.losses.objective import ROWS
 from research.models.model import Model
 from research.models.specification import Specification
 from research.models.stacks.blocks import find_blocks
@@ -29,6 +26,7 @@ from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
 from research.models.wrapping.pipeline_stages import repeated_blocks, user_class
 from research.models.wrapping.sharding_annotations import name_parts
+from research.models.wrapping.tracing import trace_of
 from research.parallel.derived_rules import as_rules, expert_dimensions, split_dimensions, with_axis
 from research.parallel.layout import path_text, rule_of
 from research.parallel.sharding_rules import ShardingConfig
@@ -93,17 +91,12 @@ def _rules(
     module: nnx.Module, loss: Objective, specification: Specification, mesh: Mesh, unruled: set[str]
 ) -> Any:
     """Returns rules for the `unruled` mesh axes. There are none for `expert` without a mixture."""
-    structure, devices = Structure(module), mesh.shape["tensor"]
-    states = structure.parameters, structure.frozen, structure.buffers
-    *weights, buffers = map(nnx.to_pure_dict, states)
 
-    def objective(weights: Tree, buffers: Tree, batch: Batch) -> jax.Array:
-        with at_step(jnp.int32(0)):
-            merged = structure.merge(weights[0], buffers, weights[1])
-            return totals_of(loss, merged, batch, train=True)[0].loss
+    def objective(module: nnx.Module, batch: Batch) -> jax.Array:
+        return totals_of(loss, module, batch, train=True)[0].loss
 
-    with on_one_device(mesh):
-        jaxpr = jax.make_jaxpr(objective)(weights, buffers, specification.batch(ROWS)).jaxpr
+    trace = trace_of(Structure(module), objective, specification.batch(ROWS), mesh)
+    jaxpr, weights, devices = trace.program.jaxpr, trace.inputs[:2], mesh.shape["tensor"]
     arrays = {path_text(path[1:]): w for path, w in jax.tree.leaves_with_path(weights)}
     experts = split = list[int | None]([None] * len(arrays))
     if "expert" in unruled:

@@ -17,8 +17,8 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn, warn_once
 from research.models.wrapping.any_module import buffers_of
-from research.models.wrapping.pipeline_stages import used_inputs
 from research.parallel.mesh import AXES, MeshConfig
+from research.parallel.rewriting import pruned
 from research.parallel.stacked_layers import Layers, positions
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.pretrained import find_start, weights_in_files, with_known_base
@@ -110,7 +110,7 @@ def evaluated_arrays(functions: Functions) -> set[str]:
 
     ends = tuple(f".{name}" for name in by_path(functions.single.shards))
     jaxpr, names = jax.make_jaxpr(trained)(frozen.abstract, state).jaxpr, by_path(state)
-    used = used_inputs(jaxpr, [True] * len(jaxpr.outvars))[-len(names) :]
+    used = pruned(jaxpr)[1][-len(names) :]
     return {name for name, is_used in zip(names, used, strict=True) if is_used or not is_copy(name)}
 
 

@@ -35,18 +35,18 @@ from research.hosts.system.accelerators import group_launches
 from research.hosts.system.cpu import keep_freed_memory, run_in_calling_thread
 from research.learner.findings import check_module
 from research.learner.objectives import Turns, totals_of
-from research.learner.traits import on_one_device
 from research.losses import CrossEntropy, Loss, Objective, ObjectiveFunction, fitting_loss
 from research.losses.fit import fitting_objective
 from research.losses.function import FunctionLoss, exchanged, random_like
-from research.losses.objective import ROWS, FunctionObjective, at_step
+from research.losses.objective import ROWS, FunctionObjective
 from research.models.decoder.matmuls import with_chosen_matmuls
-from research.models.model import Model, inputs_of
+from research.models.model import Model
 from research.models.specification import Specification
-from research.models.wrapping.any_module import Structure, forward
+from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, reusing_shapes, with_sharding
 from research.models.wrapping.lora import AdaptedModel
 from research.models.wrapping.pipeline_stages import stack_of
+from research.models.wrapping.tracing import outputs_of, trace_of
 from research.optimizers import SOAP, Adagrad, Muon, Optimizer, Shampoo
 from research.optimizers.matrix_parameters import MatrixChoice, hidden_matrices
 from research.optimizers.weight_average import averages_in
@@ -338,24 +338,18 @@ def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None, 
     specification = replace(specification, example=specification.example_of(setup.data.unit))
     module = abstract_module(setup.model, specification)
     structure, stack = Structure(module), stack_of(module)
-    parameters, buffers, frozen = map(
-        nnx.to_pure_dict, (structure.parameters, structure.buffers, structure.frozen)
-    )
+    parameters = nnx.to_pure_dict(structure.parameters)
 
-    def call(weights: Tree, others: Tree) -> Any:
-        batch, buffers = others
-        merged = structure.merge(weights["trained"], buffers, weights["frozen"])
+    def call(module: Any, batch: Tree) -> Any:
         if isinstance(setup.loss, Loss):
-            return forward(merged, inputs_of(merged, batch), train=True)[0]
-        with at_step(jnp.int32(0)):
-            return totals_of(setup.loss, merged, batch)[0].loss
+            return outputs_of(module, batch)
+        return totals_of(setup.loss, module, batch)[0].loss
 
     def by_use() -> dict[str, str]:
-        weights = {"trained": parameters, "frozen": frozen}
-        with on_one_device(setup.mesh):
-            batch = specification.batch(2 if isinstance(setup.loss, Loss) else ROWS)
-            forms = hidden_matrices(call, weights, (batch, buffers))
-        return {name.removeprefix("trained/"): form for name, form in forms.items()}
+        batch = specification.batch(2 if isinstance(setup.loss, Loss) else ROWS)
+        trace = trace_of(structure, call, batch, setup.mesh)
+        forms = hidden_matrices(trace.program.jaxpr, trace.inputs[:2])
+        return {name[2:]: form for name, form in forms.items() if name.startswith("0/")}
 
     layers = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]
     packages = {type(layer).__module__.partition(".")[0] for layer in layers}

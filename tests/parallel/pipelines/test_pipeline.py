@@ -10,6 +10,7 @@ import pytest
 
 from research.cost.flops import flops_by_pass, matrix_flops
 from research.cost.hlo import parse
+from research.learner.analysis import Analysis
 from research.learner.pipelined import Pipelined
 from research.losses import CrossEntropy
 from research.models import Specification, TransformerConfig
@@ -93,7 +94,9 @@ def compile_gradients(
     mesh = MeshConfig(stage=STAGES, data=1).build(jax.devices("cpu")[:STAGES])
     specification = Specification((length,), 65)
     structure = Structure(nnx.eval_shape(lambda: model.build(specification, nnx.Rngs(0))))
-    pipelined = Pipelined(structure, CrossEntropy(), config, mesh, microbatches, length)
+    pipelined = Pipelined(
+        Analysis(structure, CrossEntropy(), specification, mesh), config, mesh, microbatches
+    )
     rows = jax.ShapeDtypeStruct((2 * microbatches, length), jnp.int32)
     keys = jax.eval_shape(lambda: jax.random.split(jax.random.key(0), 2 * microbatches))
     batch = {"inputs": rows, "targets": rows, "keys": keys}

@@ -10,10 +10,9 @@ from flax import nnx
 
 from research import ComputeConfig, MeshConfig
 from research.learner.findings import findings
-from research.models.wrapping.effects import equations_of
 from research.parallel.rewrites import experts
 from research.parallel.rewrites.experts import with_local_experts
-from research.parallel.rewriting import pruned, with_rewrites
+from research.parallel.rewriting import equations_of, pruned, with_rewrites
 from tests.models.experts.test_dropless import use_the_form_for_accelerators
 from tests.own_models.axes import (
     VOCABULARY,

@@ -320,7 +320,7 @@ class PrivateFunctions(Functions):
             return f"the objective {loss.name} calls the module itself"
         if single.stack.members:
             return "--pipeline.blocks stacks the layers"
-        if single.structure.is_model and (mixing := single.mixing(True)):
+        if single.structure.is_model and (mixing := single.analysis.mixing(True)):
             return f"it may mix the examples of a batch ({mixing.place})"
         model = single.abstract_state.parameters, single.abstract_state.buffers
 
@@ -347,7 +347,7 @@ def check_separable(single: Learner) -> None:
         )
     if single.has_batch_statistics:
         raise UserError(MIXED_EXAMPLES)
-    if (mixing := single.mixing(True)) and mixing.is_certain:
+    if (mixing := single.analysis.mixing(True)) and mixing.is_certain:
         warn_once(
             f"the model mixes the examples of a batch at {mixing.place or 'some line'}, but "
             "private training computes each example alone: remove what mixes them"

@@ -1,0 +1,146 @@
+"""What a learner infers about its model. Each fact is found when it is first needed.
+
+Most facts come from one trace of the forward pass. Those about the examples of a batch compare it
+with a second one for twice as many: a dimension that has grown holds examples.
+"""
+
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, cached_property, partial
+from typing import Any
+
+import jax
+import numpy as np
+from flax import nnx
+from jax.sharding import Mesh
+
+from research import models
+from research.base import Tree
+from research.base.configuration import is_shipped
+from research.learner.objectives import totals_of
+from research.learner.rewrites import rewritten
+from research.learner.state import Batch
+from research.learner.traits import Traits, traits_of, types_in_use
+from research.losses import Loss, Objective
+from research.losses.objective import ROWS
+from research.models.specification import Specification
+from research.models.wrapping.any_module import Structure, batch_multiple
+from research.models.wrapping.batch_invariance import drops_by_example
+from research.models.wrapping.effects import layers_of
+from research.models.wrapping.pipeline_stages import user_class
+from research.models.wrapping.tracing import Trace, outputs_of, trace_of
+from research.optimizers.matrix_parameters import scanned_dimensions
+from research.parallel.mixing import Mixing, find_mixing
+from research.parallel.row_keys import Draw, RowKeys, find_draws
+
+OUR_LAYERS = (os.path.dirname(models.__file__) + os.sep,)
+"""The folder of the layers that the laws have shown to keep examples apart."""
+
+
+class Analysis:
+    """Facts about a module and its objective, read from their programs for one device."""
+
+    independent_examples: bool | None = None
+    """The user's statement about the examples of a batch, if there is one."""
+
+    def __init__(
+        self, structure: Structure, loss: Objective, specification: Specification, mesh: Mesh
+    ):
+        self.structure, self.loss, self.specification = structure, loss, specification
+        self._mesh, self._is_objective = mesh, not isinstance(loss, Loss)
+        self._rows = ROWS if self._is_objective else 2
+        self.trace: Callable[[bool], Trace] = cache(
+            lambda train: self.traced(partial(self.call, train=train))
+        )
+        """`trace(train)`: that of `call`."""
+        self.mixing: Callable[[bool], Mixing | None] = cache(self._mixing)
+        """`mixing(train)`: how the module mixes the examples of a batch, or None."""
+        self.draws: Callable[[bool], frozenset[Draw] | None] = cache(self._draws)
+        """`draws(train)`: the random arrays of the module and its loss. See `find_draws`."""
+
+    def call(self, module: Any, batch: Batch, train: bool = True) -> list[jax.Array]:
+        """Returns the arrays that the module returns, or the objective that calls it."""
+        run = partial(totals_of, self.loss) if self._is_objective else outputs_of
+        return [x for x in jax.tree.leaves(run(module, batch, train)) if isinstance(x, jax.Array)]
+
+    def traced(self, call: Callable[[Any, Batch], Any], rows: int | None = None) -> Trace:
+        """Returns a new trace of `call(module, batch)`."""
+        batch = self.specification.batch(rows or self._rows)
+        return trace_of(self.structure, call, batch, self._mesh)
+
+    @cached_property
+    def traits(self) -> Traits:
+        """Effects and size of the forward pass in training, without the dropout whose masks come
+        from the keys of the examples."""
+
+        def without_dropout(module: Any, batch: Batch) -> Any:
+            for layer in filter(drops_by_example, layers_of(module)):
+                setattr(layer, "rate" if isinstance(layer, nnx.Dropout) else "dropout_rate", 0.0)
+            return self.call(module, batch)
+
+        layers = filter(drops_by_example, layers_of(self.structure.shapes()))
+        has_dropout = any(vars(x).get("rate", vars(x).get("dropout_rate")) != 0 for x in layers)
+        return traits_of(self.traced(without_dropout) if has_dropout else self.trace(True))
+
+    @property
+    def has_shared_noise(self) -> bool:
+        """Whether a step draws random numbers that the keys of single examples do not give."""
+        return self.loss.uses_key or self._plain_traits.draws > 0
+
+    @property
+    def maps_axes(self) -> bool:
+        """Whether the module has a `shard_map` that needs whole batches."""
+        return self._plain_traits.mapped_axes is not None
+
+    @property
+    def _plain_traits(self) -> Traits:
+        """The interface of a `Model` promises that it has neither, which saves a trace."""
+        return Traits({}, 0, 1) if self.structure.is_model else self.traits
+
+    def scanned_dimensions(self) -> dict[tuple[Any, ...], int]:
+        """Returns over how many leading dimensions the module scans each parameter, by its path.
+        The paths are in the order of their first use."""
+        trace = self.trace(True)
+        flat = nnx.traversals.flatten_mapping(trace.inputs.parameters)
+        paths = {"/".join(map(str, path)): path for path in flat}
+        found = scanned_dimensions(trace.program.jaxpr, trace.inputs.parameters)
+        return {paths[name]: count for name, count in found.items()}
+
+    def types_in_use(self) -> Tree:
+        """Returns the type in which a step computes with each parameter of the module."""
+
+        def step(module: Any, batch: Batch) -> Any:
+            parts: Any = nnx.split(module)
+            return rewritten(
+                lambda: totals_of(self.loss, nnx.merge(*parts, copy=True), batch, train=True),
+                self.structure,
+                nnx.state(module, nnx.Param),
+            )
+
+        return types_in_use(self.traced(step, ROWS))
+
+    def _mixing(self, train: bool) -> Mixing | None:
+        module, mesh = self.structure.shapes(), self._mesh
+        if self._is_objective or is_shipped(user_class(module)):
+            return None  # the user's statement decides, or the laws
+        if batch_multiple(module) > 1:
+            return Mixing(None, is_certain=True)
+        may_run = not self.traits.draws and not self.independent_examples
+        small, large = self.trace(train), self.traced(partial(self.call, train=train), 4)
+
+        def analyzed() -> Mixing | None:
+            device = np.reshape(jax.local_devices()[:1], [1] * len(mesh.axis_names))
+            with jax.set_mesh(Mesh(device, mesh.axis_names, mesh.axis_types)):
+                return find_mixing(small.program, large.program, 2, OUR_LAYERS, may_run)
+
+        with ThreadPoolExecutor(1) as pool:  # a new thread is outside of the caller's trace
+            found = pool.submit(analyzed).result()
+        return None if found and self.independent_examples and not found.is_certain else found
+
+    def _draws(self, train: bool) -> frozenset[Draw] | None:
+        def call(module: Any, batch: Batch) -> Any:
+            row_keys = RowKeys.of(jax.random.key(0), len(batch["keys"]), frozenset())
+            return totals_of(self.loss, module, batch | {"row_keys": row_keys}, train)
+
+        return find_draws(lambda rows: self.traced(call, rows).program.jaxpr)
