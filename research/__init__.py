@@ -88,7 +88,7 @@ if TYPE_CHECKING:
     from research.hosts.group.processes import join_processes
     from research.hosts.system.cpu import create_virtual_devices
     from research.models.wrapping.modes import with_modes
-    from research.parallel.shard import shard
+    from research.parallel.library.shard import shard
     from research.runs.exploration import inspect, plan
     from research.runs.preparation.prepare import prepare
     from research.runs.results.compare_runs import compare_runs
@@ -216,7 +216,7 @@ _MODULES = {
     "load": "research.deployment.load",
     "branch": "research.runs.train",
     "resume": "research.runs.train",
-    "shard": "research.parallel.shard",
+    "shard": "research.parallel.library.shard",
     "rewind": "research.runs.rewind",
     "sweep": "research.runs.sweep",
     "train": "research.runs.train",

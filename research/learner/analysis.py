@@ -31,7 +31,7 @@ from research.models.wrapping.effects import layers_of
 from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Trace, outputs_of, trace_of
 from research.optimizers.matrix_parameters import scanned_dimensions
-from research.parallel.mixing import Mixing, find_mixing
+from research.parallel.analysis.mixing import Mixing, find_mixing
 from research.parallel.row_keys import Draw, RowKeys, find_draws
 
 OUR_LAYERS = (os.path.dirname(models.__file__) + os.sep,)

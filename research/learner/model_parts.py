@@ -28,11 +28,11 @@ from research.models.wrapping.pipeline_stages import (
     stack_of,
     staged_layers,
 )
+from research.parallel.analysis.repeated_layers import outer_lists
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import path_text
 from research.parallel.pipelines.parts import Layered
 from research.parallel.pipelines.pipeline import Own, on_current_mesh
-from research.parallel.repeated_layers import outer_lists
 from research.parallel.stacked_lists import keys_of
 
 

@@ -47,10 +47,10 @@ from research.models.wrapping.pipeline_stages import (
 from research.parallel.checked_programs import CheckedProgram, Compilation
 from research.parallel.fsdp import placed_like, without_fsdp
 from research.parallel.layout import abstract, partition_spec, unused_axes
+from research.parallel.library.sharded_loss import partitionable
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
 from research.parallel.rewrites.precision import with_wide_sums
-from research.parallel.sharded_loss import partitionable
 from research.parallel.stacked_layers import LayerOrder, across_stages, order_for
 
 

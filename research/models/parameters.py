@@ -30,8 +30,8 @@ from research.base import Tree
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Path, find_blocks
 from research.models.wrapping.pipeline_stages import stack_of, staged_path
+from research.parallel.analysis.repeated_layers import lists_in
 from research.parallel.layout import array_shardings, path_text
-from research.parallel.repeated_layers import lists_in
 from research.parallel.stacked_layers import LayerOrder
 
 

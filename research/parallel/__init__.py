@@ -3,5 +3,5 @@
 Models do not depend on the devices. `MeshConfig` arranges the devices in a mesh. `LAYOUT` maps the
 logical axes of arrays to mesh axes, and XLA's partitioner inserts the communication.
 
-Start with `sharded_loss.py`, which has all transformations in their order.
+Start with `library/sharded_loss.py`, which has all transformations in their order.
 """

@@ -18,8 +18,8 @@ from research.experiment import Experiment, MeshConfig
 from research.parallel.compilation import compile_program
 from research.parallel.fsdp import without_fsdp
 from research.parallel.layout import abstract, bytes_per_device, describe_sharding
+from research.parallel.library.trees import hidden, names_of, shown
 from research.parallel.mesh import AXES
-from research.parallel.trees import hidden, names_of, shown
 from research.runs.inspect import inspect_experiment, traced_run
 from research.runs.plan import hardware_named, plan_experiment, with_options
 from research.runs.plots.console import ProgressBar, as_html

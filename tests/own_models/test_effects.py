@@ -218,7 +218,7 @@ def test_a_sorting_model_is_tested_inside_the_trace_of_replicas():
     settings, algorithm = TWICE | {"mesh.replica": 2}, algorithms.DiLoCo(replicas=2, period=2)
     stepper = stepper_of(Model("sorted"), settings, algorithm=algorithm)
     learner = stepper._training.functions.single
-    learner.mixing.cache_clear()
+    learner.analysis.mixing.cache_clear()
     found, specs = [], {"in_specs": (), "out_specs": jax.P(), "axis_names": {"replica"}}
     with jax.set_mesh(learner.mesh):
         jax.eval_shape(jax.shard_map(lambda: found.append(learner.analysis.mixing(True)), **specs))

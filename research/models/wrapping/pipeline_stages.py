@@ -35,9 +35,9 @@ from research.models.stacks.blocks import (
     settings_of,
 )
 from research.models.wrapping.batch_invariance import intercepting
+from research.parallel.analysis.repeated_layers import lists_in, longest_repetition, period_of
 from research.parallel.layout import path_text
 from research.parallel.pipelines.graph import layer_scope
-from research.parallel.repeated_layers import lists_in, longest_repetition, period_of
 from research.parallel.stacked_layers import LayerOrder, arranged, rows_of
 from research.parallel.stacked_lists import Rows, StackedLists
 

@@ -47,7 +47,7 @@ class Trace(NamedTuple):
 
     def as_inputs(self, leaves: Any) -> Inputs:
         """Returns one value for each input of the program in the form of `inputs`."""
-        return jax.tree.structure(self.inputs).unflatten(leaves)
+        return jax.tree.unflatten(jax.tree.structure(self.inputs), leaves)
 
     def used(self) -> Inputs:
         """Returns whether the outputs depend on each input."""

@@ -18,8 +18,8 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.analysis.repeated_layers import Repeated
 from research.parallel.embedding_lookup import OWN_MODULE
-from research.parallel.repeated_layers import Repeated
 from research.parallel.rewriting import CALLS, is_float, scan_inputs, shape_of
 from research.parallel.side_effects import pure_program, with_effects
 

@@ -17,11 +17,12 @@ import jax
 import jax.numpy as jnp
 
 from research.base import Tree
+from research.parallel.analysis.mixing import keeps_tokens_apart, row_axes, sums_rows
+from research.parallel.analysis.repeated_layers import Repeated
 from research.parallel.fsdp import gather_arrays
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import is_split, num_parts
 from research.parallel.mesh import platform
-from research.parallel.mixing import keeps_tokens_apart, row_axes, sums_rows
 from research.parallel.pipelines.cutting import Cut, cut
 from research.parallel.pipelines.graph import Graph, inputs_of, needed_operations
 from research.parallel.pipelines.pipeline import (
@@ -34,7 +35,6 @@ from research.parallel.pipelines.pipeline import (
     at,
 )
 from research.parallel.remat import REMAT_POLICIES
-from research.parallel.repeated_layers import Repeated
 from research.parallel.rewriting import is_linear
 
 Leave = Callable[[Tree, Tree, Batch, Own, Tree], Tree]

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend.core import Literal, jaxprs_in_params
 
-from research.parallel.mixing import row_axes
+from research.parallel.analysis.mixing import row_axes
 from research.parallel.rewriting import CALLS, CUSTOM
 
 

@@ -24,8 +24,8 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxprs_in_params
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.system.jax_internals import source_of
-from research.parallel.growth import Growth, growth_of_results
-from research.parallel.mixing import find_mixing, row_axes
+from research.parallel.analysis.growth import Growth, growth_of_results
+from research.parallel.analysis.mixing import find_mixing, row_axes
 from research.parallel.rewriting import (
     JAX,
     as_function,

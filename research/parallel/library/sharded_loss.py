@@ -19,19 +19,19 @@ import jax
 import jax.numpy as jnp
 
 from research.base import Tree
-from research.parallel.batch_sums import BatchSums
 from research.parallel.embedding_lookup import OWN_MODULE, with_whole_tables
 from research.parallel.fsdp import gather_once, placed_like
 from research.parallel.fused_attention import with_local_attention
 from research.parallel.gradient import Division, summed_gradient
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import constrain, into_microbatches
+from research.parallel.library.batch_sums import BatchSums
+from research.parallel.library.trees import Stacks
 from research.parallel.pipelines.parts import Layered, in_a_scan
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewriting import Note, Rewrite, with_rewrites
 from research.parallel.side_effects import with_callbacks
-from research.parallel.trees import Stacks
 
 
 def partitionable(function: Callable[..., Any], may_map: bool = True) -> Callable[..., Any]:

@@ -12,9 +12,9 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.base import Tree
 from research.errors import UserError
+from research.parallel.analysis.repeated_layers import Repeated, outer_lists
 from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
 from research.parallel.layout import Axes, array_shardings, path_text, rule_of
-from research.parallel.repeated_layers import Repeated, outer_lists
 from research.parallel.sharding_rules import ShardingConfig, matches
 from research.parallel.stacked_lists import Path
 

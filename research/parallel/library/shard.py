@@ -19,6 +19,7 @@ from research.base.configuration import check, multiples_near
 from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import to_host
+from research.parallel.analysis.repeated_layers import find_layers
 from research.parallel.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.comparison import first_differing_array
 from research.parallel.embedding_lookup import OWN_MODULE
@@ -27,18 +28,17 @@ from research.parallel.gradient import Division
 from research.parallel.hooks import CONSTRAINT
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import LAYOUT, abstract, axes_of_dimension, constrain
+from research.parallel.library.sharded_loss import ShardedLoss, partitionable
+from research.parallel.library.trees import ARRAYS, Stacks, hidden, names_of, shardings_for, shown
 from research.parallel.mesh import AXES, MeshConfig, describe
 from research.parallel.optimizer_sharding import state_shardings
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
 from research.parallel.remat import REMAT_POLICIES
-from research.parallel.repeated_layers import find_layers
 from research.parallel.rewrites.order import MAX_LOGITS, rewrites_for
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.rewriting import Note
-from research.parallel.sharded_loss import ShardedLoss, partitionable
-from research.parallel.trees import ARRAYS, Stacks, hidden, names_of, shardings_for, shown
 
 USUAL_NAMES = {
     **dict.fromkeys(("model", "tp", "mp"), "tensor"),

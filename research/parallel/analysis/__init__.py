@@ -1,0 +1,1 @@
+"""Reads the structure of a model from its traced program: its layers, examples and sums."""
