@@ -16,7 +16,6 @@ from research.communication import Int8, LowBit, Mean
 from research.cost.collectives import collectives
 from research.cost.expected_communication import STATISTICS, TOLERANCE, expected, traffic
 from research.cost.step import Step
-from research.errors import UserError
 from research.experiment import SGD, MeshConfig
 from tests.laws.algorithms import (
     ASYNCHRONOUS,
@@ -106,11 +105,11 @@ def test_fragments_of_layers_never_leave_their_stages(exchange: Any) -> None:
     assert_sends_what_is_stated(Run(case, STAGES, algorithm, microbatches=2))
 
 
-def test_fragments_that_stages_do_not_hold_are_named() -> None:
-    with pytest.raises(
-        UserError, match="fragments 2 does not divide .* per pipeline stage, 1: .* --model.layers 4"
-    ):
-        Run(SMALL["text"], STAGES, StreamingDiLoCo(period=4), microbatches=2)
+def test_fragments_that_stages_do_not_hold_give_the_losses_of_one_device() -> None:
+    case, algorithm = SMALL["text"], StreamingDiLoCo(replicas=2, period=2)
+    alone, staged = Run(case, None, algorithm), Run(case, STAGES, algorithm, microbatches=2)
+    found, expected = ([step.loss for step in run.trace(alone.init())] for run in (staged, alone))
+    assert found == pytest.approx(expected, rel=2e-5)  # as in the layout law
 
 
 # By hand --------------------------------------------------------------------------------------

@@ -92,6 +92,7 @@ FORMS = {
     "renamed": {"model": Model("blocks")},
     "staged": STAGED | {"mesh": {"stage": 2, "replica": 2}},
     "interleaved": INTERLEAVED,
+    "a layer on each stage": STAGED | {"mesh": {"stage": 4}, "optimizer": {"microbatches": 4}},
     "scan": {"model": Model(form="scan")},
     "Blocks": {"model": Model(form="Blocks")},
 }
@@ -108,7 +109,8 @@ def trained(algorithm, form):
     ("algorithm", "form"),
     [
         *((name, form) for name in ALGORITHMS for form in ("renamed", "staged")),
-        *((name, "interleaved") for name in ALGORITHMS if name != "streaming"),
+        *((name, "interleaved") for name in ALGORITHMS),
+        ("streaming", "a layer on each stage"),
         *((name, form) for name in ("adasum", "demo") for form in ("scan", "Blocks")),
     ],
 )
@@ -127,8 +129,9 @@ def test_powersgd_sends_two_factors_of_every_matrix(form):
     assert trained("powersgd", form)[1][0] == 4 * (factors + biases)
 
 
-def test_fragments_that_cannot_follow_the_layers_are_announced(capsys):
-    research.prepare(BASE.replace(algorithm=ALGORITHMS["streaming"], **INTERLEAVED))
+def test_a_stored_run_keeps_and_announces_its_fragments_of_whole_arrays(capsys):
+    experiment = BASE.replace(algorithm=ALGORITHMS["streaming"], **INTERLEAVED)
+    research.prepare(experiment.replace({"pipeline.stores_in_order": True}))
     assert "fragments consist of whole arrays" in capsys.readouterr().err
 
 

@@ -24,10 +24,11 @@ step that sends them. They have 32 bits by default, and no exchange has the pape
 layers (the embedding, the last norm) belong to the last fragment. If a model has fewer than P
 repeated layers, every module with arrays counts as a layer.
 
-An array that is sharded over `stage` is split in the same way on every stage, so that no layer
-moves to another stage.
+An array that is sharded over `stage` is split in the same way on every stage, if P divides their
+layers. Otherwise, and with interleaving, the stages of a replica also send layers to each other.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -96,81 +97,74 @@ class StreamingDiLoCo(AveragingAlgorithm):
             )
 
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
-        def in_fragment(number: int, name: str) -> Parameter:
-            whole = replicas.describe(name)
-            return whole._replace(numbers=whole.numbers[number :: self.fragments] or whole.numbers)
-
+        in_place = setup.pipeline.stores_in_order
+        fragments = Fragments(self.fragments, replicas.describe, in_place)
         if self.fragments > 1:  # a fragment has only some layers of a stack
             replicas = replace(replicas, lists=NO_LISTS)
         return streaming_rule(
             [
-                self.average(replace(replicas, describe=partial(in_fragment, number)))
+                self.average(replace(replicas, describe=partial(fragments.describe_part, number)))
                 for number in range(self.fragments)
             ],
             self.period,
-            self.fragments,
+            fragments,
             self.overlap,
             self.mixing,
             self.outer_learning_rate,
             self.outer_momentum,
-            replicas.describe,
         )
 
 
 def streaming_rule(
-    exchange: Collective | list[Collective],
+    exchanges: list[Collective],
     period: int,
-    fragments: int,
-    overlap: int = 0,
-    mixing: float = 0.0,
-    learning_rate: float = 0.7,
-    momentum: float = 0.9,
-    describe: Describe = without_model,
+    fragments: "Fragments",
+    overlap: int,
+    mixing: float,
+    learning_rate: float,
+    momentum: float,
 ) -> Rule:
-    """Returns the rule of Streaming DiLoCo with H = `period`, P = `fragments`, τ = `overlap`, α =
-    `mixing`, η = `learning_rate` and μ = `momentum`.
+    """Returns the rule of Streaming DiLoCo with H = `period`, τ = `overlap`, α = `mixing`, η =
+    `learning_rate` and μ = `momentum`. Each of the P `fragments` has one of the `exchanges`.
 
     With one fragment and without overlap and mixing, it is DiLoCo. Its functions `init` and
-    `scheduled_messages` raise UserError if the model cannot be split into `fragments`.
+    `scheduled_messages` raise UserError if the model cannot be split into the fragments.
     """
-    numbers = range(fragments)
-    exchanges = exchange if isinstance(exchange, list) else [exchange] * fragments
+    numbers, take, put = range(fragments.count), fragments.take, fragments.put
     # At most 0, so that `every` holds for the first time in step t_p.
-    first_steps = [(number + 1) * period // fragments - period for number in numbers]
+    first_steps = [(number + 1) * period // fragments.count - period for number in numbers]
     is_sent = [every(period, first) for first in first_steps]
     is_merged = [every(period, first + overlap) for first in first_steps]
 
     def init(parameters: Tree) -> OuterState:
-        check(parameters, fragments, describe)
+        fragments.check(parameters)
         velocity = jax.tree.map(jnp.zeros_like, parameters) if momentum else ()
         exchange_states = tuple(
-            exchanges[number].init(take(parameters, number, fragments, describe))
-            for number in numbers
+            exchanges[number].init(take(parameters, number)) for number in numbers
         )
         return OuterState(parameters, velocity, exchange_states)
 
     def send(number: int, parameters: Tree, state: OuterState, context: StepContext) -> OuterState:
         local, start, velocity = (
-            take(tree, number, fragments, describe)
-            for tree in (parameters, state.start, state.velocity)
+            take(tree, number) for tree in (parameters, state.start, state.velocity)
         )
         delta = jax.tree.map(jnp.subtract, start, local)
-        specs = specs_of(context.specs, parameters, number, fragments, describe)
+        specs = fragments.specs(context.specs, parameters, number)
         delta, exchange_state = exchanges[number].apply(
             delta, state.exchange[number], context._replace(specs=specs)
         )
         start, velocity = outer_step(start, velocity, delta, learning_rate, momentum, context)
         return OuterState(
-            put(state.start, start, number, fragments, describe),
-            put(state.velocity, velocity, number, fragments, describe),
+            put(state.start, start, number),
+            put(state.velocity, velocity, number),
             (*state.exchange[:number], exchange_state, *state.exchange[number + 1 :]),
         )
 
     def merge(number: int, parameters: Tree, start: Tree) -> Tree:
-        local, outer = (take(tree, number, fragments, describe) for tree in (parameters, start))
+        local, outer = (take(tree, number) for tree in (parameters, start))
         if mixing:
             outer = jax.tree.map(lambda w, s: mixing * w + (1 - mixing) * s, local, outer)
-        return put(parameters, outer, number, fragments, describe)
+        return put(parameters, outer, number)
 
     def on_parameters(
         parameters: Tree, state: OuterState, context: StepContext
@@ -194,11 +188,11 @@ def streaming_rule(
         return parameters, state
 
     def scheduled_messages(shapes: Tree, replicas: Replicas) -> list[ScheduledMessages]:
-        check(shapes, fragments, describe)
+        fragments.check(shapes)
         return [
             ScheduledMessages(
                 when,
-                exchanges[number].messages(take(shapes, number, fragments, describe), replicas),
+                exchanges[number].messages(take(shapes, number), replicas),
             )
             for number, when in enumerate(is_sent)
         ]
@@ -219,125 +213,130 @@ def _switch(
     return jax.lax.switch(jnp.argmax(holds), [*branches, default], *operands)
 
 
-def check(parameters: Tree, count: int, describe: Describe = without_model) -> None:
-    """Raises UserError if `parameters`, abstract or not, cannot be split into `count` fragments."""
-    if count == 1:
-        return
-    leaves, owners = jax.tree.leaves(parameters), _owners(parameters, count, describe)
-    stacked = [leaf for leaf, owner in zip(leaves, owners, strict=True) if owner is None]
-    layers = stacked[0].shape[0] if stacked else len(set(owners))
-    if count > layers:
-        raise UserError(
-            f"--algorithm.fragments must be at most {layers}, the number of layers in this model, "
-            f"but is {count}"
-        )
-    for leaf in stacked:
-        sharding = getattr(leaf, "sharding", None)
-        if not isinstance(sharding, NamedSharding):
-            continue
-        spec = tuple(sharding.spec)
-        if spec[1:2] == ("stage",):
+@dataclass(frozen=True)
+class Fragments:
+    """Splits a tree like the parameters, whose arrays may be abstract, into `count` fragments."""
+
+    count: int
+    describe: Describe = without_model
+    in_place: bool = False
+    """Whether a user's model has fragments of whole arrays if a layer would leave its stage, as in
+    runs of versions up to 0.7."""
+
+    def check(self, parameters: Tree) -> None:
+        """Raises UserError if `parameters` have too few layers."""
+        owners = self._owners(parameters)
+        stacks = [
+            self._flat(*each) for each in leaves_by_name(parameters) if owners[each[0]] is None
+        ]
+        layers = stacks[0].shape[0] if stacks else len({*owners.values()})
+        if self.count > layers:
             raise UserError(
-                f"--algorithm.fragments {count} does not work with an interleaved pipeline, which "
-                "stores the layers in another order: use --pipeline.schedule 1f1b, or "
-                "--algorithm.fragments 1"
+                f"--algorithm.fragments must be at most {layers}, the number of layers in this "
+                f"model, but is {self.count}"
             )
-        if spec[:1] == ("stage",):
-            stages = sharding.mesh.shape["stage"]
-            if layers // stages % count:
-                raise UserError(
-                    f"--algorithm.fragments {count} does not divide the number of layers per "
-                    f"pipeline stage, {layers // stages}: use another number, or --model.layers "
-                    f"{stages * count * -(-layers // (stages * count))}"
-                )
 
+    def take(self, tree: Tree, number: int) -> Tree:
+        """Returns fragment `number`. It has the structure of `tree`, with [layers / count, ...] in
+        place of [layers, ...], and None in place of arrays that belong to other fragments."""
+        owners, parts = self._owners(tree), list[Any]()
+        for name, leaf in leaves_by_name(tree):
+            leaf, owner = self._flat(name, leaf), owners[name]
+            own = leaf if owner == number else None
+            parts.append(_take_layers(leaf, number, self.count) if owner is None else own)
+        return jax.tree.unflatten(jax.tree.structure(tree), parts)
 
-def take(tree: Tree, number: int, count: int, describe: Describe = without_model) -> Tree:
-    """Returns fragment `number` of `count` from `tree`, whose arrays may be abstract.
+    def put(self, tree: Tree, fragment: Tree, number: int) -> Tree:
+        """Returns `tree` after replacing its fragment `number`."""
+        owners, new, results = self._owners(tree), iter(jax.tree.leaves(fragment)), list[Any]()
+        for name, leaf in leaves_by_name(tree):
+            result = next(new) if owners[name] in (None, number) else leaf
+            if owners[name] is None:
+                result = _put_layers(self._flat(name, leaf), result, number, self.count)
+            results.append(result.reshape(leaf.shape))
+        return jax.tree.unflatten(jax.tree.structure(tree), results)
 
-    The fragment has the same structure, with [layers / count, ...] in place of [layers, ...], and
-    None in place of arrays that belong to other fragments.
-    """
-    if count == 1:
-        return tree
-
-    def take_leaf(leaf: Any, owner: int | None) -> Any:
-        if owner is None:
-            return _take_layers(leaf, number, count)
-        return leaf if owner == number else None
-
-    leaves, structure = jax.tree.flatten(tree)
-    owners = _owners(tree, count, describe)
-    return jax.tree.unflatten(structure, map(take_leaf, leaves, owners))
-
-
-def put(
-    tree: Tree, fragment: Tree, number: int, count: int, describe: Describe = without_model
-) -> Tree:
-    """Returns `tree` after replacing fragment `number` of `count` by `fragment`."""
-    if count == 1:
-        return fragment
-    leaves, structure = jax.tree.flatten(tree)
-    new_leaves = iter(jax.tree.leaves(fragment))
-    results = []
-    for leaf, owner in zip(leaves, _owners(tree, count, describe), strict=True):
-        if owner is None:
-            leaf = _put_layers(leaf, next(new_leaves), number, count)
-        elif owner == number:
-            leaf = next(new_leaves)
-        results.append(leaf)
-    return jax.tree.unflatten(structure, results)
-
-
-def specs_of(
-    specs: tuple[PartitionSpec, ...] | None,
-    tree: Tree,
-    number: int,
-    count: int,
-    describe: Describe = without_model,
-) -> tuple[PartitionSpec, ...] | None:
-    """Returns those of `specs` that belong to arrays of fragment `number`. `specs` has one entry
-    for every array of `tree`."""
-    if specs is None or count == 1:
-        return specs
-    owners = _owners(tree, count, describe)
-    return tuple(spec for spec, owner in zip(specs, owners, strict=True) if owner in (None, number))
-
-
-# --------------------------------------------------------------------------------------------------
-
-
-def _owners(tree: Tree, count: int, describe: Describe) -> list[int | None]:
-    """Returns the fragment of each array, or None if its layers are split between fragments."""
-    leaves = dict(leaves_by_name(tree))
-    described = {name: describe(name) for name in leaves}
-    depths = [each.depth for each in described.values()]
-    stacks = {name: each for name, each in described.items() if each.depth == "each"}
-
-    def divides(name: str) -> bool:
-        if (per_stage := stacks[name].per_stage) is None:
-            return bool(leaves[name].shape[0] >= count)
-        return per_stage > 0 and per_stage % count == 0
-
-    # `check` tells how to change a built-in model, which has no `numbers`.
-    if any(each.numbers and not divides(name) for name, each in stacks.items()):
-        warn_once(
-            f"--algorithm.fragments {count} cannot divide the stacked layers of each device, so "
-            "fragments consist of whole arrays: use a divisor of their number, without interleaving"
+    def specs(
+        self, specs: tuple[PartitionSpec, ...] | None, tree: Tree, number: int
+    ) -> tuple[PartitionSpec, ...] | None:
+        """Returns the shardings of the arrays in fragment `number`, given those of `tree`."""
+        if specs is None:
+            return None
+        mesh, leaves = jax.sharding.get_abstract_mesh(), leaves_by_name(tree)
+        shapes = (
+            jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=NamedSharding(mesh, spec))
+            for (_, x), spec in zip(leaves, specs, strict=True)
         )
-    elif stacks or count - 1 in depths:
-        return [None if d == "each" else count - 1 if d is None else d % count for d in depths]
-    in_order = sorted(leaves, key=lambda name: described[name].numbers)
-    modules = list(dict.fromkeys(name.rpartition(".")[0] for name in in_order))
-    return [modules.index(name.rpartition(".")[0]) % count for name in leaves]
+        part = self.take(jax.tree.unflatten(jax.tree.structure(tree), shapes), number)
+        return tuple(leaf.sharding.spec for leaf in jax.tree.leaves(part))
+
+    def describe_part(self, number: int, name: str) -> Parameter:
+        """Returns the description of an array in fragment `number`."""
+        whole, fewer = self.describe(name), self._joins_rounds(name)
+        return whole._replace(
+            layers=whole.layers - fewer,
+            listed=max(whole.listed - fewer, 0),
+            numbers=whole.numbers[number :: self.count] or whole.numbers,
+        )
+
+    def _joins_rounds(self, name: str) -> bool:
+        own = self.describe(name)
+        return self.count > 1 and own.per_stage == 0 and not (self.in_place and own.numbers)
+
+    def _flat(self, name: str, leaf: Any) -> Any:
+        """Returns [layers, ...] for a stack [rounds, layers in a round, ...], and else `leaf`."""
+        if not self._joins_rounds(name):
+            return leaf
+        shape = (leaf.shape[0] * leaf.shape[1], *leaf.shape[2:])
+        if isinstance(leaf, jax.ShapeDtypeStruct):
+            return _abstract(leaf, shape, skipped=1)
+        return leaf.reshape(shape)
+
+    def _owners(self, tree: Tree) -> dict[str, int | None]:
+        """Returns the fragment of each array, or None if its layers are split between fragments."""
+        leaves, count = dict(leaves_by_name(tree)), self.count
+        if count == 1:
+            return dict.fromkeys(leaves, 0)
+        described = {name: self.describe(name) for name in leaves}
+        depths = {name: each.depth for name, each in described.items()}
+        stacks = {name: each for name, each in described.items() if each.depth == "each"}
+
+        def divides(name: str) -> bool:
+            if (per_stage := stacks[name].per_stage) is None or not self.in_place:
+                return math.prod(leaves[name].shape[: 1 + (per_stage == 0)]) >= count
+            return per_stage > 0 and per_stage % count == 0
+
+        # `check` tells how to change a built-in model, which has no `numbers`.
+        if any(each.numbers and not divides(name) for name, each in stacks.items()):
+            warn_once(
+                f"--algorithm.fragments {count} cannot divide the stacked layers of each device, "
+                "so fragments consist of whole arrays: use a divisor of their number"
+            )
+        elif stacks or count - 1 in depths.values():
+            return {
+                name: None if d == "each" else count - 1 if d is None else d % count
+                for name, d in depths.items()
+            }
+        in_order = sorted(leaves, key=lambda name: described[name].numbers)
+        modules = list(dict.fromkeys(name.rpartition(".")[0] for name in in_order))
+        return {name: modules.index(name.rpartition(".")[0]) % count for name in leaves}
+
+
+def _abstract(leaf: Any, shape: tuple[int, ...], skipped: int = 0) -> jax.ShapeDtypeStruct:
+    """Returns layers with this `shape`, split like those of `leaf` after `skipped` dimensions, if
+    the stages divide them."""
+    if isinstance(sharding := leaf.sharding, NamedSharding):
+        spec = tuple(sharding.spec)[skipped:]
+        is_uneven = spec[:1] == ("stage",) and shape[0] % sharding.mesh.shape["stage"]
+        sharding = sharding.update(spec=PartitionSpec(*((None, *spec[1:]) if is_uneven else spec)))
+    return jax.ShapeDtypeStruct(shape, leaf.dtype, sharding=sharding)
 
 
 def _take_layers(leaf: Any, number: int, count: int) -> Any:
     """Returns the layers of a fragment from `leaf` [layers, ...]."""
     layers, *rest = leaf.shape
     if isinstance(leaf, jax.ShapeDtypeStruct):
-        size = len(range(number, layers, count))
-        return jax.ShapeDtypeStruct((size, *rest), leaf.dtype, sharding=leaf.sharding)
+        return _abstract(leaf, (len(range(number, layers, count)), *rest))
     if layers % count:
         return leaf[number::count]
     return leaf.reshape(layers // count, count, *rest)[:, number]  # keeps the sharding

@@ -222,7 +222,7 @@ class PipelineConfig:
 
     stores_in_order: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
     """Whether the state keeps the layers in the model's order, even if a step then has to send them
-    to the stages that compute them."""
+    to the stages that compute them. Streaming DiLoCo then has the fragments of version 0.7."""
 
     @property
     def name(self) -> str:

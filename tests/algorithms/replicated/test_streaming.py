@@ -10,7 +10,7 @@ import pytest
 from research.algorithms import DiLoCo, StreamingDiLoCo
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.rule import bytes_at, bytes_before
-from research.algorithms.replicated.streaming_diloco import put, take
+from research.algorithms.replicated.streaming_diloco import Fragments
 from research.communication import Exchange, Int8, Mean, Replicas
 from research.errors import UserError
 from tests.algorithms.replicated.one_device import CLOSE, copy_to_replicas, rule_of, train
@@ -109,17 +109,17 @@ def test_fragments_take_turns_if_they_do_not_divide_the_period() -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
 def test_every_parameter_is_in_one_fragment(count: int) -> None:
-    parts = [take(START, number, count) for number in range(count)]
+    parts = [Fragments(count).take(START, number) for number in range(count)]
     sizes = [sum(leaf.size for leaf in jax.tree.leaves(part)) for part in parts]
     assert sum(sizes) == sum(leaf.size for leaf in jax.tree.leaves(START))
     tree = jax.tree.map(jnp.zeros_like, START)
     for number, part in enumerate(parts):
-        tree = put(tree, part, number, count)
+        tree = Fragments(count).put(tree, part, number)
     jax.tree.map(np.testing.assert_array_equal, tree, START)
 
 
 def test_layers_alternate_and_other_parameters_are_in_the_last_fragment() -> None:
-    first, last = (take(START, number, 2) for number in range(2))
+    first, last = (Fragments(2).take(START, number) for number in range(2))
     np.testing.assert_array_equal(first["blocks"]["w"], START["blocks"]["w"][[0, 2, 4]])
     np.testing.assert_array_equal(last["blocks"]["w"], START["blocks"]["w"][[1, 3]])
     assert first["table"]["w"] is None
@@ -131,7 +131,7 @@ def test_modules_count_as_layers_if_a_model_does_not_stack_them() -> None:
         "hidden": {f"layer_{i}": {"bias": jnp.ones(2), "kernel": jnp.ones((2, 2))} for i in (0, 1)},
         "output": {"bias": jnp.ones(3), "kernel": jnp.ones((2, 3))},
     }
-    first, last = (take(tree, number, 2) for number in range(2))
+    first, last = (Fragments(2).take(tree, number) for number in range(2))
     assert [leaf.size for leaf in jax.tree.leaves(first)] == [2, 4, 3, 6]  # layer_0 and output
     assert [leaf.size for leaf in jax.tree.leaves(last)] == [2, 4]
     with pytest.raises(UserError, match="must be at most 3, the number of layers .*, but is 4"):
