@@ -13,6 +13,7 @@ travel to their experts as in our own mixture, and all operations on them run th
 """
 
 import math
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
@@ -48,24 +49,25 @@ _CHOSEN, _LEFT_OUT = 1, 2
 
 
 def with_local_experts(notes: list[Note]) -> Rewrite:
-    """Returns the rewrite. It replaces all `ragged_dot`s of a function, or none of them."""
+    """Returns the rewrite. It leaves a mixture whose sorted rows have any other use."""
 
     @cache
-    def replacements(program: Any) -> dict[Var, list[Any]]:
+    def mixtures(program: Any) -> dict[Var, _Mixture]:
         sources, found = {id(v): each for each in program.eqns for v in each.outvars}, {}
         for last in program.eqns if any(map(_is_ragged, program.eqns)) else ():
-            try:
-                found[last.outvars[0]] = _Mixture(program, sources, last).equations
-            except LookupError:
-                continue
-        new = [e for each in program.eqns for e in found.get([*each.outvars, 0][0], [each])]
-        return {} if any(map(_is_ragged, needed_for(new, program.outvars))) else found
+            with suppress(LookupError):
+                found[last.outvars[0]] = _Mixture(program, sources, last)
+        parts = {result: each.equations for result, each in found.items()}
+        new = [e for each in program.eqns for e in parts.get([*each.outvars, 0][0], [each])]
+        left = {each.outvars[0] for each in needed_for(new, program.outvars) if _is_ragged(each)}
+        return {result: each for result, each in found.items() if left.isdisjoint(each.new)}
 
     def rewrite(equation: Any, nesting: Nesting) -> list[Any] | None:
-        found = replacements(nesting[-1][0])
+        found, result = mixtures(nesting[-1][0]), [*equation.outvars, None][0]
         if _is_ragged(equation):
-            notes.append(Note(REPLACED if found else LEFT, place_of(equation), bool(found)))
-        return found.get(equation.outvars[0]) if equation.outvars else None
+            is_replaced = any(result in each.new for each in found.values())
+            notes.append(Note(REPLACED if is_replaced else LEFT, place_of(equation), is_replaced))
+        return found[result].equations if result in found else None
 
     return rewrite
 

@@ -140,6 +140,18 @@ def test_a_near_miss_stays_as_it_is(form):
     assert [note.is_replaced for note in notes] == [False, False]
 
 
+@pytest.mark.parametrize("form", ["precision", "read twice"])
+def test_a_near_miss_costs_no_other_mixture_its_rewrite(form):
+    (w, x), notes = jax.tree.map(jnp.asarray, rewritten("")[2]), []
+
+    def plain():
+        return mixture(w, mixture(w, x), form)
+
+    found = with_rewrites(plain, w, [with_local_experts(notes)], notes)()
+    assert [note.is_replaced for note in notes] == [True, True, False, False]
+    np.testing.assert_allclose(found, plain(), atol=1e-5 * abs(found).max())  # other sums
+
+
 class Block(nnx.Module):
     def __init__(self, rngs):
         self.w = nnx.Dict({n: nnx.Param(rngs.normal(shape) / 3) for n, shape in SHAPES.items()})
