@@ -39,11 +39,12 @@ class Note(NamedTuple):
     is_replaced: bool
 
 
-def call_rewritten(function: Callable[[], Any], *rewrites: Rewrite) -> Any:
-    """Returns `function()`, computed by its program after these `rewrites`, in their order."""
+def call_rewritten(function: Callable[[], Any], *rewrites: Rewrite, axes: Any = None) -> Any:
+    """Returns `function()`, computed by its program after these `rewrites`, in their order. They
+    have to remove any collectives over the further `axes`, which are pairs of name and size."""
     if not rewrites:
         return function()
-    traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    traced, shapes = jax.make_jaxpr(function, return_shape=True, axis_env=axes)()
     for rewrite in rewrites:
         traced = _rewritten(traced, rewrite, ())
     return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(traced)())

@@ -168,10 +168,12 @@ def plain_steps(model, function, optimizer, first, batches, parts):
 
     def total(parameters, statistics, batch):
         mapped = partial(call, parameters, statistics, batch["inputs"])
-        axes = ("tp", "data") if "psum" in model.has else ()  # of one device each
-        for axis in axes:
-            mapped = jax.vmap(mapped, axis_name=axis, axis_size=1)
-        outputs, statistics = jax.tree.map(itemgetter((0,) * len(axes)), mapped())
+        if "psum" in model.has:
+            mesh = jax.sharding.Mesh([jax.devices()[:1]], ("tp", "data"))
+            mapped = jax.shard_map(
+                mapped, mesh=mesh, in_specs=(), out_specs=jax.P(), check_vma=False
+            )
+        outputs, statistics = mapped()
         further = [parameters] * (function is models.penalized_loss)
         value, count, _ = function(outputs, batch, *further)
         return value, (count, statistics)

@@ -48,7 +48,24 @@ def sorted_back(h):
     return h[order][jnp.argsort(order)]
 
 
+@jax.custom_vjp
+def summed_backward(h):
+    return h
+
+
+summed_backward.defvjp(lambda h: (h, None), lambda _, g: (2 * jax.lax.psum(g, "data"),))
+
+
+@jax.jit
+def ragged_in_a_map(h):
+    rows = jax.lax.all_gather(summed_backward(h), "data", tiled=True)
+    sizes = jnp.array([1, len(h) - 1]) + jax.lax.axis_index("data")
+    return jax.lax.psum(jax.lax.ragged_dot(rows, jnp.stack([jnp.eye(8)] * 2), sizes), "data")
+
+
 IDIOMS = {
+    "ragged": ragged_in_a_map,
+    "twice the gradient": lambda h: 2 * h - jax.lax.stop_gradient(h),
     "print": lambda h: jax.debug.print("seen {}", h.shape[-1] + 0 * h[0, 0]),
     "ordered": lambda h: jax.debug.print("{}", h, ordered=True),
     "io": lambda h: io_callback(lambda _: None, None, jax.lax.stop_gradient(h)),
@@ -167,6 +184,13 @@ def test_an_effect_that_cannot_be_kept_is_refused_at_its_line(idiom, in_blocks, 
 def test_an_idiom_has_the_loss_of_its_plain_form(idiom, in_blocks, same, settings):
     loss = stepper_of(Model(idiom, in_blocks), settings).step()["loss"]
     assert loss == pytest.approx(stepper_of(Model(same)).step()["loss"], rel=1e-5)
+
+
+@pytest.mark.parametrize("settings", [TWICE | {"mesh.data": 2}, exhaustive(STAGES)])
+def test_own_collectives_work_beside_ragged_dot(settings):
+    pair = stepper_of(Model("ragged"), settings), stepper_of(Model("twice the gradient"))
+    found, expected = ([stepper.step()["loss"] for _ in range(2)] for stepper in pair)
+    assert found == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.parametrize(

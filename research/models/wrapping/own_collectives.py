@@ -9,14 +9,26 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import jax
 from flax import nnx
+from jax.extend.core import Var
 
 from research.base import Tree
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.pipeline_stages import user_class
+from research.parallel.rewriting import (
+    CUSTOM,
+    JAX,
+    PACKAGE,
+    Nesting,
+    as_call,
+    as_function,
+    call_rewritten,
+    is_from,
+)
 
 _named: WeakKeyDictionary[type, dict[str, str | None]] = WeakKeyDictionary()
 
@@ -48,9 +60,9 @@ def with_axes(
     error)` hears of each."""
 
     def mapped(name: str, inner: Callable[[], Tree]) -> Tree:
-        with suppress(ValueError):  # the results depend on `axis_index`
-            return jax.vmap(inner, axis_name=name, axis_size=1, out_axes=None)()
-        return jax.tree.map(lambda x: x[0], jax.vmap(inner, axis_name=name, axis_size=1)())
+        with suppress(NotImplementedError):  # JAX refuses `ragged_dot` in a `vmap`
+            return _in_vmap(name, inner)
+        return call_rewritten(inner, partial(_collective_in_vmap, name), axes=[(name, 1)])
 
     bound = function
     for name in names:
@@ -62,6 +74,26 @@ def with_axes(
             raise
         missed(missing, error)
     return with_axes(function, [*names, missing], missed)
+
+
+def _in_vmap(name: str, function: Callable[[], Tree]) -> Tree:
+    with suppress(ValueError):  # the results depend on `axis_index`
+        return jax.vmap(function, axis_name=name, axis_size=1, out_axes=None)()
+    return jax.tree.map(lambda x: x[0], jax.vmap(function, axis_name=name, axis_size=1)())
+
+
+def _collective_in_vmap(name: str, equation: Any, nesting: Nesting) -> list[Any] | None:
+    """Binds the axis for a single collective, or for a custom derivative that may have one."""
+    options = equation.params
+    if equation.primitive.name in CUSTOM:
+        needs_axis = not is_from(options["call_jaxpr"], JAX, PACKAGE)
+    else:
+        needs_axis = name in jax.tree.leaves([options.get("axes"), options.get("axis_name")])
+    if not needs_axis or any(outer.primitive.name == "shard_map" for _, outer in nesting):
+        return None
+    inputs = [Var(each.aval) for each in equation.invars]
+    run = as_function(nesting[-1][0], [equation.replace(inputs)], inputs, equation.outvars, {})
+    return [as_call(equation, lambda *operands: _in_vmap(name, partial(run, *operands)))]
 
 
 def build_with_axes(
