@@ -48,7 +48,7 @@ class FrozenWeights:
     def values(self) -> Tree:
         """The weights. Inside a compiled function, they are its argument."""
         if self._values is None:
-            with jax.ensure_compile_time_eval():  # a caller may be traced
+            with jax.core.eval_context():  # a caller may be traced
                 self._values = self.read()
         return self._values
 

@@ -116,10 +116,15 @@ def test_replicas_give_their_mean():
 
 def test_lora_trains_on_the_frozen_weights_of_a_run(parent, tmp_path):
     base = shutil.copytree(parent, tmp_path / "base")
-    run = research.train(EXPERIMENT, initialize_from=base, adapter=LoRA(rank=2), steps=2)
+    settings = {
+        "adapter": LoRA(rank=2),
+        "mesh": research.MeshConfig(data=2),
+    }  # not that of the base
+    run = research.train(EXPERIMENT, initialize_from=base, steps=2, **settings)
     arrays, expected = arrays_of(run.module), arrays_of(parent.module)
     np.testing.assert_array_equal(arrays["body.kernel"], expected["body.kernel"])
     assert arrays["body.lora_up"].any()
+    assert research.evaluate(run)["loss"] == pytest.approx(run.metrics["validation_loss"][-1])
     shutil.rmtree(base)
     with pytest.raises(UserError, match="the weights below this adapter were in"):
         research.evaluate(run)
