@@ -38,6 +38,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # In the background of a script, processes ignore Ctrl-C. The commands that tests start would
     # inherit this, but some tests interrupt them.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda *_: None)  # under `nohup`, runs would ignore it too
 
 import hypothesis
 import jax
