@@ -222,7 +222,7 @@ def _open_logs(run: ActiveRun) -> None:
     run.track(lines := JsonLines(run.folder.metrics))
     run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
     run.on_media.append(MediaFiles(run.folder.path, run.step).show)
-    run.track(RunPage(run.folder, run.records, run.setup.experiment))
+    run.track(RunPage(run.folder, run.records, run.setup.experiment, run.training))
 
 
 def _keep_source(run: ActiveRun) -> None:

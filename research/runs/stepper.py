@@ -413,7 +413,7 @@ class Stepper:
                 record_step(folder, self._training, self._setup.mesh, self._origin.fork or 0)
         state = "finished" if self._step >= steps else "stopped"
         Outcome(state, self._step, steps).write(folder.path)
-        RunPage(folder, records, self.experiment).close()
+        RunPage(folder, records, self.experiment, self._training).close()
 
     def _write_privacy(self, folder: RunFolder) -> None:
         """Writes the key and the releases of a private run that has stopped at this step."""

@@ -90,6 +90,9 @@ def _default_text(default: Any) -> str:
     return option_name(default) if is_dataclass(default) else value_text(default)
 
 
+PICTURES = ("placement", "timeline")
+"""Names of the PNG files that show the mesh."""
+
 EVERY_SECONDS = 10.0
 """Minimum time between two versions of a page."""
 
@@ -160,7 +163,7 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> dict[str
         "media": [_medium(file) for file in newest_media(path)],
         "pictures": {
             name: base64.b64encode(file.read_bytes()).decode()
-            for name in ("placement", "timeline")
+            for name in PICTURES
             if (file := path / f"{name}.png").is_file()
         },
         "files": [name for name in FILES if (path / name).exists()],
@@ -195,14 +198,22 @@ def _options(experiment: Experiment) -> list[dict[str, str]]:
 class RunPage:
     """A tracker that keeps the page of a running run up to date, and the page of all runs."""
 
-    def __init__(self, folder: RunFolder, records: list[Record], experiment: Experiment):
+    def __init__(
+        self,
+        folder: RunFolder,
+        records: list[Record],
+        experiment: Experiment,
+        training: Training | None = None,
+    ):
         """`records` are those that the run has logged before it was resumed."""
+        self._undrawn: Training | None = None
         self._folder, self._curves = folder, Curves(records)
         self._steps, self._next = experiment.run.steps, 0.0
         self._options: list[dict[str, str]] = []
         with errors_as_warnings("the page of this run was not written"):
             self._options = _options(experiment)
         self._write("running")
+        self._undrawn = training  # pictures take a second, for which no first step should wait
 
     def log(self, record: Record) -> None:
         """Adds a record, and writes the pages if they are old enough."""
@@ -218,6 +229,10 @@ class RunPage:
     def _write(self, state: str) -> None:
         if self._folder.loss():
             return
+        training, self._undrawn = self._undrawn, None
+        with errors_as_warnings("the pictures of the mesh were not drawn"):
+            if training is not None:
+                _draw_mesh(self._folder.path, training.functions, dict(training.setup.mesh.shape))
         began = time.perf_counter()
         with errors_as_warnings("the page of this run was not written"):
             write_run_page(self._folder, self._curves, state, self._options)
@@ -290,8 +305,8 @@ def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, 
         "bytes_per_step": [*earlier, *sent],
     }
     folder.write("step", content)
-    with errors_as_warnings("the pictures of the mesh were not drawn"):
-        _draw_mesh(folder.path, training.functions, dict(mesh.shape))
+    for name in PICTURES:  # of the mesh before a resume
+        (folder.path / f"{name}.png").unlink(missing_ok=True)
 
 
 def _draw_mesh(path: Path, functions: Any, mesh: dict[str, int]) -> None:
@@ -301,7 +316,6 @@ def _draw_mesh(path: Path, functions: Any, mesh: dict[str, int]) -> None:
     is_split = any(size > 1 for axis, size in mesh.items() if axis in axes - {"replica"})
     stages = functions.single.pipeline
     pictures = is_split and model_placement([(mesh, placed)]), stages and timeline(stages.schedule)
-    for name, picture in zip(("placement.png", "timeline.png"), pictures, strict=True):
-        (path / name).unlink(missing_ok=True)  # of the mesh before a resume
+    for name, picture in zip(PICTURES, pictures, strict=True):
         if picture:
-            (path / name).write_bytes(picture.small_png())
+            (path / f"{name}.png").write_bytes(picture.small_png())
