@@ -386,9 +386,8 @@ def test_a_stack_with_batch_norm_starts_from_a_run(tmp_path):
 @pytest.mark.parametrize(
     ("optimizer", "form"),
     cases(
-        [],
+        [(OwnOptimizer(function=unequal_states), "slice")],
         (OwnOptimizer(function=unequal_states), "list"),
-        (OwnOptimizer(function=unequal_states), "slice"),
         (research.Adam(learning_rate=0.01, rate_factors={"layers/1": 0}), "list"),
     ),
 )

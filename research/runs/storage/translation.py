@@ -202,7 +202,8 @@ def _layers(
     cuts = {(*prefix, path, *suffix) for prefix, path, suffix in found.values()}
     slices = [cut for cut in found.values() if "_stack" in cut[1]]
     beside = {own for a, path, b in slices for own in stacks.get(path, ()) if (*a, own, *b) in cuts}
-    stacked = own.keys() - (beside or {path for _, path, _ in found.values() if slices})
+    apart = {path for prefix, path, _ in found.values() if slices and "optimizer" not in prefix}
+    stacked = own.keys() - (beside or apart)
     for name, (prefix, path, suffix) in found.items():
         paths = [each for each in stacks.get(path, ()) if path not in own and each in stacked]
         layers = [".".join([*prefix, each, *suffix]) for each in paths]
