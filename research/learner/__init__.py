@@ -3,8 +3,9 @@
 Every family of algorithms holds a `Learner`. The family decides only who gets which batch, and what
 is exchanged. So a feature of the learner reaches all families at once.
 
-Start with `Learner.update` in `learner.py`. `research.parallel.gradient` explains the average over
-a batch's examples and devices. `research.communication.average` averages over replicas.
+Start with `Learner.update` in `learner.py`, and `analysis.py` for what is inferred about a model.
+`research.parallel.gradient` explains the average over a batch's examples and devices.
+`research.communication.average` averages over replicas.
 """
 
 from research.base import Tree

@@ -345,7 +345,7 @@ def _microbatches(learner: Learner) -> str:
 
 
 def _noise(learner: Learner) -> str:
-    if not learner.divides_noise or learner.analysis.draws(True) is not None:
+    if not learner.divides_noise or learner.draws(True) is not None:
         return ""
     return (
         "depends on the microbatches and the mesh, because it is not drawn as arrays [batch, ...] "

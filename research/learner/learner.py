@@ -125,6 +125,7 @@ class Learner(PlacedModel):
         self.fixed = jax.tree.map_with_path(lambda p, _: self.lists.mask(is_fixed, p), parameters)
         """Whether each parameter stays as it starts: a bool, or a mask of a stack's layers."""
         self.analysis = Analysis(structure, self.loss, specification, mesh)
+        self.draws = self.analysis.draws
         self.pipeline = None
         if stages > 1:
             self.pipeline = self.compiler.pipeline = Pipelined(
@@ -215,7 +216,7 @@ class Learner(PlacedModel):
 
     def _with_keys(self, batch: Batch, keys: jax.Array, train: bool) -> Batch:
         """Returns `batch` with the `keys` of its examples, and with `row_keys` if it needs them."""
-        if self.divides_noise and (draws := self.analysis.draws(train)) is not None:
+        if self.divides_noise and (draws := self.draws(train)) is not None:
             batch = batch | {"row_keys": RowKeys.of(keys[0], len(keys), draws)}
         return batch | {"keys": keys}
 

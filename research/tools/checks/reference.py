@@ -68,7 +68,7 @@ class Reference:
     def _total(self, trained: Any, flat: Any, frozen: Any, step: Any, batch: Any, rows: Any) -> Any:
         model, count = self.model, self.setup.batch_size
         keys = jax.vmap(partial(jax.random.fold_in, model.key(step)))(np.arange(count))
-        if len(rows) < count and (draws := model.analysis.draws(True)):
+        if len(rows) < count and (draws := model.draws(True)):
             batch = batch | {"row_keys": RowKeys.of(keys[0], count, draws)}
         batch = jax.tree.map(lambda x: x[rows], batch | {"keys": keys})
         module = model.structure.merge(trained[0], unflatten_mapping(flat | trained[1]), frozen)
