@@ -1,4 +1,4 @@
-"""What a learner infers about its model. Each fact is found when it is first needed.
+"""Infers facts about a learner's model, each when it is first needed.
 
 Most facts come from one trace of the forward pass. Those about the examples of a batch compare it
 with a second one for twice as many: a dimension that has grown holds examples.
@@ -21,7 +21,7 @@ from research.base.configuration import is_shipped
 from research.learner.objectives import totals_of
 from research.learner.rewrites import rewritten
 from research.learner.state import Batch
-from research.learner.traits import Traits, traits_of, types_in_use
+from research.learner.traits import Traits, rate_of, traits_of, types_in_use
 from research.losses import Loss, Objective
 from research.losses.objective import ROWS
 from research.models.specification import Specification
@@ -80,7 +80,7 @@ class Analysis:
             return self.call(module, batch)
 
         layers = filter(drops_by_example, layers_of(self.structure.shapes()))
-        has_dropout = any(vars(x).get("rate", vars(x).get("dropout_rate")) != 0 for x in layers)
+        has_dropout = any(rate_of(layer) != 0 for layer in layers)
         return traits_of(self.traced(without_dropout) if has_dropout else self.trace(True))
 
     @property
@@ -95,7 +95,7 @@ class Analysis:
 
     @property
     def _plain_traits(self) -> Traits:
-        """The interface of a `Model` promises that it has neither, which saves a trace."""
+        """The traits. A `Model` needs no trace: it promises no shared noise and no `shard_map`."""
         return Traits({}, 0, 1) if self.structure.is_model else self.traits
 
     def scanned_dimensions(self) -> dict[tuple[Any, ...], int]:

@@ -77,13 +77,18 @@ def traits_of(trace: Trace) -> Traits:
     )
 
 
+def rate_of(layer: Any) -> Any:
+    """Returns the rate of a layer of dropout or attention."""
+    return vars(layer).get("rate", vars(layer).get("dropout_rate"))
+
+
 def is_dropout(layer: Any) -> bool:
     """Returns whether `layer` is one of Flax that should drop values in training."""
     if isinstance(layer, nnx.Dropout | nnx.MultiHeadAttention):
         is_on = layer.deterministic is not True
     else:
         is_on = isinstance(layer, linen.Dropout | linen.MultiHeadDotProductAttention)
-    rate = vars(layer).get("rate", vars(layer).get("dropout_rate"))
+    rate = rate_of(layer)
     return is_on and isinstance(rate, float) and 0 < rate < 1
 
 

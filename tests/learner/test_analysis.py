@@ -1,4 +1,4 @@
-"""What is inferred about a model takes few traces, and holds for the arrays that a state stores."""
+"""The analysis of a model takes few traces, and holds for the arrays that a state stores."""
 
 from dataclasses import dataclass
 

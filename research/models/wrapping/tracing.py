@@ -32,14 +32,14 @@ class Trace(NamedTuple):
     """The program of a call, and what the call did besides."""
 
     program: Any
-    """From the leaves of `inputs` to those of `outputs`."""
+    """The program that computes the leaves of `outputs` from those of `inputs`."""
     inputs: Inputs
     outputs: Any
     """The shapes of the call's result."""
     changes: Tree
     """Whether it changes each buffer, like the buffers."""
     assigned: dict[tuple[Any, ...], Any]
-    """By the path of a parameter that is another array after the call: that array's variable."""
+    """The variables of the arrays that the call has assigned to parameters, by their paths."""
     layers: list[Any]
     """The module's layers of NNX, and those of Linen that it has called."""
     axis_names: frozenset[str]
