@@ -1,9 +1,11 @@
 """Runs commands of `research` on the disk of `failing_disk.c`, without waiting for their imports.
 
-A server imports the package, and forks a worker. The worker runs commands until one fails or is
-killed. It then exits as the command would, and the server forks the next worker.
+A server imports the package, and forks a worker. The worker runs commands until one is killed, or
+fails and leaves a thread or an exit handler behind, either of which could hang. It then exits as
+the command would, and the server forks the next worker.
 """
 
+import atexit
 import contextlib
 import ctypes
 import gc
@@ -14,6 +16,7 @@ import select
 import signal
 import subprocess
 import sys
+import threading
 import warnings
 from pathlib import Path
 from typing import NamedTuple
@@ -105,17 +108,21 @@ def _serve(library: str, watched: str, output: str, journal: str) -> int:
         with open(output, "w") as file, open(journal, "w") as operations:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
-            listing = os.dup(operations.fileno())  # a failed command exits on the failing disk
+            listing = os.dup(operations.fileno())  # a worker exits on the failing disk
         os.write(replies, b"%d\n" % os.getpid())
         watch(watched.encode(), listing, kind.encode(), operation.encode(), number)
+        threads, num_handlers = {*threading.enumerate()}, atexit._ncallbacks()
         try:
-            if status := _run(words):
-                return status
+            status = _run(words)
+        except SystemExit as ending:  # of a command that has failed
+            status = ending.code
         finally:
             gc.freeze()
+        if status and ({*threading.enumerate()} - threads or atexit._ncallbacks() > num_handlers):
+            return status
         watch(b"", -1, b"", b"", 0)
         os.close(listing)
-        os.write(replies, b"0\n")
+        os.write(replies, b"%d\n" % status)
     return 0
 
 

@@ -75,7 +75,7 @@ SCENARIOS = {
 }
 
 NEEDS_SPACE = ("create", "write", "mkdir", "link", "PUT")
-CHANGES = (*NEEDS_SPACE, "rename", "remove", "truncate", "sync", "chmod", "DELETE", "POST")
+CHANGES = (*NEEDS_SPACE, "rename", "remove", "truncate", "chmod", "DELETE", "POST")
 """A kill at any other operation leaves the same files as a kill at the next of these."""
 
 LOGS = re.compile(r"write .*(metrics\.jsonl$|tensorboard/|index\.html|step\.json)")
