@@ -14,13 +14,13 @@ axes, some versions of XLA crash.
 
 A user's module has lookups of its own, such as `nnx.Embed`. Inside a `shard_map` that leaves two
 axes to the partitioner, XLA computes wrong groups of devices for a split table, and ends the
-process. `with_whole_tables` gathers the table there, as FSDP gathers any other weight. The same
+process. `whole_tables` gathers the table there, as FSDP gathers any other weight. The same
 holds for the split logits from which a user's loss takes those of the targets.
 """
 
 import math
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -31,7 +31,7 @@ from jax.sharding import PartitionSpec as P
 from research.hosts.system import jax_internals
 from research.parallel.layout import axes_of_dimension, axes_of_spec, partition_spec
 from research.parallel.mesh import summable
-from research.parallel.rewriting import Nesting, call_rewritten
+from research.parallel.rewriting import Nesting
 
 
 def take_rows(table: jax.Array, indexes: jax.Array) -> jax.Array:
@@ -155,19 +155,7 @@ OWN_MODULE = "own_module"
 """Name of the `jax.named_scope` around a call of a user's module."""
 
 
-def with_whole_tables(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `function`, in whose trace XLA can partition the lookups of a user's module."""
-
-    @wraps(function)
-    def guarded(*arguments: Any) -> Any:
-        if sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes) < 3:
-            return function(*arguments)
-        return call_rewritten(partial(function, *arguments), _guarded)
-
-    return guarded
-
-
-def _guarded(equation: Any, nesting: Nesting) -> list[Any] | None:
+def whole_tables(equation: Any, nesting: Nesting) -> list[Any] | None:
     """Returns a lookup with a whole table, if XLA could not partition it."""
     if not equation.primitive.name.startswith(("gather", "scatter")):
         return None

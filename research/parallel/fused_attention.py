@@ -5,7 +5,7 @@ split sequence.
 """
 
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 import jax
@@ -13,8 +13,7 @@ import jax
 from research.hosts.system import jax_internals
 from research.parallel.compilation import AMPERE, HOPPER
 from research.parallel.layout import axes_of_spec, partition_spec
-from research.parallel.mesh import platform
-from research.parallel.rewriting import Nesting, as_call, call_rewritten
+from research.parallel.rewriting import Nesting, as_call
 
 KERNELS = ("dot_product_attention_fwd_wrapper", "dot_product_attention_bwd_wrapper")
 BIAS = 3  # its position among the operands, and among the gradients
@@ -31,18 +30,8 @@ def widest_head(capability: int) -> int:
     return 256 if capability == HOPPER else 128
 
 
-def with_local_attention(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `function`, in whose trace XLA can partition cuDNN's attention."""
-
-    @wraps(function)
-    def guarded(*arguments: Any) -> Any:
-        call = partial(function, *arguments)
-        return call_rewritten(call, _mapped) if platform() == "gpu" else call()
-
-    return guarded
-
-
-def _mapped(equation: Any, _: Nesting) -> list[Any] | None:
+def local_attention(equation: Any, _: Nesting) -> list[Any] | None:
+    """Returns a call of cuDNN's attention that XLA can partition."""
     mesh = jax_internals.mesh_of(equation) if equation.primitive.name in KERNELS else None
     if mesh is None or not (
         mesh.auto_axes and (mesh.manual_axes or mesh.shape.get("context", 1) > 1)

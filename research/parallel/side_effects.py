@@ -7,12 +7,12 @@ A part of a program may run twice, on dummy values, or not at all. So `pure_prog
     collectives and kernels      Their results are all that they change.
 
 JAX fails to compile a callback where some axes of the mesh are manual, and others are automatic.
-`with_callbacks` makes all axes manual there.
+`manual_callbacks` makes all axes manual there.
 """
 
 import math
 from collections.abc import Callable, Iterator
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 import jax
@@ -26,7 +26,6 @@ from research.parallel.rewriting import (
     CUSTOM,
     Nesting,
     as_call,
-    call_rewritten,
     place_of,
     without_closures,
 )
@@ -123,17 +122,8 @@ def unknown_effect(equation: Any) -> UserError:
     ).at(place_of(equation))
 
 
-def with_callbacks(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `function`, whose prints and pure callbacks compile on every mesh."""
-
-    @wraps(function)
-    def printing(*arguments: Any) -> Any:
-        return call_rewritten(partial(function, *arguments), _mapped)
-
-    return printing
-
-
-def _mapped(equation: Any, _: Nesting) -> list[Any] | None:
+def manual_callbacks(equation: Any, _: Nesting) -> list[Any] | None:
+    """Returns a print or a pure callback that compiles on every mesh."""
     name = equation.primitive.name
     if name not in (*PRINTS, "pure_callback", "io_callback"):
         return None

@@ -14,8 +14,8 @@ from safetensors.numpy import load_file
 import research
 from research.errors import UserError
 from research.models.wrapping.any_module import forward
-from research.parallel.embedding_lookup import with_whole_tables
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.library.sharded_loss import partitionable
 from research.parallel.rewriting import equations_of
 from tests.own_models.axes import (
     LENGTH,
@@ -212,7 +212,7 @@ def test_a_lookup_inside_a_scan_gets_a_whole_table_on_stages():
     )
     learner = learner_of(model, mesh, blocks="layers", rules={"kernel": (None, "tensor")})
     with jax.set_mesh(learner.mesh):
-        update = with_whole_tables(learner.update)
+        update = partitionable(learner.update)
         program = jax.make_jaxpr(update)(learner.abstract_state, token_batch()).jaxpr
     equations = list(equations_of(program))
     whole = {id(e.outvars[0]) for e in equations if e.primitive.name == "sharding_constraint"}

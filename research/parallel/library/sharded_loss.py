@@ -12,32 +12,41 @@ compile    XLA's options, and the search for hangs                     checked_p
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import partial, wraps
+from itertools import compress
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from research.base import Tree
-from research.parallel.embedding_lookup import OWN_MODULE, with_whole_tables
+from research.parallel.embedding_lookup import OWN_MODULE, whole_tables
 from research.parallel.fsdp import gather_once, placed_like
-from research.parallel.fused_attention import with_local_attention
+from research.parallel.fused_attention import local_attention
 from research.parallel.gradient import Division, summed_gradient
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import constrain, into_microbatches
 from research.parallel.library.batch_sums import BatchSums
 from research.parallel.library.trees import Stacks
+from research.parallel.mesh import platform
 from research.parallel.pipelines.parts import Layered, in_a_scan
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewriting import Note, Rewrite, with_rewrites
-from research.parallel.side_effects import with_callbacks
+from research.parallel.rewriting import Note, Rewrite, call_rewritten, with_rewrites
+from research.parallel.side_effects import manual_callbacks
 
 
 def partitionable(function: Callable[..., Any], may_map: bool = True) -> Callable[..., Any]:
     """Returns `function`, in which XLA can partition all that a user has written."""
-    function = with_callbacks(function) if may_map else function
-    return with_local_attention(with_whole_tables(function))
+
+    @wraps(function)
+    def guarded(*arguments: Any) -> Any:
+        num_axes = sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes)
+        is_needed = may_map, num_axes >= 3, platform() == "gpu"
+        rewrites = compress((manual_callbacks, whole_tables, local_attention), is_needed)
+        return call_rewritten(partial(function, *arguments), *rewrites)
+
+    return guarded
 
 
 @dataclass(frozen=True)
