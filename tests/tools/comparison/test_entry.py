@@ -36,7 +36,8 @@ def test_one_command_checks_trains_and_repeats_a_method(tmp_path: Path, capfd: A
         assert f"extrapolation holds the {law} law" in output
     assert "a repeated run has the same bits" in output
     page = (folder / "README.md").read_text()
-    assert "| extrapolation |" in page and "| every step |" in page and "local SGD" not in page
+    assert "| extrapolation |" in page and "| every step |" in page and "| local SGD" not in page
+    assert "Not measured: local SGD." in page
 
     [path] = folder.glob("*extrapolation*/result.json")
     result = json.loads(path.read_text())
