@@ -69,10 +69,12 @@ def compare_resumed(before: RunSetup, after: RunSetup, folder: Path) -> Verdict:
     """Compares 5 steps of `before` with the equal run `after`, which continues from a checkpoint in
     `folder`. That is of step 3, between two exchanges of every second step."""
     whole = first_steps(before, 5, keep=True)
+    old, new = before.training.functions, after.training.functions
     with jax.set_mesh(before.mesh), contextlib.closing(Checkpoints(folder)) as checkpoints:
-        checkpoints.save(3, jax.device_put(whole.states[2], before.training.functions.shardings))
+        checkpoints.orders = old.single.orders
+        checkpoints.save(3, jax.device_put(whole.states[2], old.shardings))
         checkpoints.wait()
-        step, state = checkpoints.restore(after.training.functions.abstract_state)
+        step, state = checkpoints.restore(new.abstract_state, model=lambda: new.single.descriptions)
     rest = first_steps(after, 2, state, first=step, keep=True)
     metrics, states = whole.metrics[:3] + rest.metrics, whole.states[:3] + rest.states
     return compare(

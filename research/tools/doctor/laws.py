@@ -3,7 +3,7 @@
 import statistics
 import time
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
 
@@ -18,8 +18,10 @@ from research.errors import UserError
 from research.experiment import SGD, Experiment, PipelineConfig, RunConfig, TableConfig, TextConfig
 from research.models import MLPConfig, TransformerConfig
 from research.parallel.mesh import AXES, MeshConfig, describe
+from research.parallel.stacked_layers import LayerOrder, rows_of
 from research.runs.preparation.autotune import time_steps
 from research.runs.preparation.setup import RunSetup
+from research.runs.storage.translation import leaf_name
 from research.tools.checks.laws import compare, compare_resumed
 from research.tools.checks.trial import Steps, first_steps
 from research.tools.doctor.numerics import RUN, random_setup
@@ -73,10 +75,18 @@ def check(name: str, folder: str | None) -> dict[str, Any]:
         else:
             alone = replace(experiment, mesh=MeshConfig(data=1), pipeline=PipelineConfig())
             _, expected = _trained(replace(alone, optimizer=_experiment("data").optimizer))
-            # A pipeline with several rounds stores its layers as [rounds, layers, ...].
-            states = jax.tree.map(lambda x, y: x.reshape(y.shape), steps.states, expected.states)
+            in_order = partial(_as_on_one_device, setup.training.functions.single.orders)
+            states = jax.tree.map_with_path(in_order, steps.states, expected.states)
             verdict = compare(steps._replace(states=states), expected)
     return {"mesh": describe(setup.mesh), "problem": verdict[0], "difference": verdict[1]}
+
+
+def _as_on_one_device(orders: dict[str, LayerOrder], path: Any, found: Any, like: Any) -> Any:
+    """Returns an array of a state without the rounds and the order in which stages store it."""
+    for name, order in orders.items():
+        if leaf_name(path).endswith(f".{name}"):
+            return found.reshape(-1, *like.shape[1:])[[*rows_of(order)]]
+    return found.reshape(like.shape)
 
 
 def _experiment(case: str) -> Experiment:

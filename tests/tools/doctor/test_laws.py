@@ -93,7 +93,13 @@ def test_a_step_is_timed_beside_its_estimate(monkeypatch):
     assert 0 < row["estimated_seconds"] < row["seconds"]  # an H100 is faster than this CPU
 
 
-@pytest.mark.parametrize("name", [name for name in laws.CHECKS if name != "time"])
-@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name.endswith("zb-v") else pytest.mark.exhaustive)
+        for name in laws.CHECKS
+        if name != "time"
+    ],
+)
 def test_every_law_holds_on_eight_devices(name, tmp_path):
     assert laws.check(name, str(tmp_path))["problem"] is None
