@@ -90,13 +90,18 @@ def kill_after_checkpoint(command: list[str], folder: Path) -> None:
         raise RunError(f"{folder} was not killed after step {KILL_STEP}: remove it, and try again")
 
 
-def in_plain_jax(_: Run, **layout: Any) -> list[float]:
+def in_plain_jax(steps: int, **layout: Any) -> list[float]:
     """Returns the losses of the plain Flax model in a plain JAX loop."""
     data = FirstBatch()
     tokens, shape = data.tokens(), (data.batch, data.context)
     batch = {"inputs": tokens[:-1].reshape(shape), "targets": tokens[1:].reshape(shape)}
     weights = find_model(GPT2) / "model.safetensors"
-    return plain_gpt2.train(weights, batch, len(CUDA_LOSSES), **layout)
+    return plain_gpt2.train(weights, batch, steps, **layout)
+
+
+def beside(run: Run, **layout: Any) -> list[float]:
+    """Returns the losses `in_plain_jax` for as many steps as `run` has."""
+    return in_plain_jax(len(losses_of(run)), **layout)
 
 
 IN_LIBRARY: dict[str, dict[str, Any]] = {
@@ -113,9 +118,7 @@ IN_LIBRARY: dict[str, dict[str, Any]] = {
 }
 FOLLOWERS: dict[str, Any] = {
     "two processes, killed at step 5": (DATA, with_a_kill),
-    **{
-        f"plain Flax, {k}": (k, partial(in_plain_jax, **layout)) for k, layout in IN_LIBRARY.items()
-    },
+    **{f"plain Flax, {k}": (k, partial(beside, **layout)) for k, layout in IN_LIBRARY.items()},
 }
 """Variants that are no single run. Each is measured if the variant before its function was run."""
 

@@ -27,5 +27,5 @@ def test_our_transformer_has_the_first_losses_on_a_mesh():
 
 @pytest.mark.exhaustive
 def test_the_plain_flax_model_has_the_first_losses():
-    losses = load_file(FILE).in_plain_jax(None)
-    np.testing.assert_allclose(losses[:3], PUBLISHED, rtol=0, atol=TOLERANCE)
+    losses = load_file(FILE).in_plain_jax(len(PUBLISHED))
+    np.testing.assert_allclose(losses, PUBLISHED, rtol=0, atol=TOLERANCE)
