@@ -246,9 +246,9 @@ def _ring_backward(saved: Any, gradient: jax.Array) -> tuple[Any, ...]:
         d_value = add(d_value, first[2], LOW, second[2])
         return d_query, (d_key, d_value)
 
-    d_query, d_key_and_value = _run_ring(step, (d_query, (d_key, d_value)), (key, value))
-    d_key, d_value = _send_next(d_key_and_value)
-    return d_query.astype(query.dtype), d_key.astype(key.dtype), d_value.astype(value.dtype), None
+    d_query, (d_key, d_value) = _run_ring(step, (d_query, (d_key, d_value)), (key, value))
+    d_key, d_value = _send_next((d_key.astype(key.dtype), d_value.astype(value.dtype)))
+    return d_query.astype(query.dtype), d_key, d_value, None
 
 
 _ring.defvjp(_ring_forward, _ring_backward)
