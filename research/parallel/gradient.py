@@ -21,6 +21,7 @@ from jax.sharding import PartitionSpec as P
 from research.base import Tree
 from research.parallel.fsdp import placed_like, whole_parameters
 from research.parallel.layout import axes_of_dimension, into_microbatches
+from research.parallel.mesh import sum_of_devices, summable
 from research.parallel.pipelines.pipeline import Batch, add_gradient, at
 
 Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Tree, Tree]]]
@@ -109,7 +110,7 @@ def accumulated_gradient(
         gradient = partial(batch_gradient, objective, parameters)
         gradients, (sums, buffers) = _accumulated(gradient, buffers, batch, microbatches)
         if manual_axes:
-            add: Any = bucketed_sum if in_bucket else jax.lax.psum
+            add: Any = bucketed_sum if in_bucket else sum_of_devices
             gradients, sums = add((gradients, sums), "data")
         return gradients, (sums, buffers)
 
@@ -136,7 +137,7 @@ def bucketed_sum(tree: Tree, axis: str) -> Tree:
     summed = iter(unravel(jax.lax.psum(bucket, axis)))
     pairs = zip(leaves, is_small, strict=True)
     return jax.tree.unflatten(
-        structure, [next(summed) if small else jax.lax.psum(x, axis) for x, small in pairs]
+        structure, [next(summed) if small else sum_of_devices(x, axis) for x, small in pairs]
     )
 
 
@@ -216,11 +217,11 @@ def _scattered_sum(axes: tuple[str, ...], parts: jax.Array, shard: Any) -> jax.A
 
     def add(own: jax.Array) -> jax.Array:
         if "fsdp" not in spec:
-            return jax.lax.psum(own[0], axes)
+            return sum_of_devices(own[0], axes)
         part = jax.lax.psum_scatter(
-            own[0], "fsdp", scatter_dimension=spec.index("fsdp"), tiled=True
+            summable(own[0]), "fsdp", scatter_dimension=spec.index("fsdp"), tiled=True
         )
-        return jax.lax.psum(part, axes[:-1])
+        return jax.lax.psum(part, axes[:-1]).astype(own.dtype)
 
     whole = P(axes, *(None if entry == "fsdp" else entry for entry in spec))
     free = {*jax.sharding.get_abstract_mesh().auto_axes}

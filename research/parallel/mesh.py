@@ -18,6 +18,7 @@ import jax.numpy as jnp
 from jax.experimental import mesh_utils
 from jax.sharding import AxisType, Mesh
 
+from research.base import Tree
 from research.base.configuration import COUNTABLE, Range, check, normalized
 from research.errors import UserError, is_interactive
 
@@ -158,3 +159,11 @@ def summable(array: jax.Array) -> jax.Array:
     if array.dtype == jnp.bfloat16 and platform() == "cpu":
         return array.astype(jnp.float32)
     return array
+
+
+def sum_of_devices(tree: Tree, axes: str | tuple[str, ...]) -> Tree:
+    """Returns `psum(tree, axes)` on every backend."""
+    sums = jax.lax.psum(jax.tree.map(summable, tree), axes)
+    return jax.tree.map(
+        lambda s, x: s.astype(x.dtype) if x.dtype == jnp.bfloat16 else s, sums, tree
+    )

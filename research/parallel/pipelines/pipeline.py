@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
 from research.parallel.layout import constrain, into_microbatches
-from research.parallel.mesh import summable
+from research.parallel.mesh import sum_of_devices
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.sequence_parallel import TOKENS, can_split
 
@@ -275,10 +275,6 @@ def on_stages(
     manual = {"stage", "data"} - {*mesh.manual_axes} if by_device else {"stage"}
     data_axes = ("data",) if "data" in manual and mesh.shape["data"] > 1 else ()
 
-    def total(tree: Tree, axes: tuple[str, ...]) -> Tree:
-        sums = jax.lax.psum(jax.tree.map(summable, tree), axes)
-        return jax.tree.map(lambda result, leaf: result.astype(leaf.dtype), sums, tree)
-
     def local(
         stage: jax.Array, layers: Tree, frozen: Tree, shared: Tree, batch: Batch
     ) -> tuple[Gradients, Tree]:
@@ -286,8 +282,8 @@ def on_stages(
         context = StageContext(schedule, stage[0], layers, frozen, shared, microbatches)
         gradients, (*sums, buffers) = function(context)
         gradients = Gradients(
-            total(gradients.layers, data_axes),
-            total(gradients.shared, ("stage", *data_axes)),
+            sum_of_devices(gradients.layers, data_axes),
+            sum_of_devices(gradients.shared, ("stage", *data_axes)),
         )
         buffers = jax.tree.map(lambda leaf: leaf[None], buffers)
         return gradients, (*jax.lax.psum(sums, ("stage", *data_axes)), buffers)
