@@ -65,6 +65,10 @@ def _growth_of_equation(first: Any, second: Any, operands: list[Any]) -> Growth 
             axes = first.params.get("axes") or first.params.get("dimension_numbers", [[()]])[0][0]
             small, large = (equation.invars[0].aval.shape for equation in (first, second))
             return Growth(degree + sum(small[axis] != large[axis] for axis in axes), is_divided)
+        if name == "scatter-add" and not row_axes(first.outvars[0], second.outvars[0]):
+            start, _, terms = operands
+            added = len(row_axes(first.invars[2], second.invars[2]))
+            return max(start, terms._replace(degree=terms.degree + added))
     return next(filter(None, map(_of_shapes, first.outvars, second.outvars)), None)
 
 

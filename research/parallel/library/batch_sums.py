@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend.core import ClosedJaxpr, Literal, Var, jaxprs_in_params
 
 from research.base import Tree
@@ -30,6 +31,7 @@ from research.parallel.rewriting import (
     JAX,
     as_function,
     connected,
+    inlined,
     is_float,
     is_from,
     needed_for,
@@ -44,6 +46,8 @@ EXTREMES: dict[str, Callable[..., jax.Array]] = {
     "reduce_min": jnp.min,
     "reduce_or": jnp.max,
     "reduce_and": jnp.min,
+    "scatter-max": jnp.max,
+    "scatter-min": jnp.min,
 }
 
 
@@ -80,9 +84,8 @@ class BatchSums:
         used = pruned(self._program(whole, candidates, whole.outvars))[1][-len(candidates) :]
         shared = [*compress(candidates, used)]
         self._tail = pruned(self._program(whole, shared, whole.outvars), instantiate=True)[0]
-        totals = (
-            e for e in needed_for(whole.eqns, shared) if e.primitive.name.startswith("reduce")
-        )
+        needed = needed_for(whole.eqns, shared)
+        totals = (e for e in needed if e.primitive.name.startswith(("reduce", "scatter-")))
         self._given = [
             result
             for each in totals
@@ -323,9 +326,13 @@ def _operands_of(equation: Any, result: Var) -> list[Var]:
 
 
 def _inlined(program: Any) -> Any:
-    """Returns `program` without the calls of `jit` that may hide a sum over the examples."""
+    """Returns `program` without the calls of `jit` that may hide a sum over the examples.
+
+    Each `x.at[...].add` starts from zeros, since the parts of a batch must not all count `x`.
+    """
     constants: dict[Var, Any] = {}
     equations: list[Any] = []
+    zeros: set[int] = set()
 
     def add(closed: Any, inputs: Sequence[Any], source: Any = None) -> list[Any]:
         own = [Var(each.aval) for each in closed.jaxpr.constvars]
@@ -343,7 +350,10 @@ def _inlined(program: Any) -> Any:
                 results = add(each.params["jaxpr"], read(each.invars), source or call)
             else:
                 results = [Var(v.aval) for v in each.outvars]
-                equations.append(each.replace(read(each.invars), results, source_info=source))
+                new = each.replace(read(each.invars), results, source_info=source)
+                zeros.update(map(id, results) if _is_zero(new, zeros) else ())
+                has_start = new.primitive.name == "scatter-add" and id(new.invars[0]) not in zeros
+                equations.extend(_from_zeros(new) if has_start else [new])
             names.update(zip(each.outvars, results, strict=True))
         return read(closed.jaxpr.outvars)
 
@@ -352,6 +362,22 @@ def _inlined(program: Any) -> Any:
     return ClosedJaxpr(jaxpr, [*constants.values()])
 
 
+def _is_zero(equation: Any, zeros: set[int]) -> bool:
+    if equation.primitive.name not in ("broadcast_in_dim", "convert_element_type"):
+        return False
+    operand = equation.invars[0]
+    return not np.any(operand.val) if isinstance(operand, Literal) else id(operand) in zeros
+
+
+def _from_zeros(scatter: Any) -> list[Any]:
+    def added(start: jax.Array, *others: jax.Array) -> jax.Array:
+        terms = scatter.primitive.bind(jax.lax.full_like(start, 0), *others, **scatter.params)
+        return jax.lax.add(start, terms)
+
+    return inlined(scatter, added, scatter.invars, scatter.outvars)
+
+
 def _has_sum(equation: Any) -> bool:
     inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
-    return equation.primitive.name in ("reduce_sum", "dot_general") or any(map(_has_sum, inner))
+    sums = "reduce_sum", "dot_general", "scatter-add"
+    return equation.primitive.name in sums or any(map(_has_sum, inner))

@@ -80,7 +80,8 @@ class ShardedLoss:
         if sums.inexact:
             self.warn(
                 f"{sums.inexact}: the loss may mix examples here, so each microbatch computes "
-                "it alone, and its results can differ from those of the whole batch"
+                "it alone, and its results can differ from those of the whole batch: only sums "
+                "and extremes at the end of the loss are exact"
             )
         given = sums.given(*arguments)
 
