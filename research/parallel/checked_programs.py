@@ -1,5 +1,6 @@
 """`jax.jit` with the options of XLA that suit its devices, and with a search for hangs."""
 
+import inspect
 import time
 from collections.abc import Callable
 from functools import wraps
@@ -36,24 +37,24 @@ class CheckedProgram:
         """Returns the options of XLA with which a call compiles for the current mesh."""
         return self._stated or compiler_options(self._owner.deterministic)
 
-    def __call__(self, *arguments: Any) -> Any:
+    def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         if self._tuned is None:
             options = self.xla_options()
             self._tuned = self._outer
             if options:
                 self._tuned = jax.jit(self._traced, compiler_options=options, **self._options)
         # Only the outermost program may have options, and can be checked.
-        if self._tuned is not self._plain and is_traced(arguments):
-            return self._plain(*arguments)
-        if not self._is_safe(arguments):
-            return CheckedProgram.__call__(self, *arguments)
-        return self._tuned(*arguments)
+        if self._tuned is not self._plain and is_traced((arguments, named)):
+            return self._plain(*arguments, **named)
+        if not self._is_safe(arguments, named):
+            return CheckedProgram.__call__(self, *arguments, **named)
+        return self._tuned(*arguments, **named)
 
-    def lower(self, *arguments: Any) -> Any:
+    def lower(self, /, *arguments: Any, **named: Any) -> Any:
         """Returns the function, lowered for the shapes of `arguments`. Its `compile` takes the
         options of XLA."""
-        self._is_safe(arguments)
-        lowered = self._outer.lower(*arguments)
+        self._is_safe(arguments, named)
+        lowered = self._outer.lower(*arguments, **named)
         if self._accepted is None:
             return lowered
         return _Precompiled(lowered, compiler_options(self._owner.deterministic), *self._accepted)
@@ -63,10 +64,10 @@ class CheckedProgram:
         pipeline, function, checks = self._owner.pipeline, self._function, list[Any]()
 
         @wraps(function)
-        def announced(*arguments: Any) -> Any:
+        def announced(*arguments: Any, **named: Any) -> Any:
             before, pipeline.checks = pipeline.checks, checks
             try:
-                return function(*arguments)
+                return function(*arguments, **named)
             finally:
                 pipeline.checks = before
 
@@ -75,15 +76,18 @@ class CheckedProgram:
         self._tuned = None
         self._checks = checks
 
-    def _is_safe(self, arguments: Any) -> bool:
+    def _is_safe(self, arguments: Any, named: dict[str, Any]) -> bool:
         """Returns whether the pipeline accepts the program. If not, the next trace differs."""
         self._accepted = None
         if (pipeline := self._owner.pipeline) is None:
             return True
-        leaves, structure = jax.tree.flatten(arguments)
-        kind = structure, *((jnp.shape(x), getattr(x, "sharding", None)) for x in leaves)
+        leaves, structure = jax.tree.flatten((arguments, named))
+        arrays = (
+            (jnp.shape(x), *(getattr(x, a, None) for a in ("dtype", "sharding"))) for x in leaves
+        )
+        kind = structure, *self._static(arguments, named), *arrays
         if kind not in self._checked:
-            traced = self._outer.trace(*arguments)
+            traced = self._outer.trace(*arguments, **named)
             if self._checks:
                 lowered, began = traced.lower(), time.perf_counter()
                 compiled = compile_program(lowered, self._owner.deterministic)
@@ -93,6 +97,18 @@ class CheckedProgram:
                 self._accepted = compiled, time.perf_counter() - began
             self._checked.add(kind)
         return True
+
+    def _static(self, arguments: Any, named: dict[str, Any]) -> list[Any]:
+        """Returns the static arguments, each value of which gives another program."""
+        chosen = jax.tree.leaves([self._options.get(f"static_arg{k}") for k in ("nums", "names")])
+        if not chosen:
+            return []
+        given = inspect.signature(self._function).bind(*arguments, **named).arguments
+        by_name = (x for n, (name, x) in enumerate(given.items()) if n in chosen or name in chosen)
+        return [
+            *by_name,
+            *(x for n, x in enumerate(arguments) if {n, n - len(arguments)} & {*chosen}),
+        ]
 
 
 class _Precompiled:

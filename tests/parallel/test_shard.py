@@ -16,7 +16,7 @@ from jax.ad_checkpoint import checkpoint_name
 import research
 from research.errors import RunError, UserError
 from research.hosts.group.log import warn_once
-from research.parallel.pipelines import parts
+from research.parallel.pipelines import executor, parts
 from research.parallel.remat import ATTENDED
 
 VOCABULARY, WIDTH, LAYERS = 24, 8, 4
@@ -196,6 +196,17 @@ def noise_of_each(weights, x, batch, key):
     return jnp.mean(x * noise[:, None] * shared.sum(0) * jax.random.uniform(key, x.shape)), {}
 
 
+def counts(weights, x, batch, key):
+    label, chosen = batch["label"], x.argmax(1)
+    of_class = jnp.bincount(label, length=WIDTH)
+    by_class = jax.ops.segment_sum(x[:, 0] / of_class[label], label, WIDTH)
+    return jnp.sum(by_class**2) + weights[0][0].at[chosen].add(x[:, 1]).at[label].add(x[:, 2])[1], {
+        "confusion": jnp.ones((WIDTH, WIDTH), int).at[label, chosen].add(1),
+        "chosen": jnp.bincount(chosen, length=WIDTH),
+        "largest": jnp.full(WIDTH, -0.5).at[label].max(x[:, 0]),
+    }
+
+
 FORMULAS = {
     "sum and penalty": lambda w, x, b, _: (jnp.sum(x**2) + jnp.sum(w[0] ** 2), {}),
     "two denominators": lambda w, x, b, _: (
@@ -211,6 +222,7 @@ FORMULAS = {
     "product of means": lambda w, x, b, _: (jnp.sum(x.mean(0) * (x**2).mean(0)), x.T @ x),
     "chunks": lambda w, x, b, _: (jax.lax.map(jax.checkpoint(jnp.sum), jnp.sin(x.T)).mean(), {}),
     "noise": noise_of_each,
+    "counts": counts,
 }
 
 
@@ -297,9 +309,64 @@ def test_a_loss_keeps_its_own_constraints_and_flags():
     assert_close(sharded.value_and_grad(WEIGHTS, X, True), expected)
 
 
+def test_arguments_may_have_names():
+    def loss(weights, x, power=2, *, scale=1.0, negative=False):
+        return (-1 if negative else 1) * scale * jnp.mean((x @ weights[0]) ** power)
+
+    sharded = research.shard(loss, WEIGHTS, X, mesh={"data": 2}, microbatches=2)
+
+    @sharded.jit(static_argnames="rows")
+    def step(weights, x, *, rows, scale):
+        return sharded.value_and_grad(weights, x[:rows], scale=scale, negative=True)
+
+    expected = jax.value_and_grad(loss)(WEIGHTS, X[:4], scale=3.0, negative=True)
+    assert_close(step(WEIGHTS, x=X, rows=4, scale=3.0), expected)
+    assert_close(sharded(WEIGHTS, X, power=4), loss(WEIGHTS, X, 4))
+    assert sharded.init(jnp.ones, 3).shape == (3,)
+
+
+@pytest.mark.parametrize("options", [{"static_argnums": 1}, {"static_argnames": "rows"}], ids=str)
+def test_each_static_argument_is_searched_for_hangs(options, monkeypatch):
+    searched = []
+    monkeypatch.setattr(executor, "may_hang", searched.append)
+    sharded = research.shard(
+        mean_of_squares, WEIGHTS, X, mesh={"fsdp": 2, "stage": 2}, microbatches=2
+    )
+    step = sharded.jit(lambda weights, rows: sharded.value_and_grad(weights, X[:rows]), **options)
+    for rows in (4, 8, 4):
+        step.lower(WEIGHTS, rows)
+    assert len(searched) == 2
+
+
+@pytest.mark.parametrize(
+    ("mesh", "zero"),
+    [
+        ({"data": 2}, 3),
+        ({"data": 2, "fsdp": 2}, 1),
+        exhaustive({"fsdp": 2, "tensor": 2}, 2),
+        exhaustive({"data": 2, "stage": 2, "tensor": 2}, 3),
+        exhaustive({"fsdp": 2, "stage": 2}, 1),
+    ],
+    ids=str,
+)
+def test_weights_in_bfloat16_differ_only_by_rounding(mesh, zero):
+    weights, x = jax.tree.map(lambda x: jnp.asarray(x, jnp.bfloat16), (WEIGHTS, X))
+    sharded = research.shard(mean_of_squares, weights, x, mesh=mesh, zero=zero, microbatches=2)
+    sharded.check(weights, x)
+
+
+def test_frozen_blocks_run_on_stages_behind_stop_gradient():
+    def loss(model, x):
+        return mean_of_squares([*jax.lax.stop_gradient(model["blocks"]), model["head"]], x)
+
+    model = {"blocks": WEIGHTS, "head": WEIGHTS[0][:, :3]}
+    found = research.shard(loss, model, X, mesh={"stage": 2}).value_and_grad(model, X)
+    assert_close(found, jax.value_and_grad(loss)(model, X))
+
+
 @pytest.mark.parametrize("microbatches", [1, 2])
 def test_bfloat16_reaches_every_matmul_and_keeps_the_gradient_near(microbatches):
-    options = {"mesh": {}, "dtype": "bfloat16", "remat": "full", "microbatches": microbatches}
+    options = {"mesh": {}, "dtype": jnp.bfloat16, "remat": True, "microbatches": microbatches}
     sharded = research.shard(mean_of_squares, WEIGHTS, X, **options)
     program = str(jax.make_jaxpr(sharded.value_and_grad)(WEIGHTS, X))
     assert {*re.findall(r":(\w+)\[[\d,]*\]\S* = dot_general", program)} == {"bf16"}
@@ -357,12 +424,17 @@ def mean_of(weights, x):
         ({"batch": (X, 1.0)}, "need the examples first"),
         ({"parameters": {0: WEIGHTS[0], 1: WEIGHTS[1][:, :3]}}, "need repeated blocks"),
         ({"blocks": "layers"}, "layers is no list of equal blocks"),
-        ({"mesh": {"stage": 4}}, "2 blocks, too few for 4 chunks"),
+        ({"mesh": {"stage": 4}}, "2 blocks, too few for 4 chunks .*: use fewer stages$"),
+        ({"schedule": "interleaved"}, "use fewer stages or rounds"),
+        ({"mesh": (2, 2)}, "does not name its axes"),
+        ({"mesh": {"fsdp": 8, "stage": 2}}, "use sizes that fit them, or simulate 16"),
+        ({"loss": lambda w, x: (mean_of(w, x), x, x), "has_aux": True}, "return a pair"),
+        ({"rounds": "2"}, "^rounds is '2'"),
         ({"mesh": {"rows": 2}}, "name each one of stage, data, fsdp, tensor"),
         ({"mesh": {"data": 1024}}, r"research\.create_virtual_devices\(1024\)"),
         ({"mesh": {"tensor": 3}}, "finds no matmul to split"),
         ({"microbatches": 1}, r'use microbatches=2 or more, or mesh\["stage"\] = 1'),
-        ({"schedule": "zb"}, "schedule"),
+        ({"schedule": "zb"}, "^schedule='zb' is unknown: .*'zb-h1'"),
         ({"remat": "all"}, "remat='all' is unknown"),
         ({"rules": {"kernel": (None, "tensor")}}, "the rule kernel needs the end of a"),
     ],

@@ -42,9 +42,9 @@ def find_layers(paths: list[Path], jaxpr: Any, name: str | None, takes_largest: 
     chosen = large if name is None else [each for each in found if each.name == name][:1]
     if not found:
         raise UserError(
-            "stages and remat need repeated blocks with equal parameters, and the loss has none: "
-            "keep them in a list, under numbered names or in the stacks of a scan, or leave out "
-            "`stage` and `remat`"
+            "stages and remat need repeated blocks of equal shapes, and the parameters have none: "
+            "keep them there in a list, under numbered names or in the stacks of a scan (frozen "
+            "ones behind `stop_gradient`), or leave out `stage` and `remat`"
         )
     if len(chosen) != 1:
         cause = (

@@ -32,13 +32,13 @@ from research.parallel.library.sharded_loss import ShardedLoss, partitionable
 from research.parallel.library.trees import ARRAYS, Stacks, hidden, names_of, shardings_for, shown
 from research.parallel.mesh import AXES, MeshConfig, describe
 from research.parallel.optimizer_sharding import state_shardings
-from research.parallel.pipelines.orders import Order
+from research.parallel.pipelines.orders import ORDERS, Order
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
 from research.parallel.remat import REMAT_POLICIES
 from research.parallel.rewrites.order import MAX_LOGITS, rewrites_for
 from research.parallel.rewrites.precision import with_wide_sums
-from research.parallel.rewriting import Note
+from research.parallel.rewriting import Note, equations_of
 
 USUAL_NAMES = {
     **dict.fromkeys(("model", "tp", "mp"), "tensor"),
@@ -60,8 +60,8 @@ def shard(
     zero: Literal[1, 2, 3] = 3,
     microbatches: int | None = None,
     blocks: str | None = None,
-    remat: str | None = None,
-    dtype: Literal["bfloat16", "float8"] | None = None,
+    remat: str | bool | None = None,
+    dtype: Literal["bfloat16", "float8"] | type | None = None,
     kernels: bool = True,
     schedule: str | Order = "1f1b",
     rounds: int = 2,
@@ -83,7 +83,7 @@ def shard(
         zero: the stage of ZeRO over `fsdp`.
         microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
         blocks: the path of the repeated blocks, if there are several lists of them.
-        remat: a level of `--compute.remat`, such as `full`. The blocks then run in a scan.
+        remat: what the blocks save, such as `dots` (True: `full`). They then run in a scan.
         dtype: the type in which matmuls and convolutions compute (None: as written).
         kernels: whether attention, experts and a large head get our kernels.
         schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1`, `zb-v`, or a function of your own.
@@ -108,7 +108,10 @@ def shard(
         (0.2628, (16, 16))
     """
     with _as_arguments():
+        remat = ("full" if remat else None) if isinstance(remat, bool) else remat
+        dtype = "bfloat16" if dtype is jnp.bfloat16 else dtype
         for name, value, choices in (
+            ("schedule", schedule, (schedule,) if callable(schedule) else ORDERS),
             ("zero", zero, (1, 2, 3)),
             ("remat", remat, (None, "none", *REMAT_POLICIES)),
             ("dtype", dtype, (None, "bfloat16", "float8")),
@@ -149,10 +152,12 @@ class Sharded:
         self._is_weight = [jnp.issubdtype(leaf.dtype, jnp.inexact) for _, leaf in leaves]
         self._paths = [*compress((path for path, _ in leaves), self._is_weight)]
         self._count = (2 * stages if stages > 1 else 1) if microbatches is None else microbatches
-        weights, batch, others = _shapes(self._arguments(*example))
+        weights, batch, others = _shapes(self._arguments(*example[:2], example[2:], {}))
         self._check_batch(batch)
         with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
             jaxpr = jax.make_jaxpr(lambda *x: self._loss(*x)[0])(weights, batch, others).jaxpr
+        types = {getattr(v.aval, "dtype", None) for e in equations_of(jaxpr) for v in e.outvars}
+        self._is_narrow = bool(dtype) or any(each in ("bfloat16", "float16") for each in types)
         names, layers = [*map(names_of, self._paths)], None
         if stages > 1 or remat is not None:
             layers = find_layers(names, jaxpr, pipeline.blocks, takes_largest=stages == 1)
@@ -162,9 +167,10 @@ class Sharded:
         self._compilation = Compilation()
         if layers and stages > 1:
             if layers.length < (chunks := stages * pipeline.rounds_of(stages, self._count)):
+                other = ' or rounds, or schedule="1f1b"' * (stages <= layers.length)
                 raise UserError(
                     f"{layers.name or 'the model'} has {layers.length} blocks, too few for "
-                    f"{chunks} chunks on the stages: use fewer stages, or another schedule"
+                    f"{chunks} chunks on the stages: use fewer stages{other}"
                 )
             sizes = self._count, layers.length, remat == "full"
             self._compilation.pipeline = Stages(pipeline, mesh, *sizes, _warn)
@@ -182,23 +188,25 @@ class Sharded:
         passes = LayerScan(remat or "auto"), self._compilation.pipeline, rewrites, self.notes, _warn
         self._sharded = ShardedLoss(self._loss, self._stored, stacks, division, *passes)
 
-    def value_and_grad(self, parameters: Tree, batch: Tree, *others: Tree) -> tuple[Any, Tree]:
+    def value_and_grad(
+        self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree
+    ) -> tuple[Any, Tree]:
         """Returns the same as `jax.value_and_grad(loss, has_aux=has_aux)`, with sharded gradients.
 
         A leaf that is no array of floats gets None.
         """
-        if not is_traced((parameters, batch, others)):
-            return self._programs[True](parameters, batch, *others)
-        result, found = self._run(True, parameters, batch, *others)
+        if not is_traced((parameters, batch, others, named)):
+            return self._programs[True](parameters, batch, *others, **named)
+        result, found = self._run(True, parameters, batch, others, named)
         own = iter(found)
         gradients = self._tree.unflatten(next(own) if each else None for each in self._is_weight)
         return result, shown(gradients, as_none=True)
 
-    def __call__(self, parameters: Tree, batch: Tree, *others: Tree) -> Any:
+    def __call__(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> Any:
         """Returns the result of the loss without a backward pass, for an evaluation."""
-        if not is_traced((parameters, batch, others)):
-            return self._programs[False](parameters, batch, *others)
-        return self._run(False, parameters, batch, *others)[0]
+        if not is_traced((parameters, batch, others, named)):
+            return self._programs[False](parameters, batch, *others, **named)
+        return self._run(False, parameters, batch, others, named)[0]
 
     def init(self, function: Callable[..., Tree], *arguments: Tree) -> Tree:
         """Returns `function(*arguments)`, such as parameters or the state of an optimizer, with its
@@ -208,7 +216,7 @@ class Sharded:
             return hidden(function(*shown(arguments)), self._settings)
 
         with jax.set_mesh(self.mesh):
-            arguments = hidden(arguments, self._settings)
+            arguments = hidden(arguments, frozenset({()}))  # any number may be a size
             shardings = self.shardings(jax.eval_shape(create, *arguments))
             return shown(jax.jit(create, out_shardings=shardings)(*arguments))
 
@@ -237,22 +245,24 @@ class Sharded:
         """The sharding of a batch, for `jax.make_array_from_process_local_data`."""
         return NamedSharding(self.mesh, jax.P(LAYOUT["batch"].mesh_axes))
 
-    def jit(self, function: Callable[..., Any], **options: Any) -> Callable[..., Any]:
-        """Returns `jax.jit(function, **options)` on the mesh, for arguments by position.
+    def jit(self, function: Callable[..., Any] | None = None, **options: Any) -> Callable[..., Any]:
+        """Returns `jax.jit(function, **options)` on the mesh, or without a function a decorator.
 
         Its results keep their `shardings`. It searches the compiled program for messages that
         could hang, so that idle stages can skip their passes on every mesh.
         """
+        if function is None:
+            return partial(self.jit, **options)
         free = NamedSharding(self.mesh, jax.P())
 
         def placed(leaf: Any, sharding: NamedSharding) -> Any:
             return leaf if sharding is free else jax.lax.with_sharding_constraint(leaf, sharding)
 
         @wraps(function)
-        def traced(*arguments: Tree) -> Tree:
-            own = shown(arguments)
-            before = {*map(id, jax.tree.leaves(arguments))}
-            result = hidden(function(*own), self._settings)
+        def traced(*arguments: Tree, **named: Tree) -> Tree:
+            own = shown((arguments, named))
+            before = {*map(id, jax.tree.leaves(own))}
+            result = hidden(function(*own[0], **own[1]), self._settings)
             known = before | {*map(id, jax.tree.leaves(result))}
             if any(isinstance(x, jax.Array) and id(x) not in known for x in jax.tree.leaves(own)):
                 raise UserError(
@@ -263,36 +273,36 @@ class Sharded:
 
         program = CheckedProgram(self._compilation, traced, options)
 
-        def on_mesh(method: Callable[..., Any], *arguments: Tree) -> Any:
-            is_inner = is_traced(arguments)
+        def on_mesh(method: Callable[..., Any], /, *arguments: Tree, **named: Tree) -> Any:
+            is_inner = is_traced((arguments, named))
             with (
                 use_abstract_mesh(self.mesh.abstract_mesh) if is_inner else jax.set_mesh(self.mesh)
             ):
-                return method(*hidden(arguments, self._settings))
+                return method(*hidden(arguments, self._settings), **hidden(named, self._settings))
 
         @wraps(function)
-        def call(*arguments: Tree) -> Tree:
-            return shown(on_mesh(program, *arguments))
+        def call(*arguments: Tree, **named: Tree) -> Tree:
+            return shown(on_mesh(program, *arguments, **named))
 
         call.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
         call.sharded = self  # type: ignore[attr-defined]
         return call
 
-    def check(self, parameters: Tree, batch: Tree, *others: Tree) -> None:
+    def check(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> None:
         """Compares the loss, its further results and its gradients with plain JAX on one device.
 
         Raises RunError with the first array that differs by more than rounding explains.
         """
-        result, gradients = self.value_and_grad(parameters, batch, *others)
+        result, gradients = self.value_and_grad(parameters, batch, *others, **named)
         value, aux = result if self._has_aux else (result, None)
-        is_exact = self._dtype is None and self.mesh.devices.flat[0].platform == "cpu"
+        is_exact = not self._is_narrow and self.mesh.devices.flat[0].platform == "cpu"
         share, rounding = (1e-4, 2**-22) if is_exact else (5e-2, 2**-8)
         random, compute = (
             np.random.default_rng(0),
             jax.jit(jax.value_and_grad(self._loss, has_aux=True)),
         )
 
-        def named(loss: Any, aux: Tree, gradients: list[Any]) -> Tree:
+        def on_host(loss: Any, aux: Tree, gradients: list[Any]) -> Tree:
             names = (".".join(names_of(path)) for path in self._paths)
             by_name = dict(zip(names, gradients, strict=True))
             return to_host({"a loss": loss, "aux": aux, "gradient": by_name})
@@ -300,13 +310,13 @@ class Sharded:
         def plain(noise: float) -> Tree:
             own = [w * random.normal(1, noise, w.shape).astype(w.dtype) for w in weights]
             result, gradients = compute(own, *rest)
-            return named(result[0], result[1], gradients)
+            return on_host(result[0], result[1], gradients)
 
         with jax.set_mesh(None):
-            weights, *rest = to_host(self._arguments(parameters, batch, *others))
+            weights, *rest = to_host(self._arguments(parameters, batch, others, named))
             expected, disturbed = plain(0), plain(rounding)
             zeros = jax.tree.map(jnp.zeros_like, expected)
-            found = named(value, aux, jax.tree.leaves(gradients))
+            found = on_host(value, aux, jax.tree.leaves(gradients))
             problem = first_differing_array(found, expected, zeros, share, [disturbed])
         if problem:
             cause = problem.removeprefix("a ").replace("right change", "right norm")
@@ -336,7 +346,9 @@ class Sharded:
         own, others = iter(weights), iter(fixed or [None] * len(self._is_weight))
         return [next(own if is_weight else others) for is_weight in self._is_weight]
 
-    def _arguments(self, parameters: Tree, batch: Tree, *others: Tree) -> tuple[Any, Tree, Tree]:
+    def _arguments(
+        self, parameters: Tree, batch: Tree, others: Tree, named: Tree
+    ) -> tuple[Any, Tree, Tree]:
         """Returns the arrays that get gradients, the batch, and all other arrays."""
         leaves, tree = jax.tree.flatten(hidden(parameters, self._settings))
         if len(leaves) != len(self._is_weight):
@@ -345,13 +357,13 @@ class Sharded:
                 f"{len(self._is_weight)}: call `shard` again for another model"
             )
         fixed = [x for x, is_weight in zip(leaves, self._is_weight, strict=True) if not is_weight]
-        return [*compress(leaves, self._is_weight)], batch, hidden((tree, fixed, others))
+        return [*compress(leaves, self._is_weight)], batch, hidden((tree, fixed, others, named))
 
     def _loss(self, weights: list[Any], batch: Tree, others: Tree) -> tuple[jax.Array, Tree]:
-        tree, fixed, others = shown(others)
+        tree, fixed, others, named = shown(others)
         with jax.named_scope(OWN_MODULE), CONSTRAINT.replaced(_constrained):
             parameters = shown(tree.unflatten(self._leaves(weights, fixed)))
-            result = self._plain(parameters, batch, *others)
+            result = self._plain(parameters, batch, *others, **named)
         is_pair = isinstance(result, tuple | list) and len(result) == 2
         loss, aux = result if is_pair and self._has_aux else (result, None)
         is_scalar = isinstance(loss, jax.Array) and not loss.shape and is_pair == self._has_aux
@@ -359,6 +371,8 @@ class Sharded:
             shapes = jax.tree.map(lambda x: f"{jnp.result_type(x)}{[*jnp.shape(x)]}", result)
             fix = "return a mean or a sum of floats"
             fix = f"use has_aux={is_pair}" if is_pair != self._has_aux else fix
+            if isinstance(result, tuple | list) and len(result) > 2:
+                fix = "return a pair, such as `loss, (a, b)`, and use has_aux=True"
             raise UserError(f"the loss must be a scalar, but the function returns {shapes}: {fix}")
         return loss, aux
 
@@ -441,6 +455,10 @@ def _key_for(loss: Callable[..., Any]) -> tuple[Any, ...]:
 def _as_mesh(mesh: Mapping[str, int] | Mesh) -> Mesh:
     """Returns a mesh with all our axes. That of a user keeps the order of its devices."""
     given = mesh.shape if isinstance(mesh, Mesh) else mesh
+    if not isinstance(given, Mapping):
+        raise UserError(
+            f'mesh={mesh!r} does not name its axes: write it as {{"fsdp": 2, "stage": 2}}'
+        )
     sizes = {USUAL_NAMES.get(name, name): size for name, size in given.items()}
     unknown = [
         name for name, size in sizes.items() if name not in (USED_AXES if size != 1 else AXES)
@@ -462,6 +480,8 @@ def _with_arguments(message: str) -> str:
     for pattern, argument in (
         (r"--compute.scan and --compute.remat", "remat"),
         (r"--cpu-devices (\d+)", r"research.create_virtual_devices(\1)"),
+        (r"use (--mesh\.\w+ -?\d+ ?)+(?=, or (simulate|restart))", "use sizes that fit them"),
+        (r"experiment\.pipeline\.", ""),
         (r"--mesh\.(\w+) (-?\d+)", r'mesh["\1"] = \2'),
         (r"skip-idle", "skip_idle"),
         (r"--\w+\.(\w+) (\d+\b|True|False)", r"\1=\2"),

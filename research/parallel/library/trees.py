@@ -35,7 +35,7 @@ def hidden(tree: Tree, settings: frozenset[Path] = frozenset()) -> Tree:
         if isinstance(leaf, ARRAYS):
             return leaf
         is_setting = isinstance(leaf, bool) or any(
-            path[start:] in settings for start in range(len(path))
+            path[start:] in settings for start in range(len(path) + 1)
         )
         return (
             leaf if isinstance(leaf, int | float | complex) and not is_setting else _Setting(leaf)
