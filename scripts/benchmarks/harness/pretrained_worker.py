@@ -42,7 +42,8 @@ def reigen(name: str) -> Functions:
         with tempfile.TemporaryDirectory() as folder:
             (text := Path(folder, "text.txt")).write_text("the cat sat on the mat.\n" * 400)
             data = TextConfig(str(text), context=context, batch=batch)
-            setup = prepare(Experiment(HuggingFace(name), data, adapter=LoRA(rank=RANK)))
+            experiment = Experiment(HuggingFace(name), data, adapter=LoRA(rank=RANK))
+            setup = prepare(experiment.replace({"model.dropout": 0.0}))  # as on the other side
         jax.set_mesh(setup.mesh)
         held.update(setup=setup, functions=setup.training.functions)
         jax.block_until_ready(held["functions"].single.frozen.values)
