@@ -93,7 +93,7 @@ def main() -> None:
 
 def gradients_per_second(algorithm: str, slow: bool) -> float:
     """Runs a training and returns its speed."""
-    with tempfile.TemporaryDirectory() as temporary:
+    with tempfile.TemporaryDirectory() as temporary, tempfile.TemporaryFile("w+") as errors:
         config, folder = Path(temporary) / "digits.py", Path(temporary) / "run"
         config.write_text(CONFIG.format(batch=BATCH))
         words = [str(config) if word == "CONFIG" else word for word in COMMANDS[algorithm]]
@@ -104,7 +104,7 @@ def gradients_per_second(algorithm: str, slow: bool) -> float:
             [sys.executable, "-m", "research", "launch", *words, "--run.directory", str(folder)],
             env=environment,
             stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
+            stderr=errors,
         )
         over = threading.Event()
         try:
@@ -114,7 +114,8 @@ def gradients_per_second(algorithm: str, slow: bool) -> float:
                 process = last_worker(launch.pid, synchronous)
                 threading.Thread(target=slow_down, args=(process, over), daemon=True).start()
             if launch.wait() != 0:
-                raise SystemExit(f"{algorithm} ended with status {launch.returncode}")
+                errors.seek(0)
+                raise SystemExit(f"{errors.read()}{algorithm} has status {launch.returncode}")
         finally:
             over.set()
             launch.kill()

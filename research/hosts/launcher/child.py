@@ -110,6 +110,12 @@ class Child:
             return stat.read().rpartition(")")[2].split()[0] in "Tt"
         return False
 
+    def switches(self) -> list[str]:
+        """Returns its counts of context switches, which change if it runs. Works only on Linux."""
+        with contextlib.suppress(OSError), open(f"/proc/{self.pid}/status") as status:
+            return [line for line in status if "ctxt_switches" in line]
+        return []
+
     def _start_thread(self, target: Callable[..., None], *arguments: Any) -> threading.Thread:
         thread = threading.Thread(target=target, args=arguments, daemon=True)
         thread.start()

@@ -170,6 +170,7 @@ class _Run:
         self._seconds, self._looked = 0.0, time.monotonic()
         self._patience = heartbeat_seconds()
         self._partly_stopped: float | None = None  # since when we see some stopped, but not all
+        self._switches: list[list[str]] = []  # of those, which may run between two of our looks
 
     def _now(self) -> float:
         """Returns the seconds of this launch, without those for which it was suspended."""
@@ -253,9 +254,10 @@ class _Run:
         """Returns a sentence about a process that hangs, or None. A process is watched from its
         first report on."""
         now, stopped = self._now(), self._stopped()
+        before, self._switches = self._switches, [self.children[n].switches() for n in stopped]
         if len(stopped) in (0, len(self.children)):
             self._partly_stopped = None
-        elif self._partly_stopped is None:
+        elif self._partly_stopped is None or self._switches != before:
             self._partly_stopped = now
         elif now - self._partly_stopped > self._patience:
             return (

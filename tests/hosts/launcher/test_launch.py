@@ -343,6 +343,24 @@ sys.exit(launch(2, [sys.argv[2]], program=[sys.executable, sys.argv[1]]))
 
 
 @pytest.mark.distributed
+def test_a_process_that_runs_between_its_stops_is_only_slow(tmp_path, monkeypatch):
+    """`cpulimit` stops a process again and again, so the launcher may never see it run."""
+    monkeypatch.setenv("RESEARCH_HEARTBEAT_SECONDS", "2")
+    command = [sys.executable, "-c", SUSPENDED, script(tmp_path, LOOP)[1], tmp_path]
+    with subprocess.Popen(command) as launcher:
+        try:
+            pids = read(tmp_path, "pid", 2)
+            for _ in range(25):
+                for number, seconds in ((signal.SIGCONT, 0.002), (signal.SIGSTOP, 0.2)):
+                    os.kill(pids[1], number)
+                    time.sleep(seconds)
+            os.kill(pids[1], signal.SIGCONT)
+            assert launcher.poll() is None and all(map(is_running, pids))
+        finally:
+            launcher.kill()
+
+
+@pytest.mark.distributed
 def test_a_suspended_job_continues_but_not_one_stopped_process(tmp_path, monkeypatch):
     """SLURM suspends a job with SIGSTOP for all its processes, and wakes one after another."""
     monkeypatch.setenv("RESEARCH_HEARTBEAT_SECONDS", "3")
