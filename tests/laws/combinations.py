@@ -470,7 +470,13 @@ def follow_up(d, experiment, run, single, tolerance):
             whole = {key: value for key, value in whole.items() if key[1] <= MIDDLE}
         return compare(numbers(research.branch(run, step=MIDDLE, directory="branch")), whole, 0)
     if d["then"] == "initialize":
-        loss = research.Stepper(experiment, initialize_from=str(run.absolute())).evaluate()["loss"]
+        stepper = research.Stepper(experiment, initialize_from=str(run.absolute()))
+        if d["algorithm"] == "ensemble":  # all members start from the first
+            inputs = arrays(range(5), d["model"] in BUILT_IN or d["data"] == "text")[0]
+            new, old = (research.load(r).model.members(inputs) for r in (stepper.save("new"), run))
+            first = np.broadcast_to(old[:, :1], new.shape)
+            return compare({"members": new}, {"members": first}, tolerance)
+        loss = stepper.evaluate()["loss"]
         return compare({"loss": loss}, {"loss": whole["validation_loss", STEPS]}, tolerance)
     if d["then"] == "evaluate":
         return compare(
