@@ -78,10 +78,12 @@ def test_killed_sites_and_servers_leave_the_bits_of_the_simulation(
     for name, array in wanted.items():
         if "clients" not in name:  # their states stay at the sites
             np.testing.assert_array_equal(found[name], array, err_msg=name)
-    lines = (federation / "sites/east/sent.jsonl").read_text().splitlines()
-    sent = [json.loads(line) for line in lines]
+    files = (federation / "sites" / name / "sent.jsonl" for name in NAMES)
+    sent = [json.loads(line) for file in files for line in file.read_text().splitlines()]
     assert {line["kind"] for line in sent} == {"join", "update", "sums", "thanks"}
-    assert max(line["bytes"] for line in sent) < 5000
+    of_scores = [line for line in sent if line["content"].endswith("for the scores")]
+    assert max(line["bytes"] for line in sent if line not in of_scores) < 5000
+    assert len({line["bytes"] for line in of_scores}) == 1  # bins, however many rows a site has
 
     use_one_device(monkeypatch)  # as a site does: another mesh rounds differently
     examples = np.zeros((2, 3), np.float32)
