@@ -15,7 +15,15 @@ import research
 from research.algorithms import DPSGD, FedAvgDPSGD
 from research.errors import UserError
 from research.models import ResNetConfig
-from tests.laws.combinations import ALGORITHMS, check, describe, draw, experiment_of, refusal
+from tests.laws.combinations import (
+    ALGORITHMS,
+    check,
+    describe,
+    draw,
+    experiment_of,
+    placement,
+    refusal,
+)
 
 SEED = int(os.environ.get("COMBINATIONS_SEED", "0"))
 PAGE, MARK = Path(__file__).parents[2] / "docs" / "combinations.md", "<!-- refused pairs -->\n"
@@ -32,6 +40,14 @@ def is_mathematical(d, message):
 def refused(d):
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         return refusal(d)
+
+
+def test_an_objective_evaluates_adapters_on_stages_and_two_axes_of_examples(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    d = draw(0, 85) | {"model": "lora-blocks", "goal": "objective"}
+    plain = experiment_of(d := d | {"mesh": ["data", "fsdp", "stage"]})
+    alone, found = (research.Stepper(e).evaluate() for e in (plain, plain.replace(**placement(d))))
+    assert found == pytest.approx(alone, rel=1e-5)
 
 
 @pytest.mark.parametrize(
