@@ -66,6 +66,7 @@ def test_a_run_continues_soon_after_a_hung_launch_was_killed(
     """A worker is stopped, so that the other one waits in a collective and cannot save."""
     folder = tmp_path / "run"
     words = ["train", config, "--run.directory", folder, "--run.steps", 10_000]
+    words += ["--run.checkpoint-every", 0]  # or it may wait in a save, for which it has 30 s
     launch = research.start("launch", "--processes", 2, "--", *words, "--cpu-devices", 1)
     until(lambda: metrics(folder)[5:], launch)
     workers = children(launch.pid)
