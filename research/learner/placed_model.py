@@ -253,9 +253,8 @@ class PlacedModel:
     def module(self, parameters: Tree, buffers: Tree) -> Any:
         """Returns the Flax module with `parameters` in the layout of the state."""
         # XLA can swap examples in a matmul that `stage` splits, if two further axes split them.
-        spreads = (
-            sum(self.mesh.shape[axis] > 1 for axis in ("data", "fsdp", "expert", "context")) < 2
-        )
+        axes = "data", "fsdp", "expert", "context"
+        spreads = sum(self.mesh.shape[axis] > 1 for axis in axes) < 2
         frozen = self.in_order(self.frozen.values, spreads)
         return self.structure.merge(self.in_order(parameters, spreads), buffers, frozen)
 

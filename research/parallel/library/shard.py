@@ -137,7 +137,7 @@ class Sharded:
         zero: int,
         microbatches: int | None,
         remat: str | None,
-        dtype: str | None,
+        dtype: Any,
         kernels: bool,
         pipeline: PipelineConfig,
     ):
@@ -152,7 +152,7 @@ class Sharded:
         self._is_weight = [jnp.issubdtype(leaf.dtype, jnp.inexact) for _, leaf in leaves]
         self._paths = [*compress((path for path, _ in leaves), self._is_weight)]
         self._count = (2 * stages if stages > 1 else 1) if microbatches is None else microbatches
-        weights, batch, others = _shapes(self._arguments(*example[:2], example[2:], {}))
+        weights, batch, others = _shapes(self._arguments(example[0], example[1], example[2:], {}))
         self._check_batch(batch)
         with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
             jaxpr = jax.make_jaxpr(lambda *x: self._loss(*x)[0])(weights, batch, others).jaxpr
