@@ -82,10 +82,7 @@ class CheckedProgram:
         if (pipeline := self._owner.pipeline) is None:
             return True
         leaves, structure = jax.tree.flatten((arguments, named))
-        arrays = (
-            (jnp.shape(x), *(getattr(x, a, None) for a in ("dtype", "sharding"))) for x in leaves
-        )
-        kind = structure, *self._static(arguments, named), *arrays
+        kind = structure, *self._static(arguments, named), *map(_form_of, leaves)
         if kind not in self._checked:
             traced = self._outer.trace(*arguments, **named)
             if self._checks:
@@ -109,6 +106,10 @@ class CheckedProgram:
             *by_name,
             *(x for n, x in enumerate(arguments) if {n, n - len(arguments)} & {*chosen}),
         ]
+
+
+def _form_of(leaf: Any) -> tuple[Any, ...]:
+    return jnp.shape(leaf), getattr(leaf, "dtype", None), getattr(leaf, "sharding", None)
 
 
 class _Precompiled:
