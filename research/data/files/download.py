@@ -12,6 +12,7 @@ import contextlib
 import gzip
 import hashlib
 import importlib.util
+import inspect
 import os
 import posixpath
 import re
@@ -377,14 +378,14 @@ class Store:
 
     def read(self, name: str) -> bytes | None:
         """Returns the content of a file, or None if there is none."""
-        return self._ask_for_file(lambda: self._files.cat_file(self._path(name)))
+        return self._ask_for_file(partial(self._content, name))
 
     def digest(self, name: str, size: int | None = None) -> str | None:
         """Returns the SHA-256 of a file, or None if there is none. Its `size` can save requests."""
 
         def compute() -> str:
             if size is not None and size <= BLOCK_BYTES:  # one request
-                return hashlib.sha256(self._files.cat_file(self._path(name))).hexdigest()
+                return hashlib.sha256(self._content(name)).hexdigest()
             digest = hashlib.sha256()
             with self._files.open(self._path(name), "rb") as file:
                 while block := file.read(BLOCK_BYTES):
@@ -443,6 +444,12 @@ class Store:
                 self._files.rm_file(self._path(name))
 
         in_parallel(lambda name: self._ask("delete files of", partial(remove, name)), names)
+
+    def _content(self, name: str) -> bytes:
+        """Reads a small file in one request. To read it in parts, s3fs would ask for its size."""
+        read = self._files.cat_file
+        has_parts = "max_concurrency" in inspect.signature(read).parameters
+        return read(self._path(name), **({"max_concurrency": 1} if has_parts else {}))
 
     def _path(self, name: str) -> str:
         return f"{self._root}/{name}".rstrip("/")
