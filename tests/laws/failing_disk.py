@@ -94,6 +94,7 @@ def _serve(library: str, watched: str, output: str, journal: str) -> int:
     for name in IMPORTS:
         with contextlib.suppress(ModuleNotFoundError):  # of an extra
             importlib.import_module(name)
+    _search_for_hooks()
     gc.freeze()
     # JAX has no thread yet, and those of OpenBLAS and jemalloc are prepared for a fork.
     warnings.filterwarnings("ignore", ".*use of fork")
@@ -124,6 +125,15 @@ def _serve(library: str, watched: str, output: str, journal: str) -> int:
         os.close(listing)
         os.write(replies, b"%d\n" % status)
     return 0
+
+
+def _search_for_hooks() -> None:
+    """Reads all modules once. In a worker, that would copy all their pages."""
+    from research.models.wrapping.sharding_annotations import _OF_LINEN
+    from research.parallel.hooks import CONSTRAINT
+
+    with CONSTRAINT.replaced(None), _OF_LINEN.replaced(None):
+        pass
 
 
 def _run(words: list[str]) -> int:

@@ -10,12 +10,13 @@ import shutil
 import signal
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import tensorstore
 
+from tests.laws.disk_states import state_of
 from tests.laws.failing_disk import Ending, Fault, Machine
 
 CONFIG = """
@@ -78,7 +79,8 @@ NEEDS_SPACE = ("create", "write", "mkdir", "link", "PUT")
 CHANGES = (*NEEDS_SPACE, "rename", "remove", "truncate", "chmod", "DELETE", "POST")
 """A kill at any other operation leaves the same files as a kill at the next of these."""
 
-LOGS = re.compile(r"write .*(metrics\.jsonl$|tensorboard/|index\.html|step\.json)")
+LOGS = re.compile(r"write (?!.*abandoned).*(metrics\.jsonl$|tensorboard/|index\.html|step\.json)")
+"""Writes that must not end a run. A rewind must end if it cannot keep the abandoned metrics."""
 
 
 class Bucket:
@@ -151,7 +153,7 @@ class Laboratory:
         self.bucket: Bucket | None = None
         self.config = scratch / "tiny.py"
         self.config.write_text(CONFIG)
-        self._environment = {"RESEARCH_CACHE": str(self.disk / "cache")}
+        self._environment = {"RESEARCH_CACHE": str(self.disk / "cache"), "GIT_DIR": str(scratch)}
 
     def start_bucket(self) -> None:
         self.bucket = Bucket(self.machine.kill)
@@ -227,7 +229,7 @@ class Trials:
             lab.start_bucket()
         self._start.mkdir()
         self._uploaded: dict[str, bytes] = {}
-        self._reset()
+        self.reset()
         for command in scenario.before:
             self._succeed(command, is_warned=True)
         lab.change_machine()
@@ -239,6 +241,7 @@ class Trials:
         if scenario.is_warned or scenario.then:
             self._succeed(scenario.then or scenario.command)
         self._reference = self._results()
+        self._recovered: set[Hashable] = set()  # states from which the next command has succeeded
         assert all(self._reference) and all(all(each) for each in self._reference)
 
     def faults(self) -> list[Fault]:
@@ -265,7 +268,7 @@ class Trials:
         """Raises AssertionError if `fault` breaks the law. Returns whether the command has met it:
         threads do not repeat all their operations in every run."""
         lab, scenario = self.lab, self.scenario
-        self._reset()
+        self.reset()
         status, output, operations = lab.run(scenario.command, fault, scenario.is_warned)
         is_met = any(operation.startswith("!") for operation in operations)
 
@@ -294,7 +297,10 @@ class Trials:
                 require(max(saved) in intact, "it succeeds without its last checkpoint")
         if result == ADDRESS and fault.number % 2 == len(fault.operation) % 2:
             lab.change_machine()
-        if status or scenario.is_warned or "lacks its last" in output:
+        is_repeated = bool(status or scenario.is_warned or "lacks its last" in output)
+        if (state := (is_repeated, self.state())) in self._recovered:
+            return is_met  # the next command knows only the files, and most faults leave the same
+        if is_repeated:
             again = lab.run(scenario.command)
             if advice := again.status and re.search("`research (resume [^`]+)`", again.output):
                 again = lab.run(advice[1])  # a branch that has begun
@@ -303,7 +309,19 @@ class Trials:
         if scenario.then:
             output += self._succeed(scenario.then).output
         require(self._results() == self._reference, "its result differs")
+        self._recovered.add(state)
         return is_met
+
+    def state(self) -> Hashable:
+        """Returns all that the next command can find."""
+        lab = self.lab
+        folders = [*map(lab.folder, self.scenario.results), *lab.disk.glob("cache/runs/*/")]
+        arrays = frozenset(
+            (folder, step, frozenset(own.items()))
+            for folder in folders
+            for step, own in checkpoints_in(folder).items()
+        )
+        return arrays, state_of(lab.disk, lab.bucket.files() if lab.bucket else {})
 
     def _results(self) -> list[Any]:
         return [result_in(self.lab.folder(result)) for result in self.scenario.results]
@@ -313,7 +331,7 @@ class Trials:
         assert ending.status == 0, ending.output
         return ending
 
-    def _reset(self) -> None:
+    def reset(self) -> None:
         shutil.rmtree(self.lab.disk, ignore_errors=True)
         shutil.copytree(self._start, self.lab.disk)
         self.lab.change_machine()

@@ -65,6 +65,29 @@ def test_the_disk_meets_the_threads_of_tensorstore(trials_of):
     assert verbs >= {"mkdir", "create", "write", "sync", "rename", "read"}
 
 
+def test_only_times_and_random_names_make_no_other_state(trials_of):
+    trials = trials_of("train")
+    states = set()
+    for _ in range(2):
+        trials.reset()
+        trials.lab.run(trials.scenario.command, is_warned=True)
+        states.add(trials.state())
+    assert len(states) == 1
+    for name, old, new in [
+        ("metrics.jsonl", b'"loss": 0.6', b'"loss": 0.7'),
+        ("metrics.jsonl", b"}\n", b"}"),
+        ("outcome.json", b'"step": 3', b'"step": 2'),
+        ("checkpoints/3/default/_METADATA", b"false", b"true"),
+        ("checkpoints/3/default/manifest.ocdbt", b"\0", b"\1"),
+        ("checkpoints/3/digests.json", b'"run": "', b'"run": "0'),
+        ("checkpoints/3/digests.json", b'_sharding": "', b'_sharding": "0'),
+    ]:
+        file = trials.lab.disk / "run" / name
+        file.write_bytes((content := file.read_bytes()).replace(old, new, 1))
+        assert trials.state() not in states, (name, old)
+        file.write_bytes(content)
+
+
 def test_the_law_catches_a_file_that_is_written_in_place(trials_of):
     trials = trials_of("train")
     plant = "import pathlib, research.runs.storage.folder as folder\n"
