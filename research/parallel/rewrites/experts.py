@@ -165,7 +165,8 @@ class _Mixture:
         numbers, shape = jnp.arange(num_parts("expert")), self.program.outvars[0].aval.shape
         # XLA splits the hidden units between the matmuls, as in a fused gate.
         manual = {axis for axis in mesh.auto_axes if axis != "tensor" or mesh.shape[axis] == 1}
-        if mesh.size <= 1 or not manual:
+        # XLA drops manual axes of size 1, and then fails at the sums of gradients over them.
+        if all(mesh.shape[axis] == 1 for axis in manual):
             return local(numbers, *arguments).reshape(shape)
         length = math.gcd(len(experts), *map(len, tokens))
         by_token, by_expert = (

@@ -80,6 +80,7 @@ def with_gradients(function, arguments):
     ("form", "tokens", "mesh"),
     [
         ("", 16, {"data": 2, "fsdp": 2, "tensor": 2}),
+        ("", 16, {"data": 1, "tensor": 2}),  # no axis splits the tokens
         ("scatter", 6, {"data": 4}),  # the devices do not divide the tokens
         ("take", 16, {"data": 1}),
         ("bias", 16, {"data": 2}),
