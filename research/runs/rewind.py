@@ -17,6 +17,7 @@ from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.pretrained import chosen_checkpoint
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.load import Run, chosen_step, forget, run_at
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import OUTCOME, complete_steps
 from research.runs.storage.guarantee import is_private
 from research.runs.storage.kept_steps import Step
@@ -53,7 +54,7 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
         now = f"{datetime.now():%Y%m%dT%H%M%S-%f}"
         write_atomically(folder.path / ".identity", f"{folder.identity().partition('+')[0]}+{now}")
         (aside := folder.checkpoints / f"abandoned-{now}").mkdir()
-        for file in (*folder.path.glob("*.json*"), *folder.path.glob(MEDIA)):
+        for file in (*matching(folder.path, "*.json*"), *matching(folder.path, MEDIA)):
             copy_synced(file, aside / file.name)
         later = [f"checkpoints/{n}" for n in complete_steps(folder.checkpoints)[::-1] if n > last]
         for each in filter(Path.exists, (folder.path / name for name in (*ENDINGS, *later))):

@@ -54,6 +54,7 @@ def test_no_fault_costs_anything(scenario, part, trials_of):
         ("resume", "full", "write run/metrics.jsonl", 2),  # the last evaluation
         ("resume", "error", f"stat run/{UNNAMED}", 3),  # has no errno
         ("branch", "full", f"write branch/{UNNAMED}/_CHECKPOINT_METADATA", 1),  # fails at `close`
+        ("resume", "error", f"list run/{UNNAMED}/default.orbax-checkpoint-tmp", 1),  # no merge
     ],
 )
 def test_faults_that_once_broke_the_law_cost_nothing(scenario, kind, operation, number, trials_of):

@@ -30,6 +30,7 @@ from research.privacy.accounting import COARSE, Account, Spent, epsilon_of
 from research.privacy.keys import RunSecret, continued
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.checkpoints import Checkpoints
+from research.runs.storage.disk_errors import names_in
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.guarantee import SECRET
 from research.runs.storage.metrics import Record, read
@@ -321,9 +322,8 @@ def _cost(steps: int, event: Event) -> int:
 
 
 def _load(folder: RunFolder) -> Branches:
-    records, checkpoints = read(folder.metrics), folder.checkpoints.glob("*")
-    steps = [int(path.name) for path in checkpoints if path.name.isdigit()]
-    steps += [int(record["step"]) for record in records]
+    steps = [int(name) for name in names_in(folder.checkpoints) if name.isdigit()]
+    steps += [int(record["step"]) for record in read(folder.metrics)]
     if (rounds := folder.path / ROUNDS).exists():
         steps.append(rounds.read_bytes().count(b"\n"))
     return Branches(folder.read(RELEASES, missing_ok=True), max(steps, default=0))

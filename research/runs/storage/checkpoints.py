@@ -13,7 +13,9 @@ If one process cannot write, all end with the same sentence (see `research.hosts
 """
 
 import contextlib
+import errno
 import json
+import os
 import shutil
 import sys
 import threading
@@ -73,6 +75,14 @@ def orders_in(checkpoint: Path) -> dict[str, LayerOrder]:
     file = checkpoint / digests.ORDERS
     stored = json.loads(file.read_text()) if file.exists() else {}
     return {name: tuple(order) for name, order in stored.items()}
+
+
+def _check_merged(arrays: Path) -> None:
+    """Raises OSError if the arrays of the processes have no common index. Orbax takes a failed
+    listing for an empty folder, and would complete a checkpoint that nobody can read."""
+    names = disk_errors.names_in(arrays)
+    if "manifest.ocdbt" not in names and any(name.startswith("ocdbt.process_") for name in names):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
 
 
 FILES_ARE_WRITTEN = "async_write_complete"
@@ -218,7 +228,8 @@ class Checkpoints:
             failures.wait_for(self._manager.wait_until_finished)
             if not was_durable and is_first():  # Orbax adds metadata and the name after the digests
                 checkpoint = self.folder / str(self._saving)
-                for path in (*checkpoint.glob("_*"), checkpoint, self.folder, self.folder.parent):
+                metadata = disk_errors.matching(checkpoint, "_*")
+                for path in (*metadata, checkpoint, self.folder, self.folder.parent):
                     with contextlib.suppress(FileNotFoundError):  # a callback may have moved it
                         sync(path)
 
@@ -340,6 +351,7 @@ class Checkpoints:
         self._run.check_owned()  # Orbax would go on to delete the old checkpoints
         written = digests.receive(self._saving)
         for unnamed in self._unnamed():
+            _check_merged(unnamed / digests.COVERED)
             self._describe(unnamed, written, digests.write)
 
     def _describe(
@@ -353,14 +365,16 @@ class Checkpoints:
         if self.orders:
             (unnamed / digests.ORDERS).write_text(json.dumps(self.orders) + "\n")
         write(unnamed, self._identity, self._saving, written)
+        files = disk_errors.files_below(unnamed)
+        folders = {unnamed / each for file in files for each in file.relative_to(unnamed).parents}
         with ThreadPoolExecutor(digests.THREADS) as pool:  # or a power cut could damage it
-            list(pool.map(sync, [*unnamed.rglob("*"), unnamed]))
+            list(pool.map(sync, [*files, *folders]))
         if self._identity and self._saving is not None and is_first():
             self._run.record_checkpoint(self._saving)
 
     def _unnamed(self) -> list[Path]:
         """Returns the folder of the last save, as long as it does not have its final name."""
-        return list(self.folder.glob(f"{self._saving}.orbax-checkpoint-tmp*"))
+        return disk_errors.matching(self.folder, f"{self._saving}.orbax-checkpoint-tmp*")
 
     def _check_digests(
         self, step: int, report: Callable[[str], None], arrays: dict[str, Any] | None = None

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from research.base import formats
 from research.errors import UserError
 from research.hosts.group import processes
-from research.runs.storage.disk_errors import repeated
+from research.runs.storage.disk_errors import files_below, matching, repeated
 
 NAME = "digests.json"
 COVERED = "default"
@@ -64,7 +64,7 @@ def written_by(process: int, checkpoint: Path) -> dict[str, WrittenFile]:
     Until all processes have written, the folder of the arrays has a longer name.
     """
     written = {}
-    for folder in checkpoint.glob(f"{COVERED}*"):
+    for folder in matching(checkpoint, f"{COVERED}*"):
         names = _files_in(folder / f"ocdbt.process_{process}", folder)
         states = [_state(folder / name) for name in names]
         digests = _digests_of(folder, names)
@@ -212,8 +212,7 @@ def _name_of_messages(step: int | None) -> str:
 
 def _files_in(folder: Path, checkpoint: Path) -> list[str]:
     """Returns the names of all files in a folder of a checkpoint, sorted."""
-    files = [path for path in folder.rglob("*") if path.is_file()]
-    return sorted(str(path.relative_to(checkpoint)) for path in files)
+    return sorted(str(path.relative_to(checkpoint)) for path in files_below(folder))
 
 
 def _state(path: Path) -> tuple[int, int]:

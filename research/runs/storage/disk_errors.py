@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import fnmatch
 import logging
 import os
 import re
@@ -38,6 +39,22 @@ def names_in(folder: Path) -> list[str]:
     with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
         return repeated(lambda: os.listdir(folder))
     return []
+
+
+def matching(folder: Path, pattern: str) -> list[Path]:
+    """Is `folder.glob(pattern)` for the names in one folder, with the errors of `names_in`."""
+    return [folder / name for name in fnmatch.filter(names_in(folder), pattern)]
+
+
+def files_below(folder: Path) -> list[Path]:
+    """Returns the files in a folder and further down, with the errors of `names_in`."""
+
+    def fail(error: OSError) -> None:
+        if not isinstance(error, FileNotFoundError | NotADirectoryError | PermissionError):
+            raise error
+
+    found = repeated(lambda: [*os.walk(folder, onerror=fail)])
+    return [Path(parent, name) for parent, _, names in found for name in names]
 
 
 def is_failed_read(error: BaseException) -> bool:

@@ -36,7 +36,7 @@ from research.hosts.group.log import log
 from research.hosts.group.processes import count, index, is_first, on_each_process, on_process_0
 from research.hosts.system.outages import may_pass
 from research.runs.storage import digests
-from research.runs.storage.disk_errors import names_in, repeated
+from research.runs.storage.disk_errors import files_below, names_in, repeated
 
 ADDRESS, WRITER, SAVED = ".address", ".writer", ".saved"
 
@@ -482,7 +482,7 @@ def is_copied(name: str) -> bool:
 def copied_files(folder: Path) -> list[str]:
     """Returns the names of the files of a run folder that are copied, apart from checkpoints."""
     entries = [path for path in folder.iterdir() if is_copied(path.name + "/" * path.is_dir())]
-    files = [path for entry in entries for path in (entry, *entry.rglob("*")) if path.is_file()]
+    files = [path for entry in entries for path in (entry, *files_below(entry)) if path.is_file()]
     return [name for file in files if is_copied(name := file.relative_to(folder).as_posix())]
 
 
