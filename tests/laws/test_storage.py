@@ -55,6 +55,7 @@ def test_no_fault_costs_anything(scenario, part, trials_of):
         ("resume", "error", f"stat run/{UNNAMED}", 3),  # has no errno
         ("branch", "full", f"write branch/{UNNAMED}/_CHECKPOINT_METADATA", 1),  # fails at `close`
         ("resume", "error", f"list run/{UNNAMED}/default.orbax-checkpoint-tmp", 1),  # no merge
+        ("bucket", "kill", "rename cache/runs/run-*/.writer", 2),  # only the bucket has its name
     ],
 )
 def test_faults_that_once_broke_the_law_cost_nothing(scenario, kind, operation, number, trials_of):

@@ -52,6 +52,7 @@ from research.runs.storage.remote_runs import (
     read_file,
     share,
     store_of,
+    writers_of,
 )
 
 POLL_SECONDS = 0.5
@@ -154,7 +155,7 @@ class _Upload:
 
     def __init__(self, folder: RunFolder):
         self._folder, self._store = folder, store_of(folder.path)
-        self._writer = read_file(folder.path / WRITER)
+        self._writers = writers_of(folder.path)
         self._copied: dict[str, tuple[int, int]] = {}  # size and time of each copied file
         self._urgent = -1  # a step for which the uploads of older ones end
 
@@ -219,7 +220,7 @@ class _Upload:
 
     def _check_writer(self) -> None:
         self._folder.check_owned()
-        if self._writer and self._store.read(WRITER) not in (None, self._writer):
+        if self._writers and self._store.read(WRITER) not in (None, *self._writers):
             address = self._store.address
             raise UserError(
                 f"another process has continued the run at {address}: stop one of them, and use "
@@ -300,7 +301,7 @@ class _Copy(_Upload):
         """Makes this process the writer of the run. Returns a public name for this start."""
         path = self._folder.path
         self._check_writer()
-        self._writer = become_writer(self._store, path)
+        self._writers = {become_writer(self._store, path)}
         if copied_steps(self._store):
             self._store.write(SAVED, b"")
         elif not local_steps(path) and self._store.has(SAVED):

@@ -11,6 +11,8 @@ machines fetch it from there. Small files say which of both is newer, and what t
 .writer    in both places: a random name of the last training process. If both names are equal, the
            run was last trained in this working folder, so nothing has to be fetched. If the working
            folder has no such file, all its files come from the address. In a mirror, it is empty.
+.writers   only in the working folder: all names that its processes have chosen. They count like
+           `.writer`, since a process can end when only the address has its name.
 .saved     only at the address: it has had a complete checkpoint, so the run must not start again
 """
 
@@ -26,6 +28,7 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
+from research.base.durable_files import write_atomically
 from research.base.paths import is_address
 from research.data import cache_folder
 from research.data.files.download import Store, address_of, in_parallel, save_atomically
@@ -38,7 +41,7 @@ from research.hosts.system.outages import may_pass
 from research.runs.storage import digests
 from research.runs.storage.disk_errors import files_below, names_in, repeated
 
-ADDRESS, WRITER, SAVED = ".address", ".writer", ".saved"
+ADDRESS, WRITER, WRITERS, SAVED = ".address", ".writer", ".writers", ".saved"
 
 GENERATIONS = "generations.jsonl"
 """File that the controller of an elastic launch writes and uploads, on any host."""
@@ -91,16 +94,23 @@ def remember_address(folder: Path, place: str) -> None:
     """Records that a new run is copied to `place`, if that is an address."""
     if is_address(place):
         store = Store(place)
-        (folder / ADDRESS).write_text(store.address)
+        write_atomically(folder / ADDRESS, store.address)
         become_writer(store, folder)
 
 
 def become_writer(store: Store, folder: Path) -> bytes:
     """Records in both places that this process trains the run. Returns its random name."""
     writer = secrets.token_hex(16).encode()
+    write_atomically(folder / WRITERS, b"\n".join([*writers_of(folder), writer]))
     store.write(WRITER, writer)
-    (folder / WRITER).write_bytes(writer)
+    write_atomically(folder / WRITER, writer)
     return writer
+
+
+def writers_of(folder: Path) -> set[bytes]:
+    """Returns the names of the processes that have trained the run in this working folder."""
+    last = read_file(folder / WRITER)
+    return {last, *(read_file(folder / WRITERS) or b"").split()} if last else set()
 
 
 def has_begun(place: Path | str) -> bool:
@@ -113,8 +123,7 @@ def has_begun(place: Path | str) -> bool:
 
 
 def _was_trained_in(folder: Path, store: Store) -> bool:
-    writer = store.read(WRITER)
-    return bool(writer) and writer == read_file(folder / WRITER)
+    return store.read(WRITER) in writers_of(folder)
 
 
 def is_fetched(folder: Path) -> bool:
