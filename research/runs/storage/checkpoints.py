@@ -13,9 +13,7 @@ If one process cannot write, all end with the same sentence (see `research.hosts
 """
 
 import contextlib
-import errno
 import json
-import os
 import shutil
 import sys
 import threading
@@ -82,7 +80,7 @@ def _check_merged(arrays: Path) -> None:
     listing for an empty folder, and would complete a checkpoint that nobody can read."""
     names = disk_errors.names_in(arrays)
     if "manifest.ocdbt" not in names and any(name.startswith("ocdbt.process_") for name in names):
-        raise OSError(errno.EIO, os.strerror(errno.EIO))
+        raise disk_errors.failure_at(arrays)
 
 
 FILES_ARE_WRITTEN = "async_write_complete"
@@ -119,13 +117,14 @@ class Checkpoints:
         self._is_durable = True
         self._retention = Retention(keep, keep_every)
         self._address = address_in(folder.parent)
-        self._manager: Any = (
-            ShardManager(folder, compress, self._retention.kept, self._describe, self._explain)
-            if self._address
-            else self._orbax_manager(compress)
-        )
-        if not self._address and {*self.complete()} - {*self._manager.all_steps()}:
-            self._manager.reload()  # Orbax takes a failed `stat` for a missing checkpoint
+        with disk_errors.failed_stats(folder):
+            self._manager: Any = (
+                ShardManager(folder, compress, self._retention.kept, self._describe, self._explain)
+                if self._address
+                else self._orbax_manager(compress)
+            )
+            if not self._address and {*self.complete()} - {*self._manager.all_steps()}:
+                self._manager.reload()  # Orbax takes a failed `stat` for a missing checkpoint
 
     def _orbax_manager(self, compress: bool) -> ocp.CheckpointManager:
         options = ocp.CheckpointManagerOptions(

@@ -9,7 +9,7 @@ import re
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -67,6 +67,22 @@ def is_disk_error(error: BaseException) -> bool:
     """Returns whether `error` comes from the operating system and not from the program."""
     # Orbax raises these without a number if a `stat` has failed.
     return _number(error) is not None or isinstance(error, FileNotFoundError | NotADirectoryError)
+
+
+def failure_at(path: Path) -> OSError:
+    """Returns the error of a disk that a library has hidden."""
+    return OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+
+
+@contextlib.contextmanager
+def failed_stats(folder: Path) -> Iterator[None]:
+    """Raises the errors of Orbax after a failed `stat` in `folder` as those of the disk."""
+    try:
+        yield
+    except (FileNotFoundError, NotADirectoryError) as error:
+        if error.errno is not None:
+            raise
+        raise failure_at(folder) from error
 
 
 def is_disk_full(error: BaseException) -> bool:
