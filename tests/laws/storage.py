@@ -80,7 +80,7 @@ CHANGES = (*NEEDS_SPACE, "rename", "remove", "truncate", "chmod", "DELETE", "POS
 """A kill at any other operation leaves the same files as a kill at the next of these."""
 
 LOGS = re.compile(r"write (?!.*abandoned).*(metrics\.jsonl$|tensorboard/|index\.html|step\.json)")
-"""Writes that must not end a run. A rewind must end if it cannot keep the abandoned metrics."""
+"""Writes that must not end a run. A rewind or a branch must end if it cannot copy the metrics."""
 
 
 class Bucket:
@@ -281,7 +281,7 @@ class Trials:
         allowed = (0,) if not is_met else (-signal.SIGKILL,) if fault.kind == "kill" else (0, 1)
         require(status in allowed, f"its status is {status}")
         require(status != 1 or re.search("^error: ", output, re.M), "it fails without a sentence")
-        if fault.kind == "error" and LOGS.match(fault.operation):
+        if fault.kind == "error" and LOGS.match(fault.operation) and "cannot copy" not in output:
             require(status == 0, "a log has ended the run")
         claims = re.findall(r"(?:saved at|last complete one is) step (\d+)", output)
         for result, had, saved in zip(scenario.results, self._had, self._saved, strict=True):

@@ -8,17 +8,19 @@ import contextlib
 import os
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 import jax
 import orbax.checkpoint as ocp
+from etils import epath
 
 from research.base.paths import is_address
 from research.data import (
     cache_folder,
 )
-from research.errors import UserError, in_one_line
+from research.errors import RunError, UserError, in_one_line
 from research.experiment import Experiment
 from research.hosts.group.processes import on_process_0
 from research.models import huggingface
@@ -27,9 +29,8 @@ from research.models.huggingface.classifier_weights import ClassifierWeights
 from research.models.huggingface.hub import with_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files, index_in
 from research.models.huggingface.transformer_weights import TransformerWeights
-from research.runs.storage import digests
+from research.runs.storage import digests, disk_errors
 from research.runs.storage.checkpoints import orders_in
-from research.runs.storage.disk_errors import quiet_orbax
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.kept_steps import Step, fetch_chosen
 from research.runs.storage.remote_runs import fetch_checkpoint, fetch_files
@@ -120,14 +121,15 @@ def weights_in_files(experiment: Experiment) -> Weights:
 
 def orbax_weights(folder: Path) -> Weights:
     """Returns the arrays of a tree that Orbax has saved, alone or as an item of a checkpoint."""
-    trees = [file.parent for file in (*folder.glob("_METADATA"), *folder.glob("*/_METADATA"))]
+    places = (folder, *disk_errors.matching(folder, "*"))
+    trees = [place for place in places if "_METADATA" in disk_errors.names_in(place)]
     if len(trees) != 1:
         found = f"the trees {', '.join(sorted(t.name for t in trees))}" if trees else "no weights"
         raise UserError(
             f"{folder} has {found}: give --run.initialize-from a run, an export, one Orbax tree, a "
             "file of safetensors or a Hugging Face model"
         )
-    quiet_orbax()
+    disk_errors.quiet_orbax()
     path, reader = trees[0].absolute(), ocp.PyTreeCheckpointer()
 
     @contextlib.contextmanager
@@ -135,11 +137,17 @@ def orbax_weights(folder: Path) -> Weights:
         try:
             yield
         except Exception as error:  # damaged files raise many kinds of errors in Orbax
+            if disk_errors.is_failed_read(error):
+                problem = f"{path} cannot be read ({disk_errors.reason(error)}), but may be intact"
+                raise RunError(f"{problem}: check the disk and try again") from error
             problem = in_one_line(error)
             raise UserError(f"{path} cannot be read ({problem}): restore it from a copy") from None
 
     with explained():
-        tree, orders = reader.metadata(path).item_metadata.tree, orders_in(path.parent)
+        # The reader would hide the errors of its handler, and a failed `stat` has no number.
+        metadata = partial(reader.handler.metadata, epath.Path(path))
+        tree = disk_errors.repeated(metadata, FileNotFoundError, NotADirectoryError).tree
+        orders = orders_in(path.parent)
 
     def read(wanted: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
         with explained():
