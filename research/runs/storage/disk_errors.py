@@ -125,10 +125,16 @@ def check_writing(folder: Path) -> None:
 def quiet_orbax() -> None:
     """Hides the log of Orbax, which has the traceback of every error that it also raises."""
     logging.getLogger("absl").addFilter(_is_not_of_orbax)
+    logging.getLogger("asyncio").addFilter(_is_no_task_of_orbax)
 
 
 def _is_not_of_orbax(record: logging.LogRecord) -> bool:
     return "orbax" not in Path(record.pathname).parts
+
+
+def _is_no_task_of_orbax(record: logging.LogRecord) -> bool:
+    """Orbax raises the first error of its writes, and asyncio would log the others."""
+    return not re.match(r"Task exception was never retrieved\n.*/orbax/", record.getMessage())
 
 
 def hide_closed_loops() -> None:

@@ -1,7 +1,9 @@
 """Checkpoints are restored on any mesh. Damaged ones are skipped, and other models are errors."""
 
+import asyncio
 import contextlib
 import errno
+import gc
 import json
 import subprocess
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import orbax.checkpoint as ocp
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
@@ -277,3 +280,18 @@ def test_checkpoints_can_be_listed_while_old_ones_are_deleted(tmp_path):
         while (steps := list(checkpoints.complete())) != [step]:
             assert set(steps) <= {step - 1, step}
     checkpoints.close()
+
+
+def test_only_the_failed_tasks_of_orbax_stay_out_of_the_log(tmp_path, caplog):
+    async def own():
+        raise ValueError("of the user")
+
+    async def forget():
+        saving = ocp.PyTreeCheckpointHandler().async_save(tmp_path, args=ocp.args.PyTreeSave({}))
+        await asyncio.wait(map(asyncio.create_task, (saving, own())))
+
+    Checkpoints(tmp_path).close()
+    asyncio.run(forget())
+    gc.collect()
+    logged = [str(record.exc_info[1]) for record in caplog.records if record.name == "asyncio"]
+    assert logged == ["of the user"]
