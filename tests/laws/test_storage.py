@@ -55,6 +55,7 @@ def test_no_fault_costs_anything(scenario, part, trials_of):
         ("resume", "error", f"stat run/{UNNAMED}", 3),  # has no errno
         ("branch", "full", f"write branch/{UNNAMED}/_CHECKPOINT_METADATA", 1),  # fails at `close`
         ("resume", "error", f"list run/{UNNAMED}/default.orbax-checkpoint-tmp", 1),  # no merge
+        ("sweep", "error", "stat sweep/run,seed-1/.claim", 1),  # is no lock of another process
         ("branch", "error", "read branch/checkpoints/2/default/_sharding", 1),  # is no damage
         ("resume", "error", "stat run/checkpoints/3", 4),  # has no errno, as Orbax opens the run
         ("bucket", "kill", "rename cache/runs/run-*/.writer", 2),  # only the bucket has its name

@@ -200,7 +200,7 @@ def try_lock(path: Path, mode: int = 0o666) -> Lock | None:
     with contextlib.ExitStack() as stack:
         lock = Lock(stack.enter_context(open(descriptor, "a")))
         outcome = _flock(lock.file, fcntl.LOCK_EX)
-        if outcome == "busy" or not os.path.exists(path) or is_replaced(path, descriptor):
+        if outcome == "busy" or _is_removed(path) or is_replaced(path, descriptor):
             return None  # its holder may have removed the file, and nobody else would see this lock
         if outcome == "unsupported" or needs_lease:
             lock.lease = try_lease(_lease_folder(path))
@@ -239,6 +239,17 @@ def is_replaced(path: Path, descriptor: int) -> bool:
         return not os.path.samestat(os.stat(path), os.fstat(descriptor))
     except OSError as error:  # NFS forgets an open file that another host has deleted
         return error.errno == errno.ESTALE and os.path.exists(path)
+
+
+def _is_removed(path: Path) -> bool:
+    """Returns whether there is no such file. Raises OSError if the disk cannot tell."""
+    try:
+        os.stat(path)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ESTALE):
+            return True
+        raise
+    return False
 
 
 def remove_lock(path: Path) -> None:
