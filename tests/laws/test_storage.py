@@ -3,6 +3,7 @@ called saved. It ends with the right status, and its next command reaches the sa
 
 import functools
 import sys
+import zlib
 
 import pytest
 
@@ -13,7 +14,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the failing dis
 
 UNNAMED = "checkpoints/5.orbax-checkpoint-tmp"
 
-PARTS = 64
+PARTS = dict.fromkeys(SCENARIOS, 64) | {"rewind": 8, "export": 8}
 """Number of tests between which the faults of a scenario are divided, so that each ends in time."""
 
 
@@ -38,11 +39,15 @@ def test_a_sample_of_faults_costs_nothing(scenario, trials_of):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("part", range(PARTS))
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    ("scenario", "part"), [(name, part) for name in SCENARIOS for part in range(PARTS[name])]
+)
 def test_no_fault_costs_anything(scenario, part, trials_of):
+    def is_own(fault):  # not by its position, since the operations of threads differ between runs
+        return (zlib.crc32(repr(fault[:2]).encode()) + fault.number) % PARTS[scenario] == part
+
     trials = trials_of(scenario)
-    assert sum(map(trials.check, trials.faults()[part::PARTS])) > 0
+    assert sum(map(trials.check, filter(is_own, trials.faults()))) > 0
 
 
 @pytest.mark.parametrize(
