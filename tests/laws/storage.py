@@ -79,8 +79,8 @@ NEEDS_SPACE = ("create", "write", "mkdir", "link", "PUT")
 CHANGES = (*NEEDS_SPACE, "rename", "remove", "truncate", "chmod", "DELETE", "POST")
 """A kill at any other operation leaves the same files as a kill at the next of these."""
 
-LOGS = re.compile(r"write (?!.*abandoned).*(metrics\.jsonl$|tensorboard/|index\.html|step\.json)")
-"""Writes that must not end a run. A rewind or a branch must end if it cannot copy the metrics."""
+LOGS = re.compile(r"write (?!.*abandoned).*(metrics\.jsonl$|/events\.|index\.html|step\.json)")
+"""Writes that must not end a run. A command must end if it cannot copy the logs so far."""
 
 
 class Bucket:
