@@ -200,7 +200,7 @@ def try_lock(path: Path, mode: int = 0o666) -> Lock | None:
     with contextlib.ExitStack() as stack:
         lock = Lock(stack.enter_context(open(descriptor, "a")))
         outcome = _flock(lock.file, fcntl.LOCK_EX)
-        if outcome == "busy" or _is_removed(path) or is_replaced(path, descriptor):
+        if outcome == "busy" or not _leads_to(path, descriptor):
             return None  # its holder may have removed the file, and nobody else would see this lock
         if outcome == "unsupported" or needs_lease:
             lock.lease = try_lease(_lease_folder(path))
@@ -241,15 +241,14 @@ def is_replaced(path: Path, descriptor: int) -> bool:
         return error.errno == errno.ESTALE and os.path.exists(path)
 
 
-def _is_removed(path: Path) -> bool:
-    """Returns whether there is no such file. Raises OSError if the disk cannot tell."""
+def _leads_to(path: Path, descriptor: int) -> bool:
+    """Returns whether `path` is the open file. Raises OSError if the disk cannot tell."""
     try:
-        os.stat(path)
+        return os.path.samestat(os.stat(path), os.fstat(descriptor))
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ESTALE):
-            return True
+            return False
         raise
-    return False
 
 
 def remove_lock(path: Path) -> None:
