@@ -19,13 +19,18 @@ def state_of(disk: Path, uploaded: dict[str, bytes]) -> Hashable:
     paths = {str(path): path for path in disk.rglob("*")}
     files = {name: path.read_bytes() for name, path in paths.items() if path.is_file()} | uploaded
     # A digest or an identifier counts by the file that it belongs to.
-    owners = {hashlib.sha256(content).hexdigest().encode(): b"digest" for content in files.values()}
+    owners = {
+        hashlib.sha256(files[name]).hexdigest().encode(): _plain(Path(name).name)
+        for name in sorted(files)
+    }
     for name in sorted(name for name in files if TOKEN.fullmatch(files[name])):
         owners[files[name]] = owners.get(files[name], b"") + _plain(name)
 
     def content_of(name: str) -> Hashable:
         if not (content := files.get(name)) or TREE.search(name) or name.endswith("/.lock"):
             return bool(content)
+        if name.endswith("/.writers"):  # they are only compared with the other files
+            return tuple(sorted(owners.get(each, b"") for each in content.split()))
         if "tfevents" in name:
             return len(content)
         if "index.html" in name:

@@ -75,13 +75,22 @@ def test_the_disk_meets_the_threads_of_tensorstore(trials_of):
     assert verbs >= {"mkdir", "create", "write", "sync", "rename", "read"}
 
 
-def test_only_times_and_random_names_make_no_other_state(trials_of):
-    trials = trials_of("train")
+def states_of_two_runs(trials):
     states = set()
     for _ in range(2):
         trials.reset()
         trials.lab.run(trials.scenario.command, is_warned=True)
         states.add(trials.state())
+    return states
+
+
+@pytest.mark.exhaustive
+def test_the_names_of_a_bucket_s_writers_make_no_other_state(trials_of):
+    assert len(states_of_two_runs(trials_of("bucket"))) == 1
+
+
+def test_only_times_and_random_names_make_no_other_state(trials_of):
+    states = states_of_two_runs(trials := trials_of("train"))
     assert len(states) == 1
     for name, old, new in [
         ("metrics.jsonl", b'"loss": 0.6', b'"loss": 0.7'),
