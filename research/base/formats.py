@@ -158,17 +158,18 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-# Formats 4, 5 and 7 only add settings and files. `with_sampler` finds one of these settings.
+# Formats 4, 5, 7 and 8 only add settings and files. `with_sampler` finds one of these settings.
 RUN = Format(
-    "run folders", (_config_of_format_2, _unchanged, _unchanged, _config_of_format_5, _unchanged)
+    "run folders",
+    (_config_of_format_2, _unchanged, _unchanged, _config_of_format_5, _unchanged, _unchanged),
 )
 """`format.json` has the number of all files without their own. Migrations get `config.json`."""
 DATA = Format("descriptions of data", (_classes_to_outputs,))
 TOKENIZER = Format("tokenizers", (_bpe_to_subword,))
 SCHEMA = Format("schemas")
 LEDGER = Format("privacy ledgers")
-CHECKPOINT = Format("checkpoints")
-SNAPSHOT = Format("snapshots")
+CHECKPOINT = Format("checkpoints", (_unchanged, _unchanged))  # format 4 may reorder stacked layers
+SNAPSHOT = Format("snapshots", (_unchanged, _unchanged))  # as does this one
 TOKENS = Format("token shards", (_unchanged, _unchanged))  # format 4 adds the split of each file
 TOKENS_PLAN = Format("plans of token shards", (_unchanged, _unchanged))  # and joins parts
 SWEEP = Format("sweeps")
