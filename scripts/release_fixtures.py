@@ -11,13 +11,14 @@ place of its own path. Its keys protect nothing, and its certificates have expir
 import datetime
 import hashlib
 import json
+import multiprocessing
 import os
 import shutil
 import socket
 import sys
 import tarfile
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -90,9 +91,9 @@ from research import Experiment
 
 
 class Network(nnx.Module):
-    def __init__(self, inputs, outputs, rngs):
+    def __init__(self, inputs, outputs, depth, rngs):
         self.first, self.last = nnx.Linear(inputs, 8, rngs=rngs), nnx.Linear(8, outputs, rngs=rngs)
-        self.blocks = nnx.List([nnx.Linear(8, 8, rngs=rngs) for _ in range(2)])
+        self.blocks = nnx.List([nnx.Linear(8, 8, rngs=rngs) for _ in range(depth)])
 
     def __call__(self, x):
         x = self.first(x)
@@ -103,8 +104,10 @@ class Network(nnx.Module):
 
 @dataclass(frozen=True)
 class Listed:
+    depth: int = 2
+
     def build(self, specification, rngs):
-        return Network(*specification.shape, specification.outputs, rngs)
+        return Network(*specification.shape, specification.outputs, self.depth, rngs)
 
 
 def lamb(steps):
@@ -250,6 +253,28 @@ def runs_since_0_7(table: Experiment) -> dict[str, Experiment]:
     }
 
 
+def store_staged_runs() -> dict[str, dict[str, Any]]:
+    """Stores runs of version 0.8 whose checkpoints have the layers in the order of two stages.
+
+    It must be the first use of JAX in its process, because it creates the devices.
+    """
+    research.create_virtual_devices(2)
+    basic = basic_runs()
+    stages: dict[str, Any] = {
+        "mesh": research.MeshConfig(stage=2, data=1),
+        "optimizer": replace(ADAM, microbatches=2),
+    }
+    transformer = replace(basic["text"].model, layers=4)
+    uneven = replace(Experiment.load(Path("listed.py")).model, depth=5)  # its stack gets padding
+    zb_v = settings.PipelineConfig(schedule="zb-v")
+    interleaved = settings.PipelineConfig(schedule="interleaved")
+    runs = {
+        "staged-zb-v": replace(basic["text"], model=transformer, pipeline=zb_v, **stages),
+        "staged-interleaved": replace(basic["csv"], model=uneven, pipeline=interleaved, **stages),
+    }
+    return {name: store_run(name, experiment) for name, experiment in runs.items()}
+
+
 def store_run(name: str, experiment: Experiment) -> dict[str, Any]:
     """Trains a run, and returns what the release computes from a copy of it."""
     run = replace(RUN, directory=f"runs/{name}", initialize_from=experiment.run.initialize_from)
@@ -380,6 +405,9 @@ def main(archive: Path) -> None:
             store_records(basic["csv"])
             expected["federation"] = store_federation(basic["csv"])
             expected |= {name: store_run(name, experiment) for name, experiment in further.items()}
+        if hasattr(research, "shard"):
+            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+                expected |= process.submit(store_staged_runs).result()
         Path("expected.json").write_text(json.dumps(expected, indent=1))
         pack(Path.cwd(), archive)
 

@@ -14,7 +14,16 @@ from research.compatibility.moved import Removed
 from research.compatibility.sections import Section
 from tests.releases import listing
 
-RELEASES = ["e7c29854", "ad0cfcf8", "df62713a", "2c258d5", "30fb2d6", "3891d6e", "bfaad10"]
+RELEASES = [
+    "4a31950c",
+    "e7c29854",
+    "ad0cfcf8",
+    "df62713a",
+    "2c258d5",
+    "30fb2d6",
+    "3891d6e",
+    "bfaad10",
+]
 NEEDS_EXTRA = {
     "research.deployment.federation.final_model": "grpc",
     "research.runs.harness": "lm_eval",
@@ -146,7 +155,7 @@ def test_the_list_of_exceptions_never_grows():
 def test_names_and_parameters_that_need_an_extra(module):
     pytest.importorskip(NEEDS_EXTRA[module])
     names = dict(
-        line.partition(" ")[::2] for each in RELEASES[2::-1] for line in lines(each, "name")
+        line.partition(" ")[::2] for each in RELEASES[3::-1] for line in lines(each, "name")
     )
     places = [place for place in names if place.startswith(f"{module}:")]
     assert places

@@ -32,11 +32,16 @@ SINCE_0_4 = ("average", "chat", "private-text")
 SINCE_0_5 = ("hogwild", "short-files", "split-files")
 SINCE_0_6 = ("listed-powersgd", "listed-streaming", "stacked-int8", "initialized")
 SINCE_0_7 = ("scanned-lamb", "scanned-factors", "scanned-groups", "scanned-attack")
+STAGED = ("staged-zb-v", "staged-interleaved")
+"""Runs on two stages, whose checkpoints have the layers in another order, or with padding."""
+
 EVERY = (*FAMILIES, *SYNCHRONOUS, *CORRECTED)
+OF_0_7 = (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6, *SINCE_0_7)
 
 # The runs of 3891d6e pass through every migration that those of later releases need.
 RUNS = [
-    *(("e7c29854", name) for name in (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6, *SINCE_0_7)),
+    *(("4a31950c", name) for name in (*OF_0_7, *STAGED)),
+    *(("e7c29854", name) for name in OF_0_7),
     *(("ad0cfcf8", name) for name in (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6)),
     *(("df62713a", name) for name in (*SINCE_0_4, *SINCE_0_5)),
     *(("2c258d5", name) for name in SINCE_0_4),
@@ -53,7 +58,8 @@ CLOSE = {"rel": 1e-4, "abs": 1e-5}  # other processors and versions of XLA round
 
 @pytest.mark.parametrize(("release", "name"), RUNS)
 def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsys):
-    use_one_device(monkeypatch)
+    if name not in STAGED:
+        use_one_device(monkeypatch)
     expected, run = unpack(release, tmp_path)[name], tmp_path / "runs" / name
     stored = contents(run)
     results = evaluate(run)
@@ -67,7 +73,8 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     resume(run, with_run(steps=5))
     said = "".join(capsys.readouterr())
     assert "restored step 2" in said
-    assert ("and 4 start from 0" in said) == (name == "scanned-groups")
+    had_wrong_groups = (release, name) == ("e7c29854", "scanned-groups")
+    assert ("and 4 start from 0" in said) == had_wrong_groups
     corrected = name if release == "3891d6e" and name in CORRECTED else None
     assert ("resuming does not repair it" in said) == (corrected == "scaffold")
     assert ("--algorithm.find-layers names" in said) == (
@@ -79,13 +86,22 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     # The loss of step 3 comes before its update. Other code draws other noise and other samples.
     is_private = name in ("dp-sgd", "private-text")
     same = 2 if is_private or corrected == "scaffold" else 3 if corrected else 5
-    same = 3 if name == "scanned-groups" else same  # its blocks had the wrong groups
+    same = 3 if had_wrong_groups else same
     assert losses[:same] == pytest.approx(expected["losses"][:same], **CLOSE)
     if name == "private-text":
         assert ("ε does not hold, because text examples overlap" in said) == (release == "2c258d5")
     if is_private:
         assert records[2]["epsilon"] > evaluation["epsilon"]
     assert saved_experiment(RunFolder.existing(run)).run.steps == 5
+
+
+@pytest.mark.parametrize("name", STAGED)
+def test_a_run_of_two_stages_evaluates_on_one_device(name, tmp_path):
+    expected, run = unpack("4a31950c", tmp_path)[name], tmp_path / "runs" / name
+    orders = json.loads((run / "checkpoints/2/layer_orders.json").read_text())
+    assert any(order != list(range(len(order))) for order in orders.values())
+    loss = evaluate(run, {"mesh.stage": 1})["loss"]
+    assert loss == pytest.approx(expected["evaluation"]["loss"], **CLOSE)
 
 
 def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):
@@ -99,7 +115,7 @@ def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "release", ["e7c29854", "ad0cfcf8", "df62713a", "2c258d5", "30fb2d6", "3891d6e"]
+    "release", ["4a31950c", "e7c29854", "ad0cfcf8", "df62713a", "2c258d5", "30fb2d6", "3891d6e"]
 )
 def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
     release, tmp_path, capsys
