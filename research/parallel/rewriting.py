@@ -78,6 +78,11 @@ def with_rewrites(
     return lambda: jax.tree.unflatten(jax.tree.structure(shapes), run())
 
 
+def rewritten_program(program: ClosedJaxpr, rewrite: Rewrite) -> ClosedJaxpr:
+    """Returns a program after one `rewrite`, which also gets the equations of loops and calls."""
+    return _rewritten(program, rewrite, ())
+
+
 def without_closures(program: Any) -> Any:
     """Returns a freshly traced program, whose custom derivatives get the traced arrays that their
     rules close over as operands. JAX calls a rule only later, when these tracers are dead."""

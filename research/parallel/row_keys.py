@@ -7,6 +7,7 @@ whole batch. For an array with a dimension of examples, it computes only their e
 does not depend on how microbatches and devices divide a batch.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -126,6 +127,42 @@ def _generator(rows: int, total: int, draws: frozenset[Draw]) -> Any:
 
 def _encrypted(key: jax.Array, counters: jax.Array) -> tuple[jax.Array, jax.Array]:
     return threefry2x32_p.bind(key[0], key[1], jnp.zeros_like(counters), counters)
+
+
+def drawn_rows(
+    key: jax.Array, shape: Shape, axis: int, rows: jax.Array, width: int | None
+) -> jax.Array:
+    """Returns some `rows` along `axis` of the bits with this `width` that JAX's default generator
+    draws for `shape`. Without a `width`, it returns those of `jax.random.split(key, shape)`."""
+    own = (*shape[:axis], len(rows), *shape[axis + 1 :])
+    before, after = math.prod(shape[:axis]), math.prod(shape[axis + 1 :])
+    majors = jnp.arange(before, dtype=jnp.uint32).reshape(*shape[:axis], 1)
+    numbers = majors * jnp.uint32(shape[axis]) + rows.astype(jnp.uint32)
+    numbers = jnp.expand_dims(numbers, range(axis + 1, len(shape)))
+    minors = jnp.zeros((), jnp.uint32)
+    for dimension in range(axis + 1, len(shape)):
+        indexes = jax.lax.broadcasted_iota(jnp.uint32, own, dimension)
+        minors = minors * jnp.uint32(shape[dimension]) + indexes
+    low = numbers * jnp.uint32(after) + minors
+    high = jnp.zeros_like(low)
+    if math.prod(shape) > 2**32:  # the masks of attention in a large batch have that many entries
+        high = _high_word(numbers, after) + (low < minors)
+    words = jax.random.key_data(key)
+    first, second = threefry2x32_p.bind(words[0], words[1], high, low)
+    if width is None:
+        return jax.random.wrap_key_data(jnp.stack([first, second], -1), impl="threefry2x32")
+    if width == 64:
+        return first.astype(jnp.uint64) << 32 | second.astype(jnp.uint64)
+    return (first ^ second).astype(f"uint{width}")
+
+
+def _high_word(numbers: jax.Array, factor: int) -> jax.Array:
+    """Returns the upper 32 bits of a product of two words, from their halves."""
+    upper, lower = jnp.divmod(numbers, jnp.uint32(2**16))
+    factor_upper, factor_lower = map(jnp.uint32, divmod(factor, 2**16))
+    middle = upper * factor_lower + (lower * factor_lower >> 16)
+    other = lower * factor_upper + (middle & 0xFFFF)
+    return upper * factor_upper + (middle >> 16) + (other >> 16)
 
 
 def draws_in(equations: Any) -> list[Any]:

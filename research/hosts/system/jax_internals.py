@@ -9,7 +9,13 @@ import functools
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+    from jax.sharding import AbstractMesh
+
+Function = TypeVar("Function", bound=Callable[..., object])
 
 # Connections between processes ----------------------------------------------------------------
 
@@ -127,6 +133,32 @@ def under_mesh(equation: Any, mesh: Any) -> Any:
 def source_of(equation: Any) -> Any:
     """Returns the place and the scopes of `equation`, which its `replace` can give another one."""
     return equation.source_info
+
+
+@contextmanager
+def traced_like(equation: "JaxprEqn", mesh: "AbstractMesh") -> Iterator[None]:
+    """Gives new equations the place, the scopes and the options of `equation`, under `mesh`. An
+    equation keeps a mesh with other axes, as a model with explicit sharding has."""
+    from jax.extend import source_info_util
+    from jax.sharding import AbstractMesh, get_abstract_mesh, use_abstract_mesh
+
+    scopes = source_info_util.current_name_stack() + equation.source_info.name_stack
+    place = source_info_util.user_context(equation.source_info.traceback, name_stack=scopes)
+    with place, context_of(equation):
+        own = get_abstract_mesh()
+        if own == mesh or (not own.empty and own.axis_names != mesh.axis_names):
+            yield
+        else:
+            with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh):
+                yield
+
+
+def named_like(function: Function, program: "Jaxpr | ClosedJaxpr") -> Function:
+    """Returns `function`, whose trace will name the function and the file of another `program`.
+    JAX otherwise reads both from the function's code."""
+    source = getattr(program, "jaxpr", program).debug_info
+    function.__fun_debug_info__ = source.with_unknown_names()  # type: ignore[attr-defined]
+    return function
 
 
 def variable_of(value: Any) -> Any:

@@ -1,0 +1,544 @@
+"""Follows the rows through a traced program, and proves for each equation what a part can compute.
+
+    z = tanh(x @ w)        x has rows, so z has rows        Split(axis=0)
+    s = z.sum(0)           each part has a share            Reduction.SUM
+    y = z - s / n          no part knows s                  Late
+    m = bernoulli(key)     nothing here has rows            None, the whole value
+
+The rules of calls, loops and custom derivatives follow from their bodies. A call or a scan with
+late values inside is cut in two halves. So the layers of a scan still run in parts if each adds a
+formula of its sums to a penalty: the first half returns the sums, and the second has the formula.
+"""
+
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import compress
+
+import jax
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+
+from research.parallel.dimensions import sorted_rows
+from research.parallel.dimensions.derivatives import differentiable, rule_programs
+from research.parallel.dimensions.rules import Atom, Reduction, shape
+from research.parallel.dimensions.splits import Split, divide
+from research.parallel.dimensions.steps import (
+    Fact,
+    Late,
+    Loop,
+    Program,
+    Step,
+    Value,
+    variables,
+    whole_program,
+)
+from research.parallel.rewriting import (
+    CALLS,
+    CUSTOM,
+    JAX,
+    has_custom_gradient,
+    is_custom_gradient,
+    is_float,
+    is_from,
+    scan_inputs,
+)
+
+SUM = Reduction.SUM
+ADDITIVE = "add", "add_any", "concatenate", "pad", "stack", "sub"
+"""Primitives that are linear in all their operands together."""
+LINEAR_IN_FIRST = (
+    *("broadcast_in_dim", "copy", "div", "name", "neg", "reduce_sum", "reshape", "rev", "slice"),
+    *("sharding_constraint", "split", "squeeze", "stop_gradient", "transpose", "unstack"),
+)
+LINEAR_IN_EACH = "dot_general", "mul"
+
+
+@dataclass(frozen=True)
+class Options:
+    """The question that a proof answers."""
+
+    count: int
+    """The number of rows."""
+    follows_sums: bool = False
+    """Whether linear operations may read a part's share of a sum. Otherwise they are late."""
+    allows_extremes: bool = True
+    """Whether parts may compute shares of a maximum. That divides its gradient wrongly at ties."""
+    is_derivative: bool = False
+    """Whether the program is the rule of a derivative, which nobody differentiates again."""
+
+
+Body = Jaxpr | ClosedJaxpr
+
+
+def follow(program: Body, facts: Sequence[Fact], count: int) -> "Proof":
+    """Returns the proof for a program whose inputs have `count` rows at some `facts`."""
+    return Proof(Options(count)).of_body(program, facts)
+
+
+@dataclass
+class Proof:
+    """The steps of a program so far, and what a part has of each variable."""
+
+    options: Options
+    constants: dict[Var, jax.Array] = field(default_factory=dict)
+    facts: dict[Var, Fact] = field(default_factory=dict)
+    steps: list[Step] = field(default_factory=list)
+    sources: dict[Var, Step] = field(default_factory=dict)
+    _bodies: dict[object, tuple[Body, "Proof"]] = field(default_factory=dict)
+    """The proofs of bodies. All layers of a model share those of JAX's functions."""
+
+    def fact(self, atom: Atom) -> Fact:
+        """Returns what a part has of a variable or a literal."""
+        return self.facts.get(atom) if isinstance(atom, Var) else None
+
+    def add(self, steps: Sequence[Step]) -> None:
+        for step in steps:
+            self.steps.append(step)
+            self.facts.update(zip(step.equation.outvars, step.results, strict=True))
+            self.sources.update(dict.fromkeys(step.equation.outvars, step))
+
+    def prove(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
+        """Returns the steps of an equation whose operands have these `facts`."""
+        name = equation.primitive.name
+        if step := sorted_rows.step_of_pattern(equation, facts, self.sources):
+            return [step]
+        if name in (*CALLS, *CUSTOM, "cond", "scan", "while"):
+            steps = self._with_body(equation, facts)
+        else:
+            step = self._primitive(equation, facts)
+            steps = [step] if step else []
+        if steps:
+            return steps
+        if all(fact is None for fact in facts) and not has_custom_gradient(equation):
+            return [Step.whole(equation)]
+        return [Step.whole(equation, _first_late(facts) or Late(equation))]
+
+    def of_body(self, body: Body, facts: Sequence[Fact], options: Options | None = None) -> "Proof":
+        """Returns the proof for another program, whose inputs have these `facts`."""
+        options = options or self.options
+        key = id(body), tuple(facts), options
+        if key not in self._bodies:
+            jaxpr = _jaxpr(body)
+            constants = dict(zip(jaxpr.constvars, getattr(body, "consts", ()), strict=True))
+            known = dict(zip(jaxpr.invars, facts, strict=True))
+            proof = Proof(options, constants, known, _bodies=self._bodies)
+            for equation in jaxpr.eqns:
+                proof.add(proof.prove(equation, [*map(proof.fact, equation.invars)]))
+            self._bodies[key] = body, proof
+        return self._bodies[key][1]
+
+    # Primitives -----------------------------------------------------------------------------------
+
+    def _primitive(self, equation: JaxprEqn, facts: Sequence[Fact]) -> Step | None:
+        splits = [fact if isinstance(fact, Split) else None for fact in facts]
+        if _first_late(facts) or all(fact is None for fact in facts):
+            return None
+        if not any(splits):
+            return _linear_step(equation, facts) if self.options.follows_sums else None
+        if sorted_rows.orders_in(facts):
+            step = sorted_rows.step_by_row(equation, facts, self.sources)
+        else:
+            forms = divide(equation, self.options.count, splits)
+            step = Step(equation, forms.operands, forms.results) if forms else None
+        if step is None:
+            return None
+        if any(fact not in (None, form) for fact, form in zip(facts, step.operands, strict=True)):
+            return None
+        has_extreme = Reduction.MAX in step.results or Reduction.MIN in step.results
+        return None if has_extreme and not self.options.allows_extremes else step
+
+    # Equations with bodies ------------------------------------------------------------------------
+
+    def _with_body(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
+        name = equation.primitive.name
+        if name in CALLS or (name in CUSTOM and self.options.is_derivative):
+            steps = self._call(equation, facts)
+        elif name == "scan":
+            steps = self._scan(equation, facts)
+        elif _first_late(facts):
+            steps = []
+        elif name in CUSTOM:
+            steps = self._custom_derivative(equation, facts)
+        else:
+            steps = self._cond(equation, facts) if name == "cond" else self._while(equation, facts)
+        # Two calls share the variables of a body, so a sort within it has no name outside.
+        orders = sorted_rows.orders_in([fact for step in steps for fact in step.results])
+        return steps if orders <= sorted_rows.orders_in(facts) else []
+
+    def _call(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
+        body = _body_of(equation)
+        inner = self.of_body(body, facts)
+        return inner._halves(equation, facts, [*map(inner.fact, _jaxpr(body).outvars)], None)
+
+    def _scan(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
+        body = _body_of(equation)
+        fixed, start, stacks = scan_inputs(equation, list(facts))
+        loop = Loop(len(fixed), len(start))
+        if any(isinstance(fact, Split) and fact.axis == 0 for fact in stacks):
+            return self._loop_over_rows(equation, loop, facts)
+        rows = [_shifted(fact, -1) for fact in stacks]
+        inner, carry = self._carried(equation, body, fixed, start, rows)
+        outputs = [*carry, *map(inner.fact, _jaxpr(body).outvars[len(carry) :])]
+        return inner._halves(equation, facts, outputs, loop)
+
+    def _loop_over_rows(self, equation: JaxprEqn, loop: Loop, facts: Sequence[Fact]) -> list[Step]:
+        """Proves a `lax.map` over the rows, whose iterations do not know of each other."""
+        splits = {fact for fact in facts if fact is not None}
+        split = splits.pop()
+        if splits or type(split) is not Split or loop.carried or any(facts[: loop.fixed]):
+            return []
+        body = _body_of(equation)
+        inner = self.of_body(body, [None] * len(facts))
+        program = inner._complete(body, [None] * len(equation.outvars))
+        if program is None:
+            return []
+        operands = (None,) * loop.fixed + (split,) * (len(facts) - loop.fixed)
+        return [Step(equation, operands, (split,) * len(equation.outvars), (program,), loop)]
+
+    def _carried(
+        self,
+        equation: JaxprEqn,
+        body: Body,
+        fixed: Sequence[Fact],
+        start: Sequence[Fact],
+        rows: Sequence[Fact] = (),
+    ) -> tuple["Proof", list[Fact]]:
+        """Returns the proof for the body of a loop, and the facts that its carry always has."""
+
+        def joined(before: Fact, after: Fact) -> Fact:
+            fact = _common(equation, [before, after])
+            is_share = isinstance(fact, Reduction)
+            may_carry = fact is SUM and self.options.follows_sums
+            return Late(equation) if is_share and not may_carry else fact
+
+        carry = [joined(fact, fact) for fact in start]
+        while True:
+            inner = self.of_body(body, [*fixed, *carry, *rows])
+            new = [*map(joined, carry, map(inner.fact, _jaxpr(body).outvars))]
+            if new == carry:
+                return inner, carry
+            carry = new
+
+    def _while(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
+        condition, body = equation.params["cond_jaxpr"], equation.params["body_jaxpr"]
+        first = equation.params["cond_nconsts"]
+        second = first + equation.params["body_nconsts"]
+        inner, carry = self._carried(equation, body, facts[first:second], facts[second:])
+        test = self.of_body(condition, [*facts[:first], *carry])._complete(condition, [None])
+        turn = inner._complete(body, carry)
+        if test is None or turn is None:
+            return []
+        return [Step(equation, (*facts[:second], *carry), (*carry,), (test, turn))]
+
+    def _cond(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
+        if facts[0] is not None:
+            return []
+        branches = equation.params["branches"]
+        options = replace(self.options, follows_sums=True)  # a branch has no second half
+        proofs = [self.of_body(branch, facts[1:], options) for branch in branches]
+        by_branch = [
+            [*map(proof.fact, _jaxpr(branch).outvars)]
+            for proof, branch in zip(proofs, branches, strict=True)
+        ]
+        results = [_common(equation, column) for column in zip(*by_branch, strict=True)]
+        programs = [
+            program
+            for proof, branch in zip(proofs, branches, strict=True)
+            if (program := proof._complete(branch, results))
+        ]
+        if len(programs) < len(branches):
+            return []
+        return [Step(equation, (*facts,), (*results,), (*programs,))]
+
+    def _custom_derivative(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
+        """The parts must also add up to the derivative, which may mix rows or not be linear."""
+        if any(isinstance(fact, Reduction) for fact in facts):
+            return []
+        body = _body_of(equation)
+        inner = self.of_body(body, facts, replace(self.options, follows_sums=True))
+        results = [*map(inner.fact, _jaxpr(body).outvars)]
+        call = inner._complete(body, results, selects_inputs=True)
+        rules = rule_programs(equation) if call else None
+        if call is None or rules is None:
+            return []
+        step = Step(equation, (*(value.form for value in call.inputs),), (*results,))
+        is_jvp = equation.primitive.name == "custom_jvp_call"
+        programs = self._jvp(step, *rules) if is_jvp else self._vjp(step, *rules)
+        return [replace(step, bodies=(call, *programs))] if programs else []
+
+    def _of_rule(self, rule: Body, facts: Sequence[Fact]) -> "Proof":
+        options = replace(self.options, follows_sums=True, is_derivative=True)
+        return self.of_body(rule, facts, options)
+
+    def _jvp(self, step: Step, rule: Body) -> list[Program]:
+        tangents = compress(step.operands, differentiable(step.equation))
+        inner = self._of_rule(rule, [*step.operands, *tangents])
+        of_floats = compress(step.results, map(is_float, step.equation.outvars))
+        program = inner._complete(rule, [*step.results, *of_floats])
+        return [program] if program else []
+
+    def _vjp(self, step: Step, forward: Body, backward: Body) -> list[Program]:
+        first = self._of_rule(forward, step.operands)
+        residuals = [*map(first.fact, _jaxpr(forward).outvars[len(step.results) :])]
+        floats = [*compress(step.results, map(is_float, step.equation.outvars))]
+        has_extreme = Reduction.MAX in floats or Reduction.MIN in floats
+        if has_extreme or any(isinstance(fact, Reduction) for fact in residuals):
+            return []
+        # Each part has a share of the gradient of a whole value, and all of that of a sum.
+        # JAX's own rules and ours are linear, so they need no proof without rows.
+        of_whole = SUM if step.is_divided or is_custom_gradient(step.equation) else None
+
+        def of_gradient(form: Fact) -> Fact:
+            if form is None:
+                return of_whole
+            return None if form is SUM else form
+
+        second = self._of_rule(backward, [*residuals, *map(of_gradient, floats)])
+        gradients = map(of_gradient, compress(step.operands, differentiable(step.equation)))
+        there = first._complete(forward, [*step.results, *residuals])
+        back = second._complete(backward, [*gradients])
+        return [there, back] if there and back else []
+
+    # From the proof of a body to its programs -----------------------------------------------------
+
+    def _complete(
+        self, body: Body, forms: Sequence[Fact], selects_inputs: bool = False
+    ) -> Program | None:
+        """Returns the program with all results of a body in these `forms`, if a part has them."""
+        jaxpr = _jaxpr(body)
+        pairs = zip(jaxpr.outvars, forms, strict=True)
+        if not all(_fits(self.fact(atom), form) for atom, form in pairs):
+            return None
+        if any(step.is_late and step.prints for step in self.steps):
+            return None
+        program = self.program([*map(Value, jaxpr.outvars, forms)], must_run=_prints_early)
+        return self._taking(program, jaxpr.invars, jaxpr.invars if selects_inputs else ())
+
+    def _taking(
+        self, program: Program, inputs: Sequence[Var], selectable: Container[Var]
+    ) -> Program:
+        """Returns a program with these `inputs`. If it needs only rows of a whole one that is
+        `selectable`, it takes just those, so that its caller need not compute the others."""
+        needed: dict[Atom, list[Fact]] = {}
+        for variable, form in program.inputs:
+            needed.setdefault(variable, []).append(form)
+
+        def form_of(variable: Var) -> Fact:
+            forms = needed.get(variable, [])
+            only_rows = len(forms) == 1 and isinstance(forms[0], Split)
+            return forms[0] if only_rows and variable in selectable else self.fact(variable)
+
+        return replace(program, inputs=[Value(v, form_of(v)) for v in inputs], compiled={})
+
+    def _halves(
+        self, equation: JaxprEqn, facts: Sequence[Fact], outputs: Sequence[Fact], loop: Loop | None
+    ) -> list[Step]:
+        """Returns the steps of a call or a scan whose body this proves: one for the parts, and a
+        second one if something is late. `outputs` are the facts of the body's results."""
+        jaxpr = _jaxpr(_body_of(equation))
+        fixed, carried = (loop.fixed, loop.carried) if loop else (0, 0)
+        carry = jaxpr.invars[fixed : fixed + carried]
+        stacks = jaxpr.invars[fixed + carried :] if loop else []
+        outer = dict(zip(jaxpr.invars, equation.invars, strict=True))
+        is_late = [isinstance(fact, Late) for fact in outputs]
+        is_early = [not late for late in is_late]
+        late_carry = [*compress(carry, is_late)]
+
+        after = whole_program(
+            self.steps,
+            [*compress(jaxpr.outvars, is_late)],
+            self.constants,
+            is_given=lambda step, value: step.is_divided and _is_in_place(value.form),
+            must_run=lambda step: step.is_late and step.prints,
+        )
+        read = variables(value.atom for value in after.inputs)
+        handed = [v for v in read if v not in outer or (v in carry and v not in late_carry)]
+        length = [equation.params["length"]] if loop else []
+        handed_outside = [_stacked(variable, length) for variable in handed]
+
+        # The first half.
+        early = [
+            *compress(map(Value, jaxpr.outvars, outputs), is_early),
+            *(Value(variable, self.fact(variable)) for variable in handed),
+        ]
+        inputs = [v for v in jaxpr.invars if not isinstance(self.fact(v), Late)]
+        program = self.program(early, must_run=_prints_early)
+        program = self._taking(program, inputs, {*inputs} - {*carry})
+        early_carry = carried - len(late_carry)
+        first = Step(
+            equation.replace(
+                invars=[outer[variable] for variable in inputs],
+                outvars=[*compress(equation.outvars, is_early), *handed_outside],
+            ),
+            operands=tuple(_shifted(form, int(v in stacks)) for v, form in program.inputs),
+            results=tuple(
+                _shifted(value.form, int(loop is not None and number >= early_carry))
+                for number, value in enumerate(early)
+            ),
+            bodies=(program,),
+            loop=loop and Loop(len({*inputs} - {*carry, *stacks}), early_carry),
+        )
+        if not any(is_late) and not after.steps:
+            is_same = len(inputs) == len(jaxpr.invars)
+            return [replace(first, equation=equation) if is_same else replace(first, is_half=True)]
+
+        # The second half.
+        late = _first_late(facts)
+        if late is None and not is_from(jaxpr, JAX):  # JAX caches its bodies, with their lines
+            late = _first_late([fact for step in self.steps for fact in step.results])
+        late = late or Late(equation)
+        if not first.is_divided or not all(map(_is_in_place, first.results)):
+            return [Step.whole(equation, late)]
+        given = [v for v in jaxpr.invars if v in late_carry or (v in read and v not in handed)]
+        operands = [*(outer[variable] for variable in given), *handed_outside]
+        results = [*compress(equation.outvars, is_late)]
+        second = replace(
+            Step.whole(equation.replace(invars=operands, outvars=results), late),
+            bodies=(replace(after, inputs=[Value(v, None) for v in (*given, *handed)]),),
+            loop=loop and Loop(len({*given} - {*carry, *stacks}), len(late_carry)),
+            is_half=True,
+        )
+        return [replace(first, is_half=True), second]
+
+    def program(
+        self,
+        outputs: Sequence[Value],
+        must_run: Callable[[Step], bool] = lambda step: False,
+        early: Container[Var] = (),
+        of_batch: Container[Var] = (),
+    ) -> Program:
+        """Returns the steps with which a part computes `outputs`, and those that `must_run`.
+
+        Where a step reads rows of a whole value, such as a dropout mask, the part computes only
+        these rows if the table proves that. Otherwise it takes them from the whole value.
+
+        The caller computes two kinds of values once, which become inputs: such rows of `early`
+        variables, and all of early variables `of_batch`.
+        """
+        needed: dict[Var, dict[Fact, None]] = {}
+        inputs: list[Value] = []
+        kept: list[Step] = []
+
+        def need(values: Sequence[Value]) -> None:
+            for atom, form in values:
+                if isinstance(atom, Var):
+                    needed.setdefault(atom, {})[form] = None
+
+        need(outputs)
+        for step in reversed(self.steps):
+            runs = must_run(step)
+            for number, variable in enumerate(step.equation.outvars):
+                for form in needed.pop(variable, {}):
+                    is_given = form is None and variable in early and variable in of_batch
+                    if form == step.results[number] and not is_given:
+                        runs = True
+                    elif not is_given and (derived := self._rows_of_whole(step, number, form)):
+                        kept.append(derived)
+                        need(derived.reads)
+                    elif variable in early:
+                        inputs.append(Value(variable, form if isinstance(form, Split) else None))
+                    else:
+                        runs = True
+            if runs:
+                kept.append(step)
+                need(step.reads)
+        for variable, forms in needed.items():
+            if variable not in self.constants:
+                own = self.fact(variable)
+                inputs += [Value(variable, form if form is not SUM else own) for form in forms]
+        return Program([*dict.fromkeys(inputs)], kept[::-1], [*outputs], self.constants)
+
+    def _rows_of_whole(self, step: Step, number: int, form: Fact) -> Step | None:
+        """Returns a step that computes only one form of result `number` of a whole `step`."""
+        equation = step.equation
+        name = equation.primitive.name
+        if step.is_divided or step.is_half or step.function or step.prints:
+            return None
+        if form is SUM:
+            is_zero = sorted_rows.filled_with(equation.outvars[number], self.sources) == 0
+            return replace(step, results=(SUM,)) if is_zero else None
+        if not isinstance(form, Split) or name == "random_gamma":  # it would draw all anyway
+            return None
+        if name == "jit":
+            jaxpr = _jaxpr(_body_of(equation))
+            inner = self.of_body(_body_of(equation), step.operands)
+            if any(inner_step.is_late for inner_step in inner.steps):
+                return None
+            program = inner.program([Value(jaxpr.outvars[number], form)])
+            program = inner._taking(program, jaxpr.invars, jaxpr.invars)
+            if program.selections:
+                return None
+            operands = tuple(value.form for value in program.inputs)
+            alone = equation.replace(outvars=[equation.outvars[number]])
+            derived = Step(alone, operands, (form,), (program,))
+        else:
+            splits = [form if n == number else None for n in range(len(equation.outvars))]
+            forms = divide(equation, self.options.count, results=splits)
+            if forms is None:
+                return None
+            results = (*forms.results[:number], form, *forms.results[number + 1 :])
+            derived = Step(equation, forms.operands, results)
+        # As in `x[permutation]`: every part would need the whole batch.
+        reads_all = any(f is None and isinstance(self.fact(a), Split) for a, f in derived.reads)
+        return None if reads_all else derived
+
+
+def _linear_step(equation: JaxprEqn, facts: Sequence[Fact]) -> Step | None:
+    """Returns the step of an equation that is linear in the sums among its operands, or None."""
+    name = equation.primitive.name
+    results = (SUM,) * len(equation.outvars)
+    if any(fact not in (None, SUM) for fact in facts):
+        return None
+    if name in ADDITIVE:
+        return Step(equation, (SUM,) * len(facts), results)
+    if name == "select_n" and facts[0] is None:
+        return Step(equation, (None,) + (SUM,) * (len(facts) - 1), results)
+    if facts.count(SUM) != 1:
+        return None
+    if name in ("convert_element_type", "div") and not is_float(equation.outvars[0]):
+        return None  # it rounds
+    is_in_first = name in (*LINEAR_IN_FIRST, "convert_element_type") and facts[0] is SUM
+    return Step(equation, (*facts,), results) if is_in_first or name in LINEAR_IN_EACH else None
+
+
+def _fits(fact: Fact, form: Fact) -> bool:
+    """Returns whether a part can have a value with this `fact` in this `form`."""
+    if isinstance(fact, Late) or isinstance(form, Late):
+        return False
+    return fact == form or (fact is None and (form is SUM or type(form) is Split))
+
+
+def _common(equation: JaxprEqn, facts: Sequence[Fact]) -> Fact:
+    """Returns the one form that values with all these facts can have."""
+    form = next((fact for fact in facts if fact is not None), None)
+    if all(_fits(fact, form) for fact in facts):
+        return form
+    return _first_late(facts) or Late(equation)
+
+
+def _first_late(facts: Sequence[Fact]) -> Late | None:
+    return next((fact for fact in facts if isinstance(fact, Late)), None)
+
+
+def _is_in_place(fact: Fact) -> bool:
+    return not isinstance(fact, Split) or fact.is_in_place
+
+
+def _prints_early(step: Step) -> bool:
+    return not step.is_late and step.prints
+
+
+def _shifted(fact: Fact, axes: int) -> Fact:
+    return replace(fact, axis=fact.axis + axes) if isinstance(fact, Split) else fact
+
+
+def _stacked(variable: Var, lengths: Sequence[int]) -> Var:
+    dtype = getattr(variable.aval, "dtype", None)
+    return Var(jax.core.ShapedArray((*lengths, *shape(variable)), dtype))
+
+
+def _body_of(equation: JaxprEqn) -> Body:
+    return equation.params["jaxpr" if "jaxpr" in equation.params else "call_jaxpr"]
+
+
+def _jaxpr(body: Body) -> Jaxpr:
+    return getattr(body, "jaxpr", body)
