@@ -129,10 +129,9 @@ def _serve(library: str, watched: str, output: str, journal: str) -> int:
 
 def _search_for_hooks() -> None:
     """Reads all modules once. In a worker, that would copy all their pages."""
-    from research.models.wrapping.sharding_annotations import _OF_LINEN
-    from research.parallel.hooks import CONSTRAINT
+    from research.models.wrapping.sharding_annotations import translating_constraints
 
-    with CONSTRAINT.replaced(None), _OF_LINEN.replaced(None):
+    with translating_constraints({}):
         pass
 
 

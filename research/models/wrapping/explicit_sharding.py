@@ -32,6 +32,7 @@ from research.hosts.group.log import warn_once
 from research.hosts.system.jax_internals import mesh_of, under_mesh
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.effects import layers_of
+from research.parallel.axis_names import OWN
 from research.parallel.fsdp import are_whole
 from research.parallel.layout import LAYOUT, axes_of_dimension, rule_of
 from research.parallel.mesh import AXES
@@ -43,9 +44,6 @@ OwnAxes = Mapping[str, str | None]
 
 HIDDEN = "our "
 """Prefix of one of our axes whose name the module uses for another."""
-
-OWN = "own"
-"""An axis of size 1, which marks the own mesh of a module."""
 
 NO_MESH = AbstractMesh((), ())
 

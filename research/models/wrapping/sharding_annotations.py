@@ -4,27 +4,22 @@ Flax stores the names of `nnx.with_partitioning`, and of Linen's `with_partition
 `with_logical_partitioning`, in the metadata `out_sharding`. They become the metadata `axes`, which
 `research.parallel.layout` reads. Flax itself then never applies them: it does not know our mesh.
 
-A name means the first of these that has it: `--sharding.axes`, Flax's own logical rules, the layout
-and the mesh, `CONVENTIONS`. Any other name leaves its dimension whole, as in Linen, with a warning.
+`research.parallel.axis_names` resolves the names, with `--sharding.axes` as its table. An unknown
+name leaves its dimension whole, as in Linen, with a warning.
 
 `translating_constraints` applies the sharding constraints that a user's module has written for a
-mesh of its own. `jax.lax.with_sharding_constraint` and Linen's `with_logical_constraint` then
-accept the names that annotations of parameters accept. `data` and `batch` stand for all axes that
-split the batch. XLA decides about a dimension with any other name. A `Hook` takes the place of
-these two functions, only while the module is being called.
+mesh of its own, only while the module is being called.
 """
 
 import difflib
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
 import jax
-from flax import linen, nnx
+from flax import nnx
 from flax.core.spmd import get_logical_axis_rules
-from jax.sharding import AbstractMesh, PartitionSpec
 
 from research.base import Tree
 from research.errors import UserError, place_of_error
@@ -33,7 +28,6 @@ from research.models.model import CALL
 from research.models.stacks.blocks import Path
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.explicit_sharding import (
-    OWN,
     call_on_own_mesh,
     changed_variables,
     names_in,
@@ -45,25 +39,21 @@ from research.models.wrapping.own_collectives import (
     unbound_axis,
     with_axes,
 )
-from research.parallel.hooks import CONSTRAINT, Hook
-from research.parallel.layout import LAYOUT, Axes, Name, partition_spec, path_text, rule_of
+from research.parallel.axis_names import (
+    CONVENTIONS,
+    OWN,
+    PARAMETER_AXES,
+    Translation,
+    annotation_in,
+    for_all_dimensions,
+    name_parts,
+    resolve,
+    translated_constraints,
+)
+from research.parallel.layout import LAYOUT, Axes, Name, path_text, rule_of
 from research.parallel.mesh import AXES
 from research.parallel.sharding_rules import ShardingConfig, matches
 
-CONVENTIONS: dict[str, Name] = {
-    "model": "tensor",  # Flax's guides name their mesh ("data", "model") or ("batch", "model")
-    "batch": "data",
-    "tp": "tensor",
-    "mp": "tensor",
-    "dp": "data",
-    "ep": "expert",
-    "fsdp": "embed",  # the layout's name for it, under which `Blocks` gathers a parameter
-    "stage": None,  # only `Blocks` are split into stages
-    "layers": None,
-}
-PARAMETER_AXES = tuple(
-    name for name in dict.fromkeys([*AXES, *LAYOUT]) if name not in ("replica", "group", "sequence")
-)
 FLAX_METADATA = ("out_sharding", "sharding_rules", "mesh", "linen_meta_type", "rules")
 
 
@@ -140,24 +130,17 @@ def _take_annotation(
 ) -> tuple[Axes | None, dict[str, Name]]:
     """Removes Flax's annotation from `variable`. Returns its names, and Flax's rules for them."""
     metadata = variable.get_metadata()
-    annotation = metadata.get("out_sharding")
+    annotation = annotation_in(metadata)
     if annotation is None:
         return None, {}
     for key in FLAX_METADATA:
         if key in metadata:
             variable.del_metadata(key)
-    names = getattr(annotation, "spec", annotation)
-    names = (names,) if isinstance(names, str) else tuple(names)
-    pairs = (*(metadata.get("sharding_rules") or ()), *get_logical_axis_rules())
-    return _fit(names, path, variable, parent, "its annotation"), dict(reversed(pairs))
+    return _fit(annotation.names, path, variable, parent, "its annotation"), annotation.rules
 
 
 def _fit(names: Axes, path: Path, variable: nnx.Variable, parent: Any, source: str) -> Axes:
-    """Returns a name for each dimension of one layer's `variable`.
-
-    As in a `PartitionSpec`, missing names are the last ones. An exception are the leading
-    dimensions that `nnx.vmap` has added to a linear layer.
-    """
+    """Returns a name for each dimension of one layer's `variable`."""
     shape = variable.shape[variable.get_metadata("stacked", 0) :]
     if len(names) == len(variable.shape) > len(shape):
         names = names[-len(shape) :] if shape else ()
@@ -166,32 +149,8 @@ def _fit(names: Axes, path: Path, variable: nnx.Variable, parent: Any, source: s
             f"the parameter {path_text(path)} {list(shape)} has {len(shape)} dimensions, but "
             f"{source} names {len(names)}: give it one axis or None for each dimension"
         )
-    missing = (None,) * (len(shape) - len(names))
-    own_rank = {"kernel": 2, "bias": 1}.get(path[-1]) if isinstance(parent, nnx.Linear) else None
-    return (*missing, *names) if len(names) == own_rank else (*names, *missing)
-
-
-def resolve(name: Any, table: dict[str, Name], unknown: list[str]) -> Name:
-    """Returns the layout's name or the mesh axes for `name`. Adds to the `unknown` names."""
-    if isinstance(name, tuple | list):
-        parts = name_parts(tuple(resolve(part, table, unknown) for part in name))
-        return parts[0] if len(parts) == 1 else parts or None
-    if not isinstance(name, str):  # None, or PartitionSpec.UNCONSTRAINED
-        return None
-    if name in table:
-        return resolve(table[name], {}, unknown)
-    if name in CONVENTIONS:
-        return CONVENTIONS[name]
-    if name in PARAMETER_AXES:
-        return name
-    unknown.append(name)
-    return None
-
-
-def name_parts(names: Axes) -> tuple[str, ...]:
-    """Returns the single names in the `names` of some dimensions."""
-    groups = (name if isinstance(name, tuple | list) else (name,) for name in names)
-    return tuple(part for group in groups for part in group if isinstance(part, str))
+    linear_array = path[-1] if isinstance(parent, nnx.Linear) else None
+    return for_all_dimensions(names, len(shape), linear_array)
 
 
 def _check_names(names: Axes, option: str, table: dict[str, Name]) -> None:
@@ -219,32 +178,16 @@ def _matches_nothing(pattern: str, paths: list[str]) -> str:
 # Constraints of activations -----------------------------------------------------------------------
 
 
-OF_ACTIVATIONS = {"data": "batch", "context": "sequence"}
-SEQUENCE = ("sequence", "seq", "length")
-
-_OF_LINEN = Hook(linen.with_logical_constraint)
-
-
-@contextmanager
-def translating_constraints(table: Mapping[str, Name]) -> Iterator[None]:
+def translating_constraints(table: Mapping[str, Name]) -> AbstractContextManager[None]:
     """Translates the constraints in this context. `table` is `--sharding.axes`."""
+    return translated_constraints(Translation(table, _warn_of_unknown, _note_names))
 
-    def constrained(
-        x: Any, shardings: Any = None, rules: Any = None, *_: Any, **options: Any
-    ) -> Any:
-        # Linen constrains a parameter that it reads, also before `DenseGeneral` has reshaped it.
-        if sys._getframe(2).f_code.co_name == "unbox":
-            return x
-        names = dict(reversed(rules or get_logical_axis_rules())) | dict(table)
 
-        def of_part(spec: Any, part: Any) -> Any:
-            return part if spec is None else jax.tree.map(partial(_constrain, spec, names), part)
-
-        specs = options.get("logical_axis_resources", shardings)
-        return jax.tree.map(of_part, specs, x, is_leaf=_is_spec)
-
-    with CONSTRAINT.replaced(constrained), _OF_LINEN.replaced(constrained):
-        yield
+def _warn_of_unknown(name: str) -> None:
+    warn_once(
+        f"the name {name} in a sharding constraint leads to no mesh axis: give it one with "
+        f"--sharding.axes, such as {name}=tensor or {name}=None"
+    )
 
 
 def call_sharded(function: Callable[..., Tree], module: nnx.Module, *arguments: Tree) -> Tree:
@@ -333,46 +276,3 @@ def collecting_names() -> Iterator[set[str]]:
 def _note_names(names: Iterable[str]) -> None:
     if (seen := CALL.now.axis_names) is not None:
         seen.update(names)
-
-
-def _is_spec(node: Any) -> bool:
-    """Returns whether `node` has a name for each dimension, rather than a spec for each array."""
-    if not isinstance(node, tuple):
-        return node is None or isinstance(node, PartitionSpec)
-    return any(isinstance(part, str) for part in node) or not jax.tree.leaves(node)
-
-
-def _constrain(spec: Any, table: dict[str, Name], array: Any) -> Any:
-    names = getattr(spec, "spec", spec)
-    if not isinstance(names, PartitionSpec | tuple):  # a single device, or a memory layout
-        return array
-    names, shape = tuple(names), jax.numpy.shape(array)
-    if len(names) > len(shape):
-        raise UserError(
-            f"the model's sharding constraint {names} names {len(names)} dimensions, but its array "
-            f"{list(shape)} has {len(shape)}: give it one axis or None for each dimension"
-        )
-    _note_names(name_parts(names))
-    mesh = jax.sharding.get_abstract_mesh()
-    if mesh.empty or mesh.size == 1 or mesh.explicit_axes:
-        return array
-    table = {**dict.fromkeys(SEQUENCE, "context"), **table}
-    axes: list[Name] = []
-    free = []
-    for name in (*names, *[None] * (len(shape) - len(names))):
-        unknown: list[str] = []
-        parts = name_parts((resolve(name, table, unknown),))
-        axes.append(tuple(OF_ACTIVATIONS.get(part, part) for part in parts) or None)
-        free.append(name is PartitionSpec.UNCONSTRAINED or (bool(unknown) and not parts))
-        for each in unknown if mesh.shape["tensor"] > 1 else ():
-            warn_once(
-                f"the name {each} in a sharding constraint leads to no mesh axis: give it one with "
-                f"--sharding.axes, such as {each}=tensor or {each}=None"
-            )
-    own = dict(zip(AXES, mesh.axis_names, strict=False)) if OWN in mesh.axis_names else {}
-    if own:  # it has the module's names in the places of ours
-        mesh = AbstractMesh(mesh.axis_sizes[: len(AXES)], AXES, mesh.axis_types[: len(AXES)])
-    split = tuple(partition_spec(tuple(axes), shape, mesh, strict=False))
-    entries = zip(jax.tree.map(lambda axis: own.get(axis, axis), split), free, strict=True)
-    ours = PartitionSpec(*(PartitionSpec.UNCONSTRAINED if f else entry for entry, f in entries))
-    return CONSTRAINT.original(array, ours)

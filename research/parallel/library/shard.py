@@ -4,7 +4,7 @@ import inspect
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, partial, wraps
 from itertools import compress
 from typing import Any, Literal, NoReturn
@@ -12,6 +12,7 @@ from typing import Any, Literal, NoReturn
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import Jaxpr, Var
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstract_mesh
 
 from research.base import Tree
@@ -20,16 +21,26 @@ from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import to_host
 from research.parallel.analysis.repeated_layers import find_layers
+from research.parallel.axis_names import Translation, name_parts, translated_constraints
 from research.parallel.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.comparison import first_differing_array
 from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.fsdp import placed_like, without_fsdp
 from research.parallel.gradient import Division
-from research.parallel.hooks import CONSTRAINT
 from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import LAYOUT, abstract, axes_of_dimension, constrain
+from research.parallel.layout import LAYOUT, abstract
+from research.parallel.library.placement import (
+    STAGE_NAMES,
+    Leaf,
+    Placement,
+    Rules,
+    frozen_weights,
+    known_end,
+    leaves_of,
+    unknown_name,
+)
 from research.parallel.library.sharded_loss import ShardedLoss, partitionable
-from research.parallel.library.trees import ARRAYS, Stacks, hidden, names_of, shardings_for, shown
+from research.parallel.library.trees import ARRAYS, Stacks, hidden, names_of, shown
 from research.parallel.mesh import AXES, MeshConfig, describe
 from research.parallel.optimizer_sharding import state_shardings
 from research.parallel.pipelines.orders import ORDERS, Order
@@ -39,6 +50,7 @@ from research.parallel.remat import REMAT_POLICIES
 from research.parallel.rewrites.order import MAX_LOGITS, rewrites_for
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.rewriting import Note, equations_of
+from research.parallel.sharding_rules import ShardingConfig
 
 USUAL_NAMES = {
     **dict.fromkeys(("model", "tp", "mp"), "tensor"),
@@ -47,6 +59,8 @@ USUAL_NAMES = {
     "ep": "expert",
 }
 USED_AXES = ("stage", "data", "fsdp", "tensor", "expert")
+LARGE_MATRIX = 2**20
+"""Number of values from which `place` warns of a matrix that it does not know."""
 
 
 def shard(
@@ -74,12 +88,14 @@ def shard(
         loss: a pure function that returns a scalar, or with `has_aux` a scalar and any arrays.
         parameters: any pytree, as arrays or shapes. Its floats get gradients.
         batch: any pytree of arrays or shapes [examples, ...].
-        *others: examples of further arguments, such as a state. A single key can be left out.
+        *others: examples of further arguments, such as a state or frozen weights, which are
+            sharded like the parameters. A single key can be left out.
         mesh: the sizes of `data`, `fsdp`, `tensor`, `expert` and `stage`. One may be -1 for all
             remaining devices. Or a `jax.sharding.Mesh` with these names.
         has_aux: as in `jax.value_and_grad`. Return a state that changes in this way.
         rules: mesh axes by the end of a parameter's path, as in `{"up.kernel": (None, "tensor")}`.
-            Those for `tensor` and `expert` are derived, unless one names that axis.
+            They replace Flax's annotations. Those for `tensor` and `expert` are derived, unless a
+            rule or an annotation names that axis.
         zero: the stage of ZeRO over `fsdp`.
         microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
         blocks: the path of the repeated blocks, if there are several lists of them.
@@ -151,19 +167,48 @@ class Sharded:
         self._tree: Any = jax.tree.structure(parameters)
         self._is_weight = [jnp.issubdtype(leaf.dtype, jnp.inexact) for _, leaf in leaves]
         self._paths = [*compress((path for path, _ in leaves), self._is_weight)]
+        self._fixed_paths = [
+            p for (p, _), trains in zip(leaves, self._is_weight, strict=True) if not trains
+        ]
         self._count = (2 * stages if stages > 1 else 1) if microbatches is None else microbatches
         weights, batch, others = _shapes(self._arguments(example[0], example[1], example[2:], {}))
         self._check_batch(batch)
-        with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
-            jaxpr = jax.make_jaxpr(lambda *x: self._loss(*x)[0])(weights, batch, others).jaxpr
+        jaxpr = self._jaxpr(weights, batch, others)
         types = {getattr(v.aval, "dtype", None) for e in equations_of(jaxpr) for v in e.outvars}
         self._is_narrow = bool(dtype) or any(each in ("bfloat16", "float16") for each in types)
         names, layers = [*map(names_of, self._paths)], None
         if stages > 1 or remat is not None:
             layers = find_layers(names, jaxpr, pipeline.blocks, takes_largest=stages == 1)
-        self._shards = abstract(weights, shardings_for(names, jaxpr, mesh, rules, layers))
-        zero, stacks = zero if mesh.shape["fsdp"] > 1 else 3, Stacks(layers, names, weights)
-        self._stored = without_fsdp(self._shards) if zero == 1 else self._shards
+        zero = zero if mesh.shape["fsdp"] > 1 else 3
+        stacks = Stacks(layers, names, weights)
+        arrays = leaves_of(_shapes((parameters, *hidden(example[2:]))))
+        self._annotated_names = _names_in_annotations(arrays)
+        parsed_rules = ShardingConfig(rules).parsed_rules()  # type: ignore[arg-type]
+        trained = [*compress(arrays, self._is_weight)]
+        frozen = self._frozen_weights(arrays, jaxpr, parsed_rules, weights, batch, others)
+        further = [each for each in jaxpr.invars[len(trained) :] if each not in frozen]
+        placement = Placement(
+            trained=trained,
+            frozen=[*frozen.values()],
+            jaxpr=jaxpr.replace(invars=[*jaxpr.invars[: len(trained)], *frozen, *further]),
+            mesh=mesh,
+            rules=parsed_rules,
+            layers=layers,
+            zero=zero,
+            warn=_warn,
+        )
+        all_weights = [*trained, *frozen.values()]
+        shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in all_weights]
+        shards = abstract(shapes, placement.shardings())
+        stored = without_fsdp(shards) if zero == 1 else shards
+        self._shards = shards[: len(trained)]
+        self._stored = stored[: len(trained)]
+        self._gathers_once = zero < 3
+        self._by_path = {
+            (leaf.path, leaf.shape): array
+            for leaf, array in reversed([*zip(all_weights, stored, strict=True)])
+        }
+        """All weights as they are stored. Of two with the same path and shape, the first counts."""
         self._compilation = Compilation()
         if layers and stages > 1:
             if layers.length < (chunks := stages * pipeline.rounds_of(stages, self._count)):
@@ -197,7 +242,7 @@ class Sharded:
         """
         if not is_traced((parameters, batch, others, named)):
             return self._programs[True](parameters, batch, *others, **named)
-        result, found = self._run(True, parameters, batch, others, named)
+        result, found = self._run_traced(True, parameters, batch, others, named)
         own = iter(found)
         gradients = self._tree.unflatten(next(own) if each else None for each in self._is_weight)
         return result, shown(gradients, as_none=True)
@@ -206,19 +251,25 @@ class Sharded:
         """Returns the result of the loss without a backward pass, for an evaluation."""
         if not is_traced((parameters, batch, others, named)):
             return self._programs[False](parameters, batch, *others, **named)
-        return self._run(False, parameters, batch, others, named)[0]
+        return self._run_traced(False, parameters, batch, others, named)[0]
 
     def init(self, function: Callable[..., Tree], *arguments: Tree) -> Tree:
         """Returns `function(*arguments)`, such as parameters or the state of an optimizer, with its
         `shardings`. Each device computes only its own shards."""
 
         def create(*arguments: Tree) -> Tree:
-            return hidden(function(*shown(arguments)), self._settings)
+            with _user_constraints():
+                return hidden(function(*shown(arguments)), self._settings)
 
-        with jax.set_mesh(self.mesh):
-            arguments = hidden(arguments, frozenset({()}))  # any number may be a size
+        arguments = hidden(arguments, frozenset({()}))  # any number may be a size
+        # NNX creates an annotated variable only on a mesh that has the names of its annotation.
+        mesh = _with_axes(self.mesh, self._annotated_names)
+        arguments = _moved(arguments, self.mesh, mesh)
+        with _mesh_context(mesh):
             shardings = self.shardings(jax.eval_shape(create, *arguments))
-            return shown(jax.jit(create, out_shardings=shardings)(*arguments))
+            shardings = jax.tree.map(lambda each: NamedSharding(mesh, each.spec), shardings)
+            result = jax.jit(create, out_shardings=shardings)(*arguments)
+        return shown(_moved(result, mesh, self.mesh))
 
     def place(self, tree: Tree) -> Tree:
         """Returns existing arrays with their `shardings`. All processes must have the same ones."""
@@ -231,12 +282,28 @@ class Sharded:
             return jax.make_array_from_callback(array.shape, sharding, array.__getitem__)
 
         tree = hidden(tree, self._settings)
-        return shown(jax.tree.map(placed, tree, self.shardings(tree)))
+        unknown = NamedSharding(self.mesh, jax.P())
+        shardings = self._shardings(tree, unknown)
+        splits_weights = any(
+            not each.sharding.is_fully_replicated for each in self._by_path.values()
+        )
+        pairs = zip(jax.tree.leaves_with_path(tree), jax.tree.leaves(shardings), strict=True)
+        for (path, leaf), sharding in pairs:
+            is_large = np.ndim(leaf) >= 2 and np.size(leaf) >= LARGE_MATRIX
+            if splits_weights and is_large and sharding is unknown:
+                _warn(
+                    f"`place` replicates {'.'.join(names_of(path)) or 'an array'} "
+                    f"{[*leaf.shape]}, which is no weight of the loss: give frozen weights to "
+                    "`shard` after the batch, and place that whole argument"
+                )
+                break
+        return shown(jax.tree.map(placed, tree, shardings))
 
     def shardings(self, tree: Tree) -> Tree:
         """Returns the sharding of each array or shape in `tree`, as a checkpoint needs it.
 
-        An array is split like the parameter whose path ends its own. Others lie on all devices.
+        An array is split like the parameter or the frozen weight whose path ends its own. All
+        other arrays are replicated.
         """
         return self._shardings(tree, NamedSharding(self.mesh, jax.P()))
 
@@ -274,11 +341,11 @@ class Sharded:
         program = CheckedProgram(self._compilation, traced, options)
 
         def on_mesh(method: Callable[..., Any], /, *arguments: Tree, **named: Tree) -> Any:
-            is_inner = is_traced((arguments, named))
-            with (
-                use_abstract_mesh(self.mesh.abstract_mesh) if is_inner else jax.set_mesh(self.mesh)
-            ):
-                return method(*hidden(arguments, self._settings), **hidden(named, self._settings))
+            arguments = hidden(arguments, self._settings)
+            named = hidden(named, self._settings)
+            arguments, named = self._onto_mesh((arguments, named))
+            with _mesh_context(self.mesh):
+                return method(*arguments, **named)
 
         @wraps(function)
         def call(*arguments: Tree, **named: Tree) -> Tree:
@@ -333,14 +400,100 @@ class Sharded:
             for each in (self._shards, self._stored)
         )
 
-        def chosen(path: Any, shard: NamedSharding, whole: NamedSharding) -> NamedSharding:
-            """Only the parameters themselves are whole in stage 1 of ZeRO."""
-            end = next((n for n in range(len(path) + 1) if path[n:] in paths), len(path))
-            names = (name for name in names_of(path[:end]) if not name.isdigit())
-            return whole if {*names} <= {"params", "parameters", "model"} else shard
+        def chosen(
+            path: Any, array: jax.ShapeDtypeStruct, shard: NamedSharding, whole: NamedSharding
+        ) -> NamedSharding:
+            names = names_of(path)
+            if (end := known_end(names, array.shape, self._by_path)) is not None:
+                stored = self._by_path[end, array.shape].sharding
+                if (end, array.shape) not in parameters:  # a frozen weight
+                    return stored
+                if shard is otherwise:  # a module of NNX has other keys than its optimizer's state
+                    shard = parameters[end, array.shape].sharding
+                    whole = stored
+            # Only the parameters themselves are whole in stage 1 of ZeRO.
+            start = next((n for n in range(len(names) + 1) if names[n:] in paths), len(names))
+            outer = {name for name in names[:start] if not name.isdigit()}
+            return whole if outer <= {"params", "parameters", "model"} else shard
 
-        paths = {*self._paths}
-        return jax.tree.map_with_path(chosen, shards, stored)
+        pairs = zip(map(names_of, self._paths), self._shards, strict=True)
+        parameters = {(names, shard.shape): shard for names, shard in pairs}
+        paths = {names for names, _ in parameters}
+        return jax.tree.map_with_path(chosen, shapes, shards, stored)
+
+    def _jaxpr(self, weights: Tree, batch: Tree, others: Tree) -> Jaxpr:
+        with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(self.mesh.abstract_mesh):
+            return jax.make_jaxpr(lambda *x: self._loss(*x)[0])(weights, batch, others).jaxpr
+
+    def _frozen_weights(
+        self,
+        arrays: list[Leaf],
+        jaxpr: Jaxpr,
+        rules: Rules,
+        weights: Tree,
+        batch: Tree,
+        others: Tree,
+    ) -> dict[Var, Leaf]:
+        """Returns the frozen weights among the `arrays`, by their inputs of the loss's `jaxpr`."""
+        is_trained = [*self._is_weight, *[False] * (len(arrays) - len(self._is_weight))]
+        fixed = [leaf for leaf, trains in zip(arrays, is_trained, strict=True) if not trains]
+        inputs = jaxpr.invars[len(jaxpr.invars) - len(fixed) :]
+        trained = [*compress(arrays, is_trained)]
+        frozen = frozen_weights(dict(zip(inputs, fixed, strict=True)), trained, jaxpr, rules)
+
+        # An argument such as the carry of an RNN has a row for each example, and holds no weights.
+        rows = jax.tree.leaves(batch)[0].shape[0]
+        without_rows = {leaf.argument for leaf in frozen.values() if rows not in leaf.shape}
+        certain = {var: leaf for var, leaf in frozen.items() if leaf.argument in without_rows}
+        if len(certain) == len(frozen):
+            return frozen
+        doubled = jax.tree.map(lambda x: x.update(shape=(2 * rows, *x.shape[1:])), batch)
+        try:
+            self._jaxpr(weights, doubled, others)
+        except Exception:  # the loss may check its shapes in any way
+            return certain
+        return frozen  # their size equals that of the batch by chance
+
+    def _with_frozen_placed(self, others: Tree) -> Tree:
+        """Returns the last of the `_arguments`, with its frozen weights sharded for a step."""
+
+        def placed(path: Any, array: jax.Array) -> jax.Array:
+            end = known_end(names_of(path), jnp.shape(array), self._by_path)
+            if end is None or jnp.ndim(array) < 2:
+                return array
+            stored = self._by_path[end, array.shape]
+            array = placed_like(array, stored)
+            return placed_like(array, without_fsdp(stored)) if self._gathers_once else array
+
+        in_tree = partial(jax.tree.map_with_path, placed)
+        structure, fixed, further, named = others
+        named = {name: in_tree(tree) for name, tree in named.items()}
+        fixed = [*map(placed, self._fixed_paths, fixed)]
+        return structure, fixed, tuple(map(in_tree, further)), named
+
+    def _onto_mesh(self, arguments: Tree) -> Tree:
+        """Returns the `arguments` of a call, which tell a user's own `jit` the mesh's devices.
+
+        Our constraints name only axes. JAX takes the devices from the context or from an argument,
+        and without either it compiles the whole program for one device.
+        """
+        tracers = [leaf for leaf in jax.tree.leaves(arguments) if is_traced(leaf)]
+        has_context = not jax.sharding.get_abstract_mesh().empty
+        if not tracers or has_context or self.mesh.size == 1:
+            return arguments
+        if any(jax.typeof(leaf).sharding.mesh.size == self.mesh.size for leaf in tracers):
+            return arguments  # the user's mesh may have the devices in another order
+        return jax.tree.map(lambda x: _on_devices(x, self.mesh) if is_traced(x) else x, arguments)
+
+    def _run_traced(self, backward: bool, *arguments: Tree) -> tuple[Any, Tree]:
+        if not jax.sharding.get_abstract_mesh().empty:
+            return self._run(backward, *arguments)
+        # The transformation may be a `vmap` alone, which would run each operation by itself.
+        return self._jitted_run(backward, *self._onto_mesh(hidden(arguments, self._settings)))
+
+    @cached_property
+    def _jitted_run(self) -> Callable[..., tuple[Any, Tree]]:
+        return jax.jit(self._run, static_argnums=0)
 
     def _leaves(self, weights: list[Any], fixed: list[Any] | None = None) -> list[Any]:
         own, others = iter(weights), iter(fixed or [None] * len(self._is_weight))
@@ -361,7 +514,7 @@ class Sharded:
 
     def _loss(self, weights: list[Any], batch: Tree, others: Tree) -> tuple[jax.Array, Tree]:
         tree, fixed, others, named = shown(others)
-        with jax.named_scope(OWN_MODULE), CONSTRAINT.replaced(_constrained):
+        with jax.named_scope(OWN_MODULE), _user_constraints():
             parameters = shown(tree.unflatten(self._leaves(weights, fixed)))
             result = self._plain(parameters, batch, *others, **named)
         is_pair = isinstance(result, tuple | list) and len(result) == 2
@@ -385,6 +538,7 @@ class Sharded:
                     "the parameters have other shapes than those given to `shard`: call `shard` "
                     "again for another model"
                 )
+            others = self._with_frozen_placed(others)
             run = partitionable(partial(self._sharded, backward), self.mesh.size > 1)
             run = with_wide_sums(run) if self._dtype else run
             result, gradients = run(*_undifferentiated((weights, batch, others)))
@@ -415,19 +569,54 @@ def _shapes(tree: Tree) -> Tree:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)), tree)
 
 
-def _constrained(x: Tree, shardings: Tree) -> Tree:
-    """Stands for a user's `with_sharding_constraint`. Their `data` means all axes of the batch."""
+def _user_constraints() -> AbstractContextManager[None]:
+    """Translates the sharding constraints of the user's code in this context, as a run does."""
+    return translated_constraints(Translation(STAGE_NAMES, lambda name: _warn(unknown_name(name))))
 
-    def of_array(spec: Any, array: jax.Array) -> jax.Array:
-        entries = (axes_of_dimension(None if e is jax.P.UNCONSTRAINED else e) for e in spec)
-        names = ([USUAL_NAMES.get(name, name) for name in entry] for entry in entries)
-        axes = [tuple("batch" if n == "data" else n for n in own if n in AXES) for own in names]
-        return constrain(array, *axes, *[None] * (array.ndim - len(axes)))
 
-    def of_part(sharding: Any, part: Tree) -> Tree:
-        return jax.tree.map(partial(of_array, getattr(sharding, "spec", sharding)), part)
+@partial(jax.jit, static_argnums=1)
+def _on_devices(array: jax.Array, mesh: Mesh) -> jax.Array:
+    """Returns `array` on the devices of `mesh`, with a sharding that XLA chooses."""
+    unconstrained = jax.P(*[jax.P.UNCONSTRAINED] * array.ndim)
+    return jax.lax.with_sharding_constraint(array, NamedSharding(mesh, unconstrained))
 
-    return jax.tree.map(of_part, shardings, x)
+
+def _mesh_context(mesh: Mesh) -> AbstractContextManager[object]:
+    """Returns a context with this `mesh`, also inside a transformation of JAX."""
+    try:
+        return jax.set_mesh(mesh)
+    except ValueError:  # JAX has no public way to ask whether it is tracing
+        return use_abstract_mesh(mesh.abstract_mesh)
+
+
+def _names_in_annotations(arrays: list[Leaf]) -> list[str]:
+    """Returns the mesh axes that Flax itself expects for the annotations of these `arrays`."""
+    names: set[str] = set()
+    for leaf in arrays:
+        if leaf.annotation is not None:
+            stated = name_parts(leaf.annotation.names)
+            names.update(stated, name_parts(tuple(map(leaf.annotation.rules.get, stated))))
+    return sorted(names)
+
+
+def _with_axes(mesh: Mesh, names: list[str]) -> Mesh:
+    """Returns `mesh` with an axis of one device for each of the `names` that it lacks."""
+    added = [name for name in names if name not in mesh.axis_names]
+    devices = mesh.devices.reshape(*mesh.devices.shape, *[1] * len(added))
+    return Mesh(devices, (*mesh.axis_names, *added), axis_types=(AxisType.Auto,) * devices.ndim)
+
+
+def _moved(tree: Tree, source: Mesh, target: Mesh) -> Tree:
+    """Returns `tree` with its arrays on `target` in the place of `source`. The two meshes differ
+    only in axes of one device, so no data moves."""
+
+    def moved(leaf: Any) -> Any:
+        sharding = None if is_traced(leaf) else getattr(leaf, "sharding", None)
+        if not isinstance(sharding, NamedSharding) or sharding.mesh != source:
+            return leaf
+        return jax.device_put(leaf, NamedSharding(target, sharding.spec))
+
+    return tree if source == target else jax.tree.map(moved, tree)
 
 
 @jax.custom_jvp

@@ -25,8 +25,8 @@ from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
 from research.models.wrapping.pipeline_stages import repeated_blocks, user_class
-from research.models.wrapping.sharding_annotations import name_parts
 from research.models.wrapping.tracing import trace_of
+from research.parallel.axis_names import name_parts
 from research.parallel.derived_rules import as_rules, expert_dimensions, split_dimensions, with_axis
 from research.parallel.layout import path_text, rule_of
 from research.parallel.sharding_rules import ShardingConfig

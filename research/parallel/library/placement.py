@@ -1,0 +1,296 @@
+"""Chooses the sharding of each weight of a user's loss, whether it is trained or frozen.
+
+A weight gets the first rule that matches its path, or else its annotation. `expert` and `tensor`
+are derived for each tree in which neither names them. `fsdp` then takes a free dimension.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Jaxpr, Var
+from jax.sharding import Mesh, NamedSharding
+
+from research.base import Tree
+from research.errors import UserError
+from research.parallel.analysis.repeated_layers import Repeated, find_layers
+from research.parallel.axis_names import (
+    Annotation,
+    annotations_of,
+    for_all_dimensions,
+    name_parts,
+    resolve,
+)
+from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
+from research.parallel.layout import Annotated, Axes, Name, array_shardings, path_text, rule_of
+from research.parallel.library.trees import names_of
+from research.parallel.sharding_rules import matches
+from research.parallel.stacked_lists import Path
+
+STAGE_NAMES: dict[str, Name] = dict.fromkeys(("pipeline", "pp"))
+"""Further names of `stage`, which splits only repeated blocks."""
+
+Shape = tuple[int, ...]
+Rules = Sequence[tuple[str, Axes]]
+
+
+class Leaf(NamedTuple):
+    """An array among the arguments of the loss."""
+
+    argument: int
+    """0 for the parameters, and from 1 for the arguments after the batch."""
+    path: Path
+    """The `names_of` its path within that argument. A module of NNX and its state share them."""
+    shape: Shape
+    dtype: jnp.dtype
+    annotation: Annotation | None
+
+    @property
+    def name(self) -> str:
+        return path_text(self.path)
+
+
+def leaves_of(arguments: Sequence[Tree]) -> list[Leaf]:
+    """Returns the leaves of the parameters and the further `arguments`, which are abstract."""
+    return [
+        Leaf(number, names_of(path), array.shape, array.dtype, annotation)
+        for number, tree in enumerate(arguments)
+        for (path, array), annotation in zip(
+            jax.tree.leaves_with_path(tree), annotations_of(tree), strict=True
+        )
+    ]
+
+
+def known_end(path: Path, shape: Shape, known: Mapping[tuple[Path, Shape], object]) -> Path | None:
+    """Returns the longest end of `path` at which an array of this `shape` is `known`."""
+    ends = (path[start:] for start in range(len(path) + 1))
+    return next((end for end in ends if (end, shape) in known), None)
+
+
+def frozen_weights(
+    leaves: Mapping[Var, Leaf], trained: Sequence[Leaf], jaxpr: Jaxpr, rules: Rules
+) -> dict[Var, Leaf]:
+    """Returns the `leaves` without a gradient that need a sharding of their own.
+
+    These are matrices of floats or of quantized integers. Vectors, such as the statistics of
+    BatchNorm, are not worth a message unless the user has stated their sharding.
+    """
+    read = {atom for equation in jaxpr.eqns for atom in equation.invars if isinstance(atom, Var)}
+    parameters = {(leaf.path, leaf.shape): leaf for leaf in trained}
+
+    def is_weight(leaf: Leaf) -> bool:
+        if known_end(leaf.path, leaf.shape, parameters) is not None:
+            return False  # a copy of the parameters, such as DPO's reference, is split like them
+        is_quantized = jnp.issubdtype(leaf.dtype, jnp.integer) and leaf.dtype.itemsize == 1
+        if not (is_quantized or jnp.issubdtype(leaf.dtype, jnp.inexact)):
+            return False
+        has_rule = any(matches(pattern, leaf.name) for pattern, _ in rules)
+        return len(leaf.shape) >= 2 or has_rule or leaf.annotation is not None
+
+    return {var: leaf for var, leaf in leaves.items() if var in read and is_weight(leaf)}
+
+
+@dataclass(frozen=True)
+class Placement:
+    """The weights of a traced loss, and the settings that decide their shardings."""
+
+    trained: list[Leaf]
+    frozen: list[Leaf]
+    jaxpr: Jaxpr
+    """The loss. Its first inputs are the trained weights, and the next ones the frozen weights."""
+    mesh: Mesh
+    rules: Rules
+    layers: Repeated | None
+    zero: int
+    warn: Callable[[str], None]
+
+    @property
+    def _weights(self) -> list[Leaf]:
+        return [*self.trained, *self.frozen]
+
+    def shardings(self) -> list[NamedSharding]:
+        """Returns the shardings of the trained weights, and then those of the frozen ones.
+
+        Raises UserError for a rule that fits nothing, and for a mesh axis that splits nothing.
+        """
+        ruled = self._axes_by_rules()
+        axes = [
+            self._annotated_axes(number) if names is None else names
+            for number, names in enumerate(ruled)
+        ]
+        axes = self._with_derived_axes(axes)
+        for number, leaf in enumerate(self._weights):
+            # A rule for a parameter is an order. Annotations are written for some other mesh.
+            is_wish = leaf.annotation is not None and ruled[number] is None
+            if (names := axes[number]) and (is_wish or number >= len(self.trained)):
+                axes[number] = self._possible_axes(leaf, names)
+        shardings: dict[int, NamedSharding] = {}
+        for numbers in self._trees():
+            shardings |= self._shardings_of_tree(numbers, axes)
+        return [shardings[number] for number in range(len(axes))]
+
+    def _trees(self) -> list[list[int]]:
+        """Returns the numbers of the weights in each argument of the loss."""
+        trees: dict[int, list[int]] = {}
+        for number, leaf in enumerate(self._weights):
+            trees.setdefault(leaf.argument, []).append(number)
+        return [*trees.values()]
+
+    def _axes_by_rules(self) -> list[Axes | None]:
+        """Returns the axes of the first rule that matches each weight."""
+        weights = self._weights
+        found: list[Axes | None] = [None] * len(weights)
+        for pattern, axes in reversed(self.rules):
+            matched = [n for n, leaf in enumerate(weights) if matches(pattern, leaf.name)]
+            fitting = [n for n in matched if len(weights[n].shape) >= len(axes)]
+            too_small = [n for n in matched if n not in fitting and n < len(self.trained)]
+            if too_small or not fitting:
+                largest = max(weights, key=lambda leaf: math.prod(leaf.shape))
+                example = weights[(too_small or matched)[0]] if matched else largest
+                raise UserError(
+                    f"the rule {pattern} needs the end of a parameter's path, and an axis or None "
+                    f"for each dimension: one parameter is {example.name} {[*example.shape]}"
+                )
+            for number in fitting:
+                found[number] = axes
+        return found
+
+    def _annotated_axes(self, number: int) -> Axes | None:
+        """Returns the layout's names for the annotation of a weight, if it has one."""
+        leaf = self._weights[number]
+        if leaf.annotation is None:
+            return None
+        names = leaf.annotation.names
+        if len(names) > len(leaf.shape):
+            self.warn(
+                f"the annotation {names} of {leaf.name} {[*leaf.shape]} has too many names, and is "
+                "left out: give it one axis or None for each dimension"
+            )
+            return None
+        is_stack = len(names) < len(leaf.shape) and number in self._stacks
+        linear_array = leaf.name.rpartition(".")[2] if is_stack else None
+        unknown: list[str] = []
+        axes = tuple(
+            resolve(name, STAGE_NAMES | leaf.annotation.rules, unknown)
+            for name in for_all_dimensions(names, len(leaf.shape), linear_array)
+        )
+        for name in unknown if self.mesh.shape["tensor"] > 1 else ():
+            self.warn(unknown_name(name))
+        return axes
+
+    @cached_property
+    def _stacks(self) -> set[int]:
+        """The weights whose first dimension counts layers."""
+        layers = self.layers
+        if layers is None:
+            paths = [leaf.path for leaf in self._weights]
+            with suppress(UserError):  # the model has no layers
+                layers = find_layers(paths, self.jaxpr, None, takes_largest=True)
+        return layers.leaves if layers and layers.is_stacked else set()
+
+    def _with_derived_axes(self, axes: list[Axes | None]) -> list[Axes | None]:
+        experts: list[int | None] = []
+        if open_weights := self._without("expert", axes):
+            experts = expert_dimensions(self.jaxpr, len(axes))
+            if len(open_weights) == len(axes) and {*experts} == {None}:
+                raise UserError(
+                    f"`expert` = {self.mesh.shape['expert']} finds no mixture of experts: multiply "
+                    "by weights [experts, inputs, outputs] with `ragged_dot` or `einsum`, give "
+                    "`rules`, or use `fsdp`"
+                )
+            axes = self._with_axis("expert", axes, experts, open_weights)
+        if open_weights := self._without("tensor", axes):
+            devices = self.mesh.shape["tensor"]
+            split = split_dimensions(self.jaxpr, len(axes), devices, experts)
+            if self.frozen and {*split} == {None}:  # a frozen matrix can tie all dimensions
+                split = split_dimensions(self.jaxpr, len(self.trained), devices, experts)
+            if len(open_weights) == len(axes) and {*split} == {None}:
+                raise UserError(
+                    f"`tensor` = {devices} finds no matmul to split: make the sizes of the weights "
+                    f"multiples of {devices}, give `rules`, or use `fsdp`"
+                )
+            axes = self._with_axis("tensor", axes, split, open_weights)
+        return axes
+
+    def _without(self, axis: str, axes: list[Axes | None]) -> set[int]:
+        """Returns the weights of the trees that do not name this `axis`, if the mesh has it."""
+        numbers: set[int] = set()
+        for tree in self._trees():
+            names = name_parts(tuple(name for number in tree for name in axes[number] or ()))
+            if axis not in rule_of(names).mesh_axes:
+                numbers.update(tree)
+        return numbers if self.mesh.shape[axis] > 1 else set()
+
+    def _with_axis(
+        self, axis: str, axes: list[Axes | None], dimensions: list[int | None], chosen: set[int]
+    ) -> list[Axes | None]:
+        result = [*axes]
+        for number, (leaf, dimension) in enumerate(zip(self._weights, dimensions, strict=False)):
+            if number in chosen:
+                result[number] = with_axis(axis, axes[number], len(leaf.shape), dimension)
+        return result
+
+    def _possible_axes(self, leaf: Leaf, axes: Axes) -> Axes:
+        """Returns `axes` without the mesh axes that cannot split their dimension, and warns."""
+        possible: list[Name] = []
+        for name, size in zip(axes, leaf.shape[len(leaf.shape) - len(axes) :], strict=True):
+            wanted = [axis for axis in rule_of(name).mesh_axes if self.mesh.shape[axis] > 1]
+            kept: list[str] = []
+            for axis in wanted:
+                if size % math.prod(self.mesh.shape[each] for each in (*kept, axis)):
+                    fix = f"make the size {size} divide over {' × '.join(wanted)}"
+                elif axis == "fsdp" and self.zero < 3 and len(wanted) > 1:
+                    fix = "give `fsdp` a dimension of its own, or use zero=3"
+                else:
+                    kept.append(axis)
+                    continue
+                if name != "key_value_heads":  # they may be fewer than the devices
+                    self.warn(f"`{axis}` does not split {leaf.name} {[*leaf.shape]}: {fix}")
+            possible.append(name if kept == wanted else tuple(kept) or None)
+        return tuple(possible)
+
+    def _shardings_of_tree(
+        self, numbers: list[int], axes: list[Axes | None]
+    ) -> dict[int, NamedSharding]:
+        """Returns the shardings of the weights of one argument, with `fsdp` and `stage`.
+
+        One `jit` cannot take an array that lies on only some devices. So every stage stores a part
+        of each layer in a list, and a step exchanges them.
+        """
+        weights = self._weights
+        columns = self.layers.columns if self.layers else []
+        in_first_layer = {number: column[0] for column in columns for number in column}
+        listed = {*in_first_layer} if self.layers and not self.layers.is_stacked else set()
+        arrays: dict[Path, Annotated] = {}
+        for number in numbers:
+            leaf = weights[number]
+            names = axes[in_first_layer.get(number, number)]
+            shape = (1, *leaf.shape) if number in listed else leaf.shape  # a stack of one layer
+            if number in in_first_layer:
+                # The first dimension belongs to `stage`.
+                names = names and names[max(len(names) + 1 - len(shape), 0) :]
+                metadata = {"stacked": 1}
+            else:
+                metadata = {"staged": False}
+            path = leaf.path or ("parameters",)
+            arrays[path] = shape, {"axes": names, "stated": names is not None, **metadata}
+        found = array_shardings(arrays, self.mesh, split_unnamed=True).values()
+        return {
+            number: sharding.update(spec=jax.P(*sharding.spec[1:]))
+            if number in listed
+            else sharding
+            for number, sharding in zip(numbers, found, strict=True)
+        }
+
+
+def unknown_name(name: str) -> str:
+    """Returns the warning for a `name` in an annotation or a constraint that means no mesh axis."""
+    return (
+        f"the model's axis `{name}` leads to no mesh axis: give it one with Flax's logical rules, "
+        f"as in `flax.linen.set_logical_axis_rules([({name!r}, 'tensor')])`, or rename it"
+    )

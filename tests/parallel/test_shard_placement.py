@@ -1,0 +1,282 @@
+"""`research.shard` puts weights, activations and programs where the user expects them.
+
+A wrong placement gives right losses, so these tests look at shardings.
+"""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import linen, nnx
+
+import research
+from research.hosts.group.log import warn_once
+from research.parallel.rewriting import equations_of
+
+KEY = jax.random.key(0)
+MESH = {"fsdp": 2, "tensor": 2}
+FREE = jax.P.UNCONSTRAINED
+
+
+def normal(*shape):
+    return np.random.default_rng(shape).normal(size=shape).astype("float32") / 4
+
+
+X = normal(8, 16)
+MLP = {"up": normal(16, 32), "down": normal(32, 16)}
+
+
+def mlp_loss(weights, x):
+    return jnp.mean((jnp.tanh(x @ weights["up"]) @ weights["down"]) ** 2)
+
+
+def specs(shardings):
+    return [tuple(each.spec) for each in jax.tree.leaves(shardings)]
+
+
+def constraints(sharded, *arguments, shape):
+    """Returns the specs of the constraints on arrays of this `shape`, in the program's order."""
+    with jax.set_mesh(sharded.mesh):
+        program = jax.make_jaxpr(sharded)(*arguments)
+    return [
+        tuple(equation.params["sharding"].spec)
+        for equation in equations_of(program)
+        if equation.primitive.name == "sharding_constraint"
+        and equation.invars[0].aval.shape == shape
+    ]
+
+
+@pytest.fixture(autouse=True)
+def fresh_warnings():
+    warn_once.cache_clear()
+
+
+# Annotations and constraints ----------------------------------------------------------------------
+
+ROWS = ("tensor", "fsdp")  # derived rules would split the columns of `up`
+
+
+def boxed(box, **options):
+    weights = MLP | {"up": box}
+    sharded = research.shard(
+        lambda w, x: mlp_loss(w | {"up": jax.tree.leaves(w["up"])[0]}, x), weights, X, **options
+    )
+    return specs(sharded.shardings(weights)["up"])[0]
+
+
+def variable(array, names, **metadata):
+    return nnx.Param(array, out_sharding=names, eager_sharding=False, **metadata)
+
+
+@pytest.mark.parametrize(
+    ("box", "expected"),
+    [
+        (linen.Partitioned(MLP["up"], ("model", None)), ROWS),
+        (linen.LogicallyPartitioned(MLP["up"], ("mlp", "embed")), ROWS),
+        (linen.LogicallyPartitioned(MLP["up"], ("a", None), rules=(("a", "tp"),)), ROWS),
+        (linen.LogicallyPartitioned(MLP["up"], ("by_context", None)), ROWS),
+        (variable(MLP["up"], jax.P("tensor")), ROWS),
+        (variable(MLP["up"], ("a", None), sharding_rules=(("a", "model"),)), ROWS),
+        (variable(MLP["up"], (("fsdp", "tensor"), None)), (("fsdp", "tensor"), None)),
+        (variable(MLP["up"], ("fsdp", None)), ("fsdp", "tensor")),
+    ],
+    ids=range(8),
+)
+def test_an_annotation_places_its_parameter(box, expected, capsys):
+    with linen.logical_axis_rules([("by_context", "model")]):
+        assert boxed(box, mesh=MESH) == expected
+    assert capsys.readouterr().err == ""
+
+
+def test_a_rule_replaces_an_annotation():
+    box = variable(MLP["up"], ("tensor", None))
+    assert boxed(box, mesh=MESH, rules={"up": (None, "tensor")}) == ("fsdp", "tensor")
+
+
+@pytest.mark.parametrize(
+    ("names", "options", "expected", "warning"),
+    [
+        (("rows", None), {"mesh": MESH}, ("fsdp", "tensor"), "`rows` leads to no mesh axis"),
+        (("tensor", None), {"mesh": {"tensor": 3}}, (None, None), "`tensor` does not split up"),
+        ((("fsdp", "tp"), None), {"mesh": MESH, "zero": 2}, ("tensor", "fsdp"), "use zero=3"),
+        ((None, None, "tp"), {"mesh": MESH}, ("fsdp", "tensor"), "has too many names"),
+    ],
+)
+def test_an_annotation_that_cannot_be_kept_gets_a_warning(
+    names, options, expected, warning, capsys
+):
+    assert boxed(variable(MLP["up"], names), **options) == expected
+    assert warning in capsys.readouterr().err
+
+
+def test_the_annotation_of_a_vmapped_layer_describes_one_layer():
+    def loss(weights, x):
+        layer = lambda x, kernel: (jnp.tanh(x @ kernel), None)  # noqa: E731
+        return jax.lax.scan(layer, x, weights["kernel"].get_value())[0].mean()
+
+    weights = {"kernel": variable(normal(4, 16, 16), (None, "model"))}
+    sharded = research.shard(loss, weights, X, mesh={"tensor": 2})
+    assert specs(sharded.shardings(weights)) == [(None, None, "tensor")]
+
+
+def test_a_linen_model_keeps_its_names_in_init_and_in_its_constraints():
+    class Network(linen.Module):
+        @linen.compact
+        def __call__(self, x):
+            init = linen.with_partitioning(linen.initializers.lecun_normal(), ("model", None))
+            hidden = linen.Dense(32, use_bias=False, kernel_init=init)(x)
+            return linen.with_logical_constraint(hidden, ("batch", "mlp")).mean()
+
+    model = Network()
+    sharded = research.shard(model.apply, jax.eval_shape(model.init, KEY, X), X, mesh=MESH)
+    weights = sharded.init(model.init, KEY, X)
+    assert [w.sharding for w in jax.tree.leaves(weights)] == [
+        jax.NamedSharding(sharded.mesh, jax.P(*ROWS))
+    ]
+    assert constraints(sharded, weights, X, shape=(8, 32)) == [("fsdp", "tensor")]
+    assert {*constraints(sharded, weights, X, shape=(16, 32))} == {ROWS}
+
+
+def test_an_nnx_model_and_its_optimizer_are_created_with_the_names_of_another_mesh():
+    def create():
+        metadata = {"out_sharding": ("model", None)}
+        return nnx.Linear(16, 32, use_bias=False, kernel_metadata=metadata, rngs=nnx.Rngs(0))
+
+    with jax.set_mesh(jax.make_mesh((1,), ("model",), (jax.sharding.AxisType.Auto,))):
+        shapes = jax.eval_shape(create)
+    sharded = research.shard(lambda model, x: model(x).mean(), shapes, X, mesh=MESH)
+    model = sharded.init(create)
+    optimizer = sharded.init(lambda m: nnx.Optimizer(m, optax.adam(1), wrt=nnx.Param), model)
+    matrices = [w for w in jax.tree.leaves((model, optimizer)) if w.ndim == 2]
+    assert [w.sharding for w in matrices] == [jax.NamedSharding(sharded.mesh, jax.P(*ROWS))] * 3
+
+
+@pytest.mark.parametrize(
+    ("stated", "expected"),
+    [
+        (jax.P(FREE, "model"), (FREE, "tensor")),
+        (jax.P("rows", None), (FREE, None)),
+        (jax.P("dp", "pp"), ("fsdp", None)),
+    ],
+    ids=str,
+)
+def test_a_constraint_replicates_only_what_it_says(stated, expected):
+    def loss(weights, x):
+        return jnp.mean(jax.lax.with_sharding_constraint(x @ weights["up"], stated))
+
+    sharded = research.shard(loss, MLP, X, mesh=MESH)
+    assert constraints(sharded, MLP, X, shape=(8, 32)) == [expected]
+
+
+# Frozen weights -----------------------------------------------------------------------------------
+
+ADAPTER = {"a": normal(16, 2), "b": normal(2, 32)}
+MEGATRON = [("tensor", "fsdp"), ("fsdp", "tensor")]  # `down`, then `up`
+
+
+def lora_loss(adapter, x, base):
+    return mlp_loss(base | {"up": base["up"] + adapter["a"] @ adapter["b"]}, x)
+
+
+@pytest.mark.parametrize(
+    ("base", "options", "expected"),
+    [
+        (MLP, {}, MEGATRON),
+        (jax.tree.map(lambda w: (9 * w).astype("int8"), MLP), {}, MEGATRON),
+        (MLP, {"zero": 1}, [("tensor", None), (None, "tensor")]),
+        (MLP, {"rules": {"up": ("tensor", None)}}, [("fsdp", None), ROWS]),
+        (MLP, {"rules": {"b": (None, "tensor")}}, MEGATRON),
+    ],
+    ids=["floats", "int8", "zero 1", "its own rule", "a rule for the adapter"],
+)
+def test_frozen_weights_are_sharded_like_weights(base, options, expected):
+    sharded = research.shard(lora_loss, ADAPTER, X, base, mesh=MESH, **options)
+    assert specs(sharded.shardings({"state": base})) == expected
+    assert constraints(sharded, ADAPTER, X, base, shape=(16, 32))[0] == expected[1]
+
+
+def test_a_step_takes_frozen_weights_in_shards_and_has_the_numbers_of_one_device():
+    sharded = research.shard(lora_loss, ADAPTER, X, MLP, mesh=MESH, microbatches=2)
+    base = sharded.place(MLP)
+    assert [w.addressable_shards[0].data.size for w in base.values()] == [16 * 32 // 4] * 2
+    sharded.check(ADAPTER, X, base)
+
+
+def test_a_teacher_with_the_paths_of_its_student_has_its_own_shardings():
+    def loss(student, x, teacher):
+        return mlp_loss(student, x) - mlp_loss(teacher, x)
+
+    teacher = {"up": normal(16, 64), "down": normal(64, 16)}
+    sharded = research.shard(loss, MLP, X, teacher, mesh=MESH)
+    assert specs(sharded.shardings((MLP, teacher))) == MEGATRON * 2
+
+
+def test_quantized_weights_among_the_parameters_are_sharded():
+    model = {"adapter": ADAPTER, "base": jax.tree.map(lambda w: w.astype("int8"), MLP)}
+    sharded = research.shard(
+        lambda m, x: lora_loss(m["adapter"], x, m["base"]), model, X, mesh=MESH
+    )
+    assert specs(sharded.shardings(model)["base"]) == MEGATRON
+
+
+def test_a_state_with_a_row_for_each_example_is_no_weight():
+    def loss(weights, x, carry, statistics, frozen):
+        return mlp_loss(weights, (x + carry - statistics) @ frozen["kernel"])
+
+    x = normal(16, 16)  # as many rows as the frozen kernel
+    others = {"h": x}, x[0], {"kernel": x}
+    with_carry = research.shard(
+        lambda w, x, c, s: loss(w, x, c["h"], s, others[2]), MLP, x, *others[:2], mesh={"fsdp": 2}
+    )
+    assert specs(with_carry.shardings(others[:2])) == [(), ()]
+    with_kernel = research.shard(
+        lambda w, x, f: loss(w, x, 0, 0, f), MLP, x, others[2], mesh={"fsdp": 2}
+    )
+    assert specs(with_kernel.shardings(others[2])) == [("fsdp", None)]
+
+
+def test_place_warns_of_a_large_matrix_that_it_replicates(capsys):
+    research.shard(mlp_loss, MLP, X, mesh={"fsdp": 2}).place({"base": np.zeros((1024, 1024), "i1")})
+    assert "`place` replicates base [1024, 1024]" in capsys.readouterr().err
+
+
+# The user's own transformations -------------------------------------------------------------------
+
+
+def create_mlp(key):
+    return jax.tree.map(lambda w: jax.random.normal(key, w.shape), MLP)
+
+
+@pytest.mark.parametrize("form", ["gradient", "loss", "sharded.jit", "init"])
+def test_a_jit_of_the_user_without_placed_arguments_runs_on_the_mesh(form):
+    sharded = research.shard(mlp_loss, MLP, X, mesh=MESH)
+    function = {
+        "gradient": lambda key: sharded.value_and_grad(create_mlp(key), X)[1]["up"],
+        "loss": lambda key: sharded(create_mlp(key), X),
+        "sharded.jit": lambda key: sharded.jit(sharded)(create_mlp(key), X),
+        "init": lambda key: sharded.init(create_mlp, key)["up"],
+    }[form]
+    sharding = jax.jit(function).lower(KEY).compile().output_shardings
+    assert sharding.device_set == {*sharded.mesh.devices.flat}
+    if form in ("gradient", "init"):
+        assert sharding.shard_shape((16, 32)) == (8, 16)
+
+
+def test_a_jit_of_the_user_keeps_the_order_of_devices_of_its_arguments():
+    sharded = research.shard(mlp_loss, MLP, X, mesh={"fsdp": 2})
+    reversed_mesh = jax.sharding.Mesh(np.array(jax.devices()[1::-1]), ("rows",))
+    x = jax.device_put(X, jax.NamedSharding(reversed_mesh, jax.P("rows")))
+    assert jax.jit(sharded.value_and_grad)(MLP, x)[1]["up"].sharding.shard_shape((16, 32)) == (
+        16,
+        16,
+    )
+
+
+def test_vmap_around_the_sharded_loss_trains_an_ensemble_on_the_mesh():
+    sharded = research.shard(mlp_loss, MLP, X, mesh={"fsdp": 2})
+    members = jax.tree.map(lambda w: np.stack([w, 2 * w]), MLP)
+    found = jax.vmap(sharded.value_and_grad, (0, None))(members, X)[1]["up"]
+    expected = jax.jit(jax.vmap(jax.grad(mlp_loss), (0, None)))(members, X)["up"]
+    assert found.addressable_shards[0].data.size == found.size // 2
+    np.testing.assert_allclose(found, expected, atol=1e-6)  # float32 sums in another order
