@@ -50,7 +50,7 @@ from research.runs.pages.notebook import LiveReport
 from research.runs.pages.run_page import RunPage
 from research.runs.plots.run_pictures import draw_data
 from research.runs.preparation.consumed import Consumed
-from research.runs.preparation.initial_state import new_state
+from research.runs.preparation.initial_state import new_state, shared_segments
 from research.runs.preparation.privacy_guarantee import record_guarantee
 from research.runs.preparation.privacy_releases import Forgetting, begin, write_secret
 from research.runs.preparation.saved_experiment import complete_source, resume_command
@@ -470,6 +470,7 @@ def _take_snapshots(run: ActiveRun) -> None:
     if snapshots is not None:
         snapshots.position = run.checkpoints.position
         snapshots.order = run.training.functions.single.order
+        snapshots.segments = shared_segments(run.folder)
         run.on_step.append(partial(plan_snapshot, run, snapshots))
         run.on_end.append(lambda _: snapshots.wait())
 

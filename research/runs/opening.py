@@ -7,6 +7,7 @@ resumes the copy (see `branches`).
 
 import contextlib
 import os
+import secrets
 import shlex
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
@@ -76,7 +77,7 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, follow, forget, runs_in
-from research.runs.storage.folder import BRANCHING, RunFolder, complete_steps, create_default_folder
+from research.runs.storage.folder import BRANCHING, RunFolder, Segment, complete_steps, create_default_folder
 from research.runs.storage.kept_steps import Criterion
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import environment, record_repository
@@ -215,11 +216,12 @@ class Opening:
         if is_address(place):
             share(folder.path, place)
 
-    def record_start(self, experiment: Experiment, consumed: Consumed) -> None:
-        """Records that the run continues. Process 0 calls it when the state is restored and the
-        step is compiled, so a change that fails there is not stored."""
+    def record_start(self, experiment: Experiment, consumed: Consumed, step: int) -> None:
+        """Records that the run continues after `step`. Process 0 calls it when the state is
+        restored and the step is compiled, so a change that fails there is not stored."""
         if self.saved is not None:
-            self.folder.add_environment(self._environment(experiment))
+            segment = Segment(secrets.token_hex(8), step)._asdict()
+            self.folder.add_environment(self._environment(experiment) | {"segment": segment})
             consumed.write(self.folder)
             self._record_changes(experiment)
 

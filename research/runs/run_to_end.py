@@ -191,7 +191,7 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
     run.resources.callback(on_explain, None)
     if is_first():
         run.folder.check_owned()
-        opening.record_start(experiment, run.consumed)
+        opening.record_start(experiment, run.consumed, run.step)
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
     print_summary(compiled=f"in {training.compiling_seconds:.1f} s")

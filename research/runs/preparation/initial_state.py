@@ -6,7 +6,9 @@ import os
 import platform
 import shutil
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -22,7 +24,7 @@ from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage import snapshots as host_memory
 from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import RunFolder
+from research.runs.storage.folder import RunFolder, Segment
 from research.runs.storage.snapshot_files import snapshot_folder
 
 HIGH_RATE = 3e-4
@@ -106,33 +108,43 @@ def _check_learning_rate(experiment: Experiment) -> None:
         warn(f"--optimizer.learning-rate {rate:g} makes a trained model forget: use 1e-5 to 5e-5")
 
 
+def shared_segments(run: RunFolder) -> list[Segment]:
+    """Returns the segments that process 0 has recorded. All processes call it."""
+    return [Segment(*segment) for segment in on_process_0(run.segments)]
+
+
 def _from_snapshot(
     run_setup: RunSetup, run: RunFolder, latest: int | None, identity: str
 ) -> tuple[Any, int] | None:
     """Returns the state and the step of the newest snapshot in the memory of the hosts.
 
-    Returns None if it is older than the `latest` checkpoint, or if a process cannot read it.
+    Returns None if it is older than the `latest` checkpoint, if the run has abandoned it, or if a
+    process cannot read it.
     """
-    step: int | None
-    if (host := os.environ.get("RESEARCH_HOST")) is not None:
-        step = int(os.environ["RESEARCH_SNAPSHOT"])  # the supervisor has collected its files
-        folder = snapshot_folder(identity, run.path, host)
-    elif count() == 1:  # there may be a snapshot of an elastic run whose supervisor was killed
-        folder = snapshot_folder(identity, run.path, platform.node())
-        step = host_memory.newest(folder, identity)
-    else:
+    host = os.environ.get("RESEARCH_HOST")
+    if host is None and count() > 1:
         return None
-    if step is None or step <= (latest or 0):
+    folder = snapshot_folder(identity, run.path, platform.node() if host is None else host)
+    segments = shared_segments(run)
+    if host is None:  # there may be a snapshot of an elastic run whose supervisor was killed
+        offered = host_memory.newest(folder, identity) or 0
+        step = host_memory.newest(folder, identity, segments) or 0
+    else:
+        offered = step = int(os.environ["RESEARCH_SNAPSHOT"])  # the supervisor has its files
+    if offered <= (latest or 0):
+        return None
+    if reason := on_process_0(lambda: _why_abandoned(folder, identity, offered, segments)):
+        log(f"the snapshot of step {offered} is not used, because {reason}")
+    if (reason and step == offered) or step <= (latest or 0):
         return None
     state: Any = None
     failure = ""
     try:
         functions = run_setup.training.functions
-        state = host_memory.restore(
-            folder, identity, step, functions.abstract_state, functions.single.order
-        )
+        abstract, order = functions.abstract_state, functions.single.order
+        state = host_memory.restore(folder, identity, step, abstract, order, segments)
     except (OSError, ValueError, StopIteration) as error:
-        failure = f"process {index()}: {error or 'it is incomplete'}"
+        failure = f"process {index()}: {str(error) or 'it is incomplete'}"
     failures = [text for text in gather_from_processes("snapshot", failure) if text]
     if failures:
         warn(f"the snapshot of step {step} cannot be read ({failures[0]}); using a checkpoint")
@@ -140,3 +152,12 @@ def _from_snapshot(
     log(f"restored step {step} from memory")
     send_report(restored=step, source="snapshot")
     return state, step
+
+
+def _why_abandoned(folder: Path, identity: str, step: int, segments: Sequence[Segment]) -> str:
+    """Returns a reason if the run has abandoned all its snapshots of `step` in `folder`."""
+    files = [file for file in host_memory.files_of_run(folder, identity) if file.step == step]
+    causes = [cause for file in files if (cause := file.abandoned_by(segments))]
+    if not files or len(causes) < len(files):
+        return ""
+    return f"the run has since continued from step {causes[0].after}"

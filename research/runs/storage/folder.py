@@ -6,7 +6,7 @@ parent.json        the run and the step from which this run starts, if it has a 
 identity.json      the digest of the user's code, and the settings as they were given
 uncommitted.patch  the changes of the code in the user's repository since its commit
 format.json        the number of the folder's format
-environment.json   versions, devices, git commit, command
+environment.json   each start's versions, devices, git commit, command, and its `Segment`
 data.json          name and digest of the data
 schema.json        how raw records become inputs, and what the outputs mean
 tokenizer.json     the tokenizer, if the data are text
@@ -174,6 +174,15 @@ def _parsed(text: str, kind: type, **options: Any) -> Any:
     if not isinstance(content := json.loads(text, **options), kind):
         raise ValueError(f"it begins with no {json.dumps(kind())[0]}")
     return content
+
+
+class Segment(NamedTuple):
+    """The steps that one resume trains. A run can pass the same step in several segments."""
+
+    name: str
+    """Random identifier."""
+    after: int
+    """Step of the state that it continues. It abandons the later steps of earlier segments."""
 
 
 class RunFolder:
@@ -413,6 +422,17 @@ class RunFolder:
         previous = self.read("environment")
         history = [*previous.pop("earlier", []), previous]
         self.write("environment", {**environment, "earlier": history})
+
+    def segments(self) -> list[Segment]:
+        """Returns the segments of all resumes, oldest first. Versions up to 0.8 recorded none."""
+        last = self.read("environment", missing_ok=True)
+        try:
+            starts = [*last.get("earlier", ()), last]
+            stored = [start["segment"] for start in starts if "segment" in start]
+            return [Segment(str(segment["name"]), int(segment["after"])) for segment in stored]
+        except (TypeError, ValueError) as error:
+            path = self.path / "environment.json"
+            raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
 
     def remove_if_unused(self) -> None:
         """Removes the folder and its lock file, unless it holds other files."""

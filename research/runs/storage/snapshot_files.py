@@ -31,9 +31,10 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+from research.errors import RunError, UserError
 from research.hosts.system.private_folders import check_private, make_private
 from research.runs.storage.disk_errors import names_in, repeated
-from research.runs.storage.folder import RunFolder, complete_steps
+from research.runs.storage.folder import RunFolder, Segment, complete_steps
 
 NAME = re.compile(r"g(\d+)-s(\d+)-r(\d+)\.snapshot")
 
@@ -56,6 +57,13 @@ class SnapshotFile(NamedTuple):
     identity: str
     """Identifier of the run."""
     path: Path
+    segments: tuple[str, ...] = ()
+    """Names of the segments that the run had begun when this file was written."""
+
+    def abandoned_by(self, segments: Iterable[Segment]) -> Segment | None:
+        """Returns the first of a run's `segments` that has since continued from an earlier step."""
+        later = (segment for segment in segments if segment.name not in self.segments)
+        return next((segment for segment in later if segment.after < self.step), None)
 
     @property
     def version(self) -> tuple[int, int]:
@@ -118,8 +126,9 @@ def list_files(folder: Path) -> list[SnapshotFile]:
             if header["step"] != step:
                 continue
             parts, identity = tuple(header["parts"]), header["identity"]
+            segments = tuple(header.get("segments", ()))
             found.append(
-                SnapshotFile(generation, step, rank, header["part"], parts, identity, path)
+                SnapshotFile(generation, step, rank, header["part"], parts, identity, path, segments)
             )
         except (OSError, ValueError, KeyError, TypeError):
             continue
@@ -232,7 +241,7 @@ def snapshot_leftovers() -> list[Leftover]:
 
 
 def remove_dead_snapshots() -> None:
-    """Removes the snapshots of ended runs that have a newer checkpoint."""
+    """Removes the snapshots of ended runs that have a newer checkpoint, or have abandoned them."""
     for leftover in snapshot_leftovers():
         if leftover.is_dead:
             leftover.remove()
@@ -250,7 +259,11 @@ def _describe(folder: Path, digest: str) -> Leftover:
     if run_digest(run.known_identity(), run.path) != digest:
         return Leftover(folder, f"snapshots of {run.path}, which is gone or another run now")
     # The names decide, because a file that cannot be read now may be intact.
-    step = max((int(m[2]) for m in map(NAME.fullmatch, names_in(folder)) if m), default=-1)
+    names = {*names_in(folder)}
+    with contextlib.suppress(UserError, RunError):  # the run's own commands report its damage
+        segments = run.segments()
+        names -= {file.path.name for file in list_files(folder) if file.abandoned_by(segments)}
+    step = max((int(m[2]) for m in map(NAME.fullmatch, names) if m), default=-1)
     if step <= max(complete_steps(run.checkpoints), default=-1):
         text = f"snapshots of {run.path}, which does not need them"
         return Leftover(folder, text, is_dead=True)

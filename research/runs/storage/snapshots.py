@@ -17,7 +17,7 @@ import shutil
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -31,6 +31,7 @@ from research.hosts.launcher.supervision import report_slow_work, send_report
 from research.hosts.system.private_folders import make_private
 from research.parallel.stacked_layers import LayerOrder
 from research.runs.storage import disk_errors, snapshot_files
+from research.runs.storage.folder import Segment
 from research.runs.storage.snapshot_files import SnapshotFile
 
 Box = tuple[tuple[int, int], ...]
@@ -65,6 +66,8 @@ class Snapshots:
         """Returns the position in a stream of examples. All processes call it."""
         self.order: LayerOrder = ()
         """The order of the layers in the saved stacks."""
+        self.segments: Sequence[Segment] = ()
+        """The segments of the run so far."""
 
     @classmethod
     def from_environment(cls, identity: str, run: Path, every: int, **options: Any) -> Self | None:
@@ -130,6 +133,7 @@ class Snapshots:
                 "leaves": plan.leaves,
                 "position": self._position,
                 "order": self.order,
+                "segments": [segment.name for segment in self.segments],
             }
         ).encode()
         complete = self.folder / snapshot_files.file_name(self._generation, step, self._rank)
@@ -230,10 +234,17 @@ class TimedSnapshots(Snapshots):
         return min(max(math.ceil(left * steps / max(now - began, 1e-9)), 0), steps)
 
 
-def newest(folder: Path, identity: str) -> int | None:
-    """Returns the step of the newest complete snapshot of the run in `folder`, or None."""
-    files = [file for file in snapshot_files.list_files(folder) if file.identity == identity]
-    complete = snapshot_files.complete_snapshots(files)
+def files_of_run(
+    folder: Path, identity: str, segments: Sequence[Segment] = ()
+) -> list[SnapshotFile]:
+    """Returns the files of a run in `folder`, except those that its `segments` have abandoned."""
+    files = snapshot_files.list_files(folder)
+    return [file for file in files if file.identity == identity and not file.abandoned_by(segments)]
+
+
+def newest(folder: Path, identity: str, segments: Sequence[Segment] = ()) -> int | None:
+    """Returns the step of the newest complete snapshot among the `files_of_run`, or None."""
+    complete = snapshot_files.complete_snapshots(files_of_run(folder, identity, segments))
     return complete[0][0] if complete else None
 
 
@@ -247,12 +258,12 @@ def stream_position(identity: str, run: Path, step: int) -> str:
     return ""
 
 
-def restore(folder: Path, identity: str, step: int, abstract: Tree, order: LayerOrder = ()) -> Tree:
+def restore(folder: Path, identity: str, step: int, abstract: Tree, order: LayerOrder = (), segments: Sequence[Segment] = ()) -> Tree:
     """Returns the state of the snapshot at `step`, with the shardings of `abstract`.
 
     Raises ValueError if the snapshot holds other arrays, and OSError if it cannot be read.
     """
-    files = [file for file in snapshot_files.list_files(folder) if file.identity == identity]
+    files = files_of_run(folder, identity, segments)
     version = next(v for v in snapshot_files.complete_snapshots(files) if v[0] == step)
     chosen: dict[str, SnapshotFile] = {f.part: f for f in files if f.version == version}
     reader = disk_errors.repeated(lambda: _Reader([file.path for file in chosen.values()]))
