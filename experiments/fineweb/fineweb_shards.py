@@ -6,6 +6,8 @@ Training reads the others in order. A batch never spans two shards, so their end
 
 import hashlib
 import os
+import re
+import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -29,6 +31,8 @@ REPOSITORY = "kjj0/fineweb10B-gpt2"
 FULL_SHARDS = 102
 """Number of training shards of full length."""
 MAGIC, VERSION, HEADER_BYTES = 20240520, 1, 1024
+NOTE = ".sha256"
+"""Suffix of the file beside a shard that has its digest."""
 
 
 @dataclass(frozen=True)
@@ -146,13 +150,12 @@ def download(data: FineWeb) -> None:
     """Downloads the shards that are missing or damaged, and checks all by the Hub's SHA-256.
 
     A file beside each shard keeps its digest, so complete data need no network. Raises UserError if
-    a shard cannot be downloaded.
+    a shard cannot be downloaded, or if another file has its name.
     """
-    paths = data.paths()
+    paths = sorted(data.paths(), key=lambda path: not path.exists())  # so that a refusal is early
     for number, path in enumerate(paths, 1):
-        note = path.with_suffix(".sha256")
         with suppress(OSError):
-            if _digest(path).encode() == note.read_bytes():
+            if _digest(path) == _noted(path):
                 continue
         log(f"shard {number} of {len(paths)}: {path.name}")
         try:
@@ -167,7 +170,8 @@ def download(data: FineWeb) -> None:
                 "and repeat the command, which keeps all complete shards"
             ) from error
         with suppress(OSError):  # a shared folder may be read-only
-            note.write_text(digest)
+            if _noted(path) or not os.path.lexists(path.with_suffix(NOTE)):
+                path.with_suffix(NOTE).write_text(digest)
 
 
 def _fetch(path: Path) -> str:
@@ -178,19 +182,49 @@ def _fetch(path: Path) -> str:
     url = hf_hub_url(REPOSITORY, path.name, **place)
     # The ETag of a large file is its SHA-256. The Hub's client compares only sizes.
     published = str(get_hf_file_metadata(url, endpoint=place["endpoint"]).etag)
-    for attempts_left in (2, 1, 0):
-        if path.exists() and _digest(path) == published:
-            return published
-        if not attempts_left:
-            break
-        if path.exists():
-            warn(f"{path} is damaged, and is downloaded again")
+    if path.is_file() and _digest(path) == published:
+        return published
+    if os.path.lexists(path):
+        _set_aside(path)
+    for _ in range(2):
         hf_hub_download(REPOSITORY, path.name, local_dir=path.parent, force_download=True, **place)
-    path.unlink()
+        if _digest(path) == published:
+            return published
+        warn(f"{path.name} has arrived damaged")
+        path.unlink()
     raise UserError(
         f"{path.name} has arrived twice with another SHA-256 than the Hub's {published}: check "
         "your proxy or HF_ENDPOINT, and repeat the command"
     )
+
+
+def _set_aside(path: Path) -> None:
+    """Renames a file that is not the published shard. Raises UserError unless it is cut short, or
+    was that shard before: llm.c's script gives the shards of other texts the same names."""
+    if not (path.is_file() and (_noted(path) or _is_cut_short(path))):
+        raise UserError(
+            f"{path} is not the shard that {REPOSITORY} has under this name: choose another "
+            "--data.folder, or move this file away"
+        )
+    aside = path.rename(path.with_name(f"{path.name}.before-{secrets.token_hex(4)}"))
+    warn(f"{path} is cut short or has changed, so it is downloaded again; your file is now {aside}")
+
+
+def _is_cut_short(path: Path) -> bool:
+    """Returns whether a file ends before the tokens that its header announces."""
+    size = path.stat().st_size
+    if size < HEADER_BYTES:
+        return True
+    magic, _, tokens = map(int, np.fromfile(path, "<i4", 3))
+    return magic == MAGIC and size < HEADER_BYTES + 2 * tokens
+
+
+def _noted(path: Path) -> str:
+    """Returns the digest that an earlier check has written beside a shard, or an empty text."""
+    with suppress(OSError, ValueError):
+        if re.fullmatch("[0-9a-f]{64}", digest := path.with_suffix(NOTE).read_text()):
+            return digest
+    return ""
 
 
 def _digest(path: Path) -> str:

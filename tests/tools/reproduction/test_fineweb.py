@@ -174,6 +174,20 @@ def test_shards_on_the_disk_are_checked_and_only_damaged_ones_replaced(benchmark
     data.paths()[1].write_bytes(SHARDS[FIRST][:-1] + b"\x01")
     benchmark.download(data)
     assert hub.downloads == [(FIRST, 0)] and on_disk(data)[FIRST] == SHARDS[FIRST]
+    [before] = Path(data.folder).glob(f"{FIRST}.before-*")
+    assert before.read_bytes() == SHARDS[FIRST][:-1] + b"\x01"
+
+
+def test_shards_of_other_text_are_refused_and_those_cut_short_are_kept(benchmark, data, hub):
+    Path(data.folder).mkdir()
+    data.paths()[2].write_bytes(SHARDS[FIRST])
+    with pytest.raises(UserError, match=f"{SECOND} is not the shard .* another --data.folder"):
+        benchmark.download(data)
+    assert on_disk(data) == {SECOND: SHARDS[FIRST]}
+    data.paths()[2].write_bytes(SHARDS[FIRST][:-9])
+    benchmark.download(data)
+    [before] = Path(data.folder).glob(f"{SECOND}.before-*")
+    assert (on_disk(data)[SECOND], before.read_bytes()) == (SHARDS[SECOND], SHARDS[FIRST][:-9])
 
 
 # The rules ----------------------------------------------------------------------------------------
