@@ -367,9 +367,9 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
 
     orders = old.functions.single.orders
 
-    def translation(stored: Tree, wanted: Tree) -> Translation:
+    def translation(stored: Tree, wanted: Tree, is_module: bool = False) -> Translation:
         return Translation(
-            Weights.of(stored, orders), wanted, lambda: functions.single.descriptions
+            Weights.of(stored, orders, is_module), wanted, lambda: functions.single.descriptions
         )
 
     is_one_model = not (old.functions.is_ensemble or functions.is_ensemble)
@@ -394,7 +394,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
     old.state = jax.tree.map_with_path(lambda path, _: theirs.get(leaf_name(path)), old.state)
     flatten = nnx.traversals.flatten_mapping
     wanted = as_weights(flatten(like.parameters) | flatten(like.buffers))
-    if misfits := translation(weights, wanted).misfits:
+    if misfits := translation(weights, wanted, is_module=True).misfits:
         there, here = shapes_of(weights), shapes_of(wanted)
         raise UserError(
             f"step {old.step} of the parent belongs to another model: "
@@ -402,7 +402,7 @@ def _translated(old: LoadedRun, run_setup: RunSetup, is_new_data: bool) -> Any:
             "start a new run with --run.initialize-from"
         )
     with jax.set_mesh(run_setup.mesh):
-        weights = translation(weights, wanted).read()
+        weights = translation(weights, wanted, is_module=True).read()
         state = compile_on_all_processes(functions.init.lower(weights))(weights)
         state, weights = _at_step(state, old.step), {}
         own = translation(theirs, _beside_optimizer(functions.abstract_state))

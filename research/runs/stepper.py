@@ -11,7 +11,7 @@ import functools
 import math
 import tempfile
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import jax
 import numpy as np
 
+from research.base import Tree
 from research.base.paths import is_address
 from research.base.user_code.modules import stop_saved_script
 from research.data.streams import StreamBatches
@@ -27,6 +28,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, warn, warn_once
 from research.hosts.group.processes import is_first, join_processes, on_process_0, to_host
 from research.optimizers.optimizer import SKIPPED_IN_STEP
+from research.parallel.stacked_layers import LayerOrder
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
 from research.runs.loop.loop import MetricsLogger, Steps, first_not_finite, is_recorded, log_layers
 from research.runs.opening import (
@@ -59,6 +61,7 @@ from research.runs.storage.metrics import JsonLines, Record, read
 from research.runs.storage.origin import Origin
 from research.runs.storage.remote_checkpoints import copied
 from research.runs.storage.remote_runs import working_folder
+from research.runs.storage.translation import Translation, Weights, by_path
 
 if TYPE_CHECKING:
     import pandas
@@ -66,6 +69,13 @@ if TYPE_CHECKING:
 NOT_PRIVATE = (
     "gradients, norms, activations and drift read examples without noise: keep them secret"
 )
+
+Orders = tuple[tuple[str, LayerOrder], ...]
+"""The order of the layers in each stack of a pipeline that has one."""
+
+_HANDED_OUT: dict[Orders, weakref.WeakValueDictionary[int, jax.Array]] = {}
+"""The arrays of the states that users have from pipelined Steppers, by their `id`. Two schedules
+can store other layers in arrays of the same shape, so a state itself does not show its order."""
 
 
 class _ByHand(Steps):
@@ -220,16 +230,57 @@ class Stepper:
     @property
     def state(self) -> Any:
         """The algorithm's state on the devices. Assign an earlier one to go back to its step."""
+        if self._setup.mesh.shape["stage"] > 1:
+            arrays = _HANDED_OUT.setdefault(self._orders, weakref.WeakValueDictionary())
+            arrays.update(
+                {id(x): x for x in jax.tree.leaves(self._state) if isinstance(x, jax.Array)}
+            )
         return self._state
 
     @state.setter
     def state(self, state: Any) -> None:
         self._refuse_if_private("assigning `state`")
-        self._state = _like(self._training.functions.abstract_state, state, "state")
+        placed = _like(self._training.functions.abstract_state, state, "state")
+        self._state = self._in_own_order(placed, by_path(state))
         self._note_unknown_data()  # it may be the state of another Stepper
         self._step, self._last = int(self._state.step), {}
         self._feed = self._next = self._loop = None
         self._records = [record for record in self._records if record["step"] <= self._step]
+
+    @functools.cached_property
+    def _orders(self) -> Orders:
+        return tuple(self._training.functions.single.orders.items())
+
+    def _in_own_order(self, state: Tree, given: Mapping[str, object]) -> Tree:
+        """Returns `state` with the layers where this Stepper's stages store them. Some of its
+        `given` arrays may come from a Stepper with another schedule."""
+        if self._setup.mesh.shape["stage"] == 1:
+            return state
+        arrays, unknown, rivals = by_path(state), {*given}, set[str]()
+        learner = self._training.functions.single
+        for orders, handed_out in _HANDED_OUT.items():
+            names = {name for name, array in given.items() if handed_out.get(id(array)) is array}
+            unknown -= names
+            if orders == self._orders or not handed_out:
+                continue
+            rivals |= {f"parameters.{name}" for name, _ in (*orders, *self._orders)}
+            if names:
+                stored = Weights.of(state, dict(orders))
+                with jax.set_mesh(self._setup.mesh):
+                    translation = Translation(stored, state, lambda: learner.descriptions)
+                    if translation.misfits:
+                        raise UserError(
+                            f"`{translation.misfits[0]}` of this state has other layers than in "
+                            "this Stepper: give both the same number of blocks"
+                        )
+                    moved = by_path(translation.read(names))
+                arrays |= {name: moved[name] for name in names}
+        if unknown & rivals:
+            warn_once(
+                "this state has copies of stacked layers, which are taken to be in this Stepper's "
+                "order: assign the state of a Stepper with another schedule before you change it"
+            )
+        return jax.tree.unflatten(jax.tree.structure(state), arrays.values())
 
     def next_batch(self) -> Arrays:
         """Returns the batch of the next step, as the algorithm gets it."""

@@ -4,6 +4,7 @@ The reference is the same run on one device, where all layers lie in order.
 """
 
 import json
+import shutil
 from dataclasses import dataclass
 from functools import cache
 
@@ -14,6 +15,7 @@ import pytest
 from flax import nnx
 
 import research
+from research.errors import UserError
 from research.optimizers import LAMB, SOAP, Adagrad, Lion, Muon, Shampoo, Yogi
 from research.runs.storage import snapshots
 from research.runs.storage.translation import by_path
@@ -149,12 +151,38 @@ def test_all_readers_get_the_layers_of_one_device(form, layout, other, tmp_path,
     moved = continued(run, "moved", **other)
     assert_close(arrays(moved.module), expected)
     assert_close(arrays(continued(moved, "back", **settings).module), expected)
-    for source, changes in ((run, {}), (research.export(run, tmp_path / "export"), settings)):
+    copy = shutil.copytree(run / "checkpoints" / "4", tmp_path / "copy")
+    export = research.export(run, tmp_path / "export")
+    for source, changes in ((run, {}), (copy, {}), (export, settings)):
         started = research.Stepper(experiment, initialize_from=source, seed=1, **changes)
         assert_close(arrays(started.module), expected)
     norms = research.Stepper(experiment, initialize_from=plain, seed=1).norms()
     np.testing.assert_allclose(started.norms(), norms, 10 * RELATIVE)
     assert_close(arrays(started.save(tmp_path / "saved").module), expected)
+
+
+def test_a_copied_checkpoint_gives_some_layers_of_a_stack_or_is_refused(tmp_path):
+    experiment = BASE.replace(model=Model("list", 4), **LAYOUTS["zb-v"][1])
+    run = research.Stepper(experiment).save(tmp_path / "run")
+    copy = shutil.copytree(run / "checkpoints" / "0", tmp_path / "copy")
+    started = research.Stepper(experiment, initialize_from=copy, new_layers=("2",), seed=1)
+    found = [layer.linear.kernel[...] for layer in started.module.layers]
+    assert [*map(np.array_equal, found, kernels(4))] == [True, True, False, True]
+    with pytest.raises(UserError, match=r"layers.0.linear.bias is \(2, 2, 16\) there"):
+        research.Stepper(BASE, initialize_from=copy)  # has 5 layers
+
+
+def test_a_stepper_takes_the_state_of_one_with_another_schedule(capsys):
+    first, second = (
+        research.Stepper(BASE, model=Model("list", 4), seed=seed, **LAYOUTS[layout][1])
+        for seed, layout in enumerate(["zb-v", "interleaved"])
+    )
+    second.state = first.state
+    found = [layer.linear.kernel[...] for layer in second.module.layers]
+    np.testing.assert_array_equal(found, kernels(4))
+    assert "warning" not in capsys.readouterr().err
+    second.state = jax.device_get(first.state)
+    assert "taken to be in this Stepper's order" in capsys.readouterr().err
 
 
 def test_a_branch_with_another_algorithm_gets_the_weights_and_the_moments(tmp_path):

@@ -20,6 +20,7 @@ from research.models import huggingface
 from research.models.classifiers import ClassifierConfig
 from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
 from research.models.huggingface.transformer_weights import TransformerWeights
+from research.models.parameters import possible_stacks
 from research.models.wrapping.lora import ADAPTER_MATRICES
 from research.parallel.stacked_layers import PADDING, LayerOrder
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
@@ -30,6 +31,7 @@ from research.runs.storage.translation import (
     as_numbers,
     by_path,
     shapes_of,
+    stored_layers,
 )
 
 COLLECTIONS = ("params", "parameters", "batch_stats", "buffers")
@@ -65,26 +67,50 @@ def _renamed(stored: Collection[str], wanted: Collection[str]) -> dict[str, str]
     return max(choices, key=len, default={})
 
 
+def _under_names(
+    weights: Weights, names: Mapping[str, str], buffers: Mapping[str, jax.ShapeDtypeStruct]
+) -> Weights:
+    """Returns some of the `weights` as those of a module. `names` has the stored path of each."""
+    shapes = {name: weights.shapes[there] for name, there in names.items()}
+    for name, like in buffers.items():  # files store random keys as numbers
+        if shapes.get(name) == as_numbers(like).shape:
+            shapes[name] = like.shape
+
+    def read(wanted: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
+        likes = {names[name]: like for name, like in wanted.items()}
+        likes |= {n: as_numbers(x) for n, x in likes.items() if x.shape != weights.shapes[n]}
+        arrays = weights.read(likes)
+        return {name: as_key(like, arrays[names[name]]) for name, like in wanted.items()}
+
+    # Only the state of synchronous training has orders, and its stacks are below `parameters`.
+    in_state = {f"parameters.{name}": order for name, order in weights.orders.items()}
+    orders = {name: in_state[there] for name, there in names.items() if there in in_state}
+    return Weights(shapes, read, orders, is_module=True)
+
+
 class Fit:
     """Which arrays of a model come from given weights, and which ones start new."""
 
     def __init__(self, experiment: Experiment, learner: Any, weights: Weights):
         """Raises UserError, with each path and both shapes, if the weights do not fit."""
-        self._learner, self._weights = learner, weights
+        self._learner = learner
         place, state = experiment.run.initialize_from, learner.abstract_state
         buffers, frozen = map(
             shapes_of, (state.buffers, nnx.to_pure_dict(learner.structure.frozen))
         )
         shapes = shapes_of(learner.own_shapes) | frozen | buffers
-        pairs, layers = _renamed(weights.shapes, shapes), experiment.run.new_layers
+        model, layers = learner.stored_weights(), experiment.run.new_layers
+        # A checkpoint has the layers as its run has stored them, maybe in stacks.
+        stacks = possible_stacks([path for p in model.values() for path in p.paths], weights.shapes)
+        names = _renamed(weights.shapes, [*shapes, *stacks])
+        self._given = _under_names(weights, names, by_path(state.buffers))
+        places = stored_layers(self._given, model)
+        pairs = {name: names[places[name].array] for name in shapes if name in places}
         for layer in layers:
             if not any(f".{layer}." in f".{name}." for name in shapes):
                 raise UserError(f"--run.new-layers {layer} is no part of {_listed(shapes)}")
         pairs = {n: s for n, s in pairs.items() if not any(f".{x}." in f".{n}." for x in layers)}
-        stored = self._shapes = {name: weights.shapes[there] for name, there in pairs.items()}
-        for name, like in by_path(state.buffers).items():  # files store random keys as numbers
-            if stored.get(name) == as_numbers(like).shape:
-                stored[name] = like.shape
+        stored = {name: places[name].shape for name in pairs}
         others = [name for name in pairs if stored[name] != shapes[name]]
         misfits = [name for name in others if name not in buffers]  # constants follow the model
         outputs = (learner.specification.outputs,)
@@ -115,19 +141,8 @@ class Fit:
 
     def read(self, abstract: Tree) -> dict[Any, jax.Array]:
         """Returns those arrays of `abstract`, a part of the state, that are loaded, by path."""
-        learner, weights, loaded = self._learner, self._weights, self.loaded
-
-        def read(wanted: dict[str, Any]) -> dict[str, Any]:
-            likes = {loaded[name]: like for name, like in wanted.items()}
-            likes |= {n: as_numbers(x) for n, x in likes.items() if x.shape != weights.shapes[n]}
-            arrays = weights.read(likes)
-            return {name: as_key(like, arrays[loaded[name]]) for name, like in wanted.items()}
-
-        orders = {
-            n: o for n in loaded for s, o in weights.orders.items() if loaded[n].endswith(f".{s}")
-        }
-        given = Weights({name: self._shapes[name] for name in loaded}, read, orders)
-        translation, initial = Translation(given, abstract, learner.stored_weights), None
+        learner, initial = self._learner, None
+        translation = Translation(self._given, abstract, learner.stored_weights, {*self.new})
         targets = {move.target for moves in translation.moves.values() for move in moves}
         if mixed := targets.intersection(translation.misfits):  # stacks with some new layers
             shardings = {n: like.sharding for n, like in by_path(abstract).items() if n in mixed}

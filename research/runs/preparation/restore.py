@@ -66,7 +66,8 @@ class LoadedRun:
         expected: int | None,
         only: int | None,
     ) -> None:
-        saved = self._saved(step=expected)
+        self.saved = saved = self._saved(step=expected)
+        """The settings with which the checkpoint was trained."""
         experiment = with_known_base(change(saved))
         _warn_of_unused_options(saved, experiment)
         self.data = folder.read("data")
@@ -167,7 +168,7 @@ def given_weights(experiment: Experiment) -> Weights:
         return stored._replace(shapes={name: stored.shapes[name] for name in names})
     if run.functions.is_ensemble:
         warn(f"{path} has an ensemble, and this run starts from one of its members")
-    stacked = Weights.of(arrays, orders)
+    stacked = Weights.of(arrays, orders, is_module=True)
     as_module = {name: each._replace(order=()) for name, each in model.items()}
     return Weights(shapes, lambda likes: Translation(stacked, likes, as_module.copy).read())
 

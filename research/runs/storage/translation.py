@@ -9,8 +9,8 @@ layer by layer, and freed. So a device holds little more than its share.
 """
 
 import math
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sized
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sized
 from functools import partial
 from itertools import combinations
 from typing import Any, NamedTuple
@@ -48,13 +48,20 @@ class Weights(NamedTuple):
     """Returns some of the arrays. Those from files get the given types and shardings."""
     orders: Mapping[str, LayerOrder] = {}
     """The order of each stacked parameter that has one, and so of its moments."""
+    is_module: bool = False
+    """Whether the paths are those of a module. A state has several arrays for each parameter."""
 
     @classmethod
-    def of(cls, tree: Tree, orders: Mapping[str, LayerOrder] = {}) -> "Weights":
+    def of(
+        cls, tree: Tree, orders: Mapping[str, LayerOrder] = {}, is_module: bool = False
+    ) -> "Weights":
         """Returns the arrays of a tree, which may be on another mesh."""
         arrays = by_path(tree)
         return cls(
-            shapes_of(arrays), lambda wanted: {name: arrays[name] for name in wanted}, orders
+            shapes_of(arrays),
+            lambda wanted: {name: arrays[name] for name in wanted},
+            orders,
+            is_module,
         )
 
 
@@ -71,7 +78,14 @@ class Move(NamedTuple):
 class Translation:
     """The places of the `stored` arrays in the abstract tree `wanted`."""
 
-    def __init__(self, stored: Weights, wanted: Tree, model: Descriptions = dict):
+    def __init__(
+        self,
+        stored: Weights,
+        wanted: Tree,
+        model: Descriptions = dict,
+        skipped: Container[str] = (),
+    ):
+        """The layers whose paths are `skipped` count as not stored."""
         self._stored, self._tree, self._wanted = stored, wanted, by_path(wanted)
         self.moves: dict[str, list[Move]] = defaultdict(list)
         shapes = shapes_of(wanted)
@@ -80,13 +94,16 @@ class Translation:
         orders = {name: each.order for name, each in described.items()}
         own = {path: parameter for parameter in described.values() for path in parameter.paths}
         stacks = possible_stacks(own, stored.shapes)
-        sources = _layers(stored.shapes, own, stacks, stored.orders)
-        targets = _layers(shapes, own, stacks | {n: p.paths for n, p in described.items()}, orders)
+        sources = _layers(stored.shapes, own, stacks, stored.orders, stored.is_module)
+        in_parts = {place.name for layer, place in sources.items() if layer in skipped}
+        sources = {layer: place for layer, place in sources.items() if layer not in skipped}
+        stacks |= {name: parameter.paths for name, parameter in described.items()}
+        targets = _layers(shapes, own, stacks, orders, stored.is_module)
         copied = {name.partition(".parameters.")[0] for name in shapes if ".parameters." in name}
         misfits = {place.name for layer, place in sources.items() if layer not in targets}
         for layer, after in targets.items():
             name, before = after.name, sources.get(layer)
-            if before == after:
+            if before == after and name not in in_parts:
                 self.moves[name] = [Move(name, 0, (), ())]
             elif before and (moves := _moves(before, after, name.split(".")[0] in copied)):
                 self.moves[before.name] += moves
@@ -183,21 +200,75 @@ def _has_stages(tree: Tree) -> bool:
     )
 
 
+class StoredLayer(NamedTuple):
+    """An array of the user's module, as files have it."""
+
+    array: str
+    """Name of the stored array, which may stack it with others."""
+    shape: Shape
+    """Its shape in the module, or that of the stored array if the two do not fit."""
+
+
+def stored_layers(stored: Weights, model: Mapping[str, Parameter]) -> dict[str, StoredLayer]:
+    """Returns what the `stored` arrays of a module hold, by the user's paths."""
+    own = {path: parameter for parameter in model.values() for path in parameter.paths}
+    stacks = possible_stacks(own, stored.shapes)
+    layers = {}
+    for path, place in _layers(stored.shapes, own, stacks, stored.orders, is_module=True).items():
+        shape = place.shape
+        if path in own:
+            in_module = _Place(path, own[path].shape, own[path], (), 0, ())
+            if _moves(place, in_module, has_copies=False):
+                shape = in_module.shape
+        layers[path] = StoredLayer(place.name, shape)
+    return layers
+
+
+class _Name(NamedTuple):
+    """The name of an array, divided around the `path` of its parameter (empty: it has none)."""
+
+    prefix: tuple[str, ...] = ()
+    path: str = ""
+    suffix: tuple[str, ...] = ()
+
+
+def _divided(names: Collection[str], paths: Container[str]) -> dict[str, _Name]:
+    """Returns the parameter among `paths` to which each array of a state belongs.
+
+    With the parameters `w` and `mu.w`, `optimizer.mu.w` has two readings. The right one has the
+    prefix that most arrays share, because a state holds whole trees of parameters.
+    """
+
+    def readings(name: str) -> list[_Name]:
+        if name.startswith("buffers."):  # a frozen copy of layers has names that end like theirs
+            return []
+        parts = tuple(name.replace("/", ".").split("."))
+        spans = sorted(combinations(range(len(parts) + 1), 2), key=lambda s: (s[0] - s[1], -s[0]))
+        cuts = (_Name(parts[:a], ".".join(parts[a:b]), parts[b:]) for a, b in spans)
+        return [cut for cut in cuts if cut.path in paths]  # the longest path first
+
+    possible = {name: readings(name) for name in names}
+    trees = Counter((cut.prefix, cut.suffix) for cuts in possible.values() for cut in cuts)
+    return {
+        name: max(cuts, key=lambda cut: trees[cut.prefix, cut.suffix], default=_Name())
+        for name, cuts in possible.items()
+    }
+
+
 def _layers(
     shapes: dict[str, Shape],
     own: Mapping[str, Parameter],
     stacks: Mapping[str, Collection[str]],
     orders: Mapping[str, LayerOrder],
+    is_module: bool,
 ) -> dict[str, "_Place"]:
     """Returns the places of all layers in arrays with these `shapes`, by the user's paths."""
-
-    def split(name: str) -> tuple[list[str], str, list[str]]:
-        parts = name.replace("/", ".").split(".") if own else []
-        spans = sorted(combinations(range(len(parts) + 1), 2), key=lambda s: (s[0] - s[1], -s[0]))
-        cuts = ((parts[:a], ".".join(parts[a:b]), parts[b:]) for a, b in spans)
-        return next((cut for cut in cuts if cut[1] in own or cut[1] in stacks), ([], "", []))
-
-    found, result = {name: split(name) for name in shapes}, dict[str, _Place]()
+    known = {*own, *stacks}
+    if is_module or not known:
+        found = {name: _Name(path=name if name in known else "") for name in shapes}
+    else:
+        found = _divided(shapes, known)
+    result: dict[str, _Place] = {}
     # A slice leaves out the layers beside it. Elsewhere, an optimizer may keep any layers apart.
     cuts = {(*prefix, path, *suffix) for prefix, path, suffix in found.values()}
     slices = [cut for cut in found.values() if "_stack" in cut[1]]

@@ -24,10 +24,10 @@ from tests.laws.test_structure import BASE, INTERLEAVED, STAGED, WIDTH, X
 VALUES = np.arange(24, dtype=np.float32).reshape(8, 3)
 
 
-def translation(stored, wanted, model):
+def translation(stored, wanted, model, **options):
     whole = jax.NamedSharding(research.MeshConfig(data=1).build(), jax.P())
     stored, wanted = jax.device_put((stored, jax.tree.map(np.zeros_like, wanted)), whole)
-    return Translation(Weights.of(stored), wanted, model.copy)
+    return Translation(Weights.of(stored, **options), wanted, model.copy)
 
 
 def test_another_slice_of_a_list_has_other_layers_under_the_same_name():
@@ -49,6 +49,27 @@ def test_only_a_stack_has_rounds_whatever_its_name(name, layers):
     assert found.misfits == ([] if layers else [name])
     if layers:
         np.testing.assert_array_equal(found.read()[name], VALUES.reshape(4, 2, 3))
+
+
+@pytest.mark.parametrize(
+    ("stacks", "others"),
+    [
+        (["w"], ["mu.w", "prior.w"]),
+        (["parameters.w", "optimizer.mu.w"], ["optimizer.mu.mu.w", "buffers.prior.w"]),
+    ],
+    ids=["module", "state"],
+)
+def test_only_a_stack_and_its_moments_have_its_order(stacks, others):
+    """`mu.w` is another parameter, and `prior.w` a frozen copy. Both are stored in order."""
+    model = {
+        "w": Parameter(1, paths=("w",), shape=(8, 3)),
+        "mu.w": Parameter(paths=("mu.w",), shape=(8, 3)),
+    }
+    wanted = dict.fromkeys(stacks + others, VALUES)
+    stored = wanted | dict.fromkeys(stacks, VALUES[::-1])
+    options = {"orders": {"w": (7, 6, 5, 4, 3, 2, 1, 0)}, "is_module": "w" in stacks}
+    found = translation(stored, wanted, model, **options).read()
+    np.testing.assert_equal(jax.device_get(found), wanted)
 
 
 @pytest.fixture(scope="module")
