@@ -254,6 +254,14 @@ class Dataset:
         """Number of clients that share the training examples (0: the data is not federated)."""
         return 0
 
+    def sizes(self) -> dict[str, int | None]:
+        """Returns the number of examples in each split, or None for a stream."""
+        return {
+            "train": size_of(self.train),
+            "validation": len(self.validation),
+            "test": len(self.test),
+        }
+
     def files(self) -> dict[str, dict[str, Any]]:
         """Returns the files about the data that a run folder stores, by name.
 
@@ -265,11 +273,7 @@ class Dataset:
             "digest": self.digest,
             "unit": self.unit,
             **self.specification.to_json(),
-            "examples": {
-                "train": size_of(self.train),
-                "validation": len(self.validation),
-                "test": len(self.test),
-            },
+            "examples": self.sizes(),
         }
         if self.loaded_digest not in ("", self.digest):
             content["loaded_digest"] = self.loaded_digest

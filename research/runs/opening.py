@@ -53,6 +53,7 @@ from research.runs.inspect import check_measurements
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.autotune import autotune
 from research.runs.preparation.consumed import Consumed, with_budget
+from research.runs.preparation.held_out import check_held_out
 from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
 from research.runs.preparation.privacy_releases import load_secret, with_noise_for_rest
@@ -77,7 +78,13 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, follow, forget, runs_in
-from research.runs.storage.folder import BRANCHING, RunFolder, Segment, complete_steps, create_default_folder
+from research.runs.storage.folder import (
+    BRANCHING,
+    RunFolder,
+    Segment,
+    complete_steps,
+    create_default_folder,
+)
 from research.runs.storage.kept_steps import Criterion
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import environment, record_repository
@@ -168,6 +175,7 @@ class Opening:
         experiment = setup.experiment
         if parent is None or not (is_other_data or saved.algorithm != changed.algorithm):
             setup.data.check_unchanged(folder.read, str(parent or folder.path))
+        check_held_out(saved.data, experiment.data, setup.data, folder)
         check_storable(experiment.to_json(), "experiment")
         print_changes(saved, experiment)
         _warn_of_higher_rate(saved, experiment, step)

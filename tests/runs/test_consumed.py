@@ -136,6 +136,15 @@ def test_a_stored_run_keeps_its_batches_and_can_get_new_weights(mixed):
     assert shorter.experiment.run.steps == 6 + (60 - 48) // 4
 
 
+def test_trained_tokens_never_become_validation_data(mixed):
+    run, more = research.train(mixed, steps=1), {"data.validation_fraction": 0.4}
+    for command in (research.resume, research.branch):
+        with pytest.raises(UserError, match=r"--data.validation-fraction is 0.4, but the run has"):
+            command(run, steps=2, validation_fraction=0.4)
+    with pytest.raises(UserError, match="would move between training and evaluation"):
+        research.evaluate(run, more)
+
+
 def test_a_damaged_record_is_named(run):
     stored = json.loads((run / "consumed.json").read_text())
     (run / "consumed.json").write_text(json.dumps(stored | {"skips": 3}))

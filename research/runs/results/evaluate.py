@@ -28,6 +28,7 @@ from research.losses import Loss
 from research.runs.hooks import results_of
 from research.runs.pages.run_page import write_run_page
 from research.runs.plots.run_pictures import draw_evaluation
+from research.runs.preparation.held_out import check_held_out
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import (
     guarantee_in,
@@ -112,6 +113,7 @@ def evaluate(
         if run.data.tokenizer is not None:
             raise
         raise UserError(f"{error}; `research evaluate RUN FILE` evaluates other records") from None
+    check_held_out(loaded.saved.data, run.experiment.data, run.data, folder)
     training, dataset, limit = run.training, run.data, run.experiment.run.evaluate_batches
     split = "validation" if dataset.test_is_validation else "test"
     schema: Any = dataset.schema
