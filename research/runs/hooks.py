@@ -153,6 +153,7 @@ def attach_features(run: ActiveRun) -> None:
             _call_user,
         ]
     run.on_start += [_continue_bytes]
+    run.on_start += [_watch_saves]
     run.on_start += [save_by_time]  # before a snapshot changes the agenda
     run.on_start += [_evaluate_module, keep_best, _skip_batches, _follow_stream, _take_snapshots]
     run.on_start += [_feed_numpy, _watch_data]
@@ -429,6 +430,11 @@ def count_skipped(loop: Loop, skipped: SkippedBatches, step: int, values: dict[s
         loop.warn(f"step {step}: skipped a batch that is not finite, {so_far}")
     if not first_not_finite(values):
         values["batches_skipped"] = len(skipped)
+
+
+def _watch_saves(run: ActiveRun) -> None:
+    """Ends the run as soon as a save has failed. It would lose all steps until the next one."""
+    run.on_step.append(lambda _: run.checkpoints.check())
 
 
 def save_by_time(run: ActiveRun) -> None:

@@ -1,6 +1,9 @@
 """A resume keeps the past of a run: the settings of its checkpoints, and the parent of a branch."""
 
+import errno
+import platform
 import shutil
+import time
 from dataclasses import replace
 
 import numpy as np
@@ -8,7 +11,8 @@ import pytest
 
 from research import ArraysConfig, Experiment, MLPConfig, RunConfig, evaluate, load, resume, train
 from research.algorithms import DPFTRL, DPSGD
-from research.errors import UserError
+from research.errors import RunError, UserError
+from research.runs.storage import digests, snapshot_files
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.tools.cli.main import main
 from tests.releases.stored import with_run
@@ -163,3 +167,45 @@ def test_a_longer_run_warns_if_its_learning_rate_jumps(run, capsys):
     assert f"rises from {0.1464 * peak:.2g} to {0.5 * peak:.2g}" in capsys.readouterr().err
     resume(run, steps=9)  # from 0.038 to 0.030
     assert "learning rate" not in capsys.readouterr().err
+
+
+def test_a_snapshot_counts_until_the_run_continues_from_an_earlier_step(
+    run, tmp_path, monkeypatch, capsys
+):
+    def launch(steps, host=None, **settings):
+        """Resumes as a worker of an elastic launch on `host`, which offers no snapshot."""
+        variables = {"HOST": host, "HOSTS": f'["{host}"]', "GENERATION": "1", "SNAPSHOT": "0"}
+        with monkeypatch.context() as patch:
+            for name, value in variables.items() if host else ():
+                patch.setenv(f"RESEARCH_{name}", value)
+            resume(run, steps=steps, **settings)
+        return capsys.readouterr().out
+
+    monkeypatch.setattr(snapshot_files, "memory_folder", lambda: tmp_path)
+    launch(8, platform.node(), snapshot_every=4, keep_checkpoints=9, checkpoint_every=0)
+    memory = snapshot_files.snapshot_folder(RunFolder(run).identity(), run, platform.node())
+    snapshot_files.claim(memory, str(run)).close()  # as its supervisor does
+    shutil.rmtree(run / "checkpoints" / "8")  # as after a kill
+    assert "restored step 8 from memory" in launch(9)
+    shutil.rmtree(run / "checkpoints" / "9")
+    assert snapshot_files.snapshot_leftovers()[0].is_useful
+    launch(6, "another host", snapshot_every=0)
+    assert snapshot_files.snapshot_leftovers()[0].is_dead
+    assert "step 8 is not used, because the run has since continued from step 4" in launch(9)
+    assert load(run).metrics["step"].tolist() == [*range(1, 10)]
+
+
+def test_a_run_ends_soon_after_a_save_has_failed_in_the_background(tmp_path, monkeypatch):
+    def fail(*arguments):
+        raise OSError(errno.EIO, "the disk fails")
+
+    def wait_for_the_disk(record):
+        steps.append(record["step"])
+        time.sleep(0.05 * (record["step"] > 300))
+
+    steps = []
+    monkeypatch.setattr(digests, "write", fail)
+    experiment = experiment_in(tmp_path / "run", steps=600, checkpoint_every=300)
+    with pytest.raises(RunError, match="the checkpoint of step 300 could not be written"):
+        train(experiment, callbacks=[wait_for_the_disk])
+    assert steps[-1] < 590  # the next save would also notice it

@@ -14,7 +14,6 @@ from typing import Literal, NamedTuple
 
 import jax
 import orbax.checkpoint as ocp
-from etils import epath
 
 from research.base.paths import is_address
 from research.data import (
@@ -33,6 +32,7 @@ from research.runs.storage import digests, disk_errors
 from research.runs.storage.checkpoints import orders_in
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.kept_steps import Step, fetch_chosen
+from research.runs.storage.orbax_folders import readable
 from research.runs.storage.remote_runs import fetch_checkpoint, fetch_files
 from research.runs.storage.translation import (
     Weights,
@@ -143,15 +143,15 @@ def orbax_weights(folder: Path) -> Weights:
             problem = in_one_line(error)
             raise UserError(f"{path} cannot be read ({problem}): restore it from a copy") from None
 
-    with explained():
+    with explained(), readable(path) as arrays:
         # The reader would hide the errors of its handler, and a failed `stat` has no number.
-        metadata = partial(reader.handler.metadata, epath.Path(path))
+        metadata = partial(reader.handler.metadata, arrays)
         tree = disk_errors.repeated(metadata, FileNotFoundError, NotADirectoryError).tree
         orders = orders_in(path.parent)
 
     def read(wanted: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
-        with explained():
-            return by_path(reader.restore(path, args=restore_arguments(tree, wanted)))
+        with explained(), readable(path) as arrays:
+            return by_path(reader.restore(arrays, args=restore_arguments(tree, wanted)))
 
     return Weights(shapes_of(tree), read, orders)
 

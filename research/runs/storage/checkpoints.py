@@ -47,6 +47,7 @@ from research.runs.storage.kept_steps import (
 from research.runs.storage.kept_steps import Step as Step
 from research.runs.storage.kept_steps import fetch_chosen as fetch_chosen
 from research.runs.storage.metrics import Record
+from research.runs.storage.orbax_folders import for_orbax, lacks_index, readable
 from research.runs.storage.remote_runs import address_in, steps_at_address, steps_to_try
 from research.runs.storage.shards import ShardManager, fetch_shards, tree_handler
 from research.runs.storage.translation import (
@@ -73,14 +74,6 @@ def orders_in(checkpoint: Path) -> dict[str, LayerOrder]:
     file = checkpoint / digests.ORDERS
     stored = json.loads(file.read_text()) if file.exists() else {}
     return {name: tuple(order) for name, order in stored.items()}
-
-
-def _check_merged(arrays: Path) -> None:
-    """Raises OSError if the arrays of the processes have no common index. Orbax takes a failed
-    listing for an empty folder, and would complete a checkpoint that nobody can read."""
-    names = disk_errors.names_in(arrays)
-    if "manifest.ocdbt" not in names and any(name.startswith("ocdbt.process_") for name in names):
-        raise disk_errors.failure_at(arrays)
 
 
 FILES_ARE_WRITTEN = "async_write_complete"
@@ -136,7 +129,7 @@ class Checkpoints:
             ),
         )
         return ocp.CheckpointManager(
-            self.folder.absolute(),
+            for_orbax(self.folder),
             options=options,
             # Without it, a manager that has not saved yet cannot read the metadata of a checkpoint.
             item_handlers=tree_handler(use_compression=compress),
@@ -232,6 +225,11 @@ class Checkpoints:
                     with contextlib.suppress(FileNotFoundError):  # a callback may have moved it
                         sync(path)
 
+    def check(self) -> None:
+        """Raises RunError if the last save has failed. Does not wait for one that continues."""
+        if not self._is_durable and not self._manager.is_saving_in_progress():
+            self.wait()
+
     def close(self) -> None:
         """Waits for the last save, unless a process has failed."""
         if not failures.has_failed():
@@ -307,7 +305,7 @@ class Checkpoints:
         needed: Collection[str] | None,
     ) -> Tree:
         """Returns the state of `step`. Raises UserError if its arrays differ from `abstract`."""
-        stored, rename = self._manager.item_metadata(step).tree, None
+        stored, rename = self._stored_tree(step), None
         if not (shapes := shapes_of(stored)):
             raise ValueError("its metadata lists no arrays")
         if digests.origin(self.folder / str(step)).step is None:  # format 1 has no origin
@@ -318,7 +316,7 @@ class Checkpoints:
         def read(wanted: dict[str, Any]) -> dict[str, Any]:
             if self._address:
                 self._check_digests(step, report, dict.fromkeys(shapes) | wanted)
-            return by_path(self._manager.restore(step, args=restore_arguments(stored, wanted)))
+            return by_path(self._restored(step, restore_arguments(stored, wanted)))
 
         translation = Translation(
             Weights(shapes, read, orders_in(self.folder / str(step))), abstract, model
@@ -344,13 +342,27 @@ class Checkpoints:
             )
         return rename(translation.read()) if rename else translation.read(needed, new)
 
+    def _stored_tree(self, step: int) -> Tree:
+        """Returns the shapes of a checkpoint's arrays."""
+        if not lacks_index(arrays := self.folder / str(step) / digests.COVERED):
+            return self._manager.item_metadata(step).tree
+        with readable(arrays) as merged:
+            return tree_handler().metadata(merged).tree
+
+    def _restored(self, step: int, arguments: ocp.args.PyTreeRestore) -> Tree:
+        if not lacks_index(arrays := self.folder / str(step) / digests.COVERED):
+            return self._manager.restore(step, args=arguments)
+        with readable(arrays) as merged:
+            return tree_handler().restore(merged, args=arguments)
+
     def _write_digests(self) -> None:
         """Writes the digests of a new checkpoint. Orbax calls this on process 0, after all files
         are written and before the folder gets its final name."""
         self._run.check_owned()  # Orbax would go on to delete the old checkpoints
         written = digests.receive(self._saving)
         for unnamed in self._unnamed():
-            _check_merged(unnamed / digests.COVERED)
+            if lacks_index(unnamed / digests.COVERED):  # Orbax takes a failed listing for no files
+                raise disk_errors.failure_at(unnamed / digests.COVERED)
             self._describe(unnamed, written, digests.write)
 
     def _describe(

@@ -29,6 +29,7 @@ from research.hosts.group import failures
 from research.hosts.group.processes import barrier, count, index, is_first, on_each_process
 from research.runs.storage import digests
 from research.runs.storage.folder import complete_steps
+from research.runs.storage.orbax_folders import for_orbax
 from research.runs.storage.remote_runs import fetch_files, is_chosen_for
 
 ZARR = ".zarray"
@@ -125,6 +126,9 @@ class ShardManager:
         self._thread = threading.Thread(target=complete, name="checkpoint", daemon=True)
         self._thread.start()
 
+    def is_saving_in_progress(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
     def wait_until_finished(self) -> None:
         """Waits for the last save. Raises RunError if it has failed."""
         if self._thread is not None:
@@ -175,7 +179,7 @@ class ShardManager:
 
 
 def _arrays_in(checkpoint: Path) -> epath.Path:
-    return epath.Path(checkpoint.absolute() / digests.COVERED)
+    return for_orbax(checkpoint / digests.COVERED)
 
 
 def fetch_shards(checkpoint: Path, arrays: Mapping[str, Any] | None) -> None:

@@ -128,7 +128,9 @@ def list_files(folder: Path) -> list[SnapshotFile]:
             parts, identity = tuple(header["parts"]), header["identity"]
             segments = tuple(header.get("segments", ()))
             found.append(
-                SnapshotFile(generation, step, rank, header["part"], parts, identity, path, segments)
+                SnapshotFile(
+                    generation, step, rank, header["part"], parts, identity, path, segments
+                )
             )
         except (OSError, ValueError, KeyError, TypeError):
             continue

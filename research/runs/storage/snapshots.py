@@ -258,7 +258,14 @@ def stream_position(identity: str, run: Path, step: int) -> str:
     return ""
 
 
-def restore(folder: Path, identity: str, step: int, abstract: Tree, order: LayerOrder = (), segments: Sequence[Segment] = ()) -> Tree:
+def restore(
+    folder: Path,
+    identity: str,
+    step: int,
+    abstract: Tree,
+    order: LayerOrder = (),
+    segments: Sequence[Segment] = (),
+) -> Tree:
     """Returns the state of the snapshot at `step`, with the shardings of `abstract`.
 
     Raises ValueError if the snapshot holds other arrays, and OSError if it cannot be read.

@@ -19,7 +19,9 @@ from jax.sharding import NamedSharding, PartitionSpec
 from research.errors import RunError, UserError
 from research.models.parameters import Parameter
 from research.parallel.mesh import MeshConfig
+from research.runs.preparation.pretrained import orbax_weights
 from research.runs.storage import checkpoints as storage
+from research.runs.storage import digests
 from research.runs.storage.checkpoints import Checkpoints
 from research.runs.storage.digests import Damaged, check
 
@@ -66,6 +68,29 @@ def test_a_checkpoint_is_restored_on_any_mesh(tmp_path: Path) -> None:
         assert restored["kernel"].sharding == expected["kernel"].sharding
         np.testing.assert_array_equal(restored["kernel"], VALUES)
         assert restored["step"].dtype == jnp.int32 and int(restored["step"]) == 3
+
+
+@pytest.mark.parametrize("name", ["widths=[64]", "a**b ?#%20|é"])
+def test_a_folder_can_have_any_name(name: str, tmp_path: Path) -> None:
+    save(tmp_path / name, 4)
+    assert (tmp_path / name / "4" / "default" / "manifest.ocdbt").exists()
+    with contextlib.closing(Checkpoints(tmp_path / name)) as checkpoints:
+        _, restored = checkpoints.restore(abstract(state(data=1)))
+    np.testing.assert_array_equal(restored["kernel"], VALUES)
+
+
+def test_a_checkpoint_that_was_never_merged_is_read_and_stays_as_it_is(tmp_path: Path) -> None:
+    """Version 0.7 saved as Orbax does by itself, which finds no files below brackets."""
+    folder, wanted = tmp_path / "widths=[64]", abstract(state(data=1))
+    with ocp.CheckpointManager(folder) as manager:
+        manager.save(4, args=ocp.args.PyTreeSave(state(data=1)))
+    (folder / "4" / "default" / "manifest.ocdbt").unlink(missing_ok=True)  # if Orbax is fixed
+    digests.write(folder / "4", "", 4)
+    before = sorted(folder.rglob("*"))
+    with contextlib.closing(Checkpoints(folder)) as checkpoints:
+        np.testing.assert_array_equal(checkpoints.restore(wanted)[1]["kernel"], VALUES)
+    np.testing.assert_array_equal(orbax_weights(folder / "4").read(wanted)["kernel"], VALUES)
+    assert sorted(folder.rglob("*")) == before
 
 
 def test_the_newest_checkpoints_and_those_at_multiples_are_kept(tmp_path: Path) -> None:
