@@ -12,6 +12,7 @@ A pipeline stage saves these results in slots, one for each microbatch that wait
 """
 
 import linecache
+import math
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -25,15 +26,16 @@ from research.base.configuration import is_shipped
 from research.communication.message import Expected
 from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import Traffic, expected, traffic
-from research.cost.flops import flops_by_pass, is_attention, matrix_flops
+from research.cost.flops import flops_by_pass, is_attention, matrix_flops, scores_of
 from research.cost.hardware import Hardware, hardware_of
 from research.cost.hlo import Array, Computation, Instruction, Program, parse, pass_of
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
 from research.errors import user_place
 from research.models import TransformerConfig
-from research.parallel.compilation import lacks_bfloat16
+from research.parallel.compilation import compute_capability, is_deterministic, lacks_bfloat16
 from research.parallel.fsdp import without_fsdp
+from research.parallel.kernels.cudnn_attention import deterministic_workspace
 from research.parallel.layout import axes_of_dimension, axes_of_spec, bytes_per_device
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.ticks import Ticks
@@ -185,7 +187,7 @@ class Memory:
     optimizer: int
     batch: int
     activations: int  # the other temporaries: activations, a layer's gathered parameters, buffers
-    temporaries: int  # as planned by XLA
+    temporaries: int  # as planned by XLA, with the workspace of deterministic attention
     total: int  # arguments, temporaries, and results that do not reuse the memory of an argument
 
 
@@ -283,7 +285,13 @@ def inspect(
     units = load.examples * (single.specification.shape[0] if unit == "tokens" else 1)
     hardware = hardware or hardware_of(single.mesh.devices.flat[0].device_kind)
     parts = single.pipeline, single.zero, step.recomputes, _held(step), seconds, hardware
-    found, program, sent = read_step(compiled, single.mesh, step.state.parameters, *parts)
+    found, program, sent = read_step(
+        compiled,
+        single.mesh,
+        step.state.parameters,
+        *parts,
+        deterministic=single.compiler.deterministic,
+    )
     flops, utilization = found.flops, None
     if load.steps is not None:
         flops = matrix_flops(program, load.steps, branches=False) * single.mesh.size
@@ -314,6 +322,7 @@ def read_step(
     held: Held,
     seconds: tuple[float, float],
     hardware: Any = None,
+    deterministic: bool = False,
 ) -> tuple[Inspection, Program, list[Collective]]:
     """Returns all that needs no formula, and so is known of a step in a user's own loop too."""
     text, sizes, device = str(compiled.as_text()), dict(mesh.shape), mesh.devices.flat[0]
@@ -321,12 +330,13 @@ def read_step(
     found = collectives(program, sizes, one_branch=True)
     placed = tuple(placed_parameters(weights, sizes, zero))
     bubble = stages and partial(Ticks(stages.schedule).bubble, shares_loss=stages.shares_loss)
+    workspace = _unplanned_workspace(program, mesh) if is_deterministic(deterministic) else 0
     inspection = Inspection(
         mesh=sizes,
         platform=device.platform,
         device=device.device_kind,
         parameters=sum(leaf.size for leaf in jax.tree.leaves(weights)),
-        memory=_memory(compiled, *held),
+        memory=_memory(compiled, workspace, *held),
         saved=saved_results(program),
         placed=placed,
         traffic=tuple(traffic(found, [])),
@@ -364,11 +374,33 @@ def _held(step: Step) -> Held:
     return parameters + frozen, gathered, gradients, optimizer, bytes_per_device(state) + frozen
 
 
+def _unplanned_workspace(program: Program, mesh: jax.sharding.Mesh) -> int:
+    """Returns the bytes of deterministic attention that the program's memory leaves out.
+
+    For absent GPUs, cuDNN builds no plans, so each call states an empty workspace. The calls run
+    one after another, and the largest one counts as if it ran at the peak of the step's memory.
+    """
+    calls = (visit.instruction for visit in program.visits() if is_attention(visit.instruction))
+    backward = [call for call in calls if re.search(r'\$fmha\w*Backward"', call.attributes)]
+    # The workspace is the last result of a call.
+    scores = [math.prod(scores_of(call)) for call in backward if not call.arrays[-1].size]
+    if not scores:
+        return 0
+    with jax.set_mesh(mesh):
+        return deterministic_workspace(max(scores), compute_capability())
+
+
 def _memory(
-    compiled: Any, stored: int, gathered: int, gradients: int, optimizer: int, state: int
+    compiled: Any,
+    workspace: int,
+    stored: int,
+    gathered: int,
+    gradients: int,
+    optimizer: int,
+    state: int,
 ) -> Memory:
     planned = compiled.memory_analysis()
-    arguments, temporaries = planned.argument_size_in_bytes, planned.temp_size_in_bytes
+    arguments, temporaries = planned.argument_size_in_bytes, planned.temp_size_in_bytes + workspace
     results = planned.output_size_in_bytes - planned.alias_size_in_bytes
     return Memory(
         parameters=stored + gathered,

@@ -2,14 +2,16 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 from research.base.optional_packages import install_command
 from research.cost.hardware import GPUS, Hardware
 from research.errors import UserError
+from research.hosts.system.accelerators import RAISED_SHARE
 from research.hosts.system.jax_internals import assume_cudnn
 from research.parallel.compilation import AMPERE
+from research.parallel.kernels.choices import TARGET
 
 KNOWN = f"GPUs such as {', '.join(f'{name}:8' for name in GPUS)}, or TPUs such as v5e:2x4"
 
@@ -34,7 +36,13 @@ def devices_of(topology: str) -> list[Any]:
 def compiling_for(topology: str) -> Iterator[list[Any]]:
     """Yields `devices_of(topology)`. Meanwhile, JAX accepts cuDNN's kernels for these devices."""
     devices, gpu = devices_of(topology), GPUS.get(topology.partition(":")[0])
-    with assume_cudnn(gpu.cuda.capability, CUDNN_VERSION) if gpu and gpu.cuda else nullcontext():
+    if gpu is None or gpu.cuda is None:
+        yield devices
+        return
+    with (
+        assume_cudnn(gpu.cuda.capability, CUDNN_VERSION),
+        TARGET.changed(absent_memory=RAISED_SHARE * gpu.memory),
+    ):
         yield devices
 
 

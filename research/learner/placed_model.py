@@ -69,6 +69,7 @@ class Compiler(Compilation):
     """Whether the model may run on a mesh with its own names for our axes."""
 
     def __init__(self, frozen: FrozenWeights | None = None):
+        super().__init__()
         self.frozen = frozen or FrozenWeights()
 
     def jit(self, function: Callable[..., Any], **options: Any) -> "Program":
@@ -120,7 +121,7 @@ class Program(CheckedProgram):
     def eval_shape(self, *arguments: Any) -> Any:
         """Returns the shapes of the result."""
         weights = (self._frozen.abstract,) if self._has_weights else ()
-        with own_forms(True):  # a call then reuses this trace
+        with own_forms(True), self.tracing():  # a call then reuses this trace
             return self._plain.eval_shape(*weights, *arguments)
 
 

@@ -3,13 +3,15 @@
 import inspect
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import wraps
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from research.parallel.compilation import compile_program, compiler_options
+from research.parallel.compilation import DETERMINISTIC, compile_program, compiler_options
+from research.parallel.kernels.choices import TARGET, KernelChoices, Target
 
 
 class Compilation:
@@ -19,6 +21,14 @@ class Compilation:
     """Whether programs for GPUs give the same bits in every run."""
     pipeline: Any = None
     """The model's `Stages`, which have to accept each program in which stages skip passes."""
+
+    def __init__(self) -> None:
+        self.kernels = KernelChoices()
+
+    def tracing(self, deterministic: bool = False) -> AbstractContextManager[Target]:
+        """Returns the context for a trace of the model. An outer program may be `deterministic`."""
+        is_asked = deterministic or self.deterministic or TARGET.now.is_deterministic
+        return TARGET.changed(choices=self.kernels, is_deterministic=is_asked)
 
 
 class CheckedProgram:
@@ -37,7 +47,15 @@ class CheckedProgram:
         """Returns the options of XLA with which a call compiles for the current mesh."""
         return self._stated or compiler_options(self._owner.deterministic)
 
+    def tracing(self) -> AbstractContextManager[Target]:
+        """Returns the context in which kernels learn how this program will be compiled."""
+        return self._owner.tracing(bool(self._stated and self._stated.get(DETERMINISTIC)))
+
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
+        with self.tracing():
+            return self._call(arguments, named)
+
+    def _call(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
         if self._tuned is None:
             options = self.xla_options()
             self._tuned = self._outer
@@ -47,14 +65,15 @@ class CheckedProgram:
         if self._tuned is not self._plain and is_traced((arguments, named)):
             return self._plain(*arguments, **named)
         if not self._is_safe(arguments, named):
-            return CheckedProgram.__call__(self, *arguments, **named)
+            return self._call(arguments, named)
         return self._tuned(*arguments, **named)
 
     def lower(self, /, *arguments: Any, **named: Any) -> Any:
         """Returns the function, lowered for the shapes of `arguments`. Its `compile` takes the
         options of XLA."""
-        self._is_safe(arguments, named)
-        lowered = self._outer.lower(*arguments, **named)
+        with self.tracing():
+            self._is_safe(arguments, named)
+            lowered = self._outer.lower(*arguments, **named)
         if self._accepted is None:
             return lowered
         return _Precompiled(lowered, compiler_options(self._owner.deterministic), *self._accepted)

@@ -175,6 +175,12 @@ def allows_determinism() -> bool:
     return _flag(DETERMINISTIC) in (None, "", "true", "1")
 
 
+def is_deterministic(is_asked: bool) -> bool:
+    """Returns whether XLA gives GPUs deterministic kernels. XLA_FLAGS override what `is_asked`."""
+    is_on = allows_determinism() and (is_asked or _flag(DETERMINISTIC) is not None)
+    return is_on or _flag("xla_gpu_exclude_nondeterministic_ops") in ("", "true", "1")
+
+
 def _flag(name: str) -> str | None:
     """Returns the last value of an option in XLA_FLAGS, or None if it is not there."""
     values = re.findall(rf"--{name}\b=?(\S*)", os.environ.get("XLA_FLAGS", ""))
@@ -182,7 +188,7 @@ def _flag(name: str) -> str | None:
 
 
 def compile_program(lowered: Any, deterministic: bool = False, traced: bool = False) -> Any:
-    """Compiles `lowered`, also for absent GPUs. Raises UserError if the GPUs lack its matmuls."""
+    """Compiles `lowered`, also for absent GPUs. Raises UserError if the GPUs lack its kernels."""
     options = compiler_options(deterministic)
     if traced and options is not None and _flag(name := "xla_gpu_enable_command_buffer") is None:
         options[name] = ""  # CUDA graphs hide operations from a trace (openxla/xprof, issue 3070)
@@ -191,6 +197,12 @@ def compile_program(lowered: Any, deterministic: bool = False, traced: bool = Fa
     except jax.errors.JaxRuntimeError as error:
         if "deviceless cudnn" in str(error).lower():
             return lowered.compile((options or {}) | {WITHOUT_CUDNN: True})
+        if "cuda_dnn.cc" in str(error) and "__cudnn$fmha" in lowered.as_text():
+            raise UserError(
+                f"cuDNN has no plan for this attention ({str(error).splitlines()[0][:200]}): use "
+                "--model.attention xla for our transformer, --compute.fused-attention False for "
+                "your own model, or kernels=False in research.shard"
+            ) from error
         if not re.search("Unsupported algorithm.*ALG_DOT_BF16", str(error)) or not lacks_bfloat16():
             raise
         raise UserError(
@@ -257,8 +269,8 @@ def processor() -> str:
     return "\n".join(sorted(set(properties)))
 
 
-AMPERE, HOPPER = 8, 9
-"""Major compute capabilities of the A100 and the H100."""
+AMPERE, HOPPER, BLACKWELL = 8, 9, 10
+"""Major compute capabilities of the A100, the H100 and the B200."""
 
 CAPABILITIES = {
     "T4": 7,

@@ -16,7 +16,8 @@ def side_by_side(function: Callable[..., Any]) -> Callable[..., Any]:
     """Returns `jax.vmap(function)`, for a function that may call a model."""
 
     def mapped(*arguments: Any) -> Any:
-        with AROUND.changed(is_mapped=True):
+        size = len(jax.tree.leaves(arguments)[0])
+        with AROUND.changed(num_mapped=num_side_by_side() * max(size, 1)):
             return jax.vmap(function)(*arguments)
 
     return mapped
@@ -24,4 +25,9 @@ def side_by_side(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def is_side_by_side() -> bool:
     """Returns whether the caller is traced by `side_by_side`."""
-    return AROUND.now.is_mapped
+    return AROUND.now.num_mapped > 0
+
+
+def num_side_by_side() -> int:
+    """Returns how many times larger the caller's arrays are than their shapes say."""
+    return max(AROUND.now.num_mapped, 1)

@@ -10,8 +10,8 @@ class Surroundings(NamedTuple):
 
     are_whole: bool = False
     """Whether its parameters are gathered already: see `fsdp`."""
-    is_mapped: bool = False
-    """Whether it runs under a `vmap`: see `side_by_side`."""
+    num_mapped: int = 0
+    """Number of models or examples that a `vmap` runs at once (0: none): see `side_by_side`."""
     splits_tokens: bool = False
     """Whether `tensor` splits its tokens: see `sequence_parallel`."""
 

@@ -39,6 +39,7 @@ from research.hosts.group.processes import (
 )
 from research.hosts.launcher.supervision import ORPHAN_SECONDS, is_elastic, send_report
 from research.hosts.system import outages
+from research.parallel.kernels.choices import KernelChoices
 from research.runs.branches import (
     Fork,
     adopt,
@@ -55,6 +56,7 @@ from research.runs.preparation.autotune import autotune
 from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.held_out import check_held_out
 from research.runs.preparation.initial_weights import Fit
+from research.runs.preparation.kernels import choose_kernels, record_kernels
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
 from research.runs.preparation.privacy_releases import load_secret, with_noise_for_rest
 from research.runs.preparation.private_schema import (
@@ -144,6 +146,8 @@ class Opening:
     """Entries of `environment.json` that only a launcher knows."""
     step: int | None = None
     """The checkpoint of a request that only reads (None: the newest)."""
+    kernels: KernelChoices = field(default_factory=KernelChoices)
+    """The decisions with which the run continues."""
 
     def prepare(self, prepare: Callable[..., RunSetup]) -> RunSetup:
         """Returns the setup after all checks that need no state. Records a new run or branch."""
@@ -169,6 +173,8 @@ class Opening:
             if parent is not None:
                 changed = with_parents_encoding(folder, saved, changed, is_other_data)
             setup = prepare(changed, secret=load_secret(folder))
+        choose_kernels(setup, folder)
+        self.kernels = setup.kernels
         if parent is not None:
             setup = with_privacy_of_branch(setup, folder, saved, changed)
         setup = _checked(with_noise_for_rest(setup, saved, changed, folder))
@@ -211,6 +217,7 @@ class Opening:
             for file, content in setup.data.files().items():
                 folder.write(file, content)
             folder.write("environment", self._environment(setup.experiment))
+            record_kernels(setup.kernels, folder)
             origin.write(folder.path)
             (consumed or Consumed.planned(setup.experiment, setup)).write(folder)
             remember_address(folder.path, place)
@@ -228,6 +235,7 @@ class Opening:
         """Records that the run continues after `step`. Process 0 calls it when the state is
         restored and the step is compiled, so a change that fails there is not stored."""
         if self.saved is not None:
+            record_kernels(self.kernels, self.folder)
             segment = Segment(secrets.token_hex(8), step)._asdict()
             self.folder.add_environment(self._environment(experiment) | {"segment": segment})
             consumed.write(self.folder)
@@ -288,6 +296,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
         experiment = experiment.replace({"run.consumed": ()})
     with spinner("reading data"):
         setup = prepare(with_fixed_start(experiment))
+    choose_kernels(setup)
     check_trainable(setup.training)
     setup = _checked(setup)
     _ = setup.training.batches  # raises UserError if the data is too small

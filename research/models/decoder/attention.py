@@ -36,12 +36,21 @@ from research.models.kernels.elementwise import apply_layer
 from research.models.model import positions_in
 from research.parallel.compilation import compute_capability, lacks_bfloat16
 from research.parallel.fused_attention import widest_head
+from research.parallel.kernels.attention_trials import AttentionTrial
 from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
     SMALLEST_BLOCK,
     blockwise_attention,
     splash_attention,
+    splash_in_trial,
     xla_attention,
+)
+from research.parallel.kernels.choices import FAILED, has_fault
+from research.parallel.kernels.cudnn_attention import (
+    Call,
+    cudnn_attention,
+    missing_kernel,
+    obstacle_to_cudnn,
 )
 from research.parallel.layout import constrain, num_parts
 from research.parallel.mesh import platform
@@ -161,7 +170,31 @@ def _of_model(config: TransformerSettings, has_mask: bool) -> Obstacle | None:
             "--algorithm.schedule vmap",
             f"--model.{option} None",
         )
+    if reason := missing_kernel(has_mask):
+        return Obstacle(reason, "a model without a mask")
     return None
+
+
+def _of_devices(kernel: str, call: Call) -> Obstacle | None:
+    """Returns what the kernel's trial or the devices' memory says against an automatic choice."""
+    if kernel == "cudnn":
+        reason = obstacle_to_cudnn(call)
+    else:
+        trial = AttentionTrial(
+            NAMES[kernel],
+            splash_in_trial,
+            width=call.width,
+            is_causal=call.is_causal,
+            has_window=call.has_window,
+            has_mask=call.has_mask,
+            shares_keys=call.key_heads < call.heads,
+        )
+        reason = FAILED if has_fault(trial) else None
+    if reason is None:
+        return None
+    if reason == FAILED:
+        return Obstacle(reason, "other versions of JAX and its libraries")
+    return Obstacle(reason, "smaller microbatches or a larger --mesh.tensor")
 
 
 def _of_sequence(kernel: str, length: int, is_whole: bool) -> Obstacle | None:
@@ -383,24 +416,32 @@ class Attention(nnx.Module):
         documents: jax.Array | None,
         mask: jax.Array | None,
     ) -> jax.Array:
-        if platform() == "tpu" and self._implementation(query, mask is not None) == "splash":
-            return attend_locally(self._splash, query, key, value, layer, documents)
-        hidden, given = self._hidden(query.shape[1], layer, documents), mask
-        if (near := hidden.pop("mask", None)) is not None:
+        if platform() == "tpu":
+            window, is_packed = self.config.window, documents is not None
+            if self._implementation(query, key, mask is not None, window, is_packed) == "splash":
+                return attend_locally(self._splash, query, key, value, layer, documents)
+        window, near = self._hidden(query.shape[1], layer, documents)
+        given = mask
+        if near is not None:
             mask = near if mask is None else mask & near
-        implementation: Any = "xla"
+        implementation = "xla"
         if platform() != "tpu":
-            implementation = self._implementation(query, mask is not None)
-        kernel: Callable[..., jax.Array] = jax.nn.dot_product_attention
-        if lacks_bfloat16():
-            kernel = xla_attention
-        attend = partial(kernel, is_causal=self.is_causal, implementation=implementation, **hidden)
+            implementation = self._implementation(query, key, mask is not None, window)
         if implementation == "xla" and query.shape[1] > LONGEST_WHOLE:
             visible = partial(self._visible, query.shape[1])
             return blockwise_attention(query, key, value, visible, (layer, documents, given))
 
         def masked(*arrays: Any) -> jax.Array:
-            return attend(*arrays[:3], mask=arrays[3])
+            if implementation == "cudnn":
+                return cudnn_attention(*arrays, is_causal=self.is_causal, window=window)
+            # The rewrite of a user's attention leaves out the calls that come from this folder.
+            attend: Callable[..., jax.Array] = jax.nn.dot_product_attention
+            if lacks_bfloat16():
+                attend = xla_attention
+            sizes = (window - 1, 0) if window else None
+            return attend(
+                *arrays[:3], mask=arrays[3], is_causal=self.is_causal, local_window_size=sizes
+            )
 
         run = partial(attend_locally, masked) if implementation == "cudnn" else masked
         if self.config.remat == "attention":
@@ -447,23 +488,49 @@ class Attention(nnx.Module):
 
     def _hidden(
         self, length: int, layer: int | jax.Array, documents: jax.Array | None
-    ) -> dict[str, Any]:
-        """Returns the arguments of `dot_product_attention` that hide earlier tokens: those before
-        the window, and those of other documents."""
+    ) -> tuple[int | None, jax.Array | None]:
+        """Returns the window or the mask that hides earlier tokens: those before the window, and
+        those of other documents."""
         window, mask = self.config.window, None
         if documents is not None:
             mask = documents[:, None, :, None] == documents[:, None, None]
         if window is not None and window < length:
             if self.config.full_attention_every is None and mask is None:
-                return {"local_window_size": (window - 1, 0)}
+                return window, None
             tokens = jnp.arange(length)
             is_near = tokens[:, None] - tokens < window
             near = (is_near | sees_all(self.config, layer))[None, None]
             mask = near if mask is None else mask & near
-        return {} if mask is None else {"mask": mask}
+        return None, mask
 
-    def _implementation(self, query: jax.Array, has_mask: bool) -> Kernel:
-        return choose_kernel(self.config, platform(), query, has_mask)
+    def _implementation(
+        self,
+        query: jax.Array,
+        key: jax.Array,
+        has_mask: bool,
+        window: int | None,
+        is_packed: bool = False,
+    ) -> Kernel:
+        """Returns the kernel. With `is_packed`, it gets documents, which need no mask on a TPU."""
+        kernel = choose_kernel(self.config, platform(), query, has_mask)
+        if kernel == "xla" or self.config.attention != "auto":
+            return kernel
+        batch, length, heads, width = query.shape
+        call = Call(
+            batch=batch,
+            heads=heads,
+            key_heads=key.shape[2],
+            queries=length,
+            keys=key.shape[1],
+            width=width,
+            is_causal=self.is_causal,
+            has_window=window is not None,
+            has_mask=has_mask or is_packed,
+        )
+        if obstacle := _of_devices(kernel, call):
+            obstacle.warn(kernel)
+            return "xla"
+        return kernel
 
 
 class RecentTokens:

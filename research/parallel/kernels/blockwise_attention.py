@@ -20,6 +20,7 @@ import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
 from research.parallel.compilation import lacks_bfloat16
+from research.parallel.kernels.attention_trials import AttentionTrial
 from research.parallel.kernels.custom_kernels import stating_work
 from research.parallel.layout import is_split, partition_spec
 from research.parallel.mesh import summable
@@ -170,6 +171,16 @@ def splash_attention(
     with stating_work(2 * batch * heads * scores * size):
         attended: Any = jax.vmap(kernel)(*arrays, segments)
     return attended.swapaxes(1, 2)[:, :length]
+
+
+def splash_in_trial(
+    trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array
+) -> jax.Array:
+    """Returns the `splash_attention` of a trial."""
+    documents = None if trial.documents is None else jnp.asarray(trial.documents)
+    return splash_attention(
+        query, key, value, documents, is_causal=trial.is_causal, window=trial.window
+    )
 
 
 def _computed_blocks(count: int, block: int, is_causal: bool, window: int | None) -> int:

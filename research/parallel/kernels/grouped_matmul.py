@@ -18,8 +18,8 @@ The sizes of the groups add up to the number of rows: Mosaic leaves other rows u
 
 import importlib
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from functools import cache, partial
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -30,7 +30,8 @@ from jax.ad_checkpoint import checkpoint_name
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.compilation import HOPPER, compute_capability, counting_cores
-from research.parallel.kernels.custom_kernels import TOLERANCE, difference, stating_work
+from research.parallel.kernels.choices import FAILED, has_fault, run_alone
+from research.parallel.kernels.custom_kernels import difference, stating_work
 from research.parallel.mesh import platform
 from research.parallel.remat import SAVED
 from research.parallel.side_by_side import is_side_by_side
@@ -67,7 +68,7 @@ def choose_kernel(choice: Choice, weights: jax.Array) -> Kernel:
     if choice == "xla" or (choice == "auto" and platform() == "cpu"):  # also a trace without a mesh
         return TILES
     if (obstacle := obstacle_to_kernel(weights)) is None:
-        return MEGABLOX if platform() == "tpu" else MOSAIC_GPU
+        return _of_pallas()
     if choice == "pallas":
         raise UserError(f"--model.expert-kernel pallas {obstacle}: use --model.expert-kernel auto")
     warn_once(
@@ -89,7 +90,11 @@ def obstacle_to_kernel(weights: jax.Array) -> str | None:
         return f"needs a width and hidden units per device that {LANES} divides, not {sizes}"
     if is_side_by_side():
         return "does not work with per-example gradients or --algorithm.schedule vmap"
-    return _fault_on_this_gpu() if jax.default_backend() == "gpu" else None
+    return FAILED if has_fault(GroupedTrial(_of_pallas())) else None
+
+
+def _of_pallas() -> Kernel:
+    return MEGABLOX if platform() == "tpu" else MOSAIC_GPU
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(0,))
@@ -263,9 +268,7 @@ def difference_from_numpy(kernel: Kernel, sizes: tuple[int, ...] = (70, 0, 1, 19
         result, backward = jax.vjp(lambda *pair: multiply(kernel, *pair, sizes), rows, weights)
         return result, *backward(gradient)
 
-    # Other processes may not compile this program, so XLA must not wait for their autotuning.
-    options = {"xla_gpu_shard_autotuning": False} if jax.default_backend() == "gpu" else None
-    results = jax.jit(with_gradients, compiler_options=options)(*arrays, np.array(sizes, np.int32))
+    results = run_alone(with_gradients, *arrays, np.array(sizes, np.int32))
     rows, weights, gradient = (array.astype(np.float32) for array in arrays)
     parts = (np.split(array, np.cumsum(sizes)[:-1]) for array in (rows, gradient))
     groups = list(zip(weights, *parts, strict=True))
@@ -277,15 +280,18 @@ def difference_from_numpy(kernel: Kernel, sizes: tuple[int, ...] = (70, 0, 1, 19
     return difference(results, expected)
 
 
-@cache
-def _fault_on_this_gpu() -> str | None:
-    """Runs the kernel for GPUs once before a model uses it. Returns what is wrong, if anything."""
-    with ThreadPoolExecutor(1) as pool:  # a new thread is outside of the caller's trace and mesh
-        try:
-            error = pool.submit(difference_from_numpy, MOSAIC_GPU).result()
-        except Exception as failure:  # of the driver, the assembler or JAX
-            return f"fails on this GPU ({' '.join(str(failure).split())[:200]})"
-    return None if error <= TOLERANCE else f"differs from NumPy on this GPU by {error:.2g}"
+@dataclass(frozen=True)
+class GroupedTrial:
+    """The `Trial` of a kernel from Pallas."""
+
+    kernel: Kernel
+    name: str = "the grouped matmul of Pallas"
+
+    def trace(self) -> None:
+        """Does nothing: JAX refuses this kernel only when it compiles it."""
+
+    def difference(self) -> float:
+        return difference_from_numpy(self.kernel)
 
 
 BLOCK = 64

@@ -47,7 +47,7 @@ from research.parallel.pipelines.orders import ORDERS, Order
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
 from research.parallel.remat import REMAT_POLICIES
-from research.parallel.rewrites.order import MAX_LOGITS, rewrites_for
+from research.parallel.rewrites.order import MAX_LOGITS, agree_on_kernels, rewrites_for
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.rewriting import Note, equations_of
 from research.parallel.sharding_rules import ShardingConfig
@@ -232,6 +232,8 @@ class Sharded:
         """The patterns that got kernels or fewer bits, and those that did not, with their lines."""
         passes = LayerScan(remat or "auto"), self._compilation.pipeline, rewrites, self.notes, _warn
         self._sharded = ShardedLoss(self._loss, self._stored, stacks, division, *passes)
+        if kernels and mesh.is_multi_process:
+            agree_on_kernels(self._compilation, mesh, rewrites, self._loss, weights, batch, others)
 
     def value_and_grad(
         self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree
@@ -541,7 +543,8 @@ class Sharded:
             others = self._with_frozen_placed(others)
             run = partitionable(partial(self._sharded, backward), self.mesh.size > 1)
             run = with_wide_sums(run) if self._dtype else run
-            result, gradients = run(*_undifferentiated((weights, batch, others)))
+            with self._compilation.tracing():
+                result, gradients = run(*_undifferentiated((weights, batch, others)))
             gradients = gradients and placed_like(gradients, self._shards)
         return result if self._has_aux else result[0], gradients
 

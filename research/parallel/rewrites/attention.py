@@ -16,6 +16,7 @@ import numpy as np
 from research.parallel.compilation import compute_capability
 from research.parallel.fused_attention import widest_head
 from research.parallel.kernels.blockwise_attention import BLOCK, LONGEST_WHOLE, blockwise_attention
+from research.parallel.kernels.cudnn_attention import Call, cudnn_attention, obstacle_to_cudnn
 from research.parallel.layout import is_split, num_parts
 from research.parallel.mesh import platform
 from research.parallel.rewrites.masks import diagonals, repeats
@@ -113,7 +114,22 @@ def _replace(graph: Graph, first: Any) -> str:
         raise NearMiss("no kernel gains with its shape, type and precision")
     equal = [repeats(graph, x, a.index(n)) for n in heads for x, a in ((k, k_axes), (v, v_axes))]
     copies = math.gcd(*equal) or 1  # of each head of keys and values, as from `jnp.repeat`
-    kernel, text = _kernel(scale, band or (False, None), is_cudnn, by_heads)
+    is_causal, window = band or (False, None)
+    key_heads = math.prod(sizes[n] for n in heads) // copies
+    parts = num_parts("sequence")  # the devices that exchange tokens for heads
+    call = Call(
+        batch=math.prod(sizes[n] for n in batch),
+        heads=math.prod(sizes[n] for n in heads + group) // parts,
+        key_heads=math.lcm(key_heads, parts) // parts,
+        queries=lengths[0],
+        keys=lengths[1],
+        width=width,
+        is_causal=is_causal,
+        has_window=window is not None,
+        has_mask=not band,
+    )
+    obstacle = obstacle_to_cudnn(call) if is_cudnn else None
+    kernel, text = _kernel(scale, (is_causal, window), is_cudnn and not obstacle, by_heads)
 
     def attend(q: Any, k: Any, v: Any, shown: Any = None) -> jax.Array:
         q, k, v = map(_grouped, (q, k, v), (q_axes, k_axes, v_axes), (of_queries, of_keys, of_keys))
@@ -133,7 +149,8 @@ def _replace(graph: Graph, first: Any) -> str:
         return y.astype(last.outvars[0].aval.dtype)
 
     graph.replace(old, attend, [q, k, v] if band else [q, k, v, mask[0]], last.outvars)
-    return text if band else f"{text}, with a mask"
+    text = text if band else f"{text}, with a mask"
+    return f"{text}, because cuDNN {obstacle}" if obstacle else text
 
 
 def _step(graph: Graph, equation: Any, operands: list[Any]) -> Value:
@@ -213,9 +230,7 @@ def _kernel(scale: float, band: Any, is_cudnn: bool, by_heads: bool) -> Any:
     def local(q: Any, k: Any, v: Any, mask: Any) -> jax.Array:
         if not is_cudnn:
             return blockwise_attention(q, k, v, partial(visible, k.shape[1]), mask, scale)
-        hidden: Any = {"is_causal": is_causal, "local_window_size": window and (window - 1, 0)}
-        fused = partial(jax.nn.dot_product_attention, scale=scale, implementation="cudnn")
-        return fused(q, k, v, mask=mask, **hidden)
+        return cudnn_attention(q, k, v, mask, is_causal=is_causal, window=window, scale=scale)
 
     text = f"runs in {'cuDNN' if is_cudnn else 'blocks'}{', causal' * is_causal}"
     text += f", in a window of {window}" * bool(window) + ", by heads over `context`" * by_heads

@@ -1,16 +1,21 @@
 """Chooses the rewrites of a plain model, in their order."""
 
+from collections.abc import Callable
 from functools import partial
 
 import jax
+from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 
+from research.base import Tree
+from research.parallel.checked_programs import Compilation
+from research.parallel.mesh import platform
 from research.parallel.rewrites.attention import find_attention
 from research.parallel.rewrites.experts import with_local_experts
 from research.parallel.rewrites.logits import find_head
 from research.parallel.rewrites.one_hot_experts import with_sent_tokens
 from research.parallel.rewrites.patterns import replacing
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
-from research.parallel.rewriting import Note, Rewrite
+from research.parallel.rewriting import Note, Rewrite, with_rewrites
 
 MAX_LOGITS = 2**29
 """Default number of logits that a device holds at most."""
@@ -36,3 +41,23 @@ def rewrites_for(
         limit = max_logits * mesh.get("stage", 1)
         rewrites.append(replacing("the head", partial(find_head, limit), notes))
     return rewrites
+
+
+def agree_on_kernels(
+    compilation: Compilation,
+    mesh: Mesh,
+    rewrites: Callable[[list[Note]], list[Rewrite]],
+    loss: Callable[..., Tree],
+    *shapes: Tree,
+) -> None:
+    """Tries the kernels that `rewrites` give to `loss(weights, ...)`, for arguments with these
+    `shapes`. All processes of `mesh` must call it, and then avoid the same kernels."""
+
+    def forward(weights: Tree, *others: Tree) -> None:
+        notes = list[Note]()
+        with_rewrites(partial(loss, weights, *others), weights, rewrites(notes), notes)
+
+    with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
+        if platform() != "cpu":
+            with compilation.tracing():
+                compilation.kernels.agree(partial(jax.eval_shape, forward, *shapes), mesh)

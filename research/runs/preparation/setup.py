@@ -56,6 +56,7 @@ from research.parallel.compilation import (
     omit_source_locations,
 )
 from research.parallel.gradient import batch_gradient
+from research.parallel.kernels.choices import KernelChoices
 from research.parallel.stacked_lists import StackedLists
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
@@ -151,7 +152,13 @@ class RunSetup:
         """Returns the setup of another `experiment` with the same mesh and data."""
         setup = RunSetup(experiment, self.mesh, self.data, self.keys.secret, self._open_weights)
         setup.derived = self.derived
+        setup.training.functions.single.compiler.kernels = self.kernels
         return setup
+
+    @property
+    def kernels(self) -> KernelChoices:
+        """The decisions about the model's kernels."""
+        return self.training.functions.single.compiler.kernels
 
     @property
     def needs_secret(self) -> bool:
@@ -176,6 +183,7 @@ class RunSetup:
         content["code"] = digest_of_code(self.experiment)
         if (device := self.mesh.devices.flat[0]).platform != "cpu":
             content["arithmetic"] = _arithmetic(device)
+            content["kernels"] = [sorted(self.kernels.faults), self.kernels.max_workspace]
         text = json.dumps(content, sort_keys=True)
         return hashlib.sha256(b"".join([*context, text.encode()])).digest()
 

@@ -7,8 +7,10 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from research.parallel.compilation import HOPPER
 from research.parallel.kernels import grouped_matmul
 from research.parallel.kernels.blockwise_attention import _computed_blocks, splash_attention
+from research.parallel.kernels.choices import TARGET, KernelChoices
 from research.parallel.kernels.custom_kernels import difference, stated_work
 from research.parallel.kernels.grouped_matmul import TILES, Kernel, difference_from_numpy, megablox
 
@@ -44,15 +46,18 @@ def broken(*_):
 
 @pytest.mark.parametrize(
     ("matmul", "fault"),
-    [(TILES.matmul, "None"), (shifted, "differs from NumPy"), (broken, "(no assembler)")],
+    [(TILES.matmul, None), (shifted, "differs from its plain form"), (broken, "(no assembler)")],
     ids=["right", "one-row-is-wrong", "broken"],
 )
 def test_a_gpu_tries_its_grouped_kernel_while_a_model_is_traced(matmul, fault, monkeypatch):
     monkeypatch.setattr(grouped_matmul, "MOSAIC_GPU", Kernel(matmul, TILES.outer))
-    found = []
-    with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ("data",))):
-        jax.eval_shape(lambda: found.append(grouped_matmul._fault_on_this_gpu.__wrapped__()))
-    assert fault in str(found[0])
+    monkeypatch.setattr(grouped_matmul, "platform", lambda: "gpu")
+    monkeypatch.setattr(grouped_matmul, "compute_capability", lambda: HOPPER)
+    weights, found, choices = jnp.zeros((2, 128, 128), jnp.bfloat16), [], KernelChoices()
+    with jax.set_mesh(jax.sharding.Mesh(jax.devices(), ("data",))), TARGET.changed(choices=choices):
+        jax.eval_shape(lambda: found.append(grouped_matmul.choose_kernel("auto", weights)))
+    assert found[0] is (TILES if fault else grouped_matmul.MOSAIC_GPU)
+    assert not fault or fault in choices.faults["the grouped matmul of Pallas"]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,104 @@
+"""Compares a form of flash attention with plain attention in float32, on a small input."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from research.parallel.kernels.choices import run_alone
+from research.parallel.kernels.custom_kernels import difference
+
+BATCH, LENGTH, HEADS = 2, 256, 4
+WINDOW, DOCUMENT = 100, 150
+"""Tokens in a window and in a document. Both end inside of a kernel's tiles."""
+
+Attend = Callable[["AttentionTrial", jax.Array, jax.Array, jax.Array], jax.Array]
+
+
+@dataclass(frozen=True)
+class AttentionTrial:
+    """A `Trial` with all the settings by which a library chooses its kernel for attention."""
+
+    kernel: str
+    attend: Attend
+    """`attend(trial, query, key, value)` calls the kernel."""
+    width: int
+    """Features of a head."""
+    is_causal: bool
+    has_window: bool
+    has_mask: bool
+    """Whether an array hides further keys. The trial hides those of other documents."""
+    shares_keys: bool
+    """Whether several heads of queries share one head of keys and values."""
+    is_deterministic: bool = False
+
+    @property
+    def name(self) -> str:
+        traits = {
+            "causal": self.is_causal,
+            "window": self.has_window,
+            "mask": self.has_mask,
+            "grouped queries": self.shares_keys,
+            "deterministic": self.is_deterministic,
+        }
+        present = [trait for trait, is_present in traits.items() if is_present]
+        return f"{self.kernel} ({', '.join([f'heads of width {self.width}', *present])})"
+
+    @property
+    def window(self) -> int | None:
+        """The number of tokens that a query sees (None: all)."""
+        return WINDOW if self.has_window else None
+
+    @property
+    def documents(self) -> np.ndarray | None:
+        """The document of each token, [batch, sequence] (None: there is no mask)."""
+        numbers = np.arange(BATCH * LENGTH).reshape(BATCH, LENGTH) // DOCUMENT
+        return numbers if self.has_mask else None
+
+    @property
+    def mask(self) -> np.ndarray | None:
+        """The `documents` as a mask, [batch, 1, queries, keys]."""
+        if (documents := self.documents) is None:
+            return None
+        return documents[:, None, :, None] == documents[:, None, None]
+
+    @property
+    def shapes(self) -> list[jax.ShapeDtypeStruct]:
+        """Queries, keys, values and the output's gradient."""
+        key_heads = HEADS // 2 if self.shares_keys else HEADS
+        heads = HEADS, key_heads, key_heads, HEADS
+        return [jax.ShapeDtypeStruct((BATCH, LENGTH, n, self.width), jnp.bfloat16) for n in heads]
+
+    def program(self) -> Callable[..., tuple[jax.Array, ...]]:
+        """Returns the function from arrays with these `shapes` to the output and its gradients."""
+        return partial(_with_gradients, partial(self.attend, self))
+
+    def trace(self) -> None:
+        jax.eval_shape(self.program(), *self.shapes)
+
+    def difference(self) -> float:
+        random = np.random.default_rng(0)
+        arrays = [random.normal(size=each.shape).astype(each.dtype) for each in self.shapes]
+        results = run_alone(self.program(), *arrays, deterministic=self.is_deterministic)
+        widened = [array.astype(np.float32) for array in arrays]
+        with jax.default_matmul_precision("highest"):
+            expected = run_alone(partial(_with_gradients, self._plain), *widened)
+        return difference(results, expected)
+
+    def _plain(self, query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
+        return jax.nn.dot_product_attention(
+            query,
+            key,
+            value,
+            mask=self.mask,
+            is_causal=self.is_causal,
+            local_window_size=(WINDOW - 1, 0) if self.has_window else None,
+        )
+
+
+def _with_gradients(attend: Callable[..., jax.Array], *arrays: jax.Array) -> tuple[jax.Array, ...]:
+    output, backward = jax.vjp(attend, *arrays[:3])
+    return output, *backward(arrays[3])

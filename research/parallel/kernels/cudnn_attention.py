@@ -1,0 +1,130 @@
+"""Calls cuDNN's flash attention, and says where a model must not use it.
+
+The facts about deterministic gradients come from the plans that cuDNN 9.20 builds for each GPU.
+"""
+
+import math
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.typing import ArrayLike
+
+from research.parallel.compilation import BLACKWELL, compute_capability, is_deterministic
+from research.parallel.kernels.attention_trials import AttentionTrial
+from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.kernels.choices import FAILED, TARGET, has_fault, max_workspace
+from research.parallel.layout import num_parts
+from research.parallel.side_by_side import num_side_by_side
+
+TILE = 128
+"""Keys that the backward pass reads at once."""
+
+
+def cudnn_attention(
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    mask: ArrayLike | None = None,
+    *,
+    is_causal: bool,
+    window: int | None = None,
+    scale: float | None = None,
+) -> jax.Array:
+    """Returns the attention of `query` [batch, sequence, heads, head_dim] on one device.
+
+    `mask` [batch or 1, 1, queries, keys] is false for further keys that a query must not see.
+    """
+    if mask is not None and key.shape[1] % TILE == TILE // 2:
+        # With a mask, the H100's kernel gives the missing half of the last tile a score of 0. Its
+        # weight overflows if all real scores are very low, and the gradient is NaN (pytorch/pytorch
+        # issue 196678). So we fill the tile with hidden keys.
+        added = TILE // 2
+        mask = jnp.pad(mask, ((0, 0), (0, 0), (0, 0), (0, added)))
+        key = jnp.pad(key, ((0, 0), (0, added), (0, 0), (0, 0)))
+        # A wholly masked row gets the mean of all values, which must stay the same.
+        mean = value.mean(axis=1, keepdims=True)
+        value = jnp.concatenate([value, jnp.repeat(mean, added, axis=1)], axis=1)
+    return jax.nn.dot_product_attention(
+        query,
+        key,
+        value,
+        mask=mask,
+        scale=scale,
+        is_causal=is_causal,
+        local_window_size=(window - 1, 0) if window else None,
+        implementation="cudnn",
+    )
+
+
+class Call(NamedTuple):
+    """The sizes and settings of attention, before the current mesh splits its batch and heads."""
+
+    batch: int
+    heads: int
+    key_heads: int
+    queries: int
+    keys: int
+    width: int
+    is_causal: bool
+    has_window: bool
+    has_mask: bool
+
+
+def obstacle_to_cudnn(call: Call) -> str | None:
+    """Returns why cuDNN must not compute this `call`, in words that follow "cuDNN", or None."""
+    if reason := missing_kernel(call.has_mask):
+        return reason
+    if has_fault(trial_of(call)):
+        return FAILED
+    # A short sequence would store all its scores instead, which takes more memory.
+    if _is_deterministic() and min(call.queries, call.keys) > LONGEST_WHOLE:
+        sizes = _on_device(call.batch, "batch"), _on_device(call.heads, "heads")
+        scores = num_side_by_side() * math.prod(sizes) * call.queries * call.keys
+        if deterministic_workspace(scores, compute_capability()) > (limit := max_workspace()):
+            return f"needs a workspace of over {limit / 1e9:.3g} GB for deterministic gradients"
+    return None
+
+
+def missing_kernel(has_mask: bool) -> str | None:
+    """Returns the reason if cuDNN is known to have no plan for the current GPUs, or None."""
+    if has_mask and _is_deterministic() and compute_capability() == BLACKWELL:
+        return "has no deterministic gradients with a mask on GPUs of the B200's generation"
+    return None
+
+
+def deterministic_workspace(scores: int, capability: int) -> int:
+    """Returns the bytes in which a deterministic backward pass keeps the gradients of `scores`."""
+    return 0 if capability == BLACKWELL else 2 * scores
+
+
+def trial_of(call: Call) -> AttentionTrial:
+    """Returns the trial with the form of this `call`."""
+    return AttentionTrial(
+        "cuDNN's attention",
+        _attend_in_trial,
+        width=call.width,
+        is_causal=call.is_causal,
+        has_window=call.has_window,
+        has_mask=call.has_mask,
+        shares_keys=call.key_heads < call.heads,
+        is_deterministic=_is_deterministic(),
+    )
+
+
+def _attend_in_trial(
+    trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array
+) -> jax.Array:
+    return cudnn_attention(
+        query, key, value, trial.mask, is_causal=trial.is_causal, window=trial.window
+    )
+
+
+def _is_deterministic() -> bool:
+    return is_deterministic(TARGET.now.is_deterministic)
+
+
+def _on_device(size: int, axis: str) -> int:
+    """Returns a device's part of a dimension. One that does not divide stays whole."""
+    parts = num_parts(axis)
+    return size if size % parts else size // parts
