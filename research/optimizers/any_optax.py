@@ -56,6 +56,8 @@ class OwnOptimizer(_LayerChoice, MatrixChoice, Optimizer):
                 "follow: use an optimizer such as --optimizer adamw"
             )
         optimizer = self.function(steps) if _has_parameter(self.function) else self.function()
+        if isinstance(optimizer, optax.MultiSteps):
+            optimizer = optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
         if not isinstance(optimizer, optax.GradientTransformation):
             raise UserError(
                 f"the optimizer function `{name}` returns a {type(optimizer).__name__}: return an "
@@ -70,7 +72,7 @@ def as_optimizer(value: Any) -> Any:
 
     Raises UserError for a finished optimizer of optax, which `config.json` could not name.
     """
-    if isinstance(value, optax.GradientTransformation):
+    if isinstance(value, optax.GradientTransformation | optax.MultiSteps):
         raise UserError(
             "experiment.optimizer is a finished optimizer of optax, which cannot be saved with the "
             "run: write a function that returns it, `def my_optimizer(steps): return ...`"

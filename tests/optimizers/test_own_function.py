@@ -91,6 +91,15 @@ def test_an_algorithm_that_needs_the_learning_rate_says_so() -> None:
 # What a function may return -------------------------------------------------------------------
 
 
+def test_a_function_may_return_multi_steps() -> None:
+    optimizer = OwnOptimizer(function=lambda: optax.MultiSteps(optax.sgd(1.0), 2)).build(2)
+    weights = {"w": np.zeros((), "float32")}
+    state = optimizer.init(weights)
+    for gradient, expected in (1, 0), (3, -2):  # the second step has the mean gradient
+        updates, state = optimizer.update({"w": np.float32(gradient)}, state, weights, value=0.0)
+        assert updates["w"] == expected
+
+
 def test_an_experiment_accepts_a_function_but_no_finished_optimizer() -> None:
     optimizer = Experiment(optimizer=adam_with_a_known_rate).optimizer  # type: ignore[arg-type]
     assert optimizer == OwnOptimizer(function=adam_with_a_known_rate)
