@@ -17,6 +17,11 @@ def expand_weights(weight: jax.Array, leaf: jax.Array) -> jax.Array:
     return weight.reshape(-1, *(1,) * (leaf.ndim - 1))
 
 
+def widened(tree: Tree) -> Tree:
+    """Returns `tree` in at least float32, like a weighted sum of such trees."""
+    return jax.tree.map(lambda leaf: leaf.astype(jnp.promote_types(leaf.dtype, jnp.float32)), tree)
+
+
 def weighted_sum(x: Tree, weight: jax.Array) -> Tree:
     """Returns Σ_i a_i·x_i with a = `weight` [n], or m such sums for a weight [m, n]."""
     precision = jax.lax.Precision.HIGHEST

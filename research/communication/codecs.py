@@ -252,6 +252,7 @@ def _compressed_mean(
     count = replicas.count
     key = jax.random.fold_in(context.replica_key, number)
     layout = _layout_of_parts(x, codec, count, spec)
+    x = x.astype(jnp.promote_types(x.dtype, jnp.float32))  # a scale in bfloat16 would bias the code
     corrected = x if alive is None else jnp.where(alive, x, 0)
     corrected = corrected if error is None else corrected + error[0]  # c
     (parts,) = layout.barrier((split(corrected, count, codec.lanes),))

@@ -20,6 +20,7 @@ An `Exchange` says how replicas average their gradients or updates. Each method 
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 import jax
@@ -30,6 +31,7 @@ from jax.sharding import PartitionSpec as P
 from research.base import Tree
 from research.communication.message import Message
 from research.models.parameters import Describe, without_model
+from research.parallel.mesh import summable
 from research.parallel.stacked_lists import NO_LISTS, StackedLists
 
 DEVICE, LOCAL_REPLICA = "replica", "local_replica"
@@ -136,7 +138,10 @@ class Replicas:
     ) -> jax.Array:
         if self.devices == 1 or (groups is not None and len(groups[0]) == 1):
             return x
-        return _on_shards(lambda x: jax.lax.psum(x, DEVICE, axis_index_groups=groups), x, spec)
+        psum = partial(jax.lax.psum, axis_name=DEVICE, axis_index_groups=groups)
+        if jnp.result_type(x) == jnp.bfloat16:
+            return _on_shards(psum, summable(x), spec).astype(x.dtype)
+        return _on_shards(psum, x, spec)
 
     def _shift_devices(self, x: jax.Array, by: int, spec: P | None) -> jax.Array:
         if by % self.devices == 0:

@@ -23,7 +23,7 @@ import jax
 import jax.numpy as jnp
 
 from research.aggregation.robust.rule import RobustRule
-from research.aggregation.updates import expand_weights, squared_distances_to
+from research.aggregation.updates import expand_weights, squared_distances_to, widened
 from research.base import Tree
 from research.base.configuration import PositiveFloat
 
@@ -43,7 +43,7 @@ def centered_clipping(x: Tree, alive: jax.Array, center: Tree, radius: float) ->
     def step(v: Tree, _: None) -> tuple[Tree, None]:
         return _clipped_step(x, alive, v, radius), None
 
-    return jax.lax.scan(step, center, None, length=STEPS)[0]
+    return jax.lax.scan(step, widened(center), None, length=STEPS)[0]
 
 
 def _clipped_step(x: Tree, alive: jax.Array, v: Tree, radius: float) -> Tree:

@@ -29,7 +29,7 @@ import optax
 
 from research.aggregation.robust.coordinates import median
 from research.aggregation.robust.rule import RobustRule
-from research.aggregation.updates import squared_distances_to, weighted_sum
+from research.aggregation.updates import squared_distances_to, weighted_sum, widened
 from research.base import Tree
 
 STEPS = 8
@@ -50,7 +50,7 @@ def geometric_median(x: Tree, alive: jax.Array) -> Tree:
         factor = jnp.where(r > m, 1 - m / jnp.maximum(r, 1), 0)
         return jax.tree.map(lambda t, v: factor * t + (1 - factor) * v, target, v), None
 
-    return jax.lax.scan(step, median(x, alive), None, length=STEPS)[0]
+    return jax.lax.scan(step, widened(median(x, alive)), None, length=STEPS)[0]
 
 
 @dataclass(frozen=True)

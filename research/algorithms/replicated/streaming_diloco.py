@@ -22,7 +22,8 @@ step that sends them. They have 32 bits by default, and no exchange has the pape
 **Fragments.** Layer i belongs to fragment i mod P. This is the strided pattern of Douillard et al.
 2025, arXiv:2501.18512, where every fragment has layers from all depths. Parameters outside the
 layers (the embedding, the last norm) belong to the last fragment. If a model has fewer than P
-repeated layers, every module with arrays counts as a layer.
+repeated layers, every module with arrays counts as a layer. In a tree without modules, every array
+does.
 
 An array that is sharded over `stage` is split in the same way on every stage, if P divides their
 layers. Otherwise, and with interleaving, the stages of a replica also send layers to each other.
@@ -47,6 +48,7 @@ from research.algorithms.replicated.engine.rule import (
     When,
     every,
     unchanged,
+    with_dtypes_of,
 )
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeInt, PositiveFloat, PositiveInt, Share
@@ -172,7 +174,7 @@ def streaming_rule(
         state = _switch(
             is_sent,
             context.step,
-            [lambda w, s, n=n: send(n, w, s, context) for n in numbers],
+            [lambda w, s, n=n: with_dtypes_of(s, send(n, w, s, context)) for n in numbers],
             lambda w, s: s,
             parameters,
             state,
@@ -318,8 +320,11 @@ class Fragments:
                 for name, d in depths.items()
             }
         in_order = sorted(leaves, key=lambda name: described[name].numbers)
-        modules = list(dict.fromkeys(name.rpartition(".")[0] for name in in_order))
-        return {name: modules.index(name.rpartition(".")[0]) % count for name in leaves}
+        module_of = {name: name.rpartition(".")[0] for name in in_order}
+        if not any(module_of.values()):
+            module_of = {name: name for name in in_order}
+        modules = list(dict.fromkeys(module_of.values()))
+        return {name: modules.index(module_of[name]) % count for name in leaves}
 
 
 def _abstract(leaf: Any, shape: tuple[int, ...], skipped: int = 0) -> jax.ShapeDtypeStruct:

@@ -138,6 +138,11 @@ def test_modules_count_as_layers_if_a_model_does_not_stack_them() -> None:
         rule_of(StreamingDiLoCo(period=9, fragments=4), COUNT).init(tree)
 
 
+def test_arrays_count_as_layers_in_a_tree_without_modules() -> None:
+    tree = {"a": jnp.ones(2), "b": jnp.ones(3), "c": jnp.ones(4)}
+    assert [leaf.size for leaf in jax.tree.leaves(Fragments(2).take(tree, 0))] == [2, 4]
+
+
 def test_more_fragments_than_layers_are_refused() -> None:
     with pytest.raises(UserError, match="--algorithm.fragments must be at most 5, .* but is 6"):
         rule_of(StreamingDiLoCo(period=6, fragments=6), COUNT).init(START)

@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from research.base import Tree
@@ -128,10 +129,20 @@ def at(when: When, apply: Apply) -> Apply:
     def conditional(tree: Tree, state: Tree, context: StepContext) -> tuple[Tree, Tree]:
         return jax.lax.cond(
             when(context.step),
-            lambda tree, state: apply(tree, state, context),
+            lambda tree, state: with_dtypes_of((tree, state), apply(tree, state, context)),
             lambda tree, state: (tree, state),
             tree,
             state,
         )
 
     return conditional
+
+
+def with_dtypes_of(before: Tree, after: Tree) -> Tree:
+    """Returns `after` with the dtypes of `before`. Many exchanges return float32 for bfloat16."""
+
+    def converted(old: jax.Array, new: jax.Array) -> jax.Array:
+        # A user's rule may return a Python number, or keep a random key.
+        return new if jnp.result_type(new) == old.dtype else jnp.asarray(new, old.dtype)
+
+    return jax.tree.map(converted, before, after)
