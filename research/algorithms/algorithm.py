@@ -55,7 +55,7 @@ from research.learner.stack import replica_at, stack_copies
 from research.losses import CrossEntropy, Objective
 from research.optimizers import Optimizer, is_schedule_free, logged_learning_rate
 from research.optimizers.groups import freezes
-from research.optimizers.optimizer import with_other_numbers
+from research.optimizers.optimizer import with_learning_rate, with_other_numbers
 from research.parallel.compilation import compile_on_all_processes
 from research.parallel.layout import BatchLayout, abstract, into_microbatches, shared_batch
 from research.parallel.mesh import MeshConfig
@@ -88,6 +88,10 @@ class Setup(NamedTuple):
     """Batch sizes that follow `batch_size`, as pairs of a first step and a size."""
     independent_examples: bool | None = None
     """The user's statement about the examples of a batch, if there is one."""
+
+    def learning_rate_schedule(self) -> optax.Schedule:
+        """Returns the optimizer's learning rate by step. Raises UserError if it is not known."""
+        return with_learning_rate(self.optimizer).learning_rate_schedule(self.steps)
 
     def learner(
         self,

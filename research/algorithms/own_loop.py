@@ -16,18 +16,21 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.aggregation import Stage
 from research.aggregation.stages import StackedUpdates, check_chain
+from research.aggregation.updates import finite
 from research.algorithms.federated.engine.aggregation import Aggregation, build_chain
-from research.algorithms.federated.engine.method import Server, difference
+from research.algorithms.federated.engine.method import Server, difference, zeros_like
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.functions import is_finite, step_on_devices, where
-from research.algorithms.replicated.engine.rule import unchanged
+from research.algorithms.replicated.engine.rule import unchanged, with_dtypes_of
 from research.base import Tree
+from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
 from research.communication import Replicas, StepContext, sent
 from research.communication.collective import DEVICE, leaves_by_name
@@ -36,9 +39,12 @@ from research.hosts.group.log import warn_once
 from research.learner.placed_model import Compiler, shardings_of
 from research.learner.stack import check_divides, stack_copies, stacked_sharding
 from research.models.parameters import Parameter, without_model
+from research.optimizers import Optimizer
+from research.parallel.checked_programs import is_traced
 from research.parallel.layout import axes_of_spec
 from research.parallel.mesh import MeshConfig
 from research.parallel.optimizer_sharding import placed_state
+from research.parallel.pipelines.schedules import PipelineConfig
 
 Init = Callable[[Tree], tuple[Any, ...]]
 Step = Callable[[tuple[Any, ...], Any], tuple[tuple[Any, ...], Any]]
@@ -71,6 +77,9 @@ class ReplicatedLoop:
         algorithm: ReplicatedAlgorithm,
         mesh: Mesh | None = None,
         stacks: Sequence[str] | None = None,
+        *,
+        optimizer_index: int | None = None,
+        learning_rate: float | optax.Schedule | None = None,
     ):
         """`mesh` has an axis `replica`, over which replicas are divided (None: as many devices as
         possible). Its other axes are free for the user's functions.
@@ -78,18 +87,32 @@ class ReplicatedLoop:
         `stacks` are the paths, such as `encoder.layers`, below which arrays are [layers, ...]
         (None: `blocks`, as in versions up to 0.6, with a warning).
 
-        Raises UserError for an algorithm that needs more than the parameters after a step.
+        `optimizer_index` is the position of the optimizer's state in the tuple that `init` returns,
+        for algorithms that change it (None: the only state of optax).
+
+        `learning_rate` is that of your optimizer, for algorithms that compute with it, such as
+        SlowMo (None: a constant, with a warning).
+
+        Raises UserError for an algorithm that needs more than the state after a step.
         """
+        _check_algorithm(algorithm)
         count = algorithm.replicas or len(jax.devices())
         if mesh is None:
             devices = jax.devices()[: math.gcd(count, len(jax.devices()))]
             mesh = MeshConfig(replica=len(devices)).build(devices)
+        if DEVICE not in mesh.axis_names:
+            raise UserError(
+                f"the mesh has the axes {', '.join(mesh.axis_names)}, but the replicas need one "
+                "named `replica`: add it, with the size 1 if every device has all replicas"
+            )
         check_divides(count, mesh, "replicas", "replicas=")
         self._init, self._step, self._algorithm, self._mesh = init, step, algorithm, mesh
         self._stacks = [stacks] if isinstance(stacks, str) else stacks
         devices_used = mesh.shape[DEVICE]
         self.replicas = Replicas(devices_used, count // devices_used, describe=self._describe)
-        self._rule = algorithm.rule(_NoExperiment(algorithm), self.replicas)  # type: ignore[arg-type]
+        self._optimizer_index = optimizer_index
+        setup = _LoopSetup(algorithm, learning_rate)
+        self._rule = algorithm.rule(setup, self.replicas)  # type: ignore[arg-type]
         if self._rule.on_gradients is not unchanged or self._rule.on_updates is not unchanged:
             raise UserError(
                 f"{type(algorithm).__name__} averages gradients, which only your step knows: use "
@@ -127,6 +150,12 @@ class ReplicatedLoop:
 
         self._check_stacks(parameters)
         own = placed_state(self._init, jax.tree.map(placed, parameters), self._mesh)
+        if not isinstance(own, tuple | list) or not own:
+            raise UserError(
+                f"your `init` returns {type(own).__name__}, but must return a tuple that begins "
+                "with the parameters: return `(parameters, optimizer_state)`"
+            )
+        self._find_optimizer(own)
         of_one = shardings_of((own, placed_state(self._rule.init, own[0], self._mesh)))
         self._shardings = LoopState(self._whole, jax.tree.map(stacked_sharding, of_one))
         self._of_mean = of_one[0][0]
@@ -158,11 +187,37 @@ class ReplicatedLoop:
                     f"as that of {listed(names, 3)}"
                 )
 
+    def _find_optimizer(self, state: Sequence[Tree]) -> int | None:
+        """Returns the position of the optimizer in a replica's `state`, if the rule changes it."""
+        if self._rule.on_optimizer is unchanged:
+            return None
+        index = self._optimizer_index
+        if index in range(1, len(state)):
+            return index
+        if index is None:
+            if not jax.tree.leaves(state[1:]):
+                return None  # plain SGD has no state
+            candidates = [n for n in range(1, len(state)) if _is_state_of_optax(state[n])]
+            if len(candidates) == 1:
+                return candidates[0]
+        raise UserError(
+            f"{type(self._algorithm).__name__} changes the optimizer's state, which "
+            f"optimizer_index={index} does not find in the {len(state)} entries that your `init` "
+            "returns: give that state an entry of its own after the parameters, and pass its index"
+        )
+
     def _next(self, state: LoopState, batch: Any) -> tuple[LoopState, Any]:
+        count = self.replicas.count
+        for array in jax.tree.leaves(batch):
+            if not array.ndim or len(array) % count:
+                raise UserError(
+                    f"the batch has an array {[*array.shape]}, whose rows do not divide over "
+                    f"{count} replicas: give every array a multiple of {count} rows"
+                )
         with jax.sharding.use_abstract_mesh(self._mesh.abstract_mesh):
             replicas, metrics = step_on_devices(
                 self.replicas,
-                "scan",
+                "vmap" if self._algorithm.schedule == "vmap" else "scan",
                 lambda step, number, replica, part: self._step(replica[0], part),
                 self._communicate,
                 state.step,
@@ -179,13 +234,21 @@ class ReplicatedLoop:
         before, rule_state = replica
         after, metrics = result
         alive = is_finite(after[0]) if self._algorithm.drops_replicas() else None
-        parameters, *others = where(alive, after, before)
+        updated = [*where(alive, after, before)]
         key = jax.random.fold_in(jax.random.key(0), step)
         context = StepContext(self.replicas, step, number, key, alive)
-        parameters, rule_state = self._rule.on_parameters(parameters, rule_state, context)
+        exchanged = self._rule.on_parameters(updated[0], rule_state, context)
+        updated[0] = with_dtypes_of(updated[0], exchanged[0])
+        rule_state = exchanged[1]
+        if (index := self._find_optimizer(before)) is not None:
+            updated[index], rule_state = self._rule.on_optimizer(
+                updated[index], rule_state, context
+            )
+        # The metrics of a dropped replica are NaN.
+        metrics = where(alive, metrics, jax.tree.map(jnp.zeros_like, metrics))
         total = jax.tree.map(self.replicas.sum, metrics)
-        mean = jax.tree.map(lambda x: x / self.replicas.count, total)
-        return ((parameters, *others), rule_state), mean
+        mean = jax.tree.map(lambda x: x / context.num_alive, total)
+        return (tuple(updated), rule_state), mean
 
     def _mean(self, state: LoopState) -> Tree:
         parameters = state.replicas[0][0]
@@ -197,16 +260,64 @@ def _is_below(name: str, path: str) -> bool:
     return f"{name}.".startswith(f"{path}.")
 
 
-class _NoExperiment:
-    """Takes the place of an experiment's `Setup`, and names what an algorithm needs from it."""
+def _is_state_of_optax(tree: Tree) -> bool:
+    def is_from_optax(node: Tree) -> bool:
+        return type(node).__module__.partition(".")[0] == "optax"
 
-    def __init__(self, algorithm: ReplicatedAlgorithm):
+    nodes = jax.tree.leaves(tree, is_leaf=is_from_optax)
+    return bool(nodes) and all(map(is_from_optax, nodes))
+
+
+def _check_algorithm(algorithm: ReplicatedAlgorithm) -> None:
+    """Raises UserError for settings that a run refuses, and warns of those that a loop lacks."""
+    kind = type(algorithm)
+    if not isinstance(algorithm, ReplicatedAlgorithm):
+        raise UserError(
+            f"{kind.__name__} is no algorithm for replicas: use one such as DiLoCo(), or "
+            "FederatedLoop for clients"
+        )
+    if is_shipped(kind):  # a user's check may read the optimizer or the batch size of a run
+        for name, annotation in field_types(kind).items():
+            if isinstance(value := getattr(algorithm, name), int | float):
+                check_range(annotation, value, f"experiment.algorithm.{name}")
+        algorithm.check(MeshConfig(), Optimizer(), batch_size=1)
+    if algorithm.schedule == "auto":
+        warn_once(
+            "ReplicatedLoop cannot time schedule='auto', and uses 'scan': choose it or 'vmap'"
+        )
+    if kind.build is not ReplicatedAlgorithm.build:
+        warn_once(
+            f"ReplicatedLoop applies only the `rule` of {kind.__name__}, and not its `build`: "
+            "use `research.train` if that changes the training"
+        )
+
+
+class _LoopSetup:
+    """Takes the place of an experiment's `Setup`, and refuses what a user's loop does not know."""
+
+    pipeline = PipelineConfig()
+    """The loop stores the user's arrays as they are."""
+
+    def __init__(
+        self, algorithm: ReplicatedAlgorithm, learning_rate: float | optax.Schedule | None
+    ):
         self._name = type(algorithm).__name__
+        self._learning_rate = learning_rate
+
+    def learning_rate_schedule(self) -> optax.Schedule:
+        rate = self._learning_rate
+        if rate is None:
+            warn_once(
+                f"{self._name} computes with your optimizer's learning rate, and takes it for the "
+                "constant 1: give ReplicatedLoop the number or the schedule as learning_rate="
+            )
+            return optax.constant_schedule(1.0)
+        return rate if callable(rate) else optax.constant_schedule(rate)
 
     def __getattr__(self, name: str) -> Any:
         raise UserError(
             f"{self._name} needs the `{name}` of an experiment, which your own loop does not have: "
-            "set all its options, or use another algorithm, such as DiLoCo"
+            "use `research.train`, or another algorithm, such as DiLoCo"
         )
 
 
@@ -220,6 +331,20 @@ class ServerState(NamedTuple):
     parameters: Tree
     optimizer: Tree
     stages: Tree  # states of the aggregation
+
+
+class _Message(NamedTuple):
+    """What a client sends."""
+
+    update: Tree  # its change, after the stages that it applies itself; zeros if it is not finite
+    is_finite: jax.Array  # [] bool
+
+
+class _Outcome(NamedTuple):
+    """Which updates a round could use."""
+
+    is_finite: jax.Array  # [clients] bool
+    has_enough: jax.Array  # [] bool: whether the server has taken a step
 
 
 class FederatedLoop:
@@ -265,6 +390,9 @@ class FederatedLoop:
 
         `weights` are those of the clients in the mean, such as their numbers of examples (None: all
         are equal).
+
+        A client whose change is not finite is left out, with a warning. If too few clients remain
+        for the aggregation, the round changes nothing.
         """
         updates = []
         for number, batches in enumerate(clients):
@@ -279,18 +407,52 @@ class FederatedLoop:
             check_chain(self._aggregation.stages, weighting="examples")
         if not updates or len(weights) != len(updates):
             raise UserError(f"a round has {len(updates)} clients and {len(weights)} weights")
-        return self._finish(server, updates, jnp.asarray(weights, jnp.float32))
+        if not is_traced(weights) and not np.all(np.isfinite(weights) & (np.asarray(weights) >= 0)):
+            raise UserError(
+                f"the weights of clients must be finite and at least 0, but are {weights}: give "
+                "each one a number such as its count of examples"
+            )
+        after, outcome = self._finish(server, updates, jnp.asarray(weights, jnp.float32))
+        if not is_traced(outcome):
+            self._warn_of(jax.device_get(outcome), int(server.round) + 1)
+        return after
 
-    def _sent(self, server: ServerState, parameters: Tree, client: jax.Array) -> Tree:
-        """Returns what a client sends: its change, after the stages that it applies itself."""
+    def _warn_of(self, outcome: _Outcome, round_number: int) -> None:
+        if dropped := [str(client) for client in np.flatnonzero(~outcome.is_finite)]:
+            warn_once(
+                f"round {round_number} leaves out {len(dropped)} of {len(outcome.is_finite)} "
+                f"clients, whose updates are not finite: check the data and the learning rate of "
+                f"client {listed(dropped, 5)}"
+            )
+        if not outcome.has_enough:
+            warn_once(
+                f"round {round_number} changes nothing, because its aggregation needs "
+                f"{self._aggregation.min_updates} or more finite updates with a weight: use more "
+                "clients"
+            )
+
+    def _sent(self, server: ServerState, parameters: Tree, client: jax.Array) -> _Message:
         change = difference(server.parameters, parameters)
-        return self._aggregation.prepare(change, server.stages, server.round, client)
+        update = self._aggregation.prepare(change, server.stages, server.round, client)
+        is_finite = finite((change, update))  # a compression can hide NaN
+        # The weight 0 is not enough, since 0 · NaN is NaN.
+        return _Message(where(is_finite, update, zeros_like(update)), is_finite)
 
-    def _update(self, server: ServerState, updates: list[Tree], weight: jax.Array) -> ServerState:
-        stacked = StackedUpdates(jax.tree.map(lambda *x: jnp.stack(x), *updates), weight)
+    def _update(
+        self, server: ServerState, messages: list[_Message], weight: jax.Array
+    ) -> tuple[ServerState, _Outcome]:
+        updates, is_finite = jax.tree.map(lambda *x: jnp.stack(x), *messages)
+        weight = jnp.where(is_finite, weight, 0)
         clients = jnp.arange(len(weight))
         mean = self._aggregation.combine(
-            stacked, jnp.sum(weight), clients, server.stages, server.round
+            StackedUpdates(updates, weight), jnp.sum(weight), clients, server.stages, server.round
         )
+        has_enough = jnp.any(weight > 0) & (mean.num_updates >= self._aggregation.min_updates)
         after = Server(server.parameters, (), server.optimizer, self._optimizer).step(mean.update)
-        return ServerState(server.round + 1, after.parameters, after.optimizer_state, mean.stages)
+        parameters, optimizer, stages = where(
+            has_enough,
+            (after.parameters, after.optimizer_state, mean.stages),
+            (server.parameters, server.optimizer, server.stages),
+        )
+        state = ServerState(server.round + 1, parameters, optimizer, stages)
+        return state, _Outcome(is_finite, has_enough)

@@ -10,12 +10,21 @@ import optax
 import pytest
 
 from research.aggregation import Clip, TopK
-from research.aggregation.robust import Median
-from research.algorithms import DiLoCo, GradientAveraging, LocalSGD, SlowMo
+from research.aggregation.robust import CenteredClipping, GeometricMedian, Median
+from research.algorithms import (
+    DiLoCo,
+    FedAvg,
+    GradientAveraging,
+    LocalSGD,
+    PostLocalSGD,
+    SlowMo,
+    StreamingDiLoCo,
+)
 from research.algorithms.own_loop import FederatedLoop, ReplicatedLoop
-from research.communication import PowerSGD
+from research.communication import Int8, PowerSGD
 from research.errors import UserError
 from research.experiment import SGD, MeshConfig
+from research.hosts.group.log import warn_once
 from tests.laws.models import SMALL
 from tests.laws.run import Run
 
@@ -98,8 +107,8 @@ def test_clients_are_averaged_by_their_weights() -> None:
 def test_algorithms_that_need_more_than_a_step_say_so() -> None:
     with pytest.raises(UserError, match="GradientAveraging averages gradients, which only your"):
         ReplicatedLoop(init, step, GradientAveraging(replicas=2))
-    with pytest.raises(UserError, match="SlowMo needs the `optimizer` of an experiment"):
-        ReplicatedLoop(init, step, SlowMo(replicas=2))
+    with pytest.raises(UserError, match="PostLocalSGD needs the `steps` of an experiment"):
+        ReplicatedLoop(init, step, PostLocalSGD(replicas=2))
     with pytest.raises(UserError, match="Clip cannot follow it|clip cannot follow it"):
         FederatedLoop(init, step, [Median(), Clip(1.0)])
     loop = ReplicatedLoop(init, step, LocalSGD(replicas=8, period=5))
@@ -120,3 +129,124 @@ def test_the_stated_stacks_decide_what_is_a_matrix_whatever_their_name(name):
     assert bytes_of((16, 32), []) == (16 + 32) * 4
     with pytest.raises(UserError, match=f"no parameter is below `{name}`.*net.{name}.w"):
         bytes_of((16, 32), [name])
+
+
+def move(state, batch):
+    """A step that adds its batch to the parameters, and keeps the rest of the state."""
+    parameters = jax.tree.map(lambda w: w + batch.mean().astype(w.dtype), state[0])
+    return (parameters, *state[1:]), batch.mean()
+
+
+def alone(parameters):
+    return (parameters,)
+
+
+@pytest.mark.parametrize("index", [None, 2])
+def test_a_rule_changes_the_state_of_the_optimizer_and_no_other_state(index):
+    def start(w):
+        momentum = optax.TraceState(jnp.ones(2)) if index is None else jnp.ones(2)
+        return w, {"statistics": jnp.ones(2)}, momentum
+
+    slowmo = SlowMo(replicas=2, period=2, optimizer_momentum="reset")
+    loop = ReplicatedLoop(start, move, slowmo, optimizer_index=index, learning_rate=0.1)
+    state = loop.init(jnp.zeros(2))
+    for momentum in (1, 0):
+        state, _ = loop.step(state, jnp.ones(2))
+        assert [x.tolist() for x in jax.tree.leaves(state.replicas[0][1:])] == [
+            [[1, 1]] * 2,
+            [[momentum] * 2] * 2,
+        ]
+
+
+def test_slowmo_follows_the_learning_rate_of_the_loop():
+    """Wang et al. 2020, Alg. 1, with changes of 2: x = 2 + 2 + β·2·γ_2/γ_1."""
+    slowmo = SlowMo(replicas=2, period=1, slow_momentum=0.5)
+    loop = ReplicatedLoop(alone, move, slowmo, learning_rate=lambda step: 0.5**step)
+    state = loop.init(jnp.zeros(()))
+    for _ in range(2):
+        state, _ = loop.step(state, jnp.array([1.0, 3.0]))
+    assert loop.parameters(state) == 4.5
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        LocalSGD(replicas=2, period=1),
+        LocalSGD(replicas=2, period=1, exchange=Int8()),
+        StreamingDiLoCo(
+            replicas=2,
+            period=1,
+            fragments=1,
+            overlap=0,
+            mixing=0,
+            outer_learning_rate=1,
+            outer_momentum=0,
+            exchange=Int8(),
+        ),
+    ],
+    ids=["mean", "int8", "streaming"],
+)
+def test_parameters_in_bfloat16_are_averaged_and_keep_their_dtype(algorithm):
+    loop = ReplicatedLoop(alone, move, algorithm, stacks=[])
+    state, _ = loop.step(loop.init({"w": jnp.zeros(4, jnp.bfloat16)}), jnp.array([1.0, 3.0]))
+    found = state.replicas[0][0]["w"]
+    assert (found.dtype, found.tolist()) == (jnp.bfloat16, [[2] * 4] * 2)
+
+
+@pytest.mark.parametrize("rule", [CenteredClipping(), GeometricMedian()], ids=lambda x: x.name)
+def test_iterative_robust_rules_take_bfloat16(rule):
+    loop = ReplicatedLoop(alone, move, LocalSGD(replicas=3, exchange=rule))
+    state, _ = jax.eval_shape(loop.step, loop.init(jnp.zeros(4, jnp.bfloat16)), jnp.ones(3))
+    assert state.replicas[0][0].dtype == jnp.bfloat16
+
+
+@pytest.mark.parametrize("schedule", ["scan", "vmap"])
+def test_a_device_computes_its_replicas_by_the_schedule(schedule):
+    mesh = MeshConfig().build(jax.devices()[:1])
+    loop = ReplicatedLoop(alone, move, LocalSGD(replicas=2, schedule=schedule), mesh)
+    program = jax.make_jaxpr(loop.step)(loop.init(jnp.zeros(())), jnp.ones(2))
+    assert ("scan[" in str(program)) == (schedule == "scan")
+
+
+def test_a_dropped_replica_is_left_out_of_the_metrics():
+    loop = ReplicatedLoop(alone, move, LocalSGD(replicas=2, period=1, not_finite="drop"))
+    state, metric = loop.step(loop.init(jnp.zeros(())), jnp.array([jnp.nan, 3.0]))
+    assert (loop.parameters(state), metric) == (3, 3)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"algorithm": FedAvg()}, "FedAvg is no algorithm for replicas"),
+        ({"algorithm": DiLoCo(replicas=2, period=0)}, "period must be"),
+        ({"algorithm": StreamingDiLoCo(replicas=2, period=2, overlap=2)}, "overlap must be below"),
+        ({"algorithm": DiLoCo(replicas=3)}, r"array \[2\], whose rows do not divide over 3"),
+        ({"mesh": jax.sharding.Mesh(jax.devices()[:1], ("data",))}, "need one named `replica`"),
+        ({"init": lambda w: {"w": w}}, "must return a tuple that begins with the parameters"),
+        ({"init": lambda w: (w, w)}, "optimizer_index=None does not find"),
+        ({"init": init, "optimizer_index": 0}, "optimizer_index=0 does not find"),
+    ],
+)
+def test_a_loop_refuses_what_it_cannot_do(changes, message):
+    slowmo = SlowMo(replicas=2, optimizer_momentum="reset")
+    with pytest.raises(UserError, match=message):
+        loop = ReplicatedLoop(**{"init": alone, "step": move, "algorithm": slowmo} | changes)
+        loop.step(loop.init(jnp.zeros(2)), jnp.ones(2))
+
+
+@pytest.mark.parametrize("aggregate", [[], [Clip(100.0), Median()]], ids=["mean", "median"])
+def test_a_client_that_is_not_finite_is_left_out_and_named(aggregate, capsys):
+    warn_once.cache_clear()
+    loop = FederatedLoop(alone, move, aggregate, optax.sgd(1.0, momentum=0.5))
+    server = loop.round(loop.init(jnp.zeros(())), jnp.array([[1], [jnp.nan], [3], [jnp.inf], [2]]))
+    assert server.parameters == 2
+    assert "round 1 leaves out 2 of 5 clients" in capsys.readouterr().err
+    after = loop.round(server, jnp.full((5, 1), jnp.nan))
+    assert jax.tree.leaves(after[1:]) == jax.tree.leaves(server[1:])
+    assert "round 2 changes nothing" in capsys.readouterr().err
+
+
+def test_a_weight_of_a_client_must_be_a_number_from_zero():
+    loop = FederatedLoop(alone, move)
+    with pytest.raises(UserError, match="must be finite and at least 0"):
+        loop.round(loop.init(jnp.zeros(())), jnp.ones((2, 1)), weights=[1, np.nan])

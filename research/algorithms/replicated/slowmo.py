@@ -30,7 +30,6 @@ from research.algorithms.replicated.engine.rule import Rule, ScheduledMessages, 
 from research.base import Tree
 from research.base.configuration import Decay, PositiveFloat, PositiveInt
 from research.communication import Replicas, StepContext
-from research.optimizers import with_learning_rate
 
 
 class SlowState(NamedTuple):
@@ -61,7 +60,7 @@ class SlowMo(AveragingAlgorithm):
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
         average, when = self.average(replicas), every(self.period)
         alpha, beta = self.slow_learning_rate, self.slow_momentum
-        learning_rate = with_learning_rate(setup.optimizer).learning_rate_schedule(setup.steps)
+        learning_rate = setup.learning_rate_schedule()
 
         def init(x: Tree) -> SlowState:
             return SlowState(x, jax.tree.map(jnp.zeros_like, x), average.init(x))
