@@ -8,23 +8,20 @@ does not depend on how microbatches and devices divide a batch.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import cache, partial
-from itertools import accumulate, groupby, pairwise
+from functools import cache
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Literal, Var, jaxprs_in_params
 from jax.extend.random import define_prng_impl, threefry2x32_p
 
-from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.layout import constrain
-from research.parallel.rewriting import CALLS, as_function, equations_of, place_of, scan_inputs
+from research.parallel.rewriting import equations_of
 
 NAME = "rows"
+BY_POSITION = "random_bits", "random_split"
 Shape = tuple[int, ...]
 
 
@@ -46,16 +43,27 @@ class RowKeys:
 
     words: jax.Array  # [batch, 3] uint32: the key of the whole batch, and the number of the row
     total: int = field(metadata={"static": True})  # rows of the whole batch
-    draws: frozenset[Draw] = field(metadata={"static": True})
+    draws: frozenset[Draw] | None = field(metadata={"static": True})
+    """None if a part traces the function of the whole batch, with the `whole_key`."""
 
     @classmethod
-    def of(cls, key: jax.Array, rows: int, draws: frozenset[Draw]) -> "RowKeys":
+    def of(cls, key: jax.Array, rows: int, draws: frozenset[Draw] | None) -> "RowKeys":
         """Returns the entry for a whole batch, whose model draws from `key`."""
         words = jnp.broadcast_to(jax.random.key_data(key), (rows, 2))
         return cls(jnp.column_stack([words, jnp.arange(rows, dtype=jnp.uint32)]), rows, draws)
 
+    @property
+    def rows(self) -> jax.Array:
+        """The numbers of these rows in the whole batch."""
+        return self.words[:, 2].astype(jnp.int32)
+
+    def whole_key(self) -> jax.Array:
+        """Returns the key of the whole batch."""
+        return jax.random.wrap_key_data(self.words[0, :2])
+
     def key(self) -> jax.Array:
         """Returns the key of these rows."""
+        assert self.draws is not None
         data = jnp.concatenate([self.words[0, :2], self.words[:, 2]])
         generator = _generator(len(self.words), self.total, self.draws)
         return jax.random.wrap_key_data(data, impl=generator)
@@ -133,7 +141,10 @@ def drawn_rows(
     key: jax.Array, shape: Shape, axis: int, rows: jax.Array, width: int | None
 ) -> jax.Array:
     """Returns some `rows` along `axis` of the bits with this `width` that JAX's default generator
-    draws for `shape`. Without a `width`, it returns those of `jax.random.split(key, shape)`."""
+    draws for `shape`. Without a `width`, it returns those of `jax.random.split(key, shape)`. For an
+    array of keys, the result has its dimensions first."""
+    if key.ndim:
+        return jax.vmap(lambda key: drawn_rows(key, shape, axis, rows, width))(key)
     own = (*shape[:axis], len(rows), *shape[axis + 1 :])
     before, after = math.prod(shape[:axis]), math.prod(shape[axis + 1 :])
     majors = jnp.arange(before, dtype=jnp.uint32).reshape(*shape[:axis], 1)
@@ -165,104 +176,6 @@ def _high_word(numbers: jax.Array, factor: int) -> jax.Array:
     return upper * factor_upper + (middle >> 16) + (other >> 16)
 
 
-def draws_in(equations: Any) -> list[Any]:
-    """Returns the operations that draw random bits or keys, also those in loops and calls."""
-    found = []
-    for each in equations:
-        found += [each] * (each.primitive.name in ("random_bits", "random_split"))
-        found += [x for body in jaxprs_in_params(each.params) for x in draws_in(body.eqns)]
-    return found
-
-
-def draw_by_rows(
-    jaxpr: Any, inputs: Sequence[Any], axes: Sequence[int | None], rows: jax.Array, total: int
-) -> list[Any]:
-    """Returns the results of a program for the examples with the numbers `rows`, with the random
-    numbers that they have in a batch of `total`. Its `draws_in` have examples along the `axes`."""
-    known, remaining = dict(zip(jaxpr.invars, inputs, strict=True)), iter(axes)
-
-    def read(atoms: Any) -> list[Any]:
-        return [each.val if isinstance(each, Literal) else known[each] for each in atoms]
-
-    steps = [(each, [next(remaining) for _ in draws_in([each])]) for each in jaxpr.eqns]
-    for is_plain, group in groupby(steps, lambda step: {*step[1]} <= {None}):
-        if is_plain:
-            equations = [each for each, _ in group]
-            results = [v for each in equations for v in each.outvars]
-            reads = [
-                *{v: 0 for e in equations for v in e.invars if isinstance(v, Var) and v in known}
-            ]
-            values = as_function(jaxpr, equations, reads, results, {})(*read(reads))
-            known.update(zip(results, values, strict=True))
-        for each, own in () if is_plain else group:
-            values = _drawn(each, read(each.invars), own, rows, total)
-            known.update(zip(each.outvars, values, strict=True))
-    return read(jaxpr.outvars)
-
-
-def _drawn(equation: Any, values: list[Any], axes: Any, rows: jax.Array, total: int) -> list[Any]:
-    name, options = equation.primitive.name, equation.params
-
-    def body(program: Any, axes: Any, *values: Any) -> list[Any]:
-        jaxpr, constants = getattr(program, "jaxpr", program), getattr(program, "consts", ())
-        opened = jaxpr.replace(constvars=[], invars=[*jaxpr.constvars, *jaxpr.invars])
-        return draw_by_rows(opened, [*constants, *values], axes, rows, total)
-
-    if name in ("random_bits", "random_split"):
-        draw: Any = partial(_rows_of_draw, equation, axes[0], rows, total)
-        for _ in range(values[0].ndim):
-            draw = jax.vmap(draw)
-        return [draw(values[0])]
-    if name == "cond":
-        ends = accumulate((len(draws_in(each.eqns)) for each in options["branches"]), initial=0)
-        pairs = zip(options["branches"], pairwise(ends), strict=True)
-        return jax.lax.switch(
-            values[0], [partial(body, b, axes[i:j]) for b, (i, j) in pairs], *values[1:]
-        )
-    if name not in (*CALLS, "scan"):
-        raise UserError(
-            f"the loss draws random numbers for each example inside of a {name}, which "
-            "microbatches cannot divide: draw them before it"
-        ).at(place_of(equation))
-    call = partial(body, options.get("jaxpr") or options["call_jaxpr"], axes)
-    if name == "remat2":
-        return jax.checkpoint(call, prevent_cse=options["prevent_cse"], policy=options["policy"])(
-            *values
-        )
-    if name != "scan":
-        return call(*values)
-    fixed, start, stacks = scan_inputs(equation, values)
-
-    def step(carry: list[Any], row: list[Any]) -> Any:
-        results = call(*fixed, *carry, *row)
-        return results[: len(start)], results[len(start) :]
-
-    settings = {each: options[each] for each in ("length", "reverse", "unroll")}
-    carry, stacked = jax.lax.scan(step, start, stacks, **settings)
-    return [*carry, *stacked]
-
-
-def _rows_of_draw(equation: Any, axis: int, rows: jax.Array, total: int, key: jax.Array) -> Any:
-    shape, is_split = tuple(equation.params["shape"]), equation.primitive.name == "random_split"
-    has_entries = (
-        jax.random.key_impl(key) == "threefry2x32" and jax.config.jax_threefry_partitionable
-    )
-    draw: Any = partial(jax.random.split, num=shape)
-    if not is_split:
-        draw = partial(jax.random.bits, shape=shape, dtype=equation.outvars[0].aval.dtype)
-    if not has_entries or shape[axis] % len(rows):  # each part gets other numbers
-        return draw(jax.random.fold_in(key, rows[0]))
-    form = Draw(is_split, (*shape[:axis], shape[axis] // len(rows), *shape[axis + 1 :]), axis)
-    words = jnp.concatenate([jax.random.key_data(key), rows.astype(jnp.uint32)])
-    words = constrain(words, None)  # XLA can end the process at a lookup in split words
-    result = draw(
-        jax.random.wrap_key_data(words, impl=_generator(len(rows), total, frozenset({form})))
-    )
-    if not is_split:
-        return result
-    return jax.random.wrap_key_data(jax.random.key_data(result)[..., :2], impl="threefry2x32")
-
-
 SMALL, LARGE = 2, 4
 
 
@@ -291,7 +204,12 @@ def _is_random(equation: Any) -> bool:
     """Returns whether `equation` uses a key of the rows, also within a loop."""
     if equation.primitive.name == "scan":
         return any(map(_is_random, equations_of(equation.params["jaxpr"])))
-    is_draw = equation.primitive.name in ("random_bits", "random_split", "random_fold_in")
+    is_draw = equation.primitive.name in (
+        *BY_POSITION,
+        "random_fold_in",
+        "random_gamma",
+        "random_poisson",
+    )
     return is_draw and NAME in str(equation.invars[0].aval.dtype)
 
 
@@ -304,11 +222,14 @@ def _draw(is_split: bool, first: Any, second: Any) -> Draw | None:
 
 
 def _counts_examples(first: Any, second: Any) -> bool:
-    """Returns whether a scan or a `fold_in` numbers the examples, which each part does from 0."""
+    """Returns whether a scan, a `fold_in` or a sampler such as `gamma` numbers the examples, which
+    each part does from 0."""
 
     def grows(read: Callable[[Any], Any]) -> bool:
         return bool(read(first) != read(second))
 
+    if first.primitive.name == "random_poisson":
+        return True  # it accepts only JAX's own keys
     if first.primitive.name == "scan":
         return grows(lambda scan: scan.params["length"])
     return grows(lambda e: e.outvars[0].aval.shape) and not grows(lambda e: e.invars[0].aval.shape)

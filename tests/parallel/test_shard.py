@@ -162,10 +162,12 @@ def traced(loss, parameters, mesh, monkeypatch, **options):
 @pytest.mark.parametrize("form", ["list", "rows", "scan"])
 def test_blocks_without_markers_are_of_one_kind_and_send_one_array(form, monkeypatch):
     loss, parameters = partial(language_model, form=form), on_one_device(form)[0]
-    (whole, of_tokens), stages, _ = traced(loss, parameters, {"stage": 2}, monkeypatch)
+    [whole], stages, program = traced(loss, parameters, {"stage": 2}, monkeypatch)
     assert whole.keeps_scan if form == "scan" else whole.kinds.tolist() == [0] * LAYERS
-    assert (whole.shapes, of_tokens.shapes) == ([(2, 8, WIDTH)], [(2, 4, WIDTH)])
-    assert stages.shares_loss
+    assert whole.shapes == [(2, 8, WIDTH)]
+    assert (
+        stages.shares_loss and f"f32[2,4,{VOCABULARY}]" in program
+    )  # the logits of half the tokens
 
 
 def test_inside_a_plain_jit_no_stage_skips_a_pass_that_could_hang(monkeypatch):
@@ -267,12 +269,12 @@ def test_a_loss_that_mixes_examples_is_named_and_computes_whole_microbatches(cap
     )
 
 
-def test_a_loop_that_adds_up_examples_is_refused_rather_than_averaged():
+def test_a_loop_that_adds_up_examples_runs_after_the_microbatches():
     def loss(weights, x):
         return jax.lax.scan(lambda total, y: (total + y.sum(), None), 0.0, x @ weights[0])[0]
 
-    with pytest.raises(UserError, match=r"test_shard.py:\d+: .* combines the examples by a scan"):
-        research.shard(loss, WEIGHTS, X, mesh={}, microbatches=2).value_and_grad(WEIGHTS, X)
+    found = research.shard(loss, WEIGHTS, X, mesh={}, microbatches=2).value_and_grad(WEIGHTS, X)
+    assert_close(found, jax.value_and_grad(loss)(WEIGHTS, X))
 
 
 def test_a_gradient_around_the_sharded_loss_is_refused_rather_than_zero():

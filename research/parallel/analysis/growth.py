@@ -1,6 +1,7 @@
 """Tells a sum over the examples of a batch from a mean, by two traces of a program."""
 
 import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,9 +21,11 @@ class Growth(NamedTuple):
 PASSING = ("convert_element_type", "neg", "reshape", "squeeze", "broadcast_in_dim", "stop_gradient")
 
 
-def growth_of_results(small: Any, large: Any, inputs: Any = ()) -> list[Growth | None]:
+def growth_of_results(
+    small: Any, large: Any, inputs: Any = (), of_terms: Callable[[list[Growth]], Growth] = max
+) -> list[Growth | None]:
     """Returns the growth of each result, from two traces for n and 2·n examples. It is None where
-    sums, products and quotients do not show it."""
+    sums, products and quotients do not show it. `of_terms` gives that of a sum of unlike terms."""
     if [e.primitive for e in small.eqns] != [e.primitive for e in large.eqns]:
         return [None] * len(small.outvars)
     known: dict[Any, Growth | None] = dict(zip(small.invars, inputs, strict=False))
@@ -39,22 +42,28 @@ def growth_of_results(small: Any, large: Any, inputs: Any = ()) -> list[Growth |
         operands = list(map(read, first.invars, second.invars))
         if first.primitive.name in (*CALLS, "scan", *CUSTOM):
             [body], [other] = (jaxprs_in_params(each.params) for each in (first, second))
-            results = growth_of_results(body, other, operands)
+            results = growth_of_results(body, other, operands, of_terms)
             if first.params.get("length") != second.params.get("length"):  # a loop over examples
                 results = [*map(_of_shapes, first.outvars, second.outvars)]
         else:
-            results = [_growth_of_equation(first, second, operands)] * len(first.outvars)
+            results = [_growth_of_equation(first, second, operands, of_terms)] * len(first.outvars)
         known.update(zip(first.outvars, results, strict=True))
     return list(map(read, small.outvars, large.outvars))
 
 
-def _growth_of_equation(first: Any, second: Any, operands: list[Any]) -> Growth | None:
+def _growth_of_equation(
+    first: Any, second: Any, operands: list[Any], of_terms: Callable[[list[Growth]], Growth]
+) -> Growth | None:
     name = first.primitive.name
+    if name == "iota" and first.params["dimension"] in row_axes(*first.outvars, *second.outvars):
+        return Growth(1)  # so `arange(n) / n` is no mean
     if None not in operands:
         degree, is_divided = sum(o.degree for o in operands), any(o.is_divided for o in operands)
         if name in PASSING:
             return operands[0]
-        if name in ("add", "sub", "max", "select_n"):
+        if name in ("add", "sub"):
+            return of_terms(operands)
+        if name in ("max", "select_n"):
             return max(operands)
         if name == "mul":
             return Growth(degree, is_divided)

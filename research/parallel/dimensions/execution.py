@@ -18,13 +18,14 @@ from jax.extend.core import JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.derivatives import differentiable
-from research.parallel.dimensions.rules import Atom, Reduction, shape
+from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import (
     Forms,
     Split,
     parameters_of_part,
     rows_first,
     rows_in_place,
+    shape_of_part,
     unfolded,
 )
 from research.parallel.dimensions.steps import Part, Program, Step, Value, all_steps
@@ -46,10 +47,11 @@ def run(program: Program, inputs: Sequence[jax.Array], part: Part = WHOLE) -> Ar
         if isinstance(atom, Var) and value in values:
             return values[value]
         if isinstance(atom, Literal):
-            whole = atom.val
+            whole = _without_mesh(atom.val)
+        elif Value(atom, None) in values:
+            whole = values[Value(atom, None)]
         else:
-            key = Value(atom, None)
-            whole = values[key] if key in values else program.constants[atom]
+            whole = _without_mesh(program.constants[atom])
         return whole if form is None else _taken(whole, value, part)
 
     mesh = jax.sharding.get_abstract_mesh()
@@ -60,12 +62,22 @@ def run(program: Program, inputs: Sequence[jax.Array], part: Part = WHOLE) -> Ar
     return [*map(read, program.outputs)]
 
 
+def _without_mesh(constant: jax.Array) -> jax.Array:
+    """Returns a number or an array of NumPy, which would else keep the mesh of its first trace."""
+    if isinstance(constant, jax.Array):
+        return constant
+    aval = jax.typeof(constant)
+    if aval.sharding.mesh.empty or aval.sharding.mesh == jax.sharding.get_abstract_mesh():
+        return constant
+    array = np.array(constant, aval.dtype)
+    is_number = aval.weak_type and not aval.shape and jnp.result_type(array.item()) == aval.dtype
+    return array.item() if is_number else array
+
+
 def keeps_its_mesh(program: Program) -> bool:
     """Returns whether a program runs only under the mesh of its trace, as a `shard_map` does."""
-    return any(
-        step.function is None and not step.bodies and _has_program(step.equation)
-        for step in all_steps(program.steps)
-    )
+    steps = all_steps(program.steps)
+    return any(not step.bodies and _has_program(step.equation) for step in steps)
 
 
 def _has_program(equation: JaxprEqn) -> bool:
@@ -90,7 +102,7 @@ def _run_step(step: Step, operands: Arrays, part: Part) -> Sequence[jax.Array]:
         return step.function(operands, part)
     is_same_mesh = jax_internals.mesh_of(equation) == jax.sharding.get_abstract_mesh()
     if is_same_mesh and not step.is_divided and not step.is_half:
-        return _bind(equation, operands, equation.params)
+        return bind(equation, operands)
     if step.bodies:
         has_rules = len(step.bodies) > 1 or name in ("cond", "remat2", "scan")
         return (WITH_BODIES[name] if has_rules else _call)(step, operands, part)
@@ -104,12 +116,16 @@ def _run_step(step: Step, operands: Arrays, part: Part) -> Sequence[jax.Array]:
     for key in {"sharding", "out_sharding"} & parameters.keys():
         if not _is_explicit(parameters[key]):
             parameters[key] = None  # it names only the mesh of the first trace
-    return _bind(equation, operands, parameters)
+    return bind(equation, operands, parameters)
 
 
-def _bind(equation: JaxprEqn, operands: Arrays, parameters: dict[str, object]) -> Arrays:
+def bind(
+    equation: JaxprEqn, operands: Arrays, parameters: dict[str, object] | None = None
+) -> Arrays:
+    """Returns the results of an equation's primitive, with its own or with other `parameters`."""
     primitive = equation.primitive
-    results = primitive.bind(*operands, **primitive.get_bind_params(parameters))
+    options = primitive.get_bind_params(equation.params if parameters is None else parameters)
+    results = primitive.bind(*operands, **options)
     return results if primitive.multiple_results else [results]
 
 
@@ -121,7 +137,7 @@ def _constrained(equation: JaxprEqn, array: jax.Array) -> jax.Array:
     """Repeats a constraint, without the axes that are manual here or do not divide a part."""
     mesh = jax.sharding.get_abstract_mesh()
 
-    def entry_for(entry: object, size: int, whole: int) -> object:
+    def entry_for(entry: str | tuple[str, ...] | None, size: int, whole: int) -> object:
         if entry is jax.P.UNCONSTRAINED:
             return entry
         axes = tuple(axis for axis in axes_of_dimension(entry) if axis not in mesh.manual_axes)
@@ -146,21 +162,14 @@ def _draw(step: Step, operands: Arrays, part: Part) -> jax.Array:
         own = rows_first(concentration, split, part.size)
         padded = jnp.ones((part.count, *own.shape[1:]), own.dtype).at[part.rows].set(own)
         padded = rows_in_place(padded, split, whole, part.count)
-        [samples] = _bind(equation, [key, padded], equation.params)
+        [samples] = bind(equation, [key, padded])
         return _taken(samples, step.writes[0], part)
 
     [keys] = operands
     sizes, axis = unfolded(whole, split, part.count)
-    is_split = equation.primitive.name == "random_split"
-    width = None if is_split else equation.params["bit_width"]
-    draw: Callable[[jax.Array], jax.Array] = partial(
-        drawn_rows, shape=sizes[keys.ndim :], axis=axis - keys.ndim, rows=part.rows, width=width
-    )
-    for _ in range(keys.ndim):
-        draw = jax.vmap(draw)
-    own = [*whole]
-    own[split.axis] = whole[split.axis] * part.size // part.count
-    return draw(keys).reshape(own)
+    width = equation.params.get("bit_width")
+    drawn = drawn_rows(keys, sizes[keys.ndim :], axis - keys.ndim, part.rows, width)
+    return drawn.reshape(shape_of_part(whole, split, part.size, part.count))
 
 
 # Equations with bodies ----------------------------------------------------------------------------
@@ -254,7 +263,7 @@ def _custom_jvp(step: Step, operands: Arrays, part: Part) -> Arrays:
         ]
 
     function = jax.custom_jvp(jax_internals.named_like(call, equation.params["call_jaxpr"]))
-    function.defjvp(derivative)
+    function.defjvp(derivative)  # type: ignore[arg-type]
     return function(*operands, *([part.rows] if takes_rows else []))
 
 
@@ -263,7 +272,7 @@ def _custom_vjp(step: Step, operands: Arrays, part: Part) -> Arrays:
     takes_rows = any(body.needs_rows for body in step.bodies)
     call, there, back = (_with_rows_last(body, takes_rows, part) for body in step.bodies)
     flags = differentiable(equation)
-    floats: list[Atom] = [*equation.outvars]
+    floats = [*map(is_float, equation.outvars)]
 
     def forward(*inputs: jax.Array) -> tuple[Arrays, tuple[Arrays, Arrays]]:
         outputs = there(*inputs)
@@ -271,7 +280,7 @@ def _custom_vjp(step: Step, operands: Arrays, part: Part) -> Arrays:
 
     def backward(saved: tuple[Arrays, Arrays], cotangents: Arrays) -> tuple[jax.Array | None, ...]:
         residuals, rows = saved
-        gradients = iter(back(*residuals, *compress(cotangents, map(is_float, floats)), *rows))
+        gradients = iter(back(*residuals, *compress(cotangents, floats), *rows))
         return (*(next(gradients) if flag else None for flag in flags), *[None] * len(rows))
 
     function = jax.custom_vjp(jax_internals.named_like(call, equation.params["call_jaxpr"]))

@@ -118,7 +118,7 @@ class Proof:
         key = id(body), tuple(facts), options
         if key not in self._bodies:
             jaxpr = _jaxpr(body)
-            constants = dict(zip(jaxpr.constvars, getattr(body, "consts", ()), strict=True))
+            constants = dict(zip(jaxpr.constvars, getattr(body, "consts", ()), strict=False))
             known = dict(zip(jaxpr.invars, facts, strict=True))
             proof = Proof(options, constants, known, _bodies=self._bodies)
             for equation in jaxpr.eqns:
@@ -165,12 +165,12 @@ class Proof:
         return steps if orders <= sorted_rows.orders_in(facts) else []
 
     def _call(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
-        body = _body_of(equation)
+        body = body_of(equation)
         inner = self.of_body(body, facts)
         return inner._halves(equation, facts, [*map(inner.fact, _jaxpr(body).outvars)], None)
 
     def _scan(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
-        body = _body_of(equation)
+        body = body_of(equation)
         fixed, start, stacks = scan_inputs(equation, list(facts))
         loop = Loop(len(fixed), len(start))
         if any(isinstance(fact, Split) and fact.axis == 0 for fact in stacks):
@@ -186,7 +186,7 @@ class Proof:
         split = splits.pop()
         if splits or type(split) is not Split or loop.carried or any(facts[: loop.fixed]):
             return []
-        body = _body_of(equation)
+        body = body_of(equation)
         inner = self.of_body(body, [None] * len(facts))
         program = inner._complete(body, [None] * len(equation.outvars))
         if program is None:
@@ -253,7 +253,7 @@ class Proof:
         """The parts must also add up to the derivative, which may mix rows or not be linear."""
         if any(isinstance(fact, Reduction) for fact in facts):
             return []
-        body = _body_of(equation)
+        body = body_of(equation)
         inner = self.of_body(body, facts, replace(self.options, follows_sums=True))
         results = [*map(inner.fact, _jaxpr(body).outvars)]
         call = inner._complete(body, results, selects_inputs=True)
@@ -334,7 +334,7 @@ class Proof:
     ) -> list[Step]:
         """Returns the steps of a call or a scan whose body this proves: one for the parts, and a
         second one if something is late. `outputs` are the facts of the body's results."""
-        jaxpr = _jaxpr(_body_of(equation))
+        jaxpr = _jaxpr(body_of(equation))
         fixed, carried = (loop.fixed, loop.carried) if loop else (0, 0)
         carry = jaxpr.invars[fixed : fixed + carried]
         stacks = jaxpr.invars[fixed + carried :] if loop else []
@@ -459,8 +459,8 @@ class Proof:
         if not isinstance(form, Split) or name == "random_gamma":  # it would draw all anyway
             return None
         if name == "jit":
-            jaxpr = _jaxpr(_body_of(equation))
-            inner = self.of_body(_body_of(equation), step.operands)
+            jaxpr = _jaxpr(body_of(equation))
+            inner = self.of_body(body_of(equation), step.operands)
             if any(inner_step.is_late for inner_step in inner.steps):
                 return None
             program = inner.program([Value(jaxpr.outvars[number], form)])
@@ -536,7 +536,8 @@ def _stacked(variable: Var, lengths: Sequence[int]) -> Var:
     return Var(jax.core.ShapedArray((*lengths, *shape(variable)), dtype))
 
 
-def _body_of(equation: JaxprEqn) -> Body:
+def body_of(equation: JaxprEqn) -> Body:
+    """Returns the program of a call, a scan or a custom derivative."""
     return equation.params["jaxpr" if "jaxpr" in equation.params else "call_jaxpr"]
 
 

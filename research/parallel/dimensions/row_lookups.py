@@ -93,7 +93,7 @@ def _counts_along(atom: Atom, origins: Origins) -> int | None:
     """Returns the axis along which an array has 0, 1, 2, ..., whatever its other indices are."""
     origin = origins.get(atom) if isinstance(atom, Var) else None
     if isinstance(origin, np.ndarray):
-        positions = np.indices(origin.shape, sparse=True)
+        positions: tuple[np.ndarray, ...] = np.indices(origin.shape, sparse=True)
         return next((axis for axis, own in enumerate(positions) if (origin == own).all()), None)
     if origin is None:
         return None

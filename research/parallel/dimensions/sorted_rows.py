@@ -307,7 +307,7 @@ def filled_with(atom: Atom, sources: Sources) -> object:
 
 def _source(atom: Atom, sources: Sources) -> JaxprEqn | None:
     step = sources.get(atom) if isinstance(atom, Var) else None
-    return None if step is None or step.is_half else step.equation
+    return None if step is None or step.is_half or step.function else step.equation
 
 
 def _name(equation: JaxprEqn) -> str:

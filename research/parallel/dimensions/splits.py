@@ -113,7 +113,7 @@ def _splits_in(dimensions: Dimensions, strides: dict[Factor, int]) -> list[Split
 # Arrays and equations at the size of a part -------------------------------------------------------
 
 
-def shape_of_part(sizes: Sequence[int], form: Form, size: int, count: int) -> Shape:
+def shape_of_part(sizes: Sequence[int], form: object, size: int, count: int) -> Shape:
     """Returns `sizes` for a part with `size` of the `count` rows."""
     scaled = [*sizes]
     if isinstance(form, Split):

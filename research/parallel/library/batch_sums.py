@@ -1,383 +1,258 @@
-"""Divides a user's loss into sums over the examples, and the formula that follows them.
+"""Runs the plan of a loss: combines the shares of its microbatches, and finds their cotangents.
 
-    loss = Σ_i m_i · ℓ_i(w) / Σ_i m_i + λ·|w|²    →    s = Σ_i m_i · ℓ_i(w)
-                                                      loss = s / Σ_i m_i + λ·|w|²
+    loss = Σ_i m_i · ℓ_i(w) / Σ_i m_i + λ·|w|²    →    s = Σ_i m_i · ℓ_i(w)         in the parts
+                                                      loss = s / Σ_i m_i + λ·|w|²    after them
 
-Microbatches and devices compute their shares of the sums. The formula runs once, as it was traced
-for the whole batch. So a masked mean, a sum and a penalty all have the value of one device. A part
-of the batch draws its own rows of each random array.
-
-Traces for the batch and for twice its size show which operations add up examples. The trace of a
-part has the same ones, which are found by their primitive and their order.
+Microbatches, stages and devices can only add. So each share is encoded as a term of a sum: rows and
+extremes stand among zeros, at the numbers of their rows. A part differentiates the products of its
+shares and their cotangents. These are known in advance if the loss is linear in the shares, and
+otherwise after a first forward pass.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from itertools import compress
-from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
-from jax.extend.core import ClosedJaxpr, Literal, Var, jaxprs_in_params
+from jax.extend.core import Var
 
 from research.base import Tree
-from research.errors import UserError
-from research.hosts.system.jax_internals import source_of
-from research.parallel.analysis.growth import Growth, growth_of_results
-from research.parallel.analysis.mixing import find_mixing, row_axes
-from research.parallel.rewriting import (
-    JAX,
-    as_function,
-    connected,
-    inlined,
-    is_float,
-    is_from,
-    needed_for,
-    place_of,
-    pruned,
-)
-from research.parallel.row_keys import draw_by_rows, draws_in
-from research.parallel.side_effects import pure_program, with_effects
+from research.parallel.dimensions.execution import keeps_its_mesh, run
+from research.parallel.dimensions.rules import Reduction, shape
+from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
+from research.parallel.dimensions.steps import Fact, Part, whole_program, with_derivative
+from research.parallel.microbatches.phases import Plan
+from research.parallel.microbatches.planning import Request, plan_for
+from research.parallel.pipelines.pipeline import on_current_mesh
+from research.parallel.rewriting import Note, place_of, pruned
 
-EXTREMES: dict[str, Callable[..., jax.Array]] = {
-    "reduce_max": jnp.max,
-    "reduce_min": jnp.min,
-    "reduce_or": jnp.max,
-    "reduce_and": jnp.min,
-    "scatter-max": jnp.max,
-    "scatter-min": jnp.min,
-}
+Arrays = list[jax.Array]
+EXTREMES = {Reduction.MAX: jnp.max, Reduction.MIN: jnp.min}
+WORTH_A_NOTE = 2**20
+"""Number of bytes from which an assembled value gets a note."""
 
 
-class _Share(NamedTuple):
-    """A value to which every part of a batch contributes."""
+@jax.tree_util.register_dataclass
+@dataclass(frozen=True)
+class ForParts:
+    """Arrays that the parts read. Each position has an array in one list, and None in the other."""
 
-    variable: Any
-    axis: int | None = None
-    """The dimension of examples, if the variable is a result such as the logits."""
-    extreme: Callable[..., jax.Array] | None = None
-    degree: int = 1
-    """1 for a sum, and 0 for a mean."""
+    by_row: list[jax.Array | None]
+    """[rows, ...]: they are divided with the batch."""
+    shared: list[jax.Array | None]
+
+    @classmethod
+    def of(cls, arrays: Sequence[jax.Array | None], forms: Sequence[Fact]) -> "ForParts":
+        pairs = [*zip(arrays, forms, strict=True)]
+        return cls(
+            by_row=[array if isinstance(form, Split) else None for array, form in pairs],
+            shared=[None if isinstance(form, Split) else array for array, form in pairs],
+        )
+
+    def joined(self) -> list[jax.Array | None]:
+        """Returns the arrays in their order, inside of any `shard_map`."""
+        shared = jax.tree.map(on_current_mesh, self.shared)
+        pairs = zip(self.by_row, shared, strict=True)
+        return [other if rows is None else rows for rows, other in pairs]
+
+
+@dataclass(frozen=True)
+class _Share:
+    """A value to which every part contributes."""
+
+    variable: Var
+    form: Fact
+    count: int
+    divisor: int
+    """The number of parts if the value is their mean, and else 1."""
+
+    @property
+    def dtype(self) -> jnp.dtype:
+        return self.variable.aval.dtype  # type: ignore[attr-defined]
+
+    @property
+    def is_key(self) -> bool:
+        return jnp.issubdtype(self.dtype, jax.dtypes.prng_key)
+
+    def summable(self, value: jax.Array, size: int) -> jax.Array:
+        """Returns the value of a part with `size` rows, which come first, in the type of a sum."""
+        if isinstance(self.form, Split):
+            value = rows_first(value, self.form, size)
+        if self.is_key:
+            return jax.random.key_data(value)
+        is_inexact = jnp.issubdtype(self.dtype, jnp.inexact) or self.divisor > 1
+        least = jnp.float32 if is_inexact else jnp.uint8
+        return jnp.asarray(value).astype(jnp.promote_types(self.dtype, least))
+
+    def term(self, summable: jax.Array, rows: jax.Array) -> jax.Array:
+        """Returns what a part with these `rows` adds to the total."""
+        if self.form is Reduction.SUM:
+            return summable
+        if self.form is None:  # all parts have the same value
+            return jnp.where(rows[0] == 0, summable, 0)
+        sizes = summable.shape[1:] if isinstance(self.form, Split) else summable.shape
+        return jnp.zeros((self.count, *sizes), summable.dtype).at[rows].set(summable)
+
+    def value(self, total: jax.Array) -> jax.Array:
+        """Returns the variable's value, given the `total` of all terms."""
+        if self.is_key:
+            total = jax.random.wrap_key_data(total, dtype=self.dtype)  # type: ignore[arg-type]
+        if isinstance(self.form, Split):
+            total = rows_in_place(total, self.form, shape(self.variable), self.count)
+        elif self.form in EXTREMES:
+            total = EXTREMES[self.form](total, axis=0)  # type: ignore[index]
+        elif self.divisor > 1:
+            total = total / self.divisor
+        return total if self.is_key else total.astype(self.dtype)
+
+    def zeros(self) -> jax.Array:
+        """Returns the total of no terms."""
+
+        def of_all(value: jax.Array) -> jax.Array:
+            return self.term(self.summable(value, self.count), jnp.arange(self.count))
+
+        whole = jax.ShapeDtypeStruct(shape(self.variable), self.dtype)
+        return jnp.zeros_like(jax.eval_shape(of_all, whole))
 
 
 class BatchSums:
-    """The two halves of `function(weights, batch, others)`, whose first result is the loss."""
+    """The three phases of `loss(weights, batch, others)`, whose first result is the loss."""
 
-    def __init__(self, function: Callable[..., Tree], weights: Tree, batch: Tree, others: Tree):
-        """Raises UserError if the function does the same only for one size of the batch."""
-        self._function, self._rows = function, len(jax.tree.leaves(batch)[0])
-        doubled = jax.eval_shape(lambda: jax.tree.map(lambda x: jnp.concatenate([x, x]), batch))
-        self._whole, result = self._traced(weights, batch, others)
-        large, _ = self._traced(weights, doubled, others)
-        self._result: Any = jax.tree.structure(result)
-        whole = self._whole.jaxpr
-        if [each.primitive for each in whole.eqns] != [each.primitive for each in large.eqns]:
-            raise self._depends_on_size()
-        self._twin = dict(zip(_variables(whole), _variables(large.jaxpr), strict=True))
-        self._places = {v: (e, n) for e in whole.eqns for n, v in enumerate(e.outvars)}
-        self._factors = [a for a, b in zip(whole.eqns, large.eqns, strict=True) if _scales(a, b)]
-        self._draws = [*map(_axis_of_draw, draws_in(whole.eqns), draws_in(large.eqns))]
-        """The dimension of examples in each random array, if it has one."""
-        varying, candidates = self._varying(len(jax.tree.leaves(weights)))
-        used = pruned(self._program(whole, candidates, whole.outvars))[1][-len(candidates) :]
-        shared = [*compress(candidates, used)]
-        self._tail = pruned(self._program(whole, shared, whole.outvars), instantiate=True)[0]
-        needed = needed_for(whole.eqns, shared)
-        totals = (e for e in needed if e.primitive.name.startswith(("reduce", "scatter-")))
-        self._given = [
-            result
-            for each in totals
-            for result in each.outvars
-            if result not in varying and self._has_rows(*each.invars) and not self._has_rows(result)
+    def __init__(self, request: Request, plan: Plan):
+        self._request = request
+        self._plan = plan
+        self._mesh = jax.sharding.get_abstract_mesh()
+        self._plans = {self._mesh: plan}
+        self._shares = [
+            _Share(atom, form, plan.count, request.microbatches if atom in plan.averaged else 1)
+            for atom, form in plan.parts.outputs
+            if isinstance(atom, Var)
         ]
-        """The sums without parameters that the examples read, such as a number of targets."""
-        self.inexact: str | None = None
-        """The line, if any, at which the parts of a batch differ from the whole."""
-        reached = connected(self._tail.eqns, self._tail.outvars[:1], backward=True)
-        self._in_loss = [each in reached for each in shared]
-        self._shares = self._analyzed(shared, self._with_factors(large))
-        # The gradient of a maximum goes to the part that had it, so both passes need equal parts.
-        has_extreme = any(each.extreme for each in compress(self._shares, self._in_loss))
-        self.separates = not (self.inexact or has_extreme)
-        """Whether devices and stages may divide a microbatch further."""
+        first_given = len(plan.traced.weights) + len(plan.traced.others)
+        self._given = plan.parts.inputs[first_given:]
 
-    def given(self, *arguments: Tree) -> list[jax.Array]:
-        """Returns what every part needs of the whole batch."""
-        whole = self._whole
-        equations = needed_for(whole.eqns, self._given)
-        compute = as_function(whole, equations, whole.jaxpr.invars, self._given)
-        return list(compute(*jax.tree.leaves(arguments)))
-
-    def of_part(self, arguments: Tree, rows: jax.Array, given: list[jax.Array]) -> list[jax.Array]:
-        """Returns the shares of the examples in the `arguments`, whose numbers are `rows`."""
-        part = self._with_factors(self._traced(*arguments)[0])
-        outputs = [self._in(part, share.variable) for share in self._shares]
-        inputs = [self._in(part, each) for each in self._given]
-        if len(draws_in(part.eqns)) != len(self._draws):
-            raise self._depends_on_size()
-        prints = [v for each in part.eqns if any(with_effects([each])) for v in each.invars]
-        program = self._program(part.jaxpr, inputs, [*outputs, *prints], keeps_prints=True)
-        remaining = iter(self._draws)
-        axes = {id(each): [next(remaining) for _ in draws_in([each])] for each in part.eqns}
-        own = [axis for each in program.eqns for axis in axes.get(id(each), ())]
-        values = [*part.consts, *jax.tree.leaves(arguments), *given]
-        results = draw_by_rows(program, values, own, rows, self._rows)
-
-        def share_of(share: _Share, value: jax.Array) -> jax.Array:
-            value, axis = jnp.asarray(value, self._shape(share).dtype), share.axis
-            if axis is None and share.extreme is None:
-                return value * (self._rows // len(rows)) ** (share.degree - 1)
-            zeros = jnp.zeros_like(self._shape(share))
-            if axis is not None:  # an example may have several entries
-                value = jnp.moveaxis(value, axis, 0).reshape(len(rows), *zeros.shape[1:])
-            return zeros.at[rows].set(value)
-
-        return [*map(share_of, self._shares, results)]
-
-    def zeros(self) -> list[jax.Array]:
-        """Returns the sums of no examples."""
-        return [jnp.zeros_like(self._shape(share)) for share in self._shares]
-
-    def finish(self, weights: Tree, batch: Tree, others: Tree, sums: list[jax.Array]) -> Tree:
-        """Returns the function's result, given the `sums` of all shares."""
-
-        def value_of(share: _Share, total: jax.Array) -> jax.Array:
-            aval = share.variable.aval
-            if share.axis is not None:
-                total = jnp.moveaxis(total.reshape(-1, *total.shape[2:]), 0, share.axis)
-            total = share.extreme(total, axis=0) if share.extreme else total
-            return total.astype(aval.dtype)
-
-        tail, values = self._tail, map(value_of, self._shares, sums)
-        compute = as_function(tail, tail.eqns, tail.invars, tail.outvars, {})
-        inputs = *self._whole.consts, *jax.tree.leaves((weights, batch, others)), *values
-        return self._result.unflatten(compute(*inputs))
-
-    def factors(self, arguments: Tree, sums: list[jax.Array]) -> list[jax.Array | None]:
-        """Returns the derivative of the loss by each of the `sums`, or None if it has none."""
-        weights, batch, others = arguments
-
-        def loss(sums: list[jax.Array]) -> jax.Array:
-            return jax.tree.leaves(self.finish(weights, batch, others, sums))[0]
-
-        found = jax.grad(loss, allow_int=True)(sums)
-        return [each if has else None for each, has in zip(found, self._in_loss, strict=True)]
-
-    def is_linear(self, arguments: Tree) -> bool:
-        """Returns whether the `factors` are the same for all sums, unlike those of a root."""
-        traced = jax.make_jaxpr(lambda *both: self.factors(*both))(arguments, self.zeros())
-        return not any(pruned(traced.jaxpr)[1][::-1][: len(self._shares)])
-
-    def _shape(self, share: _Share) -> jax.ShapeDtypeStruct:
-        aval, axis = share.variable.aval, share.axis
-        shape = (self._rows, *aval.shape) if share.extreme else aval.shape
-        if axis is not None:
-            shape = self._rows, shape[axis] // self._rows, *shape[:axis], *shape[axis + 1 :]
-        least = jnp.float32 if is_float(share.variable) or share.degree != 1 else jnp.uint8
-        return jax.ShapeDtypeStruct(shape, jnp.promote_types(aval.dtype, least))
-
-    def _traced(self, *arguments: Tree) -> tuple[Any, Tree]:
-        try:
-            program, shapes = pure_program(self._function, *arguments)
-        except (TypeError, ValueError) as error:
-            if len(jax.tree.leaves(arguments[1])[0]) == self._rows:
-                raise
-            raise self._depends_on_size() from error
-        return _inlined(program), shapes
-
-    def _depends_on_size(self) -> UserError:
-        return UserError(
-            f"the loss does other things for a batch of {self._rows} examples than for another, so "
-            "microbatches cannot divide it: put all that belongs to an example into the batch, "
-            "take the number of examples from its shape, and use `jax.vmap` for a loop over them"
-        )
-
-    def _has_rows(self, *variables: Any) -> bool:
-        return any(isinstance(v, Var) and row_axes(v, self._twin[v]) for v in variables)
-
-    def _varying(self, count: int) -> tuple[set[Var], list[Var]]:
-        """Returns the values that depend on the first `count` inputs, and the possible shares."""
-        whole, shares = self._whole.jaxpr, []
-        varying = {*whole.invars[:count]}
-        for equation in whole.eqns:
-            for result in equation.outvars:
-                operands = _operands_of(equation, result)
-                if not varying.isdisjoint(operands):
-                    varying.add(result)
-                    shares += [result] * (self._has_rows(*operands) and not self._has_rows(result))
-        results = dict.fromkeys(v for v in whole.outvars if self._has_rows(v) and v in varying)
-        return varying, [*shares, *results]
-
-    @staticmethod
-    def _program(jaxpr: Any, inputs: Any, outputs: Any, keeps_prints: bool = False) -> Any:
-        """Returns the program from the constants, the arguments and more `inputs`."""
-        given = {*inputs}
-        equations = [
-            each
-            if given.isdisjoint(each.outvars)
-            else each.replace(outvars=[Var(v.aval) if v in given else v for v in each.outvars])
-            for each in jaxpr.eqns
+    def given(self, weights: Tree, batch: Tree, others: Tree) -> ForParts:
+        """Returns what the parts need from the batch."""
+        arrays = run(self._plan.before, jax.tree.leaves((weights, batch, others)))
+        forms = [value.form for value in self._given]
+        arranged = [
+            rows_first(array, form, self._plan.count) if isinstance(form, Split) else array
+            for array, form in zip(arrays, forms, strict=True)
         ]
-        needed = {*map(id, needed_for(equations, outputs))}
-        kept = [
-            e for e in equations if id(e) in needed or (keeps_prints and any(with_effects([e])))
-        ]
-        return jaxpr.replace(
-            constvars=[],
-            invars=[*jaxpr.constvars, *jaxpr.invars, *inputs],
-            outvars=[*outputs],
-            eqns=kept,
-            effects=frozenset(effect for each in kept for effect in each.effects),
+        return ForParts.of(arranged, forms)
+
+    def of_part(
+        self, weights: Tree, others: Tree, given: ForParts, cotangents: ForParts, rows: jax.Array
+    ) -> tuple[Arrays, Arrays]:
+        """Returns the terms to differentiate for these `rows`, and the terms of the totals."""
+        count = self._plan.count
+        inputs = jax.tree.leaves((weights, others))
+        for array, (atom, form) in zip(given.joined(), self._given, strict=True):
+            if array is not None and isinstance(form, Split):
+                array = rows_in_place(array, form, shape(atom), count)
+            inputs.append(array)
+        values = run(self._plan_here().parts, inputs, Part(len(rows), count, rows))
+
+        objective = []
+        terms = []
+        for share, value, cotangent in zip(self._shares, values, cotangents.joined(), strict=True):
+            summable = share.summable(value, len(rows))
+            terms.append(jax.lax.stop_gradient(share.term(summable, rows)))
+            if cotangent is not None:
+                own = summable if isinstance(share.form, Split) else share.term(summable, rows)
+                objective.append(jnp.sum(cotangent * own).real)
+        return objective, terms
+
+    def _plan_here(self) -> Plan:
+        """Returns the plan for the current mesh, whose stages and devices may be manual."""
+        mesh = jax.sharding.get_abstract_mesh()
+        if mesh not in self._plans:
+            plan = plan_for(self._request) if keeps_its_mesh(self._plan.parts) else self._plan
+            assert isinstance(plan, Plan)
+            self._plans[mesh] = plan
+        plan = self._plans[mesh]
+        # The loss may close over the arrays of a user's `jit`.
+        constants = {
+            variable: on_current_mesh(value) if isinstance(value, jax.core.Tracer) else value
+            for variable, value in plan.parts.constants.items()
+        }
+        return replace(plan, parts=replace(plan.parts, constants=constants))
+
+    def zeros(self) -> Arrays:
+        """Returns the totals of no examples."""
+        return [share.zeros() for share in self._shares]
+
+    def finish(self, weights: Tree, batch: Tree, others: Tree, totals: Arrays) -> Tree:
+        """Returns the function's result, given the `totals` of all shares."""
+        results = run(self._plan.after, self._inputs_after((weights, batch, others), totals))
+        return jax.tree.unflatten(jax.tree.structure(self._plan.traced.result), results)
+
+    def _inputs_after(self, arguments: Tree, totals: Arrays) -> Arrays:
+        values = [share.value(total) for share, total in zip(self._shares, totals, strict=True)]
+        return [*jax.tree.leaves(arguments), *values]
+
+    def no_cotangents(self) -> ForParts:
+        """Returns the cotangents for a forward pass."""
+        return ForParts([None] * len(self._shares), [None] * len(self._shares))
+
+    def cotangents(self, arguments: Tree, totals: Arrays) -> ForParts:
+        """Returns the derivative of the loss by each of the `totals`, or None if it has none."""
+        flags = self._has_cotangent
+        found = iter(jax.grad(self._loss)([*compress(totals, flags)], flags, arguments, totals))
+        forms = [share.form for share in self._shares]
+        return ForParts.of([next(found) if flag else None for flag in flags], forms)
+
+    def is_linear(self) -> bool:
+        """Returns whether the `cotangents` are the same for all totals, unlike those of a root."""
+        shapes = self._request.shapes, jax.eval_shape(self.zeros)
+        traced = jax.make_jaxpr(lambda *both: self.cotangents(*both))(*shapes)
+        return not any(pruned(traced.jaxpr)[1][-len(self._shares) :])
+
+    @cached_property
+    def _has_cotangent(self) -> list[bool]:
+        """A cotangent of 0 would not do for the others: their derivative may be infinite."""
+        plan = self._plan
+        varying = with_derivative(plan.parts.steps, plan.traced.weights)
+        flags = [share.variable in varying and share.form not in EXTREMES for share in self._shares]
+
+        def tangent(arguments: Tree, totals: Arrays, tangents: Arrays) -> jax.Array:
+            loss = partial(self._loss, flags=flags, arguments=arguments, totals=totals)
+            return jax.jvp(loss, ([*compress(totals, flags)],), (tangents,))[1]
+
+        totals = jax.eval_shape(self.zeros)
+        traced = jax.make_jaxpr(tangent)(self._request.shapes, totals, [*compress(totals, flags)])
+        _, used = pruned(traced.jaxpr)
+        is_read = iter(used[len(used) - sum(flags) :])
+        return [flag and next(is_read) for flag in flags]
+
+    def _loss(
+        self, varying: Arrays, flags: Sequence[bool], arguments: Tree, totals: Arrays
+    ) -> jax.Array:
+        """Returns the loss alone, where the totals with `flags` are replaced by `varying` ones."""
+        after = self._plan.after
+        program = whole_program(
+            after.steps, [after.outputs[0].atom], after.constants, lambda step, value: False
         )
+        remaining = iter(varying)
+        pairs = zip(totals, flags, strict=True)
+        totals = [next(remaining) if flag else total for total, flag in pairs]
+        [loss] = run(replace(program, inputs=after.inputs), self._inputs_after(arguments, totals))
+        return loss
 
-    def _analyzed(self, shared: list[Var], large: Any) -> list[_Share]:
-        """Returns how the parts of a batch contribute to the `shared` values."""
-
-        def programs(outputs: list[Var]) -> Iterator[Any]:
-            yield self._program(self._whole.jaxpr, self._given, outputs)
-            given, results = ([self._twin[v] for v in each] for each in (self._given, outputs))
-            yield self._program(large.jaxpr, given, results)
-
-        shares, of_examples = list[_Share](), list[Var]()
-        for variable, growth in zip(shared, growth_of_results(*programs(shared)), strict=True):
-            equation, axes = self._places[variable][0], row_axes(variable, self._twin[variable])
-            of_examples += [variable] if axes else filter(self._has_rows, equation.invars)
-            extreme = None if axes else EXTREMES.get(equation.primitive.name)
-            if not (axes or extreme or growth == Growth(1)) or axes[1:]:
-                self.inexact = self.inexact or place_of(equation) or "an unknown line"
-            if not (axes or extreme or growth) and self._in_loss[len(shares)]:
-                raise UserError(
-                    f"the loss combines the examples by a {equation.primitive.name}, which "
-                    "microbatches cannot divide: compute a value for each example, and take their "
-                    "sum or mean"
-                ).at(place_of(equation))
-            degree = 1 if axes or extreme else (growth or Growth()).degree
-            shares.append(_Share(variable, axes[0] if axes else None, extreme, degree))
-        closed = [
-            ClosedJaxpr(
-                each.replace(constvars=own.jaxpr.constvars, invars=each.invars[len(own.consts) :]),
-                own.consts,
-            )
-            for each, own in zip(programs(of_examples), (self._whole, large), strict=True)
-        ]
-        find = partial(find_mixing, rows=self._rows, may_run={*self._draws} <= {None})
-        with ThreadPoolExecutor(1) as pool:  # a new thread is outside of the caller's trace
-            mixing = pool.submit(find, *closed).result()
-        self.inexact = (mixing.place or "an unknown line") if mixing else self.inexact
-        return shares
-
-    def _like(self, program: Any, equation: Any) -> int:
-        """Returns the position in another `program` of an `equation` for the whole batch."""
-        own, other = (
-            [n for n, each in enumerate(equations) if each.primitive == equation.primitive]
-            for equations in (self._whole.eqns, program.eqns)
-        )
-        if len(own) != len(other):
-            raise self._depends_on_size()
-        return next(b for a, b in zip(own, other, strict=True) if self._whole.eqns[a] is equation)
-
-    def _in(self, program: Any, variable: Var) -> Any:
-        if self._has_rows(variable):
-            return program.jaxpr.outvars[[*map(id, self._whole.jaxpr.outvars)].index(id(variable))]
-        equation, number = self._places[variable]
-        found = program.eqns[self._like(program, equation)].outvars[number]
-        if found.aval.shape != variable.aval.shape:  # type: ignore[attr-defined]
-            raise self._depends_on_size()
-        return found
-
-    def _with_factors(self, program: Any) -> Any:
-        """Returns a `program` that scales each example by the size of the whole batch."""
-        equations = [*program.eqns]
-        for equation in self._factors:
-            own = equations[number := self._like(program, equation)]
-            pairs = zip(equation.invars, own.invars, strict=True)
-            equations[number] = own.replace(
-                invars=[a if isinstance(a, Literal) else b for a, b in pairs]
-            )
-        return ClosedJaxpr(program.jaxpr.replace(eqns=equations), program.consts)
-
-
-def _variables(jaxpr: Any) -> list[Var]:
-    return [*jaxpr.constvars, *jaxpr.invars, *(v for each in jaxpr.eqns for v in each.outvars)]
-
-
-def _axis_of_draw(small: Any, large: Any) -> int | None:
-    pairs = enumerate(zip(small.params["shape"], large.params["shape"], strict=True))
-    return next((axis for axis, (a, b) in pairs if a != b), None)
-
-
-def _scales(small: Any, large: Any) -> bool:
-    """Returns whether an equation multiplies or divides each example by a size of the batch."""
-    if small.primitive.name not in ("mul", "div") or not row_axes(*small.outvars, *large.outvars):
-        return False
-    pairs = zip(small.invars, large.invars, strict=True)
-    return any(isinstance(a, Literal) and bool(a.val != b.val) for a, b in pairs)
-
-
-def _operands_of(equation: Any, result: Var) -> list[Var]:
-    """Returns the operands that one result of an `equation` depends on."""
-    operands = [*dict.fromkeys(each for each in equation.invars if isinstance(each, Var))]
-    if len(equation.outvars) == 1 or not (bodies := [*jaxprs_in_params(equation.params)]):
-        return operands
-    alone = bodies[0].replace(constvars=[], invars=operands, outvars=[result], eqns=[equation])
-    return [*compress(operands, pruned(alone)[1])]
-
-
-def _inlined(program: Any) -> Any:
-    """Returns `program` without the calls of `jit` that may hide a sum over the examples.
-
-    Each `x.at[...].add` starts from zeros, since the parts of a batch must not all count `x`.
-    """
-    constants: dict[Var, Any] = {}
-    equations: list[Any] = []
-    zeros: set[int] = set()
-
-    def add(closed: Any, inputs: Sequence[Any], source: Any = None) -> list[Any]:
-        own = [Var(each.aval) for each in closed.jaxpr.constvars]
-        constants.update(zip(own, closed.consts, strict=True))
-        names = dict(
-            zip([*closed.jaxpr.constvars, *closed.jaxpr.invars], [*own, *inputs], strict=True)
-        )
-
-        def read(atoms: Any) -> list[Any]:
-            return [names[each] if isinstance(each, Var) else each for each in atoms]
-
-        for each in closed.eqns:
-            if each.primitive.name == "jit" and _has_sum(each):
-                call = source_of(each) if is_from(each.params["jaxpr"], JAX) else None
-                results = add(each.params["jaxpr"], read(each.invars), source or call)
-            else:
-                results = [Var(v.aval) for v in each.outvars]
-                new = each.replace(read(each.invars), results, source_info=source)
-                zeros.update(map(id, results) if _is_zero(new, zeros) else ())
-                has_start = new.primitive.name == "scatter-add" and id(new.invars[0]) not in zeros
-                equations.extend(_from_zeros(new) if has_start else [new])
-            names.update(zip(each.outvars, results, strict=True))
-        return read(closed.jaxpr.outvars)
-
-    outputs = add(program, program.jaxpr.invars)
-    jaxpr = program.jaxpr.replace(constvars=[*constants], eqns=equations, outvars=outputs)
-    return ClosedJaxpr(jaxpr, [*constants.values()])
-
-
-def _is_zero(equation: Any, zeros: set[int]) -> bool:
-    if equation.primitive.name not in ("broadcast_in_dim", "convert_element_type"):
-        return False
-    operand = equation.invars[0]
-    return not np.any(operand.val) if isinstance(operand, Literal) else id(operand) in zeros
-
-
-def _from_zeros(scatter: Any) -> list[Any]:
-    def added(start: jax.Array, *others: jax.Array) -> jax.Array:
-        terms = scatter.primitive.bind(jax.lax.full_like(start, 0), *others, **scatter.params)
-        return jax.lax.add(start, terms)
-
-    return inlined(scatter, added, scatter.invars, scatter.outvars)
-
-
-def _has_sum(equation: Any) -> bool:
-    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
-    sums = "reduce_sum", "dot_general", "scatter-add"
-    return equation.primitive.name in sums or any(map(_has_sum, inner))
+    def notes(self) -> list[Note]:
+        """Returns a note for each large value that is assembled from its rows."""
+        sources = {v: each for each in self._plan.traced.equations for v in each.outvars}
+        notes = []
+        for share in self._shares:
+            size = math.prod(shape(share.variable)) * share.dtype.itemsize
+            if isinstance(share.form, Split) and size >= WORTH_A_NOTE:
+                text = (
+                    f"an array {[*shape(share.variable)]} of {size / 1e6:,.0f} MB is assembled "
+                    "from the microbatches, because it is returned or is read as a whole"
+                )
+                source = sources.get(share.variable)
+                notes.append(Note(text, place_of(source) if source else None, False))
+        return notes

@@ -81,6 +81,7 @@ def shard(
     rounds: int = 2,
     recompute: bool = False,
     skip_idle: bool | None = None,
+    independent_examples: bool | None = None,
 ) -> "Sharded":
     """Returns `loss(parameters, batch, *others)` on a mesh, with the results of one device.
 
@@ -106,6 +107,10 @@ def shard(
         rounds: the chunks of layers on each stage, for `interleaved`.
         recompute: whether a stage saves only its input.
         skip_idle: whether an idle stage computes nothing (None: on CPUs, and if `schedule` must).
+        independent_examples: your statement about what microbatches are not proven to keep
+            apart. True says that the network mixes no examples, and ends the warning. False lets
+            all that mixes them see one microbatch at a time, also a contrastive loss, which then
+            needs no second forward pass.
 
     Raises:
         UserError: if the loss is no scalar, or if the mesh does not fit the batch or the model.
@@ -129,6 +134,7 @@ def shard(
         for name, value, choices in (
             ("schedule", schedule, (schedule,) if callable(schedule) else ORDERS),
             ("zero", zero, (1, 2, 3)),
+            ("independent_examples", independent_examples, (None, True, False)),
             ("remat", remat, (None, "none", *REMAT_POLICIES)),
             ("dtype", dtype, (None, "bfloat16", "float8")),
         ):
@@ -137,7 +143,8 @@ def shard(
         pipeline = PipelineConfig(schedule, rounds, blocks, recompute, skip_idle)  # type: ignore[arg-type]
         check(pipeline, "experiment.pipeline")
         settings = _as_mesh(mesh), rules or {}, zero, microbatches, remat, dtype, kernels, pipeline
-        return Sharded(loss, has_aux, (parameters, batch, *(others or _key_for(loss))), *settings)
+        example = parameters, batch, *(others or _key_for(loss))
+        return Sharded(loss, has_aux, example, *settings, independent_examples)
 
 
 class Sharded:
@@ -156,6 +163,7 @@ class Sharded:
         dtype: Any,
         kernels: bool,
         pipeline: PipelineConfig,
+        independent_examples: bool | None = None,
     ):
         self.mesh: Mesh = mesh
         """The mesh of all arrays. It has every axis of a run, most of them with one device."""
@@ -230,8 +238,18 @@ class Sharded:
         )
         self.notes: list[Note] = []
         """The patterns that got kernels or fewer bits, and those that did not, with their lines."""
-        passes = LayerScan(remat or "auto"), self._compilation.pipeline, rewrites, self.notes, _warn
-        self._sharded = ShardedLoss(self._loss, self._stored, stacks, division, *passes)
+        self._sharded = ShardedLoss(
+            loss=self._loss,
+            stored=self._stored,
+            stacks=stacks,
+            division=division,
+            scan=LayerScan(remat or "auto"),
+            stages=self._compilation.pipeline,
+            rewrites=rewrites,
+            notes=self.notes,
+            warn=_warn,
+            independent_examples=independent_examples,
+        )
         if kernels and mesh.is_multi_process:
             agree_on_kernels(self._compilation, mesh, rewrites, self._loss, weights, batch, others)
 

@@ -1,6 +1,6 @@
 """The transformations of a user's loss, in their order. A `Learner` applies the same ones.
 
-divide     the loss becomes sums over examples, and a formula          batch_sums.py
+divide     before the microbatches | in them | after them              microbatches/
 gather     stages 1 and 2 of ZeRO get whole parameters                 fsdp.py
 rewrite    precision and kernels                                       rewrites/
 cut        before the layers | a layer | after them                    pipelines/cutting.py
@@ -10,6 +10,7 @@ guard      operations that XLA cannot partition                        `partitio
 compile    XLA's options, and the search for hangs                     checked_programs.py
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial, wraps
@@ -18,6 +19,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.parallel.embedding_lookup import OWN_MODULE, whole_tables
@@ -25,14 +27,16 @@ from research.parallel.fsdp import gather_once, placed_like
 from research.parallel.fused_attention import local_attention
 from research.parallel.gradient import Division, summed_gradient
 from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import constrain, into_microbatches
-from research.parallel.library.batch_sums import BatchSums
+from research.parallel.layout import LAYOUT, constrain, into_microbatches
+from research.parallel.library.batch_sums import BatchSums, ForParts
 from research.parallel.library.trees import Stacks
 from research.parallel.mesh import platform
+from research.parallel.microbatches.phases import Plan
+from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.parts import Layered, in_a_scan
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewriting import Note, Rewrite, call_rewritten, with_rewrites
+from research.parallel.rewriting import Note, Rewrite, call_rewritten, place_of, with_rewrites
 from research.parallel.side_effects import manual_callbacks
 
 
@@ -64,45 +68,93 @@ class ShardedLoss:
     notes: list[Note]
     """The patterns that the rewrites have replaced or left, in all traces."""
     warn: Callable[[str], None]
+    independent_examples: bool | None = None
+    """The user's statement about what no proof covers. See `research.shard`."""
 
     def __call__(self, backward: bool, weights: Tree, batch: Tree, others: Tree) -> Any:
         """Returns the result of the loss, and after a `backward` pass its gradients."""
-        batch = jax.tree.map(lambda x: constrain(x, "batch", *[None] * (x.ndim - 1)), batch)
+        batch = jax.tree.map(_as_batch, batch)
         weights = placed_like(weights, self.stored)
         if self.division.microbatches == 1:
-
-            def whole(weights: Tree, part: Batch) -> Any:
-                result = self.loss(weights, part["examples"], others)
-                return result[0], result
-
-            return self._summed(whole, False, backward, weights, batch)
-        sums, arguments = BatchSums(self.loss, weights, batch, others), (weights, batch, others)
-        if sums.inexact:
+            return self._at_once(backward, weights, batch, others)
+        request = self._request(weights, batch, others)
+        plan = plan_for(request)
+        if isinstance(plan, Plan):
+            return self._in_parts(request, plan, backward, weights, batch, others)
+        if plan.cause is not None:
             self.warn(
-                f"{sums.inexact}: the loss may mix examples here, so each microbatch computes "
-                "it alone, and its results can differ from those of the whole batch: only sums "
-                "and extremes at the end of the loss are exact"
+                f"{_place(plan.cause)}: microbatches cannot divide the network from here on, so "
+                "the whole batch runs at once, with the same results but all its memory: compute "
+                "the examples side by side, with `jax.vmap`, and take their number from the batch"
             )
+        undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
+        return undivided._at_once(backward, weights, batch, others)
+
+    def _at_once(
+        self, backward: bool, weights: Tree, batch: Tree, others: Tree
+    ) -> tuple[Tree, Tree]:
+        def whole(weights: Tree, part: Batch) -> tuple[jax.Array, Tree]:
+            result = self.loss(weights, part["examples"], others)
+            return result[0], result
+
+        count = len(jax.tree.leaves(batch)[0])
+        return self._summed(whole, False, backward, weights, batch, count)
+
+    def _request(self, *arguments: Tree) -> Request:
+        mesh = jax.sharding.get_abstract_mesh()
+        layers = self.stacks.layers
+        weights, batch, others = jax.tree.map(_shape_and_type, arguments)
+        return Request(
+            self.loss,
+            shapes=(weights, batch, others),
+            microbatches=self.division.microbatches,
+            devices=math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes),
+            blocks=frozenset(layers.leaves if layers else ()),
+            mixes_alone=self.independent_examples is False,
+        )
+
+    def _in_parts(
+        self, request: Request, plan: Plan, backward: bool, weights: Tree, batch: Tree, others: Tree
+    ) -> tuple[Tree, Tree]:
+        if plan.alone_from is not None and self.independent_examples is None:
+            self.warn(
+                f"{_place(plan.alone_from)}: the loss may mix examples here, inside of the "
+                "network, so each microbatch computes the layers from here on as if it were the "
+                "batch: pass independent_examples=True if nothing mixes, or False to accept that"
+            )
+        sums = BatchSums(request, plan)
+        self._add_notes(sums.notes())
+        arguments = weights, batch, others
         given = sums.given(*arguments)
 
-        def of_part(factors: Tree, weights: Tree, part: Batch) -> Any:
-            fixed, known, factors = jax.tree.map(on_current_mesh, (others, given, factors))
-            with jax.named_scope(OWN_MODULE):
-                shares = sums.of_part((weights, part["examples"], fixed), part["rows"], known)
-            pairs = [*zip(factors or [None] * len(shares), shares, strict=True)]
-            reported = [jax.lax.stop_gradient(share) for share in shares]
-            return [jnp.sum(a * share) for a, share in pairs if a is not None], reported
+        def summed(cotangents: ForParts, backward: bool) -> tuple[Tree, Tree]:
+            def of_part(weights: Tree, part: Tree) -> tuple[Tree, Tree]:
+                given_rows, cotangent_rows = part["examples"]
+                with jax.named_scope(OWN_MODULE):
+                    return sums.of_part(
+                        weights,
+                        jax.tree.map(on_current_mesh, others),
+                        replace(given, by_row=given_rows),
+                        replace(cotangents, by_row=cotangent_rows),
+                        part["rows"],
+                    )
 
-        def summed(factors: Tree) -> Any:
-            function, has_gradient = partial(of_part, factors), factors is not None
-            return self._summed(function, sums.separates, has_gradient, weights, batch)
+            by_row = jax.tree.map(_as_batch, (given.by_row, cotangents.by_row))
+            separates = plan.alone_from is None  # or devices would compute even less together
+            return self._summed(of_part, separates, backward, weights, by_row, plan.count)
 
-        totals = sums.zeros() if backward and sums.is_linear(arguments) else summed(None)[0]
+        if backward and sums.is_linear():
+            totals = sums.zeros()
+        else:
+            totals, _ = summed(sums.no_cotangents(), backward=False)
         if not backward:
             return sums.finish(*arguments, totals), None
-        totals, gradients = summed(sums.factors(arguments, totals))
+        totals, gradients = summed(sums.cotangents(arguments, totals), backward=True)
         result, direct = jax.value_and_grad(sums.finish, has_aux=True)(*arguments, totals)
         return result, jax.tree.map(jnp.add, gradients, direct)
+
+    def _add_notes(self, notes: list[Note]) -> None:
+        self.notes.extend([note for note in dict.fromkeys(notes) if note not in self.notes])
 
     def _summed(
         self,
@@ -111,12 +163,13 @@ class ShardedLoss:
         backward: bool,
         weights: Tree,
         batch: Tree,
+        num_rows: int,
     ) -> tuple[Tree, Tree]:
         """Returns the report of `function(weights, part)` and the gradient of its terms, summed
         over the parts of a batch. It `separates` the examples if devices may divide a part."""
         stacks, division = self.stacks, replace(self.division, by_device=separates)
         shards, stored = division.shards, stacks.stacked(self.stored)
-        rows = constrain(jnp.arange(len(jax.tree.leaves(batch)[0])), "batch")
+        rows = constrain(jnp.arange(num_rows), "batch")
         parameters, batch = (
             placed_like(stacks.stacked(weights), stored),
             {"examples": batch, "rows": rows},
@@ -129,7 +182,7 @@ class ShardedLoss:
             weights = stacks.listed([*own], others[0])
             forward, notes = partial(function, weights, others[1]), list[Note]()
             result = with_rewrites(forward, weights, self.rewrites(notes), notes)()
-            self.notes.extend([each for each in dict.fromkeys(notes) if each not in self.notes])
+            self._add_notes(notes)
             return result, ()
 
         def own_examples(part: Batch, own: Own) -> Batch | None:
@@ -165,3 +218,16 @@ class ShardedLoss:
         parts = jax.tree.map(lambda rows: into_microbatches(rows, division.microbatches), batch)
         reports = jax.lax.map(lambda part: objective(parameters, (), part)[1][0], parts)
         return jax.tree.map(partial(jnp.sum, axis=0), reports), None
+
+
+def _as_batch(array: jax.Array) -> jax.Array:
+    return constrain(array, "batch", *[None] * (array.ndim - 1))
+
+
+def _shape_and_type(array: jax.Array) -> jax.ShapeDtypeStruct:
+    aval = jax.typeof(array)
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
+
+
+def _place(equation: JaxprEqn) -> str:
+    return place_of(equation) or "an unknown line"

@@ -136,6 +136,17 @@ class Graph:
         body, self.operations = self.operations, outer
         return body, outputs
 
+    def operations_of(
+        self, program: ClosedJaxpr, inputs: Sequence[Var]
+    ) -> tuple[list[Operation], list[Var]]:
+        """Returns the operations and the outputs of another program, for `evaluate`."""
+        outer = self.operations
+        self.operations = []
+        outputs = self._add_program(program, inputs, None, is_model=False)
+        operations = self.operations
+        self.operations = outer
+        return operations, outputs
+
     def evaluate(
         self, operations: list[Operation], known: dict[Var, Any], outputs: Sequence[Var]
     ) -> list[Any]:

@@ -8,23 +8,27 @@ examples sends more, because `fsdp` splits the examples too.
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Var
 
 from research.base import Tree
-from research.parallel.analysis.mixing import keeps_tokens_apart, row_axes, sums_rows
 from research.parallel.analysis.repeated_layers import Repeated
+from research.parallel.dimensions import execution
+from research.parallel.dimensions.proof import Options, Proof
+from research.parallel.dimensions.rules import Reduction, shape
+from research.parallel.dimensions.splits import Split, shape_of_part, unfolded
+from research.parallel.dimensions.steps import Fact, Part, Program, Value, variables
 from research.parallel.fsdp import gather_arrays
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import is_split, num_parts
 from research.parallel.mesh import platform
 from research.parallel.pipelines.cutting import Cut, cut
-from research.parallel.pipelines.graph import Graph, inputs_of, needed_operations
+from research.parallel.pipelines.graph import Graph
 from research.parallel.pipelines.pipeline import (
     Batch,
     Own,
@@ -35,7 +39,6 @@ from research.parallel.pipelines.pipeline import (
     at,
 )
 from research.parallel.remat import REMAT_POLICIES
-from research.parallel.rewriting import is_linear
 
 Leave = Callable[[Tree, Tree, Batch, Own, Tree], Tree]
 """`leave(shared, x, batch, own, buffers)` returns a stage's share of the function's result."""
@@ -104,7 +107,7 @@ def on_stage(model: Layered, place: StageContext, is_worth_sharing: bool) -> Sta
     if model.head and whole.keeps_scan:
         axis, leave = 1, model.head
     elif is_worth_sharing and not place.buffers:
-        if by_tokens := _by_tokens(whole, cut_for, place):
+        if by_tokens := _by_tokens(whole, place):
             axis, leave = 1, by_tokens
         elif by_examples := _by_examples(model, whole, cut_for, place):
             axis, leave = 0, by_examples
@@ -156,7 +159,8 @@ def _run(
 
 
 def _total(terms: Tree) -> jax.Array:
-    return sum(jax.tree.leaves(terms), jnp.zeros(()))
+    """Only the gradient of this sum is used, so float32 loses nothing of a loss in float64."""
+    return sum(jax.tree.leaves(terms), jnp.zeros(())).astype(jnp.float32)
 
 
 def _by_examples(
@@ -175,68 +179,60 @@ def _by_examples(
     )
 
 
-def _by_tokens(whole: Cut, cut_for: Callable[[Batch], Cut], place: StageContext) -> Leave | None:
-    """Returns the rest for a stage's tokens, if it only adds up what it computes for each token.
-
-    A second trace, with shorter examples, gives the operations for a part. All else that they read
-    comes from the whole program. So targets, masks and positions need no description.
-    """
-    lengths, stages = (
-        {shape[1] if shape[2:] else 0 for shape in whole.shapes},
-        place.schedule.stages,
-    )
+def _by_tokens(whole: Cut, place: StageContext) -> Leave | None:
+    """Returns the rest for a stage's tokens, if the table of dimensions proves that it only adds
+    up what it computes for each token. Targets, masks and positions need no description: a stage
+    takes its tokens from all else that the rest reads."""
+    stages = place.schedule.stages
+    lengths = {sizes[1] if sizes[2:] else 0 for sizes in whole.shapes}
     length = lengths.pop() if len(lengths) == 1 else 0
     if length <= stages or length % (stages * num_parts("sequence")):
         return None
+    if (program := _sums_over_tokens(whole, length)) is None:
+        return None
 
-    def shorter(leaf: jax.Array) -> jax.Array:  # a text may have a further token for its targets
-        has_tokens = leaf.shape[1:2] in ((length,), (length + 1,))
-        return leaf[:, length - length // stages :] if has_tokens else leaf
+    size = length // stages
 
-    batch, part = place.microbatch(0), None
-    short = jax.tree.map(shorter, batch)
-    with suppress(Exception):  # the model may need examples of one length
-        part = cut_for(short) if _shapes(short) != _shapes(batch) else None
-    if part is None or part.shapes != [(n, t // stages, *rest) for n, t, *rest in whole.shapes]:
-        return None
-    small, large = part.after_layers(), whole.after_layers()
-    if small is None or large is None or _primitives(small) != _primitives(large):
-        return None
-    sums, of_whole = set[Any](), dict[Any, Any]()
-    for (a, _), (b, _) in zip(small, large, strict=True):
-        of_whole.update(zip(a.invars, b.invars, strict=True))
-        if not sums.isdisjoint(a.invars):
-            if not is_linear(a, sums) or any(map(row_axes, a.invars, b.invars)):
-                return None
-            sums.update(a.outvars)
-        elif sums_rows(a, b):
-            sums.update(a.outvars)
-        elif not keeps_tokens_apart(a, b, length // stages):
-            return None
-    of_tokens = {*part.sent, *(v for each, _ in small for v in each.outvars)} - sums
-    free = {v: of_whole[v] for v in inputs_of(small, ()) if v not in of_tokens}
-    if of_tokens & {*part.results} or any(len(row_axes(*pair)) > 1 for pair in free.items()):
-        return None
-    outputs = [each for each in part.results if each and each in sums]
-    once = {a: b for a, b in zip(part.results, whole.results, strict=True) if a and a not in sums}
+    def of_stage(tokens: jax.Array, *inputs: jax.Array) -> list[jax.Array]:
+        return execution.run(program, inputs, Part(size, length, tokens))
+
+    inputs = [Var(jax.typeof(jnp.arange(size)))]
+    for atom, form in program.inputs:
+        inputs.append(Var(atom.aval.update(shape=shape_of_part(shape(atom), form, size, length))))
+    traced = jax.make_jaxpr(of_stage)(*(variable.aval for variable in inputs))
+    operations, outputs = whole.graph.operations_of(traced, inputs)
+    read = variables(value.atom for value in program.inputs)
+
+    def own_tokens(array: jax.Array, form: Fact) -> jax.Array:
+        if not isinstance(form, Split):
+            return array
+        sizes, axis = unfolded(jnp.shape(array), form, length)
+        own = place.own(axis)(jnp.reshape(array, sizes))
+        return own.reshape(shape_of_part(jnp.shape(array), form, size, length))
 
     def leave(shared: Tree, x: Tree, batch: Batch, _: Own, buffers: Tree) -> Tree:
-        values = whole.free(
-            (shared, batch, buffers), filter(None, [*free.values(), *once.values()])
-        )
-        known = {a: place.own(*row_axes(a, b) or [None])(values[b]) for a, b in free.items()}
-        needed = needed_operations(small, outputs)
-        summed = part.graph.evaluate(needed, known | part.received(x), outputs)
-        results = {a: jnp.where(place.stage == 0, values[b], 0) for a, b in once.items() if b}
-        results |= dict(zip(outputs, summed, strict=True))
-        return whole.graph.result.unflatten([each and results[each] for each in part.results])
+        received = whole.received(x)
+        free = whole.free((shared, batch, buffers), (v for v in read if v not in received))
+        values = [place.own(0)(jnp.arange(length))]
+        for variable, value in zip(read, program.inputs, strict=True):
+            is_sent = variable in received
+            values.append(received[variable] if is_sent else own_tokens(free[variable], value.form))
+        known = dict(zip(inputs, values, strict=True))
+        sums = iter(whole.graph.evaluate(operations, known, outputs))
+        return whole.graph.result.unflatten([each and next(sums) for each in whole.results])
 
     return leave
 
 
-def _shapes(tree: Tree) -> list[tuple[int, ...]]:
-    return [leaf.shape for leaf in jax.tree.leaves(tree)]
-
-
-def _primitives(operations: Any) -> list[Any]:
-    return [(each.primitive, len(each.invars)) for each, _ in operations]
+def _sums_over_tokens(whole: Cut, length: int) -> Program | None:
+    """Returns the program of some tokens' shares in the results, or None if these are no sums."""
+    if (operations := whole.after_layers()) is None:
+        return None
+    proof = Proof(Options(length, follows_sums=True, allows_extremes=False))
+    proof.facts.update(dict.fromkeys(whole.sent, Split(1)))
+    for equation, _ in operations:
+        proof.add(proof.prove(equation, [*map(proof.fact, equation.invars)]))
+    results = [*filter(None, whole.results)]
+    if any(proof.fact(result) not in (None, Reduction.SUM) for result in results):
+        return None
+    return proof.program([Value(result, Reduction.SUM) for result in results])

@@ -1,0 +1,267 @@
+"""Lets each microbatch compute by itself what no proof covers, as if it were the whole batch.
+
+    h = x @ w1                          proven
+    h = (h - h.mean(0)) / h.std(0)      alone: BatchNorm, an expert's capacity, an unknown kernel
+    z = h @ w2                          alone, as is all that follows in the network
+    loss = clip_loss(z)                 proven, or after the parts: z has its rows again
+
+Such lines may take sizes from their arrays, as a capacity does. So their equations come from a
+second trace, the *twin*, for the size of a microbatch. The n-th equation with some primitive in one
+trace stands for the n-th in the other, if both traces have equally many.
+
+The results then differ from those of the whole batch, so the caller warns.
+"""
+
+from collections import defaultdict
+from collections.abc import Container, Sequence
+from dataclasses import replace
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
+
+from research.parallel.analysis.growth import Growth, growth_of_results
+from research.parallel.dimensions.rules import Atom, Reduction, rule_of, shape
+from research.parallel.dimensions.sorted_rows import filled_with
+from research.parallel.dimensions.splits import Split, divide
+from research.parallel.dimensions.steps import Fact, Late, Part, Step, Value, variables
+from research.parallel.microbatches.own_draws import draws_in, with_own_draws
+from research.parallel.microbatches.phases import Phases, Plan
+from research.parallel.microbatches.tracing import Traced
+
+
+class Alone:
+    """Adds the equations of a function to its `phases`, and takes some of them from the `twin`.
+
+    These are the unproven ones among those that compute the variables of the `network`, and all
+    that follow there. With `everywhere`, all others that mix examples run alone too.
+    """
+
+    def __init__(self, phases: Phases, twin: Traced, network: Container[Var], everywhere: bool):
+        self._phases = phases
+        self._twin = twin
+        self._network = network
+        self._everywhere = everywhere
+        self._count = phases.proof.options.count
+        self._size = shape(twin.batch[0])[0]
+        self._positions = _positions_in_twin(phases.traced.equations, twin.equations)
+        """From the `id` of an equation to the position of its twin."""
+        self._originals = {
+            self._positions[id(equation)]: equation
+            for equation in phases.traced.equations
+            if id(equation) in self._positions
+        }
+        self._twin_steps: list[Step] = []
+        self._first: JaxprEqn | None = None
+        self._alone: set[Var] = set()
+        self._only_in_twin: set[Var] = set()  # such as the scores of all pairs
+        self._averaged: set[Var] = set()
+        self._prints: list[Step] = []
+        self._row_numbers: set[Var] = set()
+
+    def plan(self) -> Plan | None:
+        """Returns the plan, or None if a microbatch would need indices into the whole batch."""
+        phases = self._phases
+        phases.proof.constants.update(self._twin.constants)
+        for variable, twin in zip(phases.traced.inputs, self._twin.inputs, strict=True):
+            self._link(Value(variable, phases.proof.fact(variable)), Value(twin, None))
+        for equation in phases.traced.equations:
+            steps = phases.prove(equation)
+            if self._runs_alone(equation, steps):
+                self._add_alone(equation, steps)
+            else:
+                phases.add(equation, steps)
+                self._offer(equation)
+        plan = phases.plan(also_prints=self._prints)
+        computed = {result for step in plan.parts.steps for result in step.equation.outvars}
+        if not self._row_numbers.isdisjoint(computed):
+            return None
+        return replace(plan, averaged=frozenset(self._averaged), alone_from=self._first)
+
+    def _runs_alone(self, equation: JaxprEqn, steps: Sequence[Step]) -> bool:
+        operands = variables(equation.invars)
+        if not self._only_in_twin.isdisjoint(operands):
+            return True
+        late = steps[-1].equation if steps[-1].is_late else None
+        if any(result in self._network for result in equation.outvars):
+            is_needed_late = late and any(result in self._network for result in late.outvars)
+            if is_needed_late or not self._alone.isdisjoint(operands):
+                return True
+        twin = self._twin_of(equation)
+        if not self._everywhere or twin is None:
+            return False
+        axes = [*map(_differing_axes, equation.outvars, twin.outvars)]
+        if not self._phases.of_batch.isdisjoint(operands) and any(len(own) > 1 for own in axes):
+            return True  # such as a mask of the pairs with the same label
+        reads_rows = late and any(
+            isinstance(self._phases.proof.fact(v), Split) for v in late.invars
+        )
+        return bool(late and (reads_rows or any(axes)))
+
+    def _add_alone(self, equation: JaxprEqn, steps: Sequence[Step]) -> None:
+        causes = (fact.cause for fact in steps[-1].results if isinstance(fact, Late))
+        self._first = self._first or next(causes, equation)
+        late = Late(self._first)
+        twin = self._twin_of(equation)
+        self._add_twin_up_to(equation)
+        facts = self._facts(equation, twin, late) if twin else [late] * len(equation.outvars)
+        if twin and not twin.outvars:
+            self._prints.append(self._twin_steps[self._positions[id(equation)]])
+
+        phases = self._phases
+        phases.record(equation, replace(Step.whole(equation, late), function=_unchanged))
+        phases.trained.update(equation.outvars)
+        self._alone.update(equation.outvars)
+        for number, (result, fact) in enumerate(zip(equation.outvars, facts, strict=True)):
+            phases.proof.facts[result] = fact
+            if twin is None or (fact is late and _differing_axes(result, twin.outvars[number])):
+                self._only_in_twin.add(result)
+            elif fact is not late:
+                self._link(Value(twin.outvars[number], None), Value(result, fact))
+                phases.shares.add(result)
+
+    def _facts(self, equation: JaxprEqn, twin: JaxprEqn, late: Late) -> list[Fact]:
+        """Returns what the results of the twin count as. A formula of sums stays `late`: the
+        equations after the parts compute it from the sums of all microbatches."""
+        operands = [*map(self._phases.proof.fact, equation.invars)]
+        splits = [fact if type(fact) is Split else None for fact in operands]
+        proven = divide(equation, self._count, splits) if any(splits) else None
+        reads_rows = any(map(_differing_axes, equation.invars, twin.invars))
+        facts: list[Fact] = []
+        for number, (result, own) in enumerate(zip(equation.outvars, twin.outvars, strict=True)):
+            if _differing_axes(result, own):
+                known = [Value(result, proven.results[number])] if proven else []
+                similar = [*known, *map(Value, equation.invars, splits)]
+                facts.append(self._rows_of(result, own, similar) or late)
+            elif not reads_rows:
+                facts.append(late)
+            elif reduction := self._reduction(equation, twin, number):
+                facts.append(reduction)
+            else:
+                self._averaged.add(result)
+                facts.append(Reduction.SUM)
+        return facts
+
+    def _rows_of(self, variable: Var, twin: Var, similar: Sequence[Value] = ()) -> Split | None:
+        """Returns where a variable has the examples, by its shape in both traces. They lie as in
+        the first `similar` value with a dimension of that size, or else one after another."""
+        axes = _differing_axes(variable, twin)
+        length = shape(variable)[axes[0]]
+        is_proportional = length * self._size == shape(twin)[axes[0]] * self._count
+        if len(axes) > 1 or length % self._count or not is_proportional:
+            return None
+        strides = (
+            form.stride
+            for atom, form in similar
+            if isinstance(form, Split) and shape(atom)[form.axis] == length
+        )
+        return Split(axes[0], next(strides, length // self._count))
+
+    def _reduction(self, equation: JaxprEqn, twin: JaxprEqn, number: int) -> Reduction | None:
+        """Returns the reduction over the examples that a result is, or None for any other."""
+        if rule := rule_of(equation):
+            reductions = {
+                factor.reduction
+                for dimensions, atom, own in zip(
+                    rule.operands, equation.invars, twin.invars, strict=True
+                )
+                for axis in _differing_axes(atom, own)
+                for factor in dimensions[axis]
+            }
+            reduction = reductions.pop() if len(reductions) == 1 else None
+            is_allowed = reduction is Reduction.SUM or self._phases.proof.options.allows_extremes
+            return reduction if is_allowed else None
+        bodies = [[*jaxprs_in_params(each.params)] for each in (twin, equation)]
+        if len(bodies[0]) != 1 or len(bodies[0][0].outvars) != len(equation.outvars):
+            return None
+        # A sum may start from zeros. With any other start, it is a state that each part changes.
+        sources = self._phases.proof.sources
+        starts = [Growth(int(filled_with(atom, sources) == 0)) for atom in equation.invars]
+        starts = [
+            Growth() if _differing_axes(atom, own) else start
+            for start, atom, own in zip(starts, equation.invars, twin.invars, strict=True)
+        ]
+        growth = growth_of_results(bodies[0][0], bodies[1][0], starts, of_terms=min)[number]
+        return Reduction.SUM if growth and growth.degree > 0 else None
+
+    def _offer(self, equation: JaxprEqn) -> None:
+        """Gives the twin the rows of a proven equation's results, in the place of its own."""
+        self._add_twin_up_to(equation)
+        twin = self._twin_of(equation)
+        phases = self._phases
+        for result, own in zip(equation.outvars, twin.outvars if twin else (), strict=False):
+            fact = phases.proof.fact(result)
+            if not _differing_axes(result, own) or (rows := self._rows_of(result, own)) is None:
+                continue
+            if type(fact) is Split and fact.axis == rows.axis:
+                self._link(Value(result, fact), Value(own, None))
+            elif fact is None and result in phases.of_data and result not in phases.trained:
+                self._link(Value(result, rows), Value(own, None))
+                if jnp.issubdtype(result.aval.dtype, jnp.signedinteger):  # type: ignore[attr-defined]
+                    self._row_numbers.add(own)  # it may be a permutation of the batch
+
+    def _twin_of(self, equation: JaxprEqn) -> JaxprEqn | None:
+        position = self._positions.get(id(equation))
+        return None if position is None else self._twin.equations[position]
+
+    def _add_twin_up_to(self, equation: JaxprEqn) -> None:
+        """Adds the twin's steps in their order, by which a pipeline tells the layers apart. The
+        plan keeps only those that it needs."""
+        for position in range(len(self._twin_steps), self._positions.get(id(equation), -1) + 1):
+            twin = self._twin.equations[position]
+            step = Step.whole(twin)
+            if draws_in([twin]):
+                draw = partial(_with_own_draws, twin, self._originals.get(position))
+                step = replace(step, function=draw)
+            self._twin_steps.append(step)
+            self._add_step(step)
+
+    def _link(self, source: Value, target: Value) -> None:
+        assert isinstance(target.atom, Var)
+        equation = self._twin.equations[0].replace(
+            invars=[source.atom], outvars=[target.atom], effects=set()
+        )
+        self._add_step(Step(equation, (source.form,), (target.form,), function=_unchanged))
+
+    def _add_step(self, step: Step) -> None:
+        self._phases.proof.add([step])
+        self._phases.trained.update(step.equation.outvars)  # nothing of the twin runs before
+
+
+def _positions_in_twin(whole: Sequence[JaxprEqn], twin: Sequence[JaxprEqn]) -> dict[int, int]:
+    """Returns the position of each equation's twin by its `id`. JAX leaves out some reshapes and
+    broadcasts for a single example, so only the equations of one kind are counted together."""
+
+    def kind_of(equation: JaxprEqn) -> object:
+        atoms = (*equation.invars, *equation.outvars)
+        types = tuple((len(shape(atom)), getattr(atom.aval, "dtype", None)) for atom in atoms)
+        return equation.primitive, equation.params.get("name"), types
+
+    of_whole = defaultdict(list)
+    of_twin = defaultdict(list)
+    for equation in whole:
+        of_whole[kind_of(equation)].append(id(equation))
+    for position, equation in enumerate(twin):
+        of_twin[kind_of(equation)].append(position)
+    positions: dict[int, int] = {}
+    for kind, identities in of_whole.items():
+        if len(identities) == len(of_twin[kind]):
+            positions.update(zip(identities, of_twin[kind], strict=True))
+    return positions
+
+
+def _differing_axes(atom: Atom, twin: Atom) -> list[int]:
+    pairs = enumerate(zip(shape(atom), shape(twin), strict=True))
+    return [axis for axis, (whole, own) in pairs if whole != own]
+
+
+def _unchanged(operands: list[jax.Array], _: Part) -> list[jax.Array]:
+    return operands
+
+
+def _with_own_draws(
+    twin: JaxprEqn, original: JaxprEqn | None, operands: list[jax.Array], part: Part
+) -> list[jax.Array]:
+    assert part.rows is not None
+    return with_own_draws(twin, original, operands, part.rows)

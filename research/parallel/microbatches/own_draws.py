@@ -1,0 +1,122 @@
+"""Gives an equation that was traced for one microbatch the random numbers of its own examples.
+
+All microbatches get the same key, so they would otherwise all draw the same numbers.
+"""
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+
+from research.hosts.system import jax_internals
+from research.parallel.dimensions.execution import Arrays, bind
+from research.parallel.dimensions.proof import body_of
+from research.parallel.dimensions.rules import Shape, counts_its_entries, shape
+from research.parallel.rewriting import CALLS, scan_inputs
+from research.parallel.row_keys import BY_POSITION, drawn_rows
+
+
+def draws_in(equations: Iterable[JaxprEqn]) -> list[JaxprEqn]:
+    """Returns the operations that draw random numbers or keys, also those in loops and calls."""
+    found = []
+    for equation in equations:
+        if equation.primitive.name in (*BY_POSITION, "random_gamma", "random_poisson"):
+            found.append(equation)
+        for body in jaxprs_in_params(equation.params):
+            found += draws_in(body.eqns)
+    return found
+
+
+def with_own_draws(
+    equation: JaxprEqn, whole: JaxprEqn | None, operands: Arrays, rows: jax.Array
+) -> Arrays:
+    """Returns the results of an equation that was traced for the examples with the numbers `rows`.
+
+    They get the random numbers that they have in the same equation for the `whole` batch, where a
+    generator allows that. Otherwise they get other numbers than any other microbatch.
+    """
+    own = draws_in([equation])
+    of_whole = draws_in([whole]) if whole else []
+    if [each.primitive for each in own] != [each.primitive for each in of_whole]:
+        return bind(equation, _with_other_keys(operands, rows))
+    return _drawn(equation, operands, [shape(each.outvars[0]) for each in of_whole], rows)
+
+
+def _drawn(
+    equation: JaxprEqn, operands: Arrays, shapes: Sequence[Shape], rows: jax.Array
+) -> Arrays:
+    """Runs an equation whose draws have these `shapes` in the whole batch."""
+    name = equation.primitive.name
+    options = equation.params
+    if [shape(each.outvars[0]) for each in draws_in([equation])] == [*shapes]:
+        return bind(equation, operands)
+    if name in BY_POSITION:
+        return [_rows_of_draw(equation, shapes[0], operands[0], rows)]
+    if name == "cond":
+        branches = []
+        for branch in options["branches"]:
+            count = len(draws_in(branch.eqns))
+            branches.append(partial(_drawn_in_body, branch, shapes[:count], rows))
+            shapes = shapes[count:]
+        return jax.lax.switch(operands[0], branches, *operands[1:])
+    if name not in (*CALLS, "scan"):
+        return bind(equation, _with_other_keys(operands, rows))
+    call = partial(_drawn_in_body, body_of(equation), shapes, rows)
+    if name == "remat2":
+        again = jax.checkpoint(call, prevent_cse=options["prevent_cse"], policy=options["policy"])
+        return again(*operands)
+    if name != "scan":
+        return call(*operands)
+    fixed, start, stacks = scan_inputs(equation, operands)
+
+    def step(carry: Arrays, row: Arrays) -> tuple[Arrays, Arrays]:
+        results = call(*fixed, *carry, *row)
+        return results[: len(start)], results[len(start) :]
+
+    settings = {each: options[each] for each in ("length", "reverse", "unroll")}
+    carry, stacked = jax.lax.scan(step, start, stacks, **settings)
+    return [*carry, *stacked]
+
+
+def _drawn_in_body(
+    program: Jaxpr | ClosedJaxpr, shapes: Sequence[Shape], rows: jax.Array, *inputs: jax.Array
+) -> Arrays:
+    jaxpr: Jaxpr = getattr(program, "jaxpr", program)
+    values = (*getattr(program, "consts", ()), *inputs)
+    known = dict(zip((*jaxpr.constvars, *jaxpr.invars), values, strict=True))
+
+    def read(atoms: Sequence[Var | Literal]) -> Arrays:
+        return [atom.val if isinstance(atom, Literal) else known[atom] for atom in atoms]
+
+    for equation in jaxpr.eqns:
+        count = len(draws_in([equation]))
+        with jax_internals.traced_like(equation, jax.sharding.get_abstract_mesh()):
+            results = _drawn(equation, read(equation.invars), shapes[:count], rows)
+        known.update(zip(equation.outvars, results, strict=True))
+        shapes = shapes[count:]
+    return read(jaxpr.outvars)
+
+
+def _rows_of_draw(equation: JaxprEqn, whole: Shape, keys: jax.Array, rows: jax.Array) -> jax.Array:
+    own = shape(equation.outvars[0])
+    axis, *others = (axis for axis, size in enumerate(own) if size != whole[axis])
+    if axis < keys.ndim and not others:  # each example has its own key
+        return bind(equation, [keys])[0]
+    stride, rest = divmod(own[axis], len(rows))
+    if others or rest or whole[axis] % stride or not counts_its_entries(equation):
+        return bind(equation, _with_other_keys([keys], rows))[0]
+    sizes = (*whole[keys.ndim : axis], whole[axis] // stride, stride, *whole[axis + 1 :])
+    width = equation.params.get("bit_width")
+    return drawn_rows(keys, sizes, axis - keys.ndim, rows, width).reshape(own)
+
+
+def _with_other_keys(operands: Arrays, rows: jax.Array) -> Arrays:
+    def folded(keys: jax.Array) -> jax.Array:
+        return jax.vmap(jax.random.fold_in, (0, None))(keys.ravel(), rows[0]).reshape(keys.shape)
+
+    return [
+        folded(x) if jnp.issubdtype(jnp.result_type(x), jax.dtypes.prng_key) else x
+        for x in operands
+    ]

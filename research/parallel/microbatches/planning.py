@@ -1,0 +1,168 @@
+"""Chooses how a function runs in microbatches. The first of these ways that fits is taken:
+
+1. The network is proven, and runs in parts. This is exact.
+2. It is proven after its checkpoints are opened, or for groups of examples. This is exact too.
+3. Something in the network is not proven, so each microbatch computes it alone.
+4. No plan: the whole batch runs at once. This is exact, but saves no memory.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import jax
+from jax.extend.core import JaxprEqn, Var
+
+from research.base import Tree
+from research.parallel.dimensions.proof import Options
+from research.parallel.dimensions.rules import Reduction, shape
+from research.parallel.dimensions.steps import Late, Program, Step, variables, with_derivative
+from research.parallel.microbatches.alone import Alone
+from research.parallel.microbatches.phases import Phases, Plan, work_of_step
+from research.parallel.microbatches.tracing import BatchFunction, Traced, opened, trace
+from research.parallel.rewriting import needed_for
+
+
+@dataclass(frozen=True)
+class Request:
+    """A function whose first result is a loss, and how its batch should be divided."""
+
+    function: BatchFunction
+    shapes: tuple[Tree, Tree, Tree]
+    """Those of the weights, the batch and the others."""
+    microbatches: int
+    devices: int
+    """The number of devices that divide a microbatch."""
+    blocks: frozenset[int] = frozenset()
+    """The numbers of the weights that only the parts can use, since they lie on stages."""
+    mixes_alone: bool = False
+    """Whether each microbatch also computes alone what mixes examples after the network."""
+
+
+@dataclass(frozen=True)
+class NoPlan:
+    """The finding that a function must run on the whole batch."""
+
+    cause: JaxprEqn | None
+    """The equation that keeps the network from running in parts (None: there is no network)."""
+
+
+@dataclass(frozen=True)
+class _Attempt:
+    phases: Phases
+    plan: Plan
+
+
+def plan_for(request: Request) -> Plan | NoPlan:
+    """Returns the plan of a function."""
+    traced = trace(request.function, *request.shapes)
+    examples = shape(traced.batch[0])[0]
+    first = _proven(traced, Options(examples))
+    causes = [fact.cause for fact in first.phases.proof.facts.values() if isinstance(fact, Late)]
+    if not request.mixes_alone:
+        for attempt in _exact_attempts(first, request):
+            if _runs_network_in_parts(attempt, request):
+                return attempt.plan
+    if causes and (alone := _alone(first, request)) and _runs_network_in_parts(alone, request):
+        return alone.plan
+    if request.mixes_alone and _runs_network_in_parts(first, request):
+        return first.plan
+    layers = [step.equation for step in first.phases.layers_in(first.plan.after)]
+    return NoPlan(next(iter(causes + layers)) if layers else None)
+
+
+def _proven(traced: Traced, options: Options) -> _Attempt:
+    phases = Phases(traced, options)
+    for equation in traced.equations:
+        phases.add(equation)
+    plan = phases.plan()
+    if _differentiates_extreme(plan):
+        return _proven(traced, replace(options, allows_extremes=False))
+    return _Attempt(phases, plan)
+
+
+def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
+    yield first
+    traced = first.plan.traced
+    # A checkpoint may hold statistics of the data, which can run before the parts.
+    if any(equation.primitive.name == "remat2" for equation in traced.equations):
+        yield _proven(opened(traced, ("remat2", "jit", "closed_call")), Options(first.plan.count))
+    # The network may get every second example, or the groups of a reshaped batch.
+    for step in first.phases.layers_in(first.plan.after)[:1]:
+        data = (v for v in variables(step.equation.invars) if v in first.phases.of_data)
+        count = next((shape(variable)[0] for variable in data if shape(variable)), 0)
+        if (
+            count not in (0, first.plan.count)
+            and count % (request.microbatches * request.devices) == 0
+        ):
+            yield _proven(traced, Options(count))
+
+
+def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
+    traced = exact.plan.traced
+    weights, batch, others = request.shapes
+    size = exact.plan.count // request.microbatches
+    microbatch = jax.tree.map(lambda x: x.update(shape=(size, *x.shape[1:])), batch)
+    try:
+        twin = trace(request.function, weights, microbatch, others)
+    except (TypeError, ValueError, AssertionError, IndexError):  # it is written for one size
+        return None
+    layers = exact.phases.layers_in(exact.plan.after) + _readers_of_blocks(exact, request)
+    results = [result for step in layers for result in step.equation.outvars]
+    if request.mixes_alone and _runs_network_in_parts(exact, request):
+        results = []
+    upstream = needed_for(traced.equations, results)
+    network = {*results, *(v for equation in upstream for v in variables(equation.invars))}
+    phases = Phases(traced, exact.phases.proof.options)
+    plan = Alone(phases, twin, network, everywhere=request.mixes_alone).plan()
+    return _Attempt(phases, plan) if plan else None
+
+
+def _runs_network_in_parts(attempt: _Attempt, request: Request) -> bool:
+    """Returns whether the parts have all blocks, and most of the other layers."""
+    plan = attempt.plan
+    if not plan.parts.outputs or _readers_of_blocks(attempt, request):
+        return False
+    blocks = {plan.traced.weights[number] for number in request.blocks}
+    if blocks & _read_by(plan.after) and not blocks & _read_by(plan.parts):
+        return False
+    late_work = sum(map(work_of_step, attempt.phases.layers_in(plan.after)))
+    if plan.alone_from is not None:  # its twin has the sizes of one microbatch
+        return late_work == 0 or request.mixes_alone
+    return late_work == 0 or late_work < sum(map(work_of_step, plan.parts.steps))
+
+
+def _readers_of_blocks(attempt: _Attempt, request: Request) -> list[Step]:
+    """Returns the steps after the parts that apply the weights of blocks to the examples."""
+    phases = attempt.phases
+    examples = attempt.plan.count
+    of_blocks = {attempt.plan.traced.weights[number] for number in request.blocks}
+    readers = []
+    for step in attempt.plan.after.steps:
+        operands = variables(step.equation.invars)
+        if of_blocks.isdisjoint(operands):
+            continue
+        data = [variable for variable in operands if variable in phases.of_batch]
+        if not data:
+            of_blocks.update(step.equation.outvars)
+        elif work_of_step(step) or any(_may_have_rows(variable, examples) for variable in data):
+            readers.append(step)  # unlike the sum of the loss and a penalty
+    return readers
+
+
+def _may_have_rows(variable: Var, count: int) -> bool:
+    return len(shape(variable)) > 1 and any(size % count == 0 for size in shape(variable))
+
+
+def _read_by(program: Program) -> set[Var]:
+    return {variable for step in program.steps for variable in variables(step.equation.invars)}
+
+
+def _differentiates_extreme(plan: Plan) -> bool:
+    varying = with_derivative(plan.parts.steps, plan.traced.weights)
+    extremes = [
+        variable
+        for variable, form in plan.parts.outputs
+        if form in (Reduction.MAX, Reduction.MIN) and variable in varying
+    ]
+    loss = variables(plan.traced.outputs[:1])
+    return not with_derivative(plan.after.steps, extremes).isdisjoint(loss)

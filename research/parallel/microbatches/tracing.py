@@ -1,0 +1,87 @@
+"""The traced program of a function of a batch, without the calls that a user has put around it."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+import jax
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+
+from research.base import Tree
+from research.parallel.dimensions.proof import body_of
+from research.parallel.dimensions.row_lookups import with_batched_lookups
+from research.parallel.dimensions.rules import Atom
+from research.parallel.rewriting import JAX, is_from
+from research.parallel.side_effects import pure_program
+
+BatchFunction = Callable[[Tree, Tree, Tree], Tree]
+"""`function(weights, batch, others)`. All arrays of the batch have the examples first."""
+
+
+@dataclass(frozen=True)
+class Traced:
+    """The program of a `BatchFunction`."""
+
+    weights: list[Var]
+    batch: list[Var]
+    others: list[Var]
+    equations: list[JaxprEqn]
+    outputs: list[Atom]
+    constants: dict[Var, jax.Array]
+    result: Tree
+    """The shapes of the function's result, whose leaves are the `outputs`."""
+
+    @property
+    def inputs(self) -> list[Var]:
+        return [*self.weights, *self.batch, *self.others]
+
+
+def trace(function: BatchFunction, weights: Tree, batch: Tree, others: Tree) -> Traced:
+    """Returns the program of a function for arguments of these shapes."""
+    program, result = pure_program(function, weights, batch, others)
+    program = with_batched_lookups(program)
+    inputs = program.jaxpr.invars
+    first = len(jax.tree.leaves(weights))
+    second = first + len(jax.tree.leaves(batch))
+    as_traced = Traced(
+        weights=inputs[:first],
+        batch=inputs[first:second],
+        others=inputs[second:],
+        equations=program.jaxpr.eqns,
+        outputs=program.jaxpr.outvars,
+        constants=dict(zip(program.jaxpr.constvars, program.consts, strict=True)),
+        result=result,
+    )
+    return opened(as_traced, ("jit", "closed_call"))
+
+
+def opened(traced: Traced, calls: Sequence[str]) -> Traced:
+    """Returns the program with the bodies of these `calls` in their place, so that their equations
+    can run in different phases. JAX's own functions stay, since the rewrites know them by name."""
+    equations: list[JaxprEqn] = []
+    constants = dict(traced.constants)
+
+    def add(
+        body: Sequence[JaxprEqn], outputs: Sequence[Atom], names: dict[Var, Atom]
+    ) -> list[Atom]:
+        def renamed(atoms: Sequence[Atom]) -> list[Atom]:
+            return [names.get(atom, atom) if isinstance(atom, Var) else atom for atom in atoms]
+
+        for equation in body:
+            operands = renamed(equation.invars)
+            results: Sequence[Atom]
+            if equation.primitive.name in calls and not is_from(body_of(equation), JAX):
+                results = add_call(body_of(equation), operands)
+            else:  # two calls of one function share its variables
+                fresh = [Var(result.aval) for result in equation.outvars]
+                equations.append(equation.replace(invars=operands, outvars=fresh))
+                results = fresh
+            names.update(zip(equation.outvars, results, strict=True))
+        return renamed(outputs)
+
+    def add_call(program: Jaxpr | ClosedJaxpr, operands: Sequence[Atom]) -> list[Atom]:
+        jaxpr: Jaxpr = getattr(program, "jaxpr", program)
+        constants.update(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True))
+        return add(jaxpr.eqns, jaxpr.outvars, dict(zip(jaxpr.invars, operands, strict=True)))
+
+    outputs = add(traced.equations, traced.outputs, {})
+    return replace(traced, equations=equations, outputs=outputs, constants=constants)
