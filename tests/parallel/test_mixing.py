@@ -67,12 +67,17 @@ SEPARATE = {
     "recurrent": recurrent,
     "printing": printing,
     "gradient": lambda x, w: reverse_gradient(x) @ reverse_gradient(w),
-}
-MOVED = {
     "sorted": by_expert,
     "indexed": lambda x, w: x[jnp.arange(len(x)), x[:, 0].argmax(-1)],
     "mapped": lambda x, w: jax.lax.map(lambda row: row @ w, x),
+    "pairs of answers": lambda x, w: jnp.subtract(*jnp.split(jnp.concatenate([x, -x]) @ w, 2)),
+    "time first": lambda x, w: (x.swapaxes(0, 1).reshape(-1, 4) @ w).reshape(6, -1, 4),
+}
+UNPROVEN = {
     "python": lambda x, w: jnp.stack([row @ w for row in x]),
+    "callback": lambda x, w: jax.pure_callback(np.tanh, x, x),
+    # Both halves of a batch pass the test, but strided microbatches have other neighbors.
+    "neighbors": lambda x, w: x.reshape(-1, 2, 6, 4)[:, ::-1].reshape(x.shape),
 }
 MIXED = {
     "deviation": lambda x, w: x / x.std(0),
@@ -104,10 +109,9 @@ def test_usual_layers_keep_examples_apart_without_a_run(name):
     assert mixing(SEPARATE[name]) is None
 
 
-@pytest.mark.parametrize("name", MOVED)
-def test_only_a_run_shows_that_moved_examples_return(name):
-    assert not mixing(MOVED[name]).is_certain
-    assert mixing(MOVED[name], may_run=True) is None
+@pytest.mark.parametrize("name", UNPROVEN)
+def test_a_run_on_random_numbers_clears_no_suspect(name):
+    assert not mixing(UNPROVEN[name], may_run=True).is_certain
 
 
 @pytest.mark.parametrize("name", MIXED)

@@ -1,20 +1,21 @@
-"""Finds where a program mixes its examples, or its tokens.
+"""Finds where a model mixes its examples, so that a run may not call it on a part of them.
 
-The program is traced twice, the second time with twice as many *rows*: examples, or tokens. The
-dimensions that have grown hold the rows. Rows stay apart in an operation that is known to treat
-each position along such a dimension alike. Any other operation is a *suspect*:
+A run traces its model again for each size of a part. So the program is traced twice here, the
+second time with twice as many *rows*. The dimensions that have grown hold the rows. They stay apart
+in an operation if the table of dimensions says so, and if Python has not used their number. Any
+other operation is a *suspect*:
 
     SUMS      It adds or pairs floats of several rows, or reads their number: a mean, a deviation.
     MOVES     It sorts, numbers or selects rows, or it is unknown. A later one may undo that.
     DEPENDS   It counts along the rows, as a capacity does, or it mixes them in the backward pass.
 
-A sort by expert moves rows, and may add floats to count them, but leaves no trace in the results.
-So if any suspect moves rows, and none depends on them, both programs run on random numbers.
+Only a proof clears a suspect, such as that of a sort by expert. A test on random numbers can turn
+"may mix" into "mixes", but never into "does not".
 """
 
-import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import partial
 from itertools import product
@@ -23,8 +24,14 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Literal, Var, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun, jaxprs_in_params
 
+from research.parallel.dimensions.proof import follow
+from research.parallel.dimensions.row_lookups import with_batched_lookups
+from research.parallel.dimensions.rules import CUMULATIVE, Atom, Reduction, shape
+from research.parallel.dimensions.sorted_rows import Positions
+from research.parallel.dimensions.splits import Split, divide, shape_of_part
+from research.parallel.dimensions.steps import Step, all_steps
 from research.parallel.mesh import platform
 from research.parallel.rewriting import (
     JAX,
@@ -39,18 +46,10 @@ from research.parallel.rewriting import (
 )
 from research.parallel.side_effects import without_refs
 
-EACH_POSITION = frozenset(
-    """abs acos acosh add add_any and asin asinh atan atan2 atanh bessel_i0e bessel_i1e
-    bitcast_convert_type broadcast_in_dim cbrt ceil clamp complex conj convert_element_type copy cos
-    cosh device_put digamma div eq erf erf_inv erfc exp exp2 expm1 floor ge gt imag integer_pow
-    is_finite le lgamma log log1p logistic lt max min mul name ne neg not optimization_barrier or
-    pow pvary real reduce_precision rem reshard round rsqrt select_n sharding_constraint shift_left
-    shift_right_arithmetic shift_right_logical sign sin sinh sqrt square squeeze stack stop_gradient
-    sub tan tanh threefry2x32 transpose xor""".split()  # noqa: SIM905
-)
 CALLS = ("jit", "closed_call", "remat2", "custom_jvp_call", "custom_vjp_call", "shard_map")
 LOOPS = ("scan", "while", "cond")
-OF_MATRICES = ("cholesky", "eigh", "lu", "qr", "svd", "triangular_solve")
+OVER_DEVICES = ("pmax", "pmin", "psum", "psum_invariant")
+"""Collectives in a model's own `shard_map`. A run gives such a model whole microbatches anyway."""
 LARGEST_TEST = 2**27
 """Number of values in the inputs and results of a program from which it is not run as a test."""
 
@@ -84,76 +83,106 @@ def find_mixing(
     Code in the `trusted` folders keeps rows apart. If the programs `may_run`, do not call this
     within a trace.
     """
-    first, second = (pruned(without_refs(each).jaxpr)[0] for each in (small, large))
-    constants = {*small.jaxpr.constvars}
-    suspects = [
-        (kind, equation)
-        for kind, equation in _suspects(first, second, rows, constants)
-        if not (equation and caller_of(equation).startswith(trusted))
-    ]
+    first, second = (
+        pruned(with_batched_lookups(without_refs(each)).jaxpr)[0] for each in (small, large)
+    )
+
+    def suspects_with(proven: Mapping[int, Step]) -> list[tuple[Suspect, JaxprEqn]]:
+        comparison = _Comparison(rows, {*small.jaxpr.constvars}, proven)
+        return [
+            (kind, equation)
+            for kind, equation in comparison.suspects(first, second)
+            if not caller_of(equation).startswith(trusted)
+        ]
+
+    suspects = suspects_with({}) and suspects_with(_proven_steps(first, second, rows))
     if not suspects:
         return None
     kinds = {kind for kind, _ in suspects}
     is_certain = Suspect.DEPENDS in kinds or Suspect.MOVES not in kinds
     if may_run and not is_certain:
         with suppress(Exception):  # such as a kernel for other devices
-            if _keeps_rows_apart(small, large):
-                return None
-            is_certain = True
+            is_certain = not _keeps_rows_apart(small, large)
     equation = min(suspects, key=lambda each: each[0])[1]
-    return Mixing(equation and place_of(equation), is_certain)
+    return Mixing(place_of(equation), is_certain)
 
 
-def _suspects(
-    small: Any, large: Any, rows: int, constants: set[Var], source: Any = None
-) -> Iterator[tuple[Suspect, Any]]:
-    """Yields the suspects in a program, each with the equation that the user has called."""
-    first, second = (needed_for(each.eqns, each.outvars) for each in (small, large))  # no prints
-    pairs = [*zip(first, second, strict=False)]
-    if others := [a for a, b in pairs if a.primitive != b.primitive] or second[len(first) :]:
-        yield Suspect.MOVES, source or others[0]  # a Python loop over the rows
-        return
-    for a, b in pairs:
-        yield from _of_equation(a, b, rows, constants, source)
+def _proven_steps(small: Jaxpr, large: Jaxpr, rows: int) -> dict[int, Step]:
+    """Returns the steps with rows of the `large` program by the `id` of their equations, if it is
+    proven that each row of its results follows from that row of its inputs."""
+    if len(small.invars) != len(large.invars):
+        return {}
+    inputs = [_split_of(*pair, rows) for pair in zip(small.invars, large.invars, strict=True)]
+    proof = follow(large, inputs, 2 * rows)
+    if any(fact is not None and type(fact) is not Split for fact in map(proof.fact, large.outvars)):
+        return {}
+    return {id(step.equation): step for step in all_steps(proof.steps) if step.is_divided}
 
 
-def _of_equation(
-    a: Any, b: Any, rows: int, constants: set[Var], source: Any = None
-) -> Iterator[tuple[Suspect, Any]]:
-    own, name = source or a, a.primitive.name
-    if (kind := _of_numbers(a, b, constants)) is not None:
-        yield kind, own
-    if name not in (*CALLS, *LOOPS):
-        yield from [] if (kind := _of_operation(a, b, rows)) is None else [(kind, own)]
-        return
-    if a.params.get("length") != b.params.get("length"):
-        yield Suspect.MOVES, own
-    for body, other in zip(*(jaxprs_in_params(e.params) for e in (a, b)), strict=True):
-        # JAX caches the traces of its own functions, with the lines of an earlier call.
-        is_cached = name == "jit" and JAX in (body.debug_info.func_src_info or "")
-        yield from _suspects(body, other, rows, constants, own if is_cached else source)
-    if is_custom_gradient(a):
-        yield from ((kind, own) for kind in _of_gradient(a, b, rows))
+def _split_of(small: Atom, large: Atom, rows: int) -> Split | None:
+    """Returns where a variable has its rows, if they are the major factor of what has grown."""
+    axes = row_axes(small, large)
+    return Split(axes[0], max(shape(small)[axes[0]] // rows, 1)) if axes else None
 
 
-def sums_rows(small: Any, large: Any) -> bool:
-    """Returns whether an equation of both programs adds up one term for each row."""
-    name, grown = small.primitive.name, [*map(row_axes, small.invars, large.invars)]
-    if name not in ("reduce_sum", "dot_general") or row_axes(small.outvars[0], large.outvars[0]):
-        return False
-    return all(len(axes) == 1 for axes in grown)
+@dataclass(frozen=True)
+class _Comparison:
+    """Walks through the programs for `rows` and twice as many, side by side."""
 
+    rows: int
+    constants: set[Var] = field(default_factory=set)
+    proven: Mapping[int, Step] = field(default_factory=dict)
 
-def keeps_tokens_apart(small: Any, large: Any, tokens: int) -> bool:
-    """Returns whether an equation treats each token alone, if a part has every n-th token. They may
-    join other dimensions only as their last factor."""
-    pairs = [*zip(small.invars + small.outvars, large.invars + large.outvars, strict=True)]
-    places = [(a.aval.shape, axis) for a, b in pairs for axis in row_axes(a, b)]
-    if small.primitive.name == "reshape" and len(places) == 2:
-        factors = {math.prod(shape[axis + 1 :]) for shape, axis in places}
-        return len(factors) == 1 and all(shape[axis] % tokens == 0 for shape, axis in places)
-    is_one_size = len({shape[axis] for shape, axis in places}) < 2
-    return is_one_size and not any(_of_equation(small, large, tokens, set()))
+    def suspects(
+        self, small: Jaxpr, large: Jaxpr, source: JaxprEqn | None = None
+    ) -> Iterator[tuple[Suspect, JaxprEqn]]:
+        """Yields the suspects in a program, each with the equation that the user has called."""
+        first, second = (
+            needed_for(each.eqns, each.outvars) for each in (small, large)
+        )  # no prints
+        pairs = [*zip(first, second, strict=False)]
+        if others := [a for a, b in pairs if a.primitive != b.primitive] or second[len(first) :]:
+            yield Suspect.MOVES, source or others[0]  # a Python loop over the rows
+            return
+        for a, b in pairs:
+            yield from self._of_equation(a, b, source)
+
+    def _of_equation(
+        self, small: JaxprEqn, large: JaxprEqn, source: JaxprEqn | None
+    ) -> Iterator[tuple[Suspect, JaxprEqn]]:
+        called = source or small
+        name = small.primitive.name
+        step = self._step_for(small, large)
+        if step and any(isinstance(form, Positions) for form in step.results):
+            return  # the indices of a sort do depend on the number of rows
+        if (kind := _of_numbers(small, large, self.constants)) is not None:
+            yield kind, called
+        if name not in (*CALLS, *LOOPS):
+            if not step and (kind := _of_operation(small, large, self.rows)) is not None:
+                yield kind, called
+            return
+        if not step and small.params.get("length") != large.params.get("length"):
+            yield Suspect.MOVES, called
+        bodies = zip(jaxprs_in_params(small.params), jaxprs_in_params(large.params), strict=True)
+        for body, other in bodies:
+            # JAX caches the traces of its own functions, with the lines of an earlier call.
+            is_cached = name == "jit" and JAX in (body.debug_info.func_src_info or "")
+            yield from self.suspects(body, other, called if is_cached else source)
+        if is_custom_gradient(small):
+            yield from ((kind, called) for kind in _of_gradient(small, large, self.rows))
+
+    def _step_for(self, small: JaxprEqn, large: JaxprEqn) -> Step | None:
+        """Returns the proven step of the `large` equation, if the `small` one is its half."""
+        step = self.proven.get(id(large))
+        if step is None:
+            return None
+        halves = [shape_of_part(shape(atom), form, 1, 2) for atom, form in step.reads + step.writes]
+        starts = large.params.get("start_indices", ())
+        is_same_slice = not starts or small.params["start_indices"] == shape_of_part(
+            starts, step.operands[0], 1, 2
+        )
+        is_half = halves == [*map(shape, (*small.invars, *small.outvars))]
+        return step if is_half and is_same_slice else None
 
 
 def _of_numbers(small: Any, large: Any, constants: set[Var]) -> Suspect | None:
@@ -170,54 +199,28 @@ def _of_numbers(small: Any, large: Any, constants: set[Var]) -> Suspect | None:
     return None
 
 
-def _of_operation(small: Any, large: Any, rows: int) -> Suspect | None:
-    name, options = small.primitive.name, small.params
-    variables = [*zip(small.invars + small.outvars, large.invars + large.outvars, strict=False)]
-    grown = [row_axes(a, b) for a, b in variables]
+def _of_operation(small: JaxprEqn, large: JaxprEqn, rows: int) -> Suspect | None:
+    name = small.primitive.name
+    pairs = [*zip(small.invars + small.outvars, large.invars + large.outvars, strict=False)]
+    grown = [row_axes(*pair) for pair in pairs]
     if not any(grown) or name.startswith("random_"):  # a part of a batch draws its own share
         return None
     if any(len(axes) > 1 for axes in grown):
         return Suspect.SUMS
-    if name in EACH_POSITION:
+    if name in OVER_DEVICES:
         return None
-    axes, before, after = {*grown[0]}, variables[0][0].aval.shape, variables[-1][0].aval.shape
-    if name == "dot_general":
-        pairs = zip(grown, options["dimension_numbers"][0], strict=False)
-        return Suspect.SUMS if any({*own} & {*summed} for own, summed in pairs) else None
-    along: Any = next((options[k] for k in ("axes", "axis", "dimension") if k in options), None)
-    if name.startswith("cum") and along in axes:
-        return Suspect.DEPENDS
-    if name in ("reduce_sum", "reduce_max", "reduce_min") and axes & {*along}:
-        return Suspect.SUMS if is_float(small.invars[0]) else Suspect.MOVES
-    if name == "reshape":  # the rows must stay the leading factor of their dimension
-        (old,), (new,) = grown[0], grown[-1]
-        is_apart = math.prod(before[:old]) == math.prod(after[:new]) and after[new] % rows == 0
-    elif name in ("slice", "dynamic_slice", "pad", "dynamic_update_slice"):
-        arrays = [*variables[: 1 + ("update" in name)], variables[-1]]
-        is_apart = all(
-            row_axes(a, b) == grown[0] and all(a.aval.shape[n] == before[n] for n in axes)
-            for a, b in arrays
-        ) and not any(any(options["padding_config"][n]) for n in axes if name == "pad")
-    elif name == "gather":
-        mapped = options["dimension_numbers"].operand_batching_dims
-        is_apart = all(n in mapped or options["slice_sizes"][n] == before[n] for n in axes)
-    elif name.startswith("scatter"):
-        written = options["dimension_numbers"].scatter_dims_to_operand_dims
-        is_apart = bool(axes) and axes.isdisjoint(written)
-    elif name == "conv_general_dilated":
-        is_apart = grown[:2] == [options["dimension_numbers"].lhs_spec[:1], ()]
-    elif sizes := options.get("window_dimensions") or options.get("reps"):
-        is_apart = all(sizes[n] == 1 for n in axes)
-    elif name == "fft" or name in OF_MATRICES:
-        count = len(options.get("fft_lengths", (0, 0)))
-        is_apart = all(n < len(after) - count for own in grown for n in own)
-    elif name.startswith("dot_product_attention"):  # cuDNN
-        is_apart = axes == {0}
-    else:
-        along = options["dimensions"] if name in ("rev", "reduce") else along
-        is_known = along is not None and not name.startswith(("all_", "pallas"))
-        is_apart = is_known and axes.isdisjoint(np.atleast_1d(along).tolist())
-    return None if is_apart else Suspect.MOVES
+    splits = [_split_of(*pair, rows) for pair in pairs]
+    forms = divide(small, rows, splits[: len(small.invars)], splits[len(small.invars) :])
+    if forms is None:
+        return Suspect.DEPENDS if name in CUMULATIVE else Suspect.MOVES
+    if [*forms.operands, *forms.results] == splits:
+        return None
+    # Integers, and the terms of a scatter, may be the counts of a sort by expert.
+    is_statistic = name == "dot_general" or (
+        name.startswith("reduce") and is_float(small.invars[0])
+    )
+    is_reduced = any(isinstance(form, Reduction) for form in forms.results)
+    return Suspect.SUMS if is_reduced and is_statistic else Suspect.MOVES
 
 
 def _of_gradient(small: Any, large: Any, rows: int) -> Iterator[Suspect]:
@@ -234,7 +237,7 @@ def _of_gradient(small: Any, large: Any, rows: int) -> Iterator[Suspect]:
         # The gradients of parameters are sums over the rows.
         has_rows = [*map(bool, map(row_axes, first.jaxpr.outvars, second.jaxpr.outvars))]
         first, second = (pruned(each.jaxpr, has_rows)[0] for each in (first, second))
-        kinds = {kind for kind, _ in _suspects(first, second, rows, set())}
+        kinds = {kind for kind, _ in _Comparison(rows).suspects(first, second)}
         yield from [Suspect.DEPENDS] if kinds == {Suspect.SUMS} else kinds
     elif not _is_linear(first, count):  # its cotangent is such a sum
         yield Suspect.DEPENDS
