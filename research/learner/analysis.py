@@ -7,6 +7,7 @@ with a second one for twice as many: a dimension that has grown holds examples.
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import cache, cached_property, partial
 from typing import Any
 
@@ -18,7 +19,8 @@ from jax.sharding import Mesh
 from research import models
 from research.base import Tree
 from research.base.configuration import is_shipped
-from research.learner.objectives import totals_of
+from research.errors import UserError
+from research.learner.objectives import row_sums, totals_of
 from research.learner.rewrites import rewritten
 from research.learner.state import Batch
 from research.learner.traits import Traits, rate_of, traits_of, types_in_use
@@ -58,6 +60,9 @@ class Analysis:
         """`mixing(train)`: how the module mixes the examples of a batch, or None."""
         self.draws: Callable[[bool], frozenset[Draw] | None] = cache(self._draws)
         """`draws(train)`: the random arrays of the module and its loss. See `find_draws`."""
+        self.traces_whole_batch: Callable[[bool], bool] = cache(self._traces_whole_batch)
+        """`traces_whole_batch(train)`: whether a microbatch needs the program of the whole batch
+        for its random numbers or row numbers, and can run its part of that program."""
 
     def call(self, module: Any, batch: Batch, train: bool = True) -> list[jax.Array]:
         """Returns the arrays that the module returns, or the objective that calls it."""
@@ -137,6 +142,22 @@ class Analysis:
         with ThreadPoolExecutor(1) as pool:  # a new thread is outside of the caller's trace
             found = pool.submit(analyzed).result()
         return None if found and self.independent_examples and not found.is_certain else found
+
+    def _traces_whole_batch(self, train: bool) -> bool:
+        lacks_keys = self.has_shared_noise and self.draws(train) is None
+        if self.loss.needs_whole_batch or not (lacks_keys or self._is_objective):
+            return False
+        if any(jax.tree.leaves(self.trace(train).changes)):
+            return False
+        verdicts = []
+
+        def call(module: nnx.Module, batch: Batch) -> None:
+            sums = row_sums(self.loss, module, batch, train, batch["keys"][0], ROWS)
+            verdicts.append(sums is not None and (lacks_keys or sums.reads_positions))
+
+        with suppress(UserError):  # such as a callback, which only the function itself may run
+            self.traced(call, ROWS)
+        return any(verdicts)
 
     def _draws(self, train: bool) -> frozenset[Draw] | None:
         def call(module: Any, batch: Batch) -> Any:

@@ -347,6 +347,8 @@ def _microbatches(learner: Learner) -> str:
 def _noise(learner: Learner) -> str:
     if not learner.divides_noise or learner.draws(True) is not None:
         return ""
+    if learner.analysis.traces_whole_batch(True):
+        return ""
     return (
         "depends on the microbatches and the mesh, because it is not drawn as arrays [batch, ...] "
         "or from `jax.random.split(key, batch)`"

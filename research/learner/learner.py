@@ -216,9 +216,19 @@ class Learner(PlacedModel):
 
     def _with_keys(self, batch: Batch, keys: jax.Array, train: bool) -> Batch:
         """Returns `batch` with the `keys` of its examples, and with `row_keys` if it needs them."""
-        if self.divides_noise and (draws := self.draws(train)) is not None:
-            batch = batch | {"row_keys": RowKeys.of(keys[0], len(keys), draws)}
+        is_divided = self.pipeline is not None or self.microbatches > 1
+        if is_divided and (row_keys := self.row_keys(keys, train)):
+            batch = batch | {"row_keys": row_keys}
         return batch | {"keys": keys}
+
+    def row_keys(self, keys: jax.Array, train: bool) -> RowKeys | None:
+        """Returns the entry of a batch with these `keys` that gives its microbatches the random
+        numbers and the row numbers of the whole batch, if they need one and can use it."""
+        if self.analysis.traces_whole_batch(train):
+            return RowKeys.of(keys[0], len(keys), None)
+        if self.analysis.has_shared_noise and (draws := self.draws(train)) is not None:
+            return RowKeys.of(keys[0], len(keys), draws)
+        return None
 
     def objective(self, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
         """Returns the sum of losses and penalties over `batch`, for differentiation, and (the sums

@@ -37,6 +37,7 @@ from research.optimizers import Optimizer, OwnOptimizer, as_optimizer
 from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import check_patterns, first_match, name_of, names_in
 from research.parallel.layout import constrain, is_split
+from research.parallel.microbatches.row_sums import RowSums
 from research.parallel.stacked_lists import NO_LISTS, StackedLists
 
 OF_THE_LEARNER = ("keys", "row_keys", "padding")
@@ -46,13 +47,47 @@ def totals_of(
     objective: Objective, module: Any, batch: Batch, train: bool = False, of_each: bool = False
 ) -> tuple[Totals, Extras]:
     """Returns the totals of `batch`, or of each of its examples, and the model's extras."""
+    row_keys = batch.get("row_keys")
+    if row_keys is None or row_keys.draws is not None:
+        return _totals(
+            objective, module, batch, train, of_each, row_keys.key() if row_keys else None
+        )
+    batch = {name: leaf for name, leaf in batch.items() if name != "row_keys"}
+    key = row_keys.whole_key()
+    is_part = len(row_keys.rows) < row_keys.total and not of_each
+    if is_part and (sums := row_sums(objective, module, batch, train, key, row_keys.total)):
+        return sums(batch, key, row_keys.rows)
+    return _totals(objective, module, batch, train, of_each, None)
+
+
+def row_sums(
+    objective: Objective, module: nnx.Module, batch: Batch, train: bool, key: jax.Array, count: int
+) -> RowSums | None:
+    """Returns the totals and extras of `count` examples like those of `batch`, if a microbatch
+    can compute its terms of them. The module must change no buffers."""
+    graph, state = nnx.split(module)
+
+    def of_batch(batch: Batch, key: jax.Array) -> tuple[Totals, Extras]:
+        return _totals(objective, nnx.merge(graph, state, copy=True), batch, train, False, key)
+
+    return RowSums.of(of_batch, batch, key, count)
+
+
+def _totals(
+    objective: Objective,
+    module: nnx.Module,
+    batch: Batch,
+    train: bool,
+    of_each: bool,
+    key: jax.Array | None,
+) -> tuple[Totals, Extras]:
     if is_split("sequence") and compute_of(module).fused_attention:
         batch = batch | jax.tree.map(_split_by_tokens, _examples(batch))
     keys = batch.get("keys")
     if keys is None and (needs_keys(objective) or not isinstance(module, Model)):
         keys = evaluation_keys(batch)
     present = ~batch["padding"] if train and "padding" in batch else None
-    context = Context(train, keys, key_of_rows(batch), present)
+    context = Context(train, keys, key, present)
     if isinstance(objective, Loss):
         return objective_of_loss(objective, module, _examples(batch), context, of_each)
     return objective.compute(module, _examples(batch), context, of_each)
@@ -96,11 +131,6 @@ def _split_by_tokens(x: jax.Array) -> jax.Array:
 
 def _examples(batch: Batch) -> Batch:
     return {name: leaf for name, leaf in batch.items() if name not in OF_THE_LEARNER}
-
-
-def key_of_rows(batch: Batch) -> jax.Array | None:
-    """Returns the key with which a part of a batch draws its share of the random numbers."""
-    return batch["row_keys"].key() if "row_keys" in batch else None
 
 
 def arranged(module: Any, batch: Batch) -> Batch:

@@ -142,8 +142,10 @@ class Pipelined(Stages):
         if not (self.separates_examples and isinstance(self._loss, Loss)):
             return None  # an objective may not know of the padding of a part
         # A part of a microbatch must draw the numbers that the microbatch drew before the blocks.
+        row_keys = batch.get("row_keys")
+        if row_keys is not None and row_keys.draws is None:
+            return None  # the padding of a part would count as rows
         if self._analysis.has_shared_noise:
-            row_keys = batch.get("row_keys")
             sizes = range(1, row_keys.total + 1) if row_keys else ()
             if row_keys is None or any(ambiguous_shape(row_keys.draws, n) for n in sizes):
                 return None

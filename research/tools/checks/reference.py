@@ -17,7 +17,6 @@ from research.learner.objectives import Turns, totals_of
 from research.losses.objective import at_step
 from research.models.wrapping.any_module import buffers_of
 from research.optimizers.matrix_parameters import with_parameter_layout
-from research.parallel.row_keys import RowKeys
 
 
 class Reference:
@@ -68,8 +67,8 @@ class Reference:
     def _total(self, trained: Any, flat: Any, frozen: Any, step: Any, batch: Any, rows: Any) -> Any:
         model, count = self.model, self.setup.batch_size
         keys = jax.vmap(partial(jax.random.fold_in, model.key(step)))(np.arange(count))
-        if len(rows) < count and (draws := model.draws(True)):
-            batch = batch | {"row_keys": RowKeys.of(keys[0], count, draws)}
+        if len(rows) < count and (row_keys := model.row_keys(keys, train=True)):
+            batch = batch | {"row_keys": row_keys}
         batch = jax.tree.map(lambda x: x[rows], batch | {"keys": keys})
         module = model.structure.merge(trained[0], unflatten_mapping(flat | trained[1]), frozen)
         with at_step(step):
