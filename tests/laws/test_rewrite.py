@@ -1,9 +1,12 @@
 """The rewrite law: a random program trains as in plain JAX and optax, or is refused."""
 
+import collections
+
 import jax.numpy as jnp
 import pytest
 
 from research.parallel.pipelines import executor
+from tests.laws import random_losses
 from tests.laws.random_models import PATTERNS
 from tests.laws.random_programs import Program, draw, judge, judge_library, smallest
 
@@ -95,3 +98,17 @@ def test_a_fault_is_shrunk_to_the_words_that_it_needs():
     assert (
         str(smallest(Program.parse("x0+ref+key scan+data"), "wrong", planted)) == "ref scan sgd 4"
     )
+
+
+@pytest.mark.parametrize(
+    ("seed", "count"),
+    [(0, 2), *(pytest.param(seed, 50, marks=pytest.mark.exhaustive) for seed in range(1, 11))],
+)
+def test_random_losses_are_exact_in_microbatches_and_few_get_a_warning(seed, count):
+    verdicts = collections.Counter()
+    for drawn in (random_losses.draw(seed, number) for number in range(count)):
+        verdict, detail = random_losses.judge(drawn)
+        assert verdict in ("right", "warned", "refused"), f"{drawn}: {detail}"
+        verdicts[verdict] += 1
+    # The law allows 5 % of all draws. Among 50, chance adds up to three more.
+    assert count - verdicts["right"] <= 0.11 * count, verdicts
