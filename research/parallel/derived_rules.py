@@ -15,12 +15,13 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from itertools import product
+from itertools import combinations, product
 from statistics import median_low
 from typing import Any
 
-from jax.extend.core import Literal, Var, jaxprs_in_params
+from jax.extend.core import JaxprEqn, Literal, Var, jaxprs_in_params
 
+from research.parallel.dimensions.rules import Dimension, Rule, rule_of
 from research.parallel.layout import Axes
 from research.parallel.sharding_rules import matches
 
@@ -244,93 +245,118 @@ class _Groups:
                 self._join((output or ())[::-1], result[::-1])
 
     def _operation(self, equation: Any, given: list[Any], results: list[Any], times: int) -> None:
+        """Joins the dimensions that the table lets through, and notes what the others cost."""
         name, options = equation.primitive.name, equation.params
         operands = [x or self.array(v) for x, v in zip(given, equation.invars, strict=True)]
         x, y = operands[0], [*results, ()][0]
+        rule = rule_of(equation)
 
         def sends(dimensions: Sequence[int], array: Dimensions | None, passes: int = 1) -> None:
             self.sent += [(d, array, passes * times) for d in dimensions if array is not None]
 
-        if name in ("dot_general", "ragged_dot_general"):
-            ragged, w = options.get("ragged_dot_dimension_numbers"), operands[1]
-            summed, mapped = (
-                ragged.dot_dimension_numbers if ragged else options["dimension_numbers"]
-            )
-            of_x, of_w = (*summed[0], *mapped[0]), (*summed[1], *mapped[1])
-            rows = _without(x, of_x)
-            columns = _without(w, (*of_w, *(ragged.rhs_group_dimensions if ragged else ())))
-            self._join(_at(x, of_x), _at(w, of_w))
-            self._join((*_at(x, mapped[0]), *rows, *columns), y)
-            sends(_at(x, summed[0]), y)
-            sends(columns, given[0])  # the sums of the backward pass
-            sends(rows, given[1])
-            self.work.append((x + columns, times * self.size(x + columns)))
-            matrices = {each for each in (x, w) if len(each) > 2 and self.origins_of(each)}
-            self.matrices |= matrices
-            if ragged:
-                self.choices += _at(w, ragged.rhs_group_dimensions)
-            else:
-                self.matmuls.append((equation.outvars[0], (x, w, y), _at(x, mapped[0])))
-                self.choices += _at(x, mapped[0]) if matrices and len(mapped[0]) == 1 else ()
+        def joined(operand: int, result: int = 0) -> list[int]:
+            """Joins two arrays, and returns the other dimensions of the operand."""
+            assert rule is not None
+            axes = rule.shared_axes(operand, result, end=0)
+            old, new = operands[operand], results[result]
+            others = self._join(_at(old, [*axes.values()]), _at(new, [*axes]))
+            return [*others, *_without(old, axes.values())]
+
+        if rule is None:  # a guess, which changes only the cost: dimensions keep their places
+            for old, new in product(operands, results):
+                sends(self._join(old, new) if len(old) == len(new) else old, old)
+        elif name in ("dot_general", "ragged_dot_general"):
+            self._matmul(equation, rule, given, operands, y, times)
         elif name == "conv_general_dilated":
+            joined(1)
             x, w, y = map(_at, (x, operands[1], y), options["dimension_numbers"])
-            self._join((x[0], w[0]), y)  # the examples, and the channels of the result
+            ungrouped = x[1] in joined(0)
             if options["feature_group_count"] > 1:
-                sends(self._join(x[1:2], y[1:2]), x, 2)
+                sends(x[1:2] if ungrouped else (), x, 2)
             else:
                 self._join(x[1:2], w[1:2])
                 sends(x[1:2], y)
                 sends(y[1:2], given[0])
             sends(x[2:] + y[2:], x, 2)
             self.work.append((w[:2], times * self.size(y + w[1:])))
-        elif name == "transpose":
-            self._join(_at(x, options["permutation"]), y)
-        elif name == "broadcast_in_dim":
-            self._join(x, _at(y, options["broadcast_dimensions"]))
         elif name in ("reshape", "squeeze"):
-            sends(self._reshape(x, y), x, 2)
-        elif "axes" in options and len(y) < len(x):  # a reduction
-            self._join(_without(x, options["axes"]), y)
-            sends(_at(x, options["axes"]), y, 2)
+            sends(self._reshape(rule, x, y), x, 2)
+        elif "axes" in options:  # a reduction
+            sends(joined(0), y, 2)
         elif name == "gather":
-            numbers = options["dimension_numbers"]
-            rows, mapped = _at(x, numbers.collapsed_slice_dims), numbers.operand_batching_dims
-            kept = _without(x, (*numbers.collapsed_slice_dims, *mapped))
-            sends([*rows, *self._join(kept, _at(y, numbers.offset_dims))], y)
+            sends(joined(0), y)
+            rows = _at(x, options["dimension_numbers"].collapsed_slice_dims)
             self.tables += rows[:1] if len(x) == 2 and self.size(x) >= LARGE_TABLE else ()
         else:
             if name == "eq" and any(each and self.sizes[each[-1]] == 1 for each in given):
                 self.choices += y[-1:]  # as in `one_hot`
             axis = options.get("axis", options.get("dimension"))
-            for x, y in product(operands, results):
-                if name in ("stack", "unstack"):
-                    x, y = (x, _without(y, [axis])) if name == "stack" else (_without(x, [axis]), y)
-                elif isinstance(axis, int):  # as in a sort, a cumulative sum or a concatenation
-                    sends(x[axis:][:1] + y[axis:][:1], x)
-                    if name == "concatenate":  # XLA spreads the split of one part to all others
-                        self.parents[self.of(x[axis])] = self.of(y[axis])
-                sends(self._join(x, y) if len(x) == len(y) else x, x)
+            for (operand, old), (result, new) in product(enumerate(operands), enumerate(results)):
+                sends(joined(operand, result), old)
+                if isinstance(axis, int) and name not in ("stack", "unstack"):
+                    sends(new[axis:][:1], old)  # as in a sort, a cumulative sum or a concatenation
+                if name == "concatenate":  # XLA spreads the split of one part to all others
+                    self.parents[self.of(old[axis])] = self.of(new[axis])
 
-    def _reshape(self, x: Dimensions, y: Dimensions) -> list[int]:
-        """Joins the dimensions whose leading factors agree. Returns all others."""
+    def _matmul(
+        self,
+        equation: JaxprEqn,
+        rule: Rule,
+        given: Sequence[Dimensions | None],
+        operands: Sequence[Dimensions],
+        y: Dimensions,
+        times: int,
+    ) -> None:
+        x, w = operands[:2]
+        in_x = dict(zip(rule.operands[0], x, strict=True))
+        in_w = dict(zip(rule.operands[1], w, strict=True))
+        in_y = dict(zip(rule.results[0], y, strict=True))
+        for first, second in combinations((in_x, in_w, in_y), 2):
+            shared = [factors for factors in first if factors in second]
+            self._join([first[each] for each in shared], [second[each] for each in shared])
+        mapped = tuple(in_x[each] for each in in_y if each in in_x and each in in_w)
+        rows = tuple(in_x[each] for each in in_y if each not in in_w)
+        columns = tuple(in_w[each] for each in in_y if each not in in_x)
+        summed = tuple(in_x[each] for each in in_x if each not in in_y)
+        # A split of the columns or the rows needs a sum in the backward pass.
+        for dimensions, array in (summed, y), (columns, given[0]), (rows, given[1]):
+            self.sent += [(each, array, times) for each in dimensions if array is not None]
+        self.work.append((x + columns, times * self.size(x + columns)))
+        matrices = {each for each in (x, w) if len(each) > 2 and self.origins_of(each)}
+        self.matrices |= matrices
+        if equation.primitive.name == "ragged_dot_general":
+            self.choices += [in_w[each] for each in in_w if each not in in_x | in_y]
+        else:
+            self.matmuls.append((equation.outvars[0], (x, w, y), mapped))
+            self.choices += mapped if matrices and len(mapped) == 1 else ()
+
+    def _reshape(self, rule: Rule, x: Dimensions, y: Dimensions) -> list[int]:
+        """Joins the dimensions whose major factors agree. Returns the other divisible ones."""
         before, after = (
-            {
-                self.size(array[:n]): d
-                for n, d in enumerate(array)
-                if self.sizes[d] % self.devices == 0
-            }
-            for array in (x, y)
+            {d: factors for d, factors in zip(array, own, strict=True) if self._divides(d)}
+            for array, own in ((x, rule.operands[0]), (y, rule.results[0]))
         )
-        for start in before.keys() & after.keys():
-            self.parents[self.of(before.pop(start))] = self.of(after.pop(start))
-        for (i, a), (j, b) in product([*before.items()], [*after.items()]):
+        for new, old in rule.shared_axes(0, end=0).items():
+            if x[old] in before and y[new] in after:
+                del before[x[old]], after[y[new]]
+                self.parents[self.of(x[old])] = self.of(y[new])
+        for (a, old_factors), (b, new_factors) in product([*before.items()], [*after.items()]):
             # [2, hidden] becomes one dimension of a parameter, and two again in the result.
-            fuses = i == 2 * j and {*map(self.of, x)} <= {*map(self.of, self.stored)}
-            parts = j == 2 * i and self.of(a) in map(self.of, self.fused)
-            if (fuses or parts) and i * self.sizes[a] == j * self.sizes[b]:
-                self.fused += [b] * fuses
-                self.parents[self.of(before.pop(i))] = self.of(after.pop(j))
-        return [*before.values(), *after.values()]
+            is_stored = {*map(self.of, x)} <= {*map(self.of, self.stored)}
+            fuses = _doubles(new_factors, old_factors) and is_stored
+            parts = _doubles(old_factors, new_factors) and self.of(a) in map(self.of, self.fused)
+            if fuses or parts:
+                self.fused += [b] if fuses else []
+                del before[a], after[b]
+                self.parents[self.of(a)] = self.of(b)
+        return [*before, *after]
+
+    def _divides(self, dimension: int) -> bool:
+        return self.sizes[dimension] % self.devices == 0
+
+
+def _doubles(factors: Dimension, minor: Dimension) -> bool:
+    return bool(minor) and factors[1:] == minor and factors[0].size == 2
 
 
 def _at(array: Dimensions, axes: Sequence[int]) -> Dimensions:

@@ -63,6 +63,21 @@ class Rule:
     start: int | None = None
     """The operand to which a sum adds its terms. Only one part may count it."""
 
+    def shared_axes(self, operand: int, result: int = 0, end: int | None = None) -> dict[int, int]:
+        """Returns for axes of a result the axis of an operand that has the same factors. With the
+        `end` 0 or -1, only their major or minor factor must be the same. Size 1 counts for none."""
+
+        def compared(dimension: Dimension) -> Dimension:
+            factors = tuple(factor for factor in dimension if factor.size > 1)
+            return factors if end is None or not factors else (factors[end],)
+
+        axes = {compared(own): axis for axis, own in enumerate(self.operands[operand])}
+        return {
+            axis: axes[compared(dimension)]
+            for axis, dimension in enumerate(self.results[result])
+            if compared(dimension) and compared(dimension) in axes
+        }
+
 
 def rule_of(equation: JaxprEqn) -> Rule | None:
     """Returns the rule of an equation without a body, or None if the table has none."""
