@@ -10,12 +10,14 @@ import numpy as np
 from jax.extend.core import Var, jaxprs_in_params
 
 from research.hosts.system.jax_internals import context_of
+from research.parallel.dimensions.splits import Forms, Split, divide, parameters_of_part
 from research.parallel.rewriting import JAX, as_function, is_from
 
-_BY_ROW = """add sub mul div rem neg max min abs sign clamp exp log log1p expm1 tanh logistic erf
-    erfc sqrt rsqrt square pow integer_pow lt le gt ge eq ne and or not select_n stop_gradient name
-    convert_element_type copy sharding_constraint reshape squeeze slice split concatenate stack
-    unstack reduce_sum reduce_max"""
+_FINITE_AT_PADDING = """add sub mul div rem neg max min abs sign clamp exp log log1p expm1 tanh
+    logistic erf erfc sqrt rsqrt square pow integer_pow lt le gt ge eq ne and or not select_n
+    stop_gradient name convert_element_type copy sharding_constraint reshape squeeze slice split
+    concatenate stack unstack reduce_sum reduce_max broadcast_in_dim"""
+"""Primitives whose derivative is finite at rows of padding, or at 1 if they are `_SINGULAR`."""
 _SINGULAR = ("div", "rem", "log", "log1p", "sqrt", "rsqrt", "pow", "integer_pow")
 
 
@@ -28,13 +30,11 @@ def is_by_row(equation: Any, count: int) -> bool:
     if name == "jit" or (name == "custom_jvp_call" and is_from(options["call_jaxpr"], JAX)):
         [body] = jaxprs_in_params(options)
         return not body.constvars and all(is_by_row(each, count) for each in body.eqns)
-    if name == "broadcast_in_dim":
-        kept = options["broadcast_dimensions"]
-        return kept[0] == 0 if has_rows[0] or 0 in kept else True
-    axes = *options.get("axes", ()), options.get("axis"), options.get("dimension")
-    is_reordered = name == "reshape" and options["dimensions"] is not None
-    keeps_rows = has_rows[0] or name not in ("reshape", "squeeze", "slice")
-    return name in _BY_ROW.split() and 0 not in axes and keeps_rows and not is_reordered
+    if name not in _FINITE_AT_PADDING.split():
+        return False
+    forms = divide(equation, count, results=[Split(0)] * len(equation.outvars))
+    expected = [Split(0) if has else None for has in has_rows]
+    return forms is not None and [*forms.operands, *forms.results] == expected
 
 
 def call_by_row(
@@ -71,8 +71,8 @@ def call_by_row(
             results = operands
         else:
             if equation.outvars[0].aval.shape[:1] == (count,):
-                for key in options.keys() & {"shape", "new_sizes", "limit_indices"}:
-                    options[key] = (length, *options[key][1:])
+                rows = Forms(operands=(Split(0),), results=(Split(0),))
+                options = parameters_of_part(equation, rows, length, count)
             for n, atom in enumerate(equation.invars if name in _SINGULAR else ()):
                 if is_used is not None and atom.aval.shape[:1] == (count,):
                     operands[n] = jnp.where(is_used, operands[n].T, 1).T

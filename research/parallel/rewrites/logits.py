@@ -1,24 +1,34 @@
 """Computes a linear head, and all that reads its logits, on one chunk of tokens at a time.
 
-The program's own operations run on the row of each token, so a loss keeps its formula.
+The program's own operations run on each chunk where the table of dimensions proves that they may,
+so a loss keeps its formula.
 """
 
 import math
+from dataclasses import replace
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn, Var
 
+from research.parallel.dimensions.execution import bind, run
+from research.parallel.dimensions.proof import Options, Proof
+from research.parallel.dimensions.rules import ELEMENTWISE, Reduction, shape
+from research.parallel.dimensions.splits import Split, rows_first, rows_in_place, shape_of_part
+from research.parallel.dimensions.steps import Part, Program, Step, Value
 from research.parallel.layout import constrain, num_parts
 from research.parallel.mesh import platform
-from research.parallel.rewrites import patterns
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, is_call_of, is_matmul
-from research.parallel.rewriting import PACKAGE, is_float, needed_for
+from research.parallel.rewriting import PACKAGE, needed_for
 
 NORMALIZER = f"log_normalizer at {PACKAGE}"
 MAX_ON_CPUS = 2**24
 """Number of logits that a CPU holds at most. Chunks of this size save time there, too."""
+CHEAP = {*ELEMENTWISE, "broadcast_in_dim", "reshape"}
+"""Primitives with which a chunk computes its part of a large operand, such as one-hot targets."""
 
 
 def find_head(max_logits: int, graph: Graph, head: Any) -> Any:
@@ -26,127 +36,134 @@ def find_head(max_logits: int, graph: Graph, head: Any) -> Any:
     max_logits = min(max_logits, MAX_ON_CPUS) if platform() == "cpu" else max_logits
     if not is_matmul(head) or not has_size(head.outvars, max_logits + 1):
         return None
-    (summed, shared), shape = head.params["dimension_numbers"], head.outvars[0].aval.shape
-    readers, length = graph.large_readers(head), shape[-2]
+    (summed, shared), sizes = head.params["dimension_numbers"], shape(head.outvars[0])
+    readers, length = graph.large_readers(head), sizes[-2]
     is_loss = any(e.primitive.name == "exp" or is_call_of(e, NORMALIZER) for e in readers)
-    is_linear = not shared[0] and head.invars[1].aval.ndim == 2 and summed[0] == (len(shape) - 1,)
+    is_linear = not shared[0] and head.invars[1].aval.ndim == 2 and summed[0] == (len(sizes) - 1,)
     fewest = (
-        math.prod(shape) / math.prod(map(num_parts, ("batch", "sequence", "vocab"))) / max_logits
+        math.prod(sizes) / math.prod(map(num_parts, ("batch", "sequence", "vocab"))) / max_logits
     )
     count = next((n for n in range(math.ceil(fewest), length) if length % n == 0), length)
     applies = is_loss and is_linear and count > 1 and not any(map(is_matmul, readers))
     return applies and partial(_replace, graph, head, readers, count)
 
 
-def _replace(graph: Graph, head: Any, readers: list[Any], count: int) -> str:
-    logits, later = head.outvars[0], [*graph.after(head)]
-    size, rows = logits.aval.size, math.prod(tokens := logits.aval.shape[:-1])
+def _replace(graph: Graph, head: JaxprEqn, readers: list[JaxprEqn], count: int) -> str:
+    later = [*graph.after(head)]
     inside = {*map(id, readers + needed_for(later, [v for each in readers for v in each.invars]))}
     old = [head, *(each for each in later if id(each) in inside)]
     outputs = [v for e in old for v in e.outvars if not {*map(id, graph.readers[id(v)])} <= inside]
-    steps, needed = list[Any](), set[int]()
-    for each in reversed(graph.equations):  # large operands too, such as one-hot targets
-        is_large = each is not head and has_size([v for v in each.outvars if id(v) in needed], size)
-        if step := (id(each) in inside or is_large) and _of_row(each, rows):
-            steps.insert(0, (each, *step))
-            needed.update(map(id, each.invars))
-    own = {id(logits), *(id(each.outvars[0]) for each, *_ in steps)}
-    operands = [
-        (v, s, n) for e, _, n, shapes in steps for v, s in zip(e.invars, shapes, strict=True)
-    ]
-    mixes = any(id(v) in own and math.prod(s[: len(n)]) != rows for v, s, n in operands)
-    if mixes or has_size(outputs, size) or not inside <= {id(each) for each, *_ in steps}:
-        raise NearMiss(
-            "the logits are also read as a whole, or by an operation that may mix tokens"
-        )
-    inputs = [each for each in operands if id(each[0]) not in own]
-    axes: Any = ("batch", "sequence") if tokens[1:] else (None, ("batch", "sequence"))
+    program = _program_of_chunk(graph, old, outputs, count)
+    is_by_token = [isinstance(value.form, Split) for value in program.inputs]
 
-    def split(x: jax.Array, lead: Any) -> jax.Array:  # each chunk has tokens of every device
-        x = x.reshape(math.prod(tokens[:-1]), -1, count, *x.shape[len(lead) :])
-        return jnp.moveaxis(x, 2, 0)
+    def in_chunks(*arrays: jax.Array) -> list[jax.Array]:
+        inputs = [
+            rows_first(array, form, count) if isinstance(form, Split) else _widened(array)
+            for array, (_, form) in zip(arrays, program.inputs, strict=True)
+        ]
 
-    def in_chunks(features: jax.Array, weights: jax.Array, *arrays: jax.Array) -> list[jax.Array]:
-        chunks, shared = {}, {}
-        for number, (x, (v, shape, lead)) in enumerate(zip(arrays, inputs, strict=True)):
-            if math.prod(shape[: len(lead)]) > 1:
-                chunks[number] = split(
-                    jnp.broadcast_to(x.reshape(shape), lead + shape[len(lead) :]), lead
-                )
-            else:
-                shared[number] = _widened(x) if is_float(v) else x
+        @jax.checkpoint
+        def of_chunk(chunk: tuple[jax.Array, list[jax.Array]]) -> list[jax.Array]:
+            number, parts = chunk
+            remaining = iter(parts)
+            values = [
+                rows_in_place(next(remaining)[None], form, shape(atom), count)
+                if isinstance(form, Split)
+                else whole.astype(array.dtype)
+                for array, whole, (atom, form) in zip(arrays, inputs, program.inputs, strict=True)
+            ]
+            results = run(program, values, Part(size=1, count=count, rows=number[None]))
+            return [
+                rows_first(result, form, 1)[0] if isinstance(form, Split) else result
+                for result, (_, form) in zip(results, program.outputs, strict=True)
+            ]
 
-        def of_token(row: jax.Array, parts: Any) -> list[jax.Array]:
-            values, given = {id(logits): row}, (x for _, x in sorted((parts | shared).items()))
-            for each, function, lead, shapes in steps:
-                found = (
-                    values[id(v)] if id(v) in own else next(given).astype(v.aval.dtype)
-                    for v in each.invars
-                )
-                values[id(each.outvars[0])] = function(
-                    *map(jnp.reshape, found, [s[len(lead) :] for s in shapes])
-                )
-            return [values[id(each)] for each in outputs]
+        stacks = jax.lax.map(of_chunk, (jnp.arange(count), [*compress(inputs, is_by_token)]))
+        return [
+            rows_in_place(stack, form, shape(atom), count)
+            if isinstance(form, Split)
+            else stack.sum(0)
+            for stack, (atom, form) in zip(stacks, program.outputs, strict=True)
+        ]
 
-        def of_chunk(wide: jax.Array, chunk: Any) -> list[jax.Array]:
-            numbers = ((2,), head.params["dimension_numbers"][0][1]), ((), ())
-            options = head.params | {"dimension_numbers": numbers}
-            z = head.primitive.bind(chunk[0], wide.astype(weights.dtype), **options)
-            return jax.vmap(jax.vmap(of_token))(constrain(z, *axes, "vocab"), chunk[1])
-
-        body = jax.checkpoint(partial(of_chunk, _widened(weights)))
-        found = (
-            jnp.moveaxis(y, 0, 2) for y in jax.lax.map(body, (split(features, tokens), chunks))
-        )
-        pairs = zip(found, outputs, strict=True)
-        return [y.reshape(v.aval.shape) if v.aval.ndim else y.sum() for y, v in pairs]
-
-    graph.replace(old, in_chunks, [*head.invars, *(v for v, *_ in inputs)], outputs)
-    graph.edits = {id(each): [each] for each, *_ in steps} | graph.edits  # opens their calls
+    graph.replace(old, in_chunks, [value.atom for value in program.inputs], outputs)
+    # The chunks may read values from inside of JAX's functions, so these are opened.
+    graph.edits = {id(step.equation): [step.equation] for step in program.steps} | graph.edits
     return f"runs in {count} chunks of tokens"
 
 
-def _widened(x: jax.Array) -> jax.Array:
-    return x.astype(jnp.promote_types(x.dtype, "float32"))  # a loop sums gradients in this type
-
-
-def _of_row(equation: Any, rows: int) -> Any:
-    """Returns `equation` for one of its `rows`, the dimensions that count them, and the shapes of
-    its operands. Returns None if it may mix rows."""
-    name, options = equation.primitive.name, equation.params
-    if not equation.outvars:
-        return None
-    shapes, result = [v.aval.shape for v in equation.invars], equation.outvars[0].aval.shape
-    whole = (
-        result if name in (*patterns.ELEMENTWISE, "broadcast_in_dim") or not shapes else shapes[0]
-    )
-    rank = next((n for n in range(len(whole) + 1) if math.prod(whole[:n]) == rows), 0)
-    lead, tail, bind = whole[:rank], whole[rank:], partial(equation.primitive.bind, **options)
-    function: Any = bind if name in patterns.ELEMENTWISE else None
-    if name in ("reshape", "sharding_constraint") and not options.get("dimensions"):
-        function = jnp.ravel
-    elif name == "broadcast_in_dim":
-        sizes = dict(zip(options["broadcast_dimensions"], shapes[0], strict=True))
-        shapes = [tuple(sizes.get(n, 1) for n in range(len(result)))]
-        function = partial(jnp.broadcast_to, shape=tail)
-    elif name in ("reduce_sum", "reduce_max", "reduce_min", "argmax"):
-        if min(options["axes"], default=0) >= rank or (name == "reduce_sum" and not result):
-            function = partial(bind, axes=tuple(n - rank for n in options["axes"] if n >= rank))
-    elif is_call_of(equation, NORMALIZER) and tail:
-        function = partial(jax.nn.logsumexp, axis=-1)
-    elif name == "gather" and len(tail) == 1 and math.prod(shapes[1]) == math.prod(result) == rows:
-        numbers, counting = options["dimension_numbers"], [n for n in range(rank) if lead[n] > 1]
-        pairs = sorted(
-            zip(numbers.start_indices_batching_dims, numbers.operand_batching_dims, strict=True)
+def _program_of_chunk(graph: Graph, old: list[JaxprEqn], outputs: list[Var], count: int) -> Program:
+    """Returns the program of the `old` equations for every `count`-th token. So each chunk has
+    tokens of all devices. Raises NearMiss unless the `outputs` are small, and are proven."""
+    head = old[0]
+    size = math.prod(shape(head.outvars[0]))
+    tokens = Split(len(shape(head.outvars[0])) - 2)
+    proof = Proof(Options(count, allows_extremes=False))
+    replaced = {*map(id, old)}
+    large = set()
+    for equation in graph.equations:
+        if equation is head:
+            proof.add([Step(head, (tokens, None), (tokens,), function=partial(_logits, head))])
+        elif id(equation) in replaced:
+            steps = proof.prove(equation, [*map(proof.fact, equation.invars)])
+            proof.add([*map(_for_split_vocabulary, steps)])
+        elif equation.primitive.name in CHEAP and has_size(equation.outvars, size):
+            is_input_of_head = any(operand is equation.outvars[0] for operand in head.invars)
+            if not is_input_of_head:
+                proof.add([Step.whole(equation)])
+                large.update(equation.outvars)
+    values = [Value(variable, proof.fact(variable)) for variable in outputs]
+    is_proven = all(type(form) is Split or form is Reduction.SUM for _, form in values)
+    if not is_proven or has_size(outputs, size):
+        raise NearMiss(
+            "the logits are also read as a whole, or by an operation that may mix tokens"
         )
-        if numbers.start_index_map == (rank,) and [n for _, n in pairs if lead[n] > 1] == counting:
-            function, shapes = partial(_entry, options), [whole, lead]
-    return rank and function and (function, lead, shapes)
+    return proof.program(values, early=large, of_batch=large)
 
 
-def _entry(options: Any, row: jax.Array, index: jax.Array) -> jax.Array:
-    """Returns a gather of `row[index]` as a masked sum, which keeps the vocabulary sharded."""
-    nearest = jnp.clip(index.astype(int), 0, len(row) - 1)
-    entry = jnp.where(jnp.arange(len(row)) == nearest, row, 0).sum(dtype=row.dtype)
-    fills = options["mode"] == jax.lax.GatherScatterMode.FILL_OR_DROP
-    return jnp.where(index == nearest, entry, options["fill_value"]) if fills else entry
+def _logits(head: JaxprEqn, operands: list[jax.Array], _: Part) -> list[jax.Array]:
+    [logits] = bind(head, operands)
+    if logits.ndim == 2:
+        return [constrain(logits, ("batch", "sequence"), "vocab")]
+    return [constrain(logits, "batch", *[None] * (logits.ndim - 3), "sequence", "vocab")]
+
+
+def _widened(array: jax.Array) -> jax.Array:
+    """The loop sums the gradients of what all chunks read, which needs 32 bits."""
+    is_narrow = jnp.issubdtype(array.dtype, jnp.floating) and array.dtype.itemsize < 4
+    return array.astype(jnp.float32) if is_narrow else array
+
+
+def _for_split_vocabulary(step: Step) -> Step:
+    """Returns a step that reads the logits of one token by reductions, which XLA can partition."""
+    equation = step.equation
+    if not step.is_divided or not isinstance(step.operands[0], Split):
+        return step
+    if is_call_of(equation, NORMALIZER):
+        return replace(step, function=lambda logits, _: [jax.nn.logsumexp(logits[0], axis=-1)])
+    if equation.primitive.name != "gather":
+        return step
+    *tokens, _ = shape(equation.invars[0])
+    numbers = equation.params["dimension_numbers"]
+    pairs = zip(numbers.start_indices_batching_dims, numbers.operand_batching_dims, strict=True)
+    batched = [axis for _, axis in sorted(pairs) if tokens[axis] > 1]
+    takes_one_entry = (
+        numbers.start_index_map == (len(tokens),)
+        and batched == [axis for axis, size in enumerate(tokens) if size > 1]
+        and math.prod(shape(equation.outvars[0])) == math.prod(tokens)
+    )
+    return replace(step, function=partial(_entries, step)) if takes_one_entry else step
+
+
+def _entries(gather: Step, operands: list[jax.Array], part: Part) -> list[jax.Array]:
+    """Returns one entry for each token as a masked sum, which keeps the vocabulary sharded."""
+    logits, indices = operands
+    options = gather.equation.params
+    index = indices.reshape(logits.shape[:-1])
+    nearest = jnp.clip(index.astype(int), 0, logits.shape[-1] - 1)
+    is_chosen = jnp.arange(logits.shape[-1]) == nearest[..., None]
+    entries = jnp.where(is_chosen, logits, 0).sum(-1, dtype=logits.dtype)
+    if options["mode"] == jax.lax.GatherScatterMode.FILL_OR_DROP:
+        entries = jnp.where(index == nearest, entries, options["fill_value"])
+    [(result, form)] = gather.writes
+    return [entries.reshape(shape_of_part(shape(result), form, part.size, part.count))]

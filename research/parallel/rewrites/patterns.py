@@ -60,6 +60,8 @@ class Graph:
         if any(id(each) in self.edits or each.effects for each in (*old, *moved)):
             raise NearMiss("it is interleaved with another pattern or an effect")
         traced = jax.make_jaxpr(new)(*(each.aval for each in inputs)).jaxpr
+        if traced.constvars:
+            raise NearMiss("one of its functions has an array as a constant")
         self.edits |= {id(each): [] for each in (*old, *moved)}
         self.edits[id(old[-1])] = [*_inlined(traced, old[-1], inputs, outputs), *moved]
 
