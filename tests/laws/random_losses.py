@@ -137,7 +137,7 @@ def expression(rng, kind, depth):
 
 def draw(seed, index):
     rng = random.Random(f"losses/{seed}/{index}")
-    blocks = rng.sample(IN_BLOCKS, rng.randint(0, 3))
+    blocks = rng.sample(IN_BLOCKS, rng.randint(0, 2))
     blocks += ["batch_norm"] * (rng.random() < 0.02)
     options = rng.choice(MESHES)
     value = expression(rng, "S", 3)

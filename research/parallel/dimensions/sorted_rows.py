@@ -116,7 +116,7 @@ def _argsort(equation: JaxprEqn, fact: Fact, sources: Sources) -> Step | None:
     keys = equation.invars[0]
     [result] = equation.outvars
     is_descending = any(inner.primitive.name == "rev" for inner in equation.params["jaxpr"].eqns)
-    if len(shape(keys)) != 1 or is_descending or not jnp.issubdtype(_dtype(keys), jnp.integer):
+    if len(shape(keys)) != 1 or is_descending:
         return None
     if type(fact) is Split:
         positions = Positions(0, fact.stride, order=Order(result, _unchanged(keys, sources)))
