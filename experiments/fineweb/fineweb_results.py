@@ -4,6 +4,7 @@ A setting's result is the first evaluated step at which the mean validation loss
 is significantly below the target:   (3.28 - mean)·√n ≥ 0.004
 """
 
+import hashlib
 import json
 import math
 import re
@@ -21,7 +22,7 @@ from research.errors import UserError
 from research.runs.plots.ledger import BEGIN, END, markdown_table
 from research.runs.storage.folder import RunFolder, read_json, write_atomically
 from research.runs.storage.metrics import read
-from research.runs.storage.provenance import identity_of_run
+from research.runs.storage.provenance import Identity, identity_of_run
 from research.runs.sweep import state_at
 from research.tools.reproduction.catalog import prepare_output
 
@@ -121,6 +122,13 @@ class Row(NamedTuple):
     milliseconds: float | None = None  # of a step
     violations: Sequence[str] = ()
     origin: str = ""
+    run_digests: Sequence[str] = ()  # none in rows of version 0.8
+
+    def includes(self, earlier: "Row") -> bool:
+        """Returns whether this row counts all runs of an `earlier` one, and so replaces it."""
+        if earlier.run_digests:
+            return set(earlier.run_digests) <= set(self.run_digests)
+        return (earlier.setting, earlier.runs, earlier.loss) == (self.setting, self.runs, self.loss)
 
     def verdict(self) -> str:
         """Returns the steps to the target, or why there are none."""
@@ -176,7 +184,8 @@ def row_of(folder: Path) -> Row:
                 f"{path} has not ended, and the benchmark counts every run: repeat its command"
             )
     configs = [RunFolder(path).read("config") for path in paths]
-    codes = {identity_of_run(path).code for path in paths}
+    identities = [identity_of_run(path) for path in paths]
+    codes = {identity.code for identity in identities}
     changed, seeds = changes(recipe, configs[0]), {config["run"]["seed"] for config in configs}
     is_same = all(changes(recipe, config) == changed for config in configs)
     if not is_same or len(seeds) < len(paths) or len(codes) > 1:
@@ -208,8 +217,16 @@ def row_of(folder: Path) -> Row:
         *(steps, loss, len(paths), "; ".join(sorted(hardware))),
         1000 * tokens / statistics.median(speeds) if speeds else None,
         broken,
-        "; ".join(sorted({_code_of(each) for each in environments})),
+        "; ".join(sorted({_code_of(each) for each in environments})) + f", code {codes.pop()[:8]}",
+        [*map(_digest_of_run, identities, logs)],
     )
+
+
+def _digest_of_run(identity: Identity, log: Sequence[Mapping[str, float]]) -> str:
+    """Returns what tells a run from all others. Its losses show changes that its identity lacks,
+    such as an edit inside of Reigen, or other hardware."""
+    losses = [record.get("loss") for record in log]
+    return hashlib.sha256(f"{identity.digest} {losses}".encode()).hexdigest()[:16]
 
 
 def first_significant(curves: Sequence[Mapping[int, float]]) -> tuple[int, float]:
@@ -259,13 +276,13 @@ def recorded(page_folder: Path) -> list[Row]:
 
 
 def record(folder: Path, page_folder: Path) -> Path:
-    """Adds the runs in `folder` to the page, and returns its path. They replace a row of the same
-    setting, hardware and code. An installed package gets a copy of the page beside the runs."""
+    """Adds the runs in `folder` to the page, and returns its path. They replace only a row of
+    some of these runs. An installed package gets a copy of the page beside the runs."""
     row = row_of(folder)
     output = prepare_output(page_folder, folder.parent)
-    rows = {(r.recipe, r.setting, r.hardware, r.origin): r for r in (*recorded(output), row)}
-    content = json.dumps([each._asdict() for each in rows.values()], indent=1, ensure_ascii=False)
+    rows = [earlier for earlier in recorded(output) if not row.includes(earlier)] + [row]
+    content = json.dumps([each._asdict() for each in rows], indent=1, ensure_ascii=False)
     write_atomically(output / "owners.json", content + "\n")
     page = output / "README.md"
-    write_atomically(page, with_table(page.read_text(encoding="utf-8"), [*rows.values()]))
+    write_atomically(page, with_table(page.read_text(encoding="utf-8"), rows))
     return page

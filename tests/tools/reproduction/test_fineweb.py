@@ -303,6 +303,16 @@ def test_the_readmes_optimizer_trains_and_becomes_a_row_without_paths(
     assert "contains a run with other" in mistake(*other)
     assert not Path("signum/muon-seed2").exists()
 
+    source = Path("my_optimizer.py").read_text()
+    Path("my_optimizer.py").write_text(source.replace("scale_by_sign", "identity"))
+    assert main([*words[:-1], "edited"]) == 0
+    shutil.copytree("signum/muon-seed0", "half/muon-seed0")
+    for folder in ("edited", "half", "signum"):
+        assert main([*command, "--record", folder]) == 0
+    edited, signum = json.loads(page.with_name("owners.json").read_text())
+    assert [signum] == json.loads(stored) and edited["runs"] == 1
+    assert edited["setting"] == signum["setting"] and edited["origin"] != signum["origin"]
+
 
 def test_an_interrupted_run_continues_on_another_mesh_with_the_same_losses(command, mistake):
     command += ["--recipe", "llmc", "--run.log-every", "1"]
