@@ -185,7 +185,7 @@ def plan(
         experiment: what to train.
         hardware: a GPU or TPU such as h100, or the file of `research doctor --json`.
         devices: their number (None: as in that file, or else in the experiment's mesh).
-        compile: how many candidates to compile (0: none for our transformer, else up to 8).
+        compile: how many candidates to compile (0: none for our transformer, else up to 16).
     """
     (rates, reported), bar = hardware_named(str(hardware), None, None), ProgressBar()
     devices = (reported or experiment.mesh.named_devices) if devices is None else devices

@@ -1,15 +1,19 @@
 """Plans a model that the formulas do not cover, by compiling a few candidates as `inspect` does.
 
-A mesh gets more remat, and then more microbatches, until its step fits. If there is room left,
-it saves the outputs of attention and narrow matmuls again. The other meshes are compiled with the
-settings of the fastest plan so far. Stages 1 and 2 of ZeRO come last.
+The first candidates are what a user gets without a plan: the config's mesh, and data parallelism.
+The search then puts the blocks into a scan, which compiles fast. A mesh gets more remat, and then
+more microbatches, until its step fits. If there is room left, it saves the outputs of attention and
+narrow matmuls again. The other meshes are compiled with the settings of the fastest plan so far.
+A scan can cost time, so promising candidates are also compiled without it. The fastest plan and
+the first candidates then try the model's own precision, and remat. ZeRO-1 and ZeRO-2 come last.
 """
 
 import math
 import shlex
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
-from itertools import product
+from itertools import pairwise, product
 from typing import Any
 
 import jax
@@ -30,7 +34,9 @@ from research.runs.inspect import data_for_shapes, inspect_on
 from research.runs.plots.console import ProgressBar
 from research.runs.preparation.derived_settings import computing_model
 
-CANDIDATES = 8
+CANDIDATES = 16
+LARGEST_GAIN = 2.0
+"""Largest factor in time or memory that a change of scan, remat or precision is assumed to gain."""
 Settings = dict[str, Any]  # by their paths, such as `compute.remat`
 
 
@@ -54,17 +60,23 @@ class CompilingSearch:
     def run(self, devices: int, state_bytes: int) -> list[Plan]:
         """Returns the plans that fit, fastest first, or raises UserError. A parameter has at least
         `state_bytes` in the training state."""
-        forms, state, count = self._forms(), state_bytes * self.parameters, 1
-        for mesh in self._meshes(devices, state):
-            if (share := state * mesh.data * mesh.context / devices) > self.hardware.usable_memory:
-                reason = f"{self._lack('the state', share)}: shard it over more devices"
-                self.left_out[_options(self._settings(mesh))] = reason
-                continue
-            for form in forms:  # the first one that the model accepts stays
-                if self._climb(self._divided(mesh, count), form):
-                    best = (self._fitting() or [*self.compiled][-1:])[0]
-                    forms, count = [self._with_remat(form, best.remat)], best.division.microbatches
-                    break
+        forms, state = self._forms(), state_bytes * self.parameters
+        for mesh in self._usual_meshes(devices):
+            if self._holds_state(mesh, state):
+                for form in forms:  # the first one that the model accepts
+                    plan = self._compile(self._divided(mesh, 1), self._without_scan(form))
+                    if plan or self._is_exhausted():
+                        break
+        usual = [*self.compiled]
+        form = self._try_meshes(devices, state, forms)
+        for plan in usual:
+            if plan not in self._fitting():
+                self._compile(self._smaller(plan), self.forms[plan])
+        fitting = self._fitting()
+        for plan in dict.fromkeys([*fitting[:1], *usual]):
+            if plan in fitting and plan.time.total <= LARGEST_GAIN * fitting[0].time.total:
+                self._try_own_precision(plan)
+                self._try_more_remat(plan, form)
         if self.experiment.sharding.zero is None:
             self._try_stages_of_zero()
         if plans := self._fitting():
@@ -85,6 +97,18 @@ class CompilingSearch:
     def _fitting(self) -> list[Plan]:
         return ranked(p for p in self.compiled if p.memory.total <= self.hardware.usable_memory)
 
+    def _is_exhausted(self) -> bool:
+        return len(self.compiled) == self.limit
+
+    def _holds_state(self, mesh: Division, state: int) -> bool:
+        """Returns whether a device holds its share of the `state`, or else leaves `mesh` out."""
+        share = state * mesh.data * mesh.context / mesh.devices
+        if share <= self.hardware.usable_memory:
+            return True
+        reason = f"{self._lack('the state', share)}: shard it over more devices"
+        self.left_out[_options(self._settings(mesh))] = reason
+        return False
+
     def _lack(self, what: str, size: float) -> str:
         usable = self.hardware.usable_memory / 1e9
         return f"{what} needs {size / 1e9:,.1f} GB on a device, but {usable:.1f} GB are usable"
@@ -104,22 +128,57 @@ class CompilingSearch:
         precision = {} if experiment.compute.dtype else {"compute.dtype": "bfloat16"}
         return [first | second for first, second in product((precision, {}), (blocks, {}))]
 
+    def _without_scan(self, form: Settings) -> Settings:
+        """Returns `form` without the scan that the search has added. A user's own scan stays."""
+        if self.experiment.compute.runs_blocks:
+            return form
+        added = ("compute.remat", "pipeline.blocks")
+        return {name: value for name, value in form.items() if name not in added}
+
+    def _kept_axes(self) -> Division:
+        """Returns the config's axes that every candidate has."""
+        named = self.experiment.mesh
+        return Division(expert=max(named.expert, 1), context=max(named.context, 1))
+
+    def _usual_meshes(self, devices: int) -> list[Division]:
+        """Returns the config's mesh and data parallelism, if they fit the devices and the batch."""
+        base = self._kept_axes()
+        meshes = [replace(base, data=max(devices // base.devices, 1))]
+        with suppress(UserError):  # the config may be for another number of devices
+            sizes = self.experiment.mesh.sizes(devices)
+            if sizes.pop("replica") == 1 and Division.of(sizes) not in meshes:
+                meshes.insert(0, Division.of(sizes))
+        return [mesh for mesh in meshes if self.rows % mesh.parts_of_batch == 0]
+
     def _meshes(self, devices: int, state: int) -> Iterator[Division]:
-        named, host = self.experiment.mesh, self.hardware.devices_per_host
-        base = Division(expert=max(named.expert, 1), context=max(named.context, 1))
+        """Yields the meshes of the search. Each depends on the plans that are compiled by then."""
+        base, host = self._kept_axes(), self.hardware.devices_per_host
         free, rows = max(devices // base.devices, 1), self.rows // base.expert
         if rows % free == 0:
             yield from [replace(base, fsdp=free), replace(base, data=free)][:free]
             if host in divisors(free)[:-1] and state / host < self.hardware.usable_memory / 2:
                 yield replace(base, data=free // host, fsdp=host)
+        fitting = self._fitting()
+        batch_axis = "data" if fitting and fitting[0].division.fsdp == 1 else "fsdp"
+
+        def mesh_with(axis: str, size: int) -> Division:
+            return Division.of(base.mesh | {batch_axis: free // size, axis: size})
+
         sizes = [size for size in divisors(free)[1:] if rows % (free // size) == 0]
         for size in sizes[:1]:
-            yield replace(base, fsdp=free // size, tensor=size)
+            yield mesh_with("tensor", size)
             stages = free // host if free // host in sizes and free <= 4 * host else size
-            yield replace(base, fsdp=free // stages, stage=stages)
-        for size in sizes[1:]:
-            if size <= host and not self._fitting():
-                yield replace(base, fsdp=free // size, tensor=size)
+            yield mesh_with("stage", stages)
+        for smaller, size in pairwise(sizes):  # an axis grows for as long as that pays
+            meshes = [plan.division for plan in self._fitting()]
+            without_stages = [mesh for mesh in meshes if mesh.stage == 1]
+            may_gain = not without_stages or without_stages[0].tensor == smaller
+            # On all devices, `tensor` sends no gradients, so it can win where smaller sizes lose.
+            if size <= host and (may_gain or size == free):
+                yield mesh_with("tensor", size)
+            without_tensor = [mesh for mesh in meshes if mesh.tensor == 1]
+            if without_tensor and without_tensor[0].stage == smaller:
+                yield mesh_with("stage", size)
 
     def _divided(self, mesh: Division, wanted: float) -> Division:
         """Returns `mesh` with at least the `wanted` microbatches, or else with the most."""
@@ -137,9 +196,32 @@ class CompilingSearch:
     def _with_remat(self, form: Settings, remat: str) -> Settings:
         return {name: remat if name.endswith(".remat") else form[name] for name in form}
 
+    def _try_meshes(self, devices: int, state: int, forms: list[Settings]) -> Settings:
+        """Compiles the meshes of the search. Returns the first of `forms` that the model accepts,
+        with the remat of the fastest plan."""
+        microbatches, has_slow_scan = 1, False
+        for mesh in self._meshes(devices, state):
+            if not self._holds_state(mesh, state):
+                continue
+            mesh = self._divided(mesh, microbatches)
+            if has_slow_scan and mesh.stage == 1:
+                self._compile(mesh, self._without_scan(forms[0]))
+                continue
+            for form in forms:
+                if self._climb(mesh, form):
+                    best = (self._fitting() or [*self.compiled][-1:])[0]
+                    forms = [self._with_remat(form, best.remat)]
+                    if best.division.stage == 1:  # a pipeline has microbatches for its own sake
+                        microbatches = best.division.microbatches
+                    break
+                if self._is_exhausted():  # the report names each skipped mesh once
+                    break
+            has_slow_scan |= self._try_without_scans()
+        return forms[0]
+
     def _climb(self, mesh: Division, form: Settings) -> bool:
         """Saves ever more memory on `mesh`, until a plan fits. Returns whether any compiled."""
-        plan = lighter = self._compile(mesh, form)
+        plan = lighter = self._known(mesh, form) or self._compile(mesh, form)
         if plan is None or self._fitting():
             return plan is not None
         for remat in ("dots_without_batch", "full") if "none" in form.values() else ():
@@ -155,6 +237,41 @@ class CompilingSearch:
         if lighter and self._fitting():  # microbatches may be faster than the last degree of remat
             self._compile(self._smaller(lighter), self._with_remat(form, lighter.remat))
         return True
+
+    def _try_without_scans(self) -> bool:
+        """Compiles each plan without remat also without its scan, if it may then be the best.
+        Returns whether one of these fits, and is faster than with the scan."""
+        has_gained = False
+        for plan, form in [*self.forms.items()]:
+            if form.get("compute.remat") != "none" or plan.division.stage > 1:
+                continue
+            may_fit = plan.memory.total <= LARGEST_GAIN * self.hardware.usable_memory
+            fastest = min((other.time.total for other in self._fitting()), default=math.inf)
+            if may_fit and plan.time.total <= LARGEST_GAIN * fastest:
+                unrolled = self._compile(plan.division, self._without_scan(form))
+                if unrolled and unrolled in self._fitting():
+                    has_gained |= unrolled.time.total < plan.time.total
+        return has_gained
+
+    def _try_own_precision(self, plan: Plan) -> None:
+        """Compiles `plan` without bfloat16, whose conversions slow a small model down."""
+        is_narrow_anyway = getattr(self.experiment.model, "dtype", None) == "bfloat16"
+        # Matmuls take twice as long in float32, which the rest of the step would have to save.
+        if not is_narrow_anyway and plan.time.matmuls < plan.time.total / 2:
+            self._compile(plan.division, _without_precision(self.forms[plan]))
+
+    def _try_more_remat(self, plan: Plan, form: Settings) -> None:
+        """Gives a `plan` without remat the scan of `form` and remat, for as long as that pays.
+        Recomputing an activation can be cheaper than storing and reading it."""
+        has_choice = any(name.endswith(".remat") for name in form)
+        if plan.remat != "none" or not has_choice:
+            return
+        for level in "dots_without_batch", "full":
+            scan = self._with_remat(_without_precision(form), level)
+            lighter = self._compile(plan.division, self.forms[plan] | scan)
+            if lighter is None or lighter.time.total >= plan.time.total:
+                return
+            plan = lighter
 
     def _try_stages_of_zero(self) -> None:
         """Compiles ZeRO-1 for two plans with `fsdp`, and ZeRO-2 for the better one of them."""
@@ -192,13 +309,21 @@ class CompilingSearch:
         named, sizes = vars(self.experiment.mesh), {"replica": 1} | mesh.mesh
         return {f"mesh.{a}": n for a, n in sizes.items() if n > 1 or a == "data" or named[a] != 1}
 
+    def _candidate(self, mesh: Division, form: Settings) -> Settings:
+        return self._settings(mesh) | {"optimizer.microbatches": mesh.microbatches} | form
+
+    def _known(self, mesh: Division, form: Settings) -> Plan | None:
+        """Returns the plan of a candidate that is already compiled."""
+        options = _options(self._candidate(mesh, form))
+        return next((plan for plan in self.compiled if plan.options == options), None)
+
     def _compile(self, mesh: Division, form: Settings) -> Plan | None:
         """Returns the plan of a candidate, or None if it is known, refused or over the limit."""
-        settings = self._settings(mesh) | {"optimizer.microbatches": mesh.microbatches} | form
+        settings = self._candidate(mesh, form)
         options, done = _options(settings), len(self.compiled)
-        if options in (*self.left_out, *(plan.options for plan in self.compiled)):
+        if options in self.left_out or self._known(mesh, form):
             return None
-        if done == self.limit:
+        if self._is_exhausted():
             self.left_out[options] = f"--compile {self.limit} allows no further candidate"
             return None
         self.progress(done, self.limit, options)
@@ -220,6 +345,10 @@ class CompilingSearch:
         if plan not in self._fitting():
             self.left_out[options] = self._lack("the step", plan.memory.total)
         return plan
+
+
+def _without_precision(form: Settings) -> Settings:
+    return {name: value for name, value in form.items() if not name.endswith(".dtype")}
 
 
 def _options(settings: Settings) -> str:

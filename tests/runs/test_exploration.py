@@ -150,7 +150,7 @@ def test_a_candidate_has_the_experiment_of_the_commands_options(capsys):
 @pytest.mark.skipif(not find_spec("jax_plugins"), reason="needs the GPU compiler")
 def test_a_candidate_goes_into_the_library():
     [best] = research.plan(EXPERIMENT, hardware="h100", devices=2, compile=1)
-    assert (best.experiment.mesh.fsdp, best.experiment.compute.dtype) == (2, "bfloat16")
+    assert (best.experiment.mesh.data, best.experiment.compute.dtype) == (2, "bfloat16")
     weights, x = {"layers": [{"layers": [jnp.eye(8)] * 2}]}, jnp.ones((4, 8))
     arguments = best.shard_arguments | {"blocks": None}
 
@@ -160,7 +160,7 @@ def test_a_candidate_goes_into_the_library():
         return x.mean()
 
     sharded = research.shard(chain, weights, x, **arguments)
-    assert sharded.mesh.shape["fsdp"] == 2 and arguments["dtype"] == "bfloat16"
+    assert sharded.mesh.shape["data"] == 2 and arguments["dtype"] == "bfloat16"
     assert sharded(weights, x) == 1
 
 

@@ -1,7 +1,9 @@
 """`plan` and `inspect` take a model that has no formulas, and say what they leave out."""
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -13,11 +15,12 @@ from research.cost.hardware import GPUS
 from research.cost.planner.workload import Division
 from research.errors import UserError
 from research.runs.inspect import inspect_experiment
-from research.runs.plan import plan_experiment
+from research.runs.plan import plan_experiment, with_options
 from research.runs.plan_by_compiling import CompilingSearch
 from research.runs.plots.inspection import print_inspection
 from research.runs.plots.planning import print_planning
 from research.tools.cli.options import override
+from tests.own_models import unet
 
 needs_compiler = pytest.mark.skipif(not find_spec("jax_plugins"), reason="needs the GPU compiler")
 
@@ -67,11 +70,61 @@ def test_the_largest_list_is_scanned_and_a_stated_remat_stays(capsys):
     experiment = BASE.replace(model=Config(2, 3), compute={"remat": "full"})
     print_planning(planning := plan(experiment, 2, num_compiled=1), 10)
     chosen = override(experiment, planning.plans[0].options.split(), "research train")
-    assert (chosen.pipeline.blocks, chosen.mesh.fsdp) == ("second", 2)
+    assert (chosen.pipeline.blocks, chosen.mesh.data) == ("second", 2)
     assert (chosen.compute.remat, chosen.compute.dtype) == ("full", "bfloat16")
     report, progress = capsys.readouterr()
     assert "changes the numbers" in report and "1 of at most 1" in progress
-    assert "candidates left out: 4" in report  # data, tensor, stage and ZeRO-1
+    assert "candidates left out: 4" in report  # fsdp, tensor, stage and float32
+
+
+@needs_compiler
+def test_the_first_candidates_are_the_configs_mesh_and_data_parallelism_without_a_scan():
+    experiment = BASE.replace({"model": Config(2), "mesh.tensor": 2})
+    plans = plan(experiment, 2, num_compiled=2).plans
+    in_bfloat16 = experiment.replace({"compute.dtype": "bfloat16"})
+    meshes = {"mesh.data": 1}, {"mesh.data": 2, "mesh.tensor": 1}
+    expected = [in_bfloat16.replace(mesh) for mesh in meshes]
+    candidates = [with_options(experiment, each) for each in plans]
+    assert candidates in (expected, expected[::-1])
+
+
+def residual_mlps(**sizes):
+    experiment = Experiment.load(Path(__file__).parents[2] / "configs/plain_flax.py")
+    return experiment.replace(model=replace(experiment.model, **sizes))
+
+
+SHAPES = {
+    "narrow": lambda: residual_mlps(width=32, layers=4),
+    "wide": lambda: residual_mlps(width=4096, layers=2),
+    "convolutional": lambda: unet.experiment.replace(model=unet.UNetConfig(256), batch=64),
+}
+ONE_OPTION = [
+    {},
+    {"mesh.data": 1, "mesh.fsdp": 2},
+    {"mesh.data": 1, "mesh.tensor": 2},
+    {"optimizer.microbatches": 2},
+    {"compute.scan": True},
+    {"compute.remat": "dots_without_batch"},
+    {"compute.remat": "full"},
+]
+
+
+@needs_compiler
+@pytest.mark.exhaustive  # CI checks the first candidates
+@pytest.mark.parametrize("shape", SHAPES)
+def test_the_first_choice_loses_to_no_setting_of_one_option(shape):
+    experiment = SHAPES[shape]().replace({"mesh.data": 2})
+    plans = plan(experiment, 2).plans
+    candidates = [with_options(experiment, each) for each in plans]
+    in_bfloat16 = experiment.replace({"compute.dtype": "bfloat16"})
+    seconds = {each.options: each.time.total for each in plans}
+    for rival in (experiment, *map(in_bfloat16.replace, ONE_OPTION)):
+        if rival not in candidates:
+            name = f"{rival.compute}, {rival.mesh}, {rival.optimizer.microbatches} microbatches"
+            with suppress(UserError):  # a model without blocks has no scan, for example
+                seconds[name] = inspect_experiment(rival, "h100:2").time.total
+    print(*(f"{1e3 * time:.3f} ms  {name}" for name, time in seconds.items()), sep="\n")
+    assert plans[0].time.total <= 1.01 * min(seconds.values())  # within 1 %, fewer axes come first
 
 
 @needs_compiler
@@ -86,17 +139,23 @@ def test_a_model_without_blocks_or_bfloat16_gets_microbatches():
     assert "only float32" in refused and "the step needs" in too_large
 
 
+STATED = {"compute.dtype": "bfloat16", "compute.remat": "none"}  # so that the search keeps them
+
+
 @needs_compiler
 @pytest.mark.parametrize(
     ("stages", "settings", "expected"),
     [
         (1, {"model": Config(is_wide=True)}, [3, 1, 2]),
-        (1, {"sharding.zero": 3}, [3]),
-        pytest.param(2, {}, [3, 1], marks=pytest.mark.exhaustive),  # in bfloat16, 2 equals 1
+        (1, {"sharding.zero": 3, **STATED}, [3]),
+        pytest.param(2, STATED, [3, 1], marks=pytest.mark.exhaustive),  # in bfloat16, 2 equals 1
     ],
 )
 def test_the_stages_of_zero_are_compiled_unless_one_is_stated(stages, settings, expected):
     class OneMesh(CompilingSearch):
+        def _usual_meshes(self, devices):
+            return []
+
         def _meshes(self, devices, state):
             yield Division(fsdp=2, stage=stages)
 

@@ -100,7 +100,8 @@ def _plans(planning: Planning, top: int) -> Table:
 
 
 def _mesh(plan: Plan) -> str:
-    return mesh_text(plan.division.mesh) + f", ZeRO-{plan.zero}" * (plan.zero < 3)
+    text = mesh_text(plan.division.mesh) + f", ZeRO-{plan.zero}" * (plan.zero < 3)
+    return f"{text}, scan" if "--compute.remat none" in plan.options else text
 
 
 def _cells(plan: Plan) -> tuple[str, ...]:
