@@ -1,12 +1,13 @@
-"""Keeps the programs and the runs of version 0.1 working (see docs/upgrading.md).
+"""Keeps the programs and the runs of earlier releases working (see docs/upgrading.md).
 
-settings    sections (its config classes), algorithms and optimizers (their translation),
+settings    sections (the config classes of 0.1), choices and algorithms (their translation),
             experiments (in Python), flags (on the command line)
-runs        run_files, checkpoints, upgrade, privacy
-names       moved and changed (tables), imports and members (which apply them), adapters and
-            prepared (calls that changed by more than a name)
-learners    learners (their classes and `build`), federated (a user's own algorithm)
+runs        run_files, upgrade, privacy
+names       moved and old_paths.txt (tables), imports (which applies them), changed (members and
+            parameters), adapters and prepared (calls that changed by more than a name)
+learners    learners (their classes and `build`), federated (a user's own algorithm),
+            model_functions (of versions 0.2 and 0.3)
 
-Other code calls this package only where it reads a run or a command line. `imports.install` adds
-the old names to today's modules and classes.
+Other code calls this package only where it meets an old run, setting or option. `imports.install`
+adds the old names to today's modules and classes.
 """
