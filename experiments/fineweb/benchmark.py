@@ -1,6 +1,6 @@
 """FineWeb to a loss of 3.28: llm.c's GPT-2 run, and modded-nanogpt's optimization benchmark.
 
-    research reproduce fineweb [--recipe llmc] [--cost] [any setting of `research train`]
+    research reproduce fineweb [--recipe llmc] [--quick] [--cost] [any setting of `research train`]
 
 The command checks the settings and the disk, downloads the shards, trains each seed, and judges
 all runs of the setting. Repeating it continues the download and the runs.
@@ -19,7 +19,8 @@ from typing import Any
 
 import fineweb_results as results
 import jax
-from fineweb_recipes import RECIPES
+from fineweb_quick import with_library_shards
+from fineweb_recipes import QUICK, RECIPES
 from fineweb_shards import FineWeb, download
 
 from research import Experiment, resume, train
@@ -33,6 +34,7 @@ from research.hosts.group import processes
 from research.hosts.group.log import warn
 from research.runs.inspect import inspect_on
 from research.runs.plots.ledger import markdown_table
+from research.runs.preparation.saved_experiment import identity_of_experiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder
 from research.runs.sweep import check_same, state_at
@@ -42,6 +44,7 @@ from research.tools.reproduction.cost import duration
 
 PROGRAM = "research reproduce fineweb"
 GB = 1e9
+GPT2, GPT2_TOKENS = "openai-community/gpt2", 50_257
 REPLICAS = 8
 """Default for algorithms such as DiLoCo, so that the result does not depend on the GPUs."""
 TOKENS_PER_BYTE = 64 * 1024 / (80 * GB)
@@ -51,6 +54,11 @@ TOKENS_PER_BYTE = 64 * 1024 / (80 * GB)
 def main(parser: Parser, words: list[str]) -> int:
     """Runs the command with the `words` after its name, and returns the exit status."""
     options, fields = read_options(parser, words)
+    if options.help is not None:
+        if not options.help:
+            parser.print_help()
+            print()
+        override(RECIPES[options.recipe], [*fields, "--help", *options.help], PROGRAM)  # it exits
     processes.initialize(options.cpu_devices)
     if processes.count() > 1:
         raise UserError(f"{PROGRAM} uses all GPUs of one process: run it without `research launch`")
@@ -67,22 +75,24 @@ def main(parser: Parser, words: list[str]) -> int:
             print_cost(*planned(experiment, devices, stated, options), devices)
     elif options.cost:
         print_cost(*planned(experiment, jax.devices(), stated, options), jax.devices())
-    elif has_accelerator or options.cpu_devices:
+    elif has_accelerator or options.cpu_devices or options.quick:
         run(*planned(experiment, jax.devices(), stated, options))
     else:
         raise UserError(
             "JAX finds no GPU, and a CPU needs months for these runs: install the extra `cuda13`, "
-            "or add --cost for an estimate, or --cpu-devices 1 to train anyway"
+            "or add --quick for a trial, --cost for an estimate, or --cpu-devices 1 to train anyway"
         )
     return 0
 
 
 def read_options(parser: Parser, words: list[str]) -> tuple[Namespace, list[str]]:
     """Returns the command's own options, and the words that change its recipe."""
-    parser.add_help_option()
     parser.usage = f"{PROGRAM} [options] [settings of `research train`, such as --algorithm diloco]"
     add = parser.add_argument
-    add("--recipe", choices=[*RECIPES], default="muon", help="model and optimizer (muon)")
+    add("-h", "--help", nargs="*", metavar="TOPIC", help="show this message, or further settings")
+    recipes = [name for name in RECIPES if not name.endswith(QUICK)]
+    add("--recipe", choices=recipes, default="muon", help="model and optimizer (muon)")
+    add("--quick", action="store_true", help="run a small version on a CPU, without the network")
     add("--seeds", type=number(Seed), nargs="+", default=[0], help="seeds of the runs (0)")
     add("--cost", action="store_true", help="only estimate time, memory and disk space")
     add("--topology", help="GPUs for --cost, such as a100:4 (this machine's, or else h100:8)")
@@ -104,6 +114,8 @@ def read_options(parser: Parser, words: list[str]) -> tuple[Namespace, list[str]
         raise UserError(f"--seeds {' '.join(map(str, options.seeds))} must all be different")
     if options.directory and is_address(options.directory):
         raise UserError("--run.directory is an address, but must be a folder of this machine")
+    if options.quick:
+        options.recipe += QUICK
     return options, fields
 
 
@@ -121,17 +133,34 @@ def planned(
     if not (steps := experiment.run.steps):
         raise UserError("--run.steps must be 1 or more, but is 0")
     data = replace(data, shards=data.shards or data.shards_for(steps))
+    if data.shard_tokens != RECIPES[options.recipe].data.shard_tokens:  # the Hub has none of these
+        data = replace(data, download=False)
+    if options.quick and data.download:
+        raise UserError("--quick uses no network: leave out --data.download True")
+    if options.quick and data.folder is None:
+        data = with_library_shards(data)
     if steps > (available := (data.shards or 0) * data.batches_per_shard):
         warn(f"the {data.shards} shards last {available:,} steps, and are then repeated")
     experiment = on_devices(replace(experiment, data=data), devices, stated)
     experiment.check()
+    if not options.cost:
+        data.load_tokenizer()  # a stated one is checked before the long download
+        if not data.download:
+            data.check_tokens()
     changed = results.changes(options.recipe, experiment.to_json())
-    if broken := results.violations(changed):
+    if options.quick:
+        warn(
+            "--quick has a small model and other data: the result will be marked as not comparable"
+        )
+    elif broken := results.violations(changed):
         warn(
             f"the benchmark forbids changing {' or '.join(broken)}: the result will be marked as "
             "not comparable"
         )
-    suffix = f"-{hashlib.sha256(repr(changed).encode()).hexdigest()[:8]}" * bool(changed)
+    setting = repr(changed)
+    if options.quick:  # so that each edit of an optimizer gets its own folder
+        setting += identity_of_experiment(experiment, reads_data=False).code
+    suffix = f"-{hashlib.sha256(setting.encode()).hexdigest()[:8]}" if changed else ""
     folder = options.directory or Path("runs/reproduce/fineweb", options.recipe + suffix)
     return experiment, {seed: folder / f"{options.recipe}-seed{seed}" for seed in options.seeds}
 
@@ -255,9 +284,12 @@ def print_cost(experiment: Experiment, folders: dict[int, Path], devices: Sequen
 
 def run(experiment: Experiment, folders: dict[int, Path]) -> None:
     """Downloads the shards, takes each seed to its last step, and prints the result."""
-    assert isinstance(experiment.data, FineWeb)
+    data = experiment.data
+    assert isinstance(data, FineWeb)
     check_disk(disk_needs(experiment, folders.values(), jax.devices()))
-    download(experiment.data)
+    if data.download:
+        download_or_advise(data)
+    experiment = replace(experiment, data=with_gpt2_tokenizer(data))
     for earlier in results.runs_in(next(iter(folders.values())).parent):
         check_same_setting(experiment, earlier)
     for seed, folder in folders.items():
@@ -267,17 +299,50 @@ def run(experiment: Experiment, folders: dict[int, Path]) -> None:
             raise RunError(f"{folder} has stopped early: repeat the command to continue it")
     row = results.row_of(folder.parent)
     print(f"\n{markdown_table(results.HEADINGS, results.cells([row]))}\n")
-    if row.loss and row.loss < results.TARGET and not results.is_significant([row.loss] * row.runs):
+    if row.loss and row.verdict().startswith("not significant"):
         runs = math.ceil((results.MARGIN / (results.TARGET - row.loss)) ** 2)
         print(f"This mean would be significant with {runs} runs: add further --seeds.")
     print(f"To add the last row to the page: {PROGRAM} --record {folder.parent}")
 
 
+def download_or_advise(data: FineWeb) -> None:
+    """Downloads the shards. If that fails although all are there, the error names the way out."""
+    try:
+        download(data)
+    except UserError as error:
+        if not all(path.is_file() for path in data.paths()):
+            raise
+        raise UserError(
+            f"{error}; --data.download False trains on unchecked shards, which is not comparable"
+        ) from error
+
+
+def with_gpt2_tokenizer(data: FineWeb) -> FineWeb:
+    """Returns `data` with GPT-2's tokenizer, unless they have another one, or too few tokens.
+
+    Training needs no tokenizer, so a machine without the Hub gets only a warning.
+    """
+    if data.tokenizer is not None or data.vocabulary < GPT2_TOKENS:
+        return data
+    tokenized = replace(data, tokenizer=GPT2)
+    try:
+        tokenized.load_tokenizer()
+    except UserError:
+        warn(
+            f"the tokenizer of {GPT2} cannot be loaded, so new runs cannot be sampled or scored: "
+            "give a folder with its files as --data.tokenizer"
+        )
+        return data
+    return tokenized
+
+
 def check_same_setting(experiment: Experiment, folder: Path) -> None:
-    """Raises UserError if the run in `folder` differs in more than its seed and its devices."""
+    """Raises UserError if the run in `folder` differs in more than its seed, its devices and
+    its tokenizer."""
     given = RunFolder(folder).read("identity")["given"]
     mesh = {axis: size for axis, size in given["mesh"].items() if axis != "type"}
     seed, microbatches = given["run"]["seed"], given["optimizer"]["microbatches"]
+    experiment = experiment.replace({"data.tokenizer": given["data"].get("tokenizer")})
     check_same(experiment.replace(mesh=mesh, seed=seed, microbatches=microbatches), folder)
 
 

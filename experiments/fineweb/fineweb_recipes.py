@@ -131,3 +131,36 @@ RECIPES = {
         run=replace(RUN, steps=18_865, evaluate_every=250),
     ),
 }
+
+# --quick: the same models, optimizers and schedules at a size for a CPU, on the bytes of a text.
+QUICK = "-quick"
+QUICK_DATA = FineWeb(
+    batch=16,
+    context=128,
+    vocabulary=256,
+    validation_tokens=2**15,
+    shard_tokens=2**20,
+    download=False,
+    tokenizer="byte",
+)
+QUICK_SIZE = {"model.layers": 2, "model.width": 128, "model.dtype": "float32"}
+QUICK_SIZE |= {"run.steps": 500, "run.evaluate_every": 125}
+QUICK_CHANGES = {
+    "muon": {
+        "model.head_dim": 32,
+        "optimizer.dtype": "float32",
+        "optimizer.summed_tokens": float(QUICK_DATA.batch * QUICK_DATA.context),
+    },
+    "llmc": {
+        "model.heads": 4,
+        "model.max_context": QUICK_DATA.context,
+        "model.vocabulary_size": QUICK_DATA.vocabulary,
+        "model.unroll": 2,
+        "optimizer.learning_rate": 3e-3,  # five times the rate, for a sixth of the width
+        "optimizer.warmup_steps": 20,  # the same share of the steps
+    },
+}
+RECIPES |= {
+    name + QUICK: replace(RECIPES[name], data=QUICK_DATA).replace(QUICK_SIZE | changes)
+    for name, changes in QUICK_CHANGES.items()
+}

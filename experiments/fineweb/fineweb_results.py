@@ -14,7 +14,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fineweb_recipes import RECIPES
+from fineweb_recipes import QUICK, RECIPES
 
 from research.algorithms import ALGORITHMS, ReplicatedAlgorithm, Synchronous
 from research.base.configuration import IMPORT
@@ -38,12 +38,14 @@ UNLISTED = (
     *("mesh*", "pipeline*", "sharding*", "compute.scan", "compute.remat", "optimizer.microbatches"),
     *("model.attention", "model.remat", "model.unroll", "model.max_logits", "data.folder"),
     *("model.context_parallelism", "model.sequence_parallel", "independent_examples"),
+    "data.tokenizer",
 )
-"""Settings that only say where and how the same step is computed."""
+"""Settings that only say where and how the same step is computed, or what its tokens mean."""
+DATA = "the data"
 FORBIDDEN = {
     "the architecture": ("model*", "adapter*"),
     "the batch size": ("data.batch", "run.batch_schedule"),
-    "the data": ("data*", "run.initialize_from", "distillation*", "algorithm.canaries"),
+    DATA: ("data*", "run.initialize_from", "distillation*", "algorithm.canaries"),
     "the loss": ("loss*", "objective*"),
     "the validation tokens": ("run.evaluate_batches",),
     "when a run stops": ("callbacks",),
@@ -134,6 +136,8 @@ class Row(NamedTuple):
         """Returns the steps to the target, or why there are none."""
         if self.loss is None:
             text = "diverged"
+        elif DATA in self.violations:  # the target is a loss on FineWeb
+            text = f"no target in {self.steps:,}"
         elif is_significant([self.loss] * self.runs):
             text = f"{self.steps:,}"
         else:
@@ -194,18 +198,20 @@ def row_of(folder: Path) -> Row:
             "setting its own --run.directory"
         )
     broken = violations(changed)
+    if recipe.endswith(QUICK):
+        broken = [*dict.fromkeys(["the architecture", "the batch size", DATA, *broken])]
     earlier = [entry["config"] for path in paths for entry in RunFolder(path).earlier_configs()]
     if any(changes(recipe, config) != changed for config in earlier):
         broken.append("its settings during a run")
     logs = [read(RunFolder(path).metrics) for path in paths]
     steps, loss = 0, None
     if all(state_at(path) == "finished" for path in paths):
-        steps, loss = first_significant(
-            [
-                {r["step"]: r["validation_loss"] for r in log if "validation_loss" in r}
-                for log in logs
-            ]
-        )
+        curves = [
+            {r["step"]: r["validation_loss"] for r in log if "validation_loss" in r} for log in logs
+        ]
+        if DATA in broken:  # other data may pass the target at once, so only the end tells
+            curves = [{max(curve): curve[max(curve)]} for curve in curves]
+        steps, loss = first_significant(curves)
     tokens = configs[0]["data"]["batch"] * configs[0]["data"]["context"]
     speeds = [r["tokens_per_second"] for log in logs for r in log if "tokens_per_second" in r]
     environments = [RunFolder(path).read("environment") for path in paths]

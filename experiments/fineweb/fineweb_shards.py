@@ -18,10 +18,12 @@ from typing import Any
 import numpy as np
 
 from research import PositiveInt
-from research.base.paths import FilePath
-from research.data import Dataset, cache_folder
+from research.base.paths import FilePath, PretrainedModel
+from research.data import Dataset, Tokenizer, cache_folder
 from research.data.shapes import ENDLESS, shapes_only
 from research.data.source import Example, RowSource
+from research.data.texts.text import pretrained_tokenizer
+from research.data.tokenizers.tokenizer import ByteTokenizer
 from research.errors import RunError, UserError
 from research.hosts.group.log import log, warn
 from research.hosts.system.outages import despite_outages
@@ -53,6 +55,12 @@ class FineWeb:
     """Number of training shards (None: those that the steps need)."""
     folder: FilePath | None = None
     """Folder of the shards (None: data/fineweb10B in the cache, which RESEARCH_CACHE moves)."""
+    download: bool = True
+    """Whether the command downloads the shards, and checks them by the Hub's SHA-256. Otherwise it
+    reads your own shards without the Hub, and the result is not comparable."""
+    tokenizer: PretrainedModel | None = None
+    """Tokenizer of the shards, for sampling, scoring and export: byte, or a Hugging Face model's
+    folder or name (None: the command takes GPT-2's if the vocabulary has its tokens)."""
 
     @property
     def batches_per_shard(self) -> int:
@@ -106,19 +114,44 @@ class FineWeb:
             *(Sequences(shards, sequences, self.context), validation, validation),
             self.shapes().specification,
             unit="tokens",
-            tokenizer=None,
+            tokenizer=self.load_tokenizer(),
             digest=digest.hexdigest(),
             test_is_validation=True,
             notes=(f"{unused:,} tokens at the ends of shards fill no batch, as in the sources",),
         )
 
+    def load_tokenizer(self) -> Tokenizer | None:
+        """Returns the tokenizer. Raises UserError if it is missing, or has too many tokens."""
+        if self.tokenizer is None:
+            return None
+        is_byte = self.tokenizer == "byte"
+        tokenizer = ByteTokenizer() if is_byte else pretrained_tokenizer(self.tokenizer)
+        if tokenizer.size > self.vocabulary:
+            raise UserError(
+                f"--data.tokenizer {self.tokenizer} has {tokenizer.size:,} tokens, but "
+                f"--data.vocabulary is {self.vocabulary}: use {tokenizer.size} or more"
+            )
+        return tokenizer
+
+    def check_tokens(self) -> None:
+        """Reads all shards. Raises UserError for a token that the model has no logit for."""
+        for path in self.paths():
+            if (largest := int(self._tokens(path).max())) >= self.vocabulary:
+                raise UserError(
+                    f"{path} has the token {largest}, but --data.vocabulary is {self.vocabulary}: "
+                    f"use {largest + 1} or more"
+                )
+
     def _tokens(self, path: Path) -> np.ndarray:
         is_whole = path.is_file() and path.stat().st_size == self.shard_bytes
         if not is_whole or [*np.fromfile(path, "<i4", 3)] != [MAGIC, VERSION, self.shard_tokens]:
-            raise UserError(
-                f"{path} is no shard of {self.shard_tokens:,} tokens: run `research reproduce "
-                "fineweb` with this run's options, which downloads missing and damaged shards"
-            )
+            fix = "correct --data.folder, --data.shards or --data.shard-tokens"
+            if self.download:
+                fix = (
+                    "run `research reproduce fineweb` with this run's options, which downloads "
+                    "missing and damaged shards"
+                )
+            raise UserError(f"{path} is no shard of {self.shard_tokens:,} tokens: {fix}")
         return np.memmap(path, "<u2", "r", HEADER_BYTES)
 
 

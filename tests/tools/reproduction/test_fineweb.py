@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import socket
+import sys
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -13,10 +14,12 @@ import jax
 import numpy as np
 import pytest
 from huggingface_hub import constants  # reads HF_ENDPOINT once, which must be before `hub` sets it
+from tokenizers import Tokenizer, models
 
 from research import Stepper
 from research.base.user_code.modules import load_file
 from research.errors import UserError
+from research.runs.results.sample import sample
 from research.tools.cli.main import main
 from tests.tools.reproduction import small_fineweb as small
 
@@ -216,6 +219,8 @@ def test_all_runs_stop_at_one_step(benchmark):
         ({"run.batch_schedule": ("100:1024",)}, ["the batch size"]),
         ({"model.layers": 6, "data.context": 512}, ["the architecture", "the data"]),
         ({"data.shards": 1}, ["the data"]),
+        ({"data.download": False}, ["the data"]),
+        ({"data.tokenizer": "openai-community/gpt2"}, []),
         ({"run.initialize_from": "/runs/other"}, ["the data"]),
         ({"evaluate_batches": 2}, ["the validation tokens"]),
         ({"algorithm": "deep-ensemble"}, ["the one pass over one batch"]),
@@ -239,6 +244,10 @@ def test_the_benchmark_frees_the_optimizer_and_fixes_the_task(benchmark, setting
         ("--run.seed 1", "use --seeds"),
         ("--seeds 1 1", "must all be different"),
         ("--topology h100:8", "add --cost"),
+        ("--quick --data.download True", "--quick uses no network"),
+        ("--quick --run.steps 50000", "use fewer --run.steps"),
+        ("--data.tokenizer byte --data.vocabulary 200", "use 256 or more"),
+        ("--data.download False --data.folder shards", "correct --data.folder"),
         ("--record nothing", "nothing has no runs"),
     ],
 )
@@ -305,6 +314,7 @@ def test_the_readmes_optimizer_trains_and_becomes_a_row_without_paths(
 
     source = Path("my_optimizer.py").read_text()
     Path("my_optimizer.py").write_text(source.replace("scale_by_sign", "identity"))
+    del sys.modules["my_optimizer"]  # as in the process of a new command
     assert main([*words[:-1], "edited"]) == 0
     shutil.copytree("signum/muon-seed0", "half/muon-seed0")
     for folder in ("edited", "half", "signum"):
@@ -312,6 +322,51 @@ def test_the_readmes_optimizer_trains_and_becomes_a_row_without_paths(
     edited, signum = json.loads(page.with_name("owners.json").read_text())
     assert [signum] == json.loads(stored) and edited["runs"] == 1
     assert edited["setting"] == signum["setting"] and edited["origin"] != signum["origin"]
+
+
+@pytest.mark.parametrize("recipe", ["muon", pytest.param("llmc", marks=pytest.mark.exhaustive)])
+def test_a_quick_run_needs_no_hub_and_its_model_writes_text(recipe, command, hub, capfd):
+    words = ["reproduce", "fineweb", "--quick", "--recipe", recipe, "--model.layers", "1"]
+    assert main([*words, "--run.steps", "20", "--run.evaluate-every", "10"]) == 0
+    [run] = Path("runs/reproduce/fineweb").glob(f"{recipe}-quick-*/{recipe}-quick-seed0")
+    loss = json.loads((run / "metrics.jsonl").read_text().splitlines()[-1])["validation_loss"]
+    assert loss < np.log(128)  # that of guessing among ASCII
+    [row] = [line for line in capfd.readouterr().out.splitlines() if "Reigen 0" in line]
+    assert "no target in 20, **not comparable**" in row and f"| {loss:.4f} |" in row
+    [text] = sample(run, ["def "], 8)
+    assert text.startswith("def ") and len(text) > 4 and not hub.requests
+
+
+def test_shards_of_ones_own_are_checked_without_the_hub(command, data, hub, mistake):
+    Path(data.folder).mkdir()
+    for path in data.paths():
+        path.write_bytes(SHARDS[path.name])
+    words = ["--data.download", "False", "--data.vocabulary", "60"]
+    assert "has the token 60, but --data.vocabulary is 60" in mistake(*command, *words)
+    assert not hub.requests
+    hub.files = {}
+    assert "--data.download False trains on unchecked shards" in mistake(*command)
+
+
+def test_a_run_gets_gpt2s_tokenizer_if_there_is_one(benchmark, data, monkeypatch, capfd):
+    assert benchmark.with_gpt2_tokenizer(data).tokenizer is None  # of 61 tokens
+    data = replace(data, vocabulary=50_304)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", "empty")
+    assert benchmark.with_gpt2_tokenizer(data).tokenizer is None
+    assert "cannot be sampled or scored" in capfd.readouterr().err
+    Path("openai-community/gpt2").mkdir(parents=True)  # a folder comes before the Hub's name
+    words = Tokenizer(models.WordLevel({"ring": 0, "dance": 1}, "ring"))
+    words.save("openai-community/gpt2/tokenizer.json")
+    assert benchmark.with_gpt2_tokenizer(data).load_tokenizer().encode("dance").tolist() == [1]
+
+
+def test_the_help_lists_the_options_and_the_settings_of_the_recipe(capfd):
+    for topic, options in ([], ["--quick", "--run.steps"]), (["optimizer"], ["--optimizer.head"]):
+        with pytest.raises(SystemExit, match="0"):
+            main(["reproduce", "fineweb", "--help", *topic])
+        printed = capfd.readouterr().out
+        assert all(option in printed for option in options)
 
 
 def test_an_interrupted_run_continues_on_another_mesh_with_the_same_losses(command, mistake):
