@@ -44,7 +44,7 @@ CHANGES: dict[str, dict[str, object]] = {
         for name in SCHEDULES
     },
     THREE_AXES: {"mesh.fsdp": 2, "mesh.tensor": 2, "mesh.stage": 2, "microbatches": 2},
-    "bfloat16": {"model.dtype": "bfloat16"},
+    "bfloat16": {"model.dtype": "bfloat16", "model.center_head": True},
     C_TEST: {"optimizer": adamw_of_the_c_test},
 }
 

@@ -166,6 +166,10 @@ class TransformerSettings:
     """Let --mesh.tensor also split the tokens between the matmuls. This saves memory, and time on
     accelerators. tensor × context must divide the sequence."""
 
+    center_head: bool = False
+    """Subtract the head's mean over the vocabulary before it is rounded to bfloat16, and add its
+    part of the logits in float32. Use it to fine-tune GPT-2, whose rows share a large mean."""
+
     def check(self, specification: Specification) -> None:
         """Raises UserError if the sizes do not fit each other or the data."""
         if self.head_dim is None and self.width % self.heads:

@@ -68,6 +68,7 @@ from research.parallel.fsdp import are_whole, gather_parameter
 from research.parallel.layout import constrain, is_split
 from research.parallel.mesh import platform
 from research.parallel.remat import REMAT_POLICIES
+from research.parallel.rewrites.precision import mean_of_head
 from research.parallel.sequence_parallel import can_split, gather_tokens, run_split, scatter_tokens
 
 Norm = nnx.LayerNorm | nnx.RMSNorm
@@ -437,15 +438,28 @@ class Transformer(Model):
         writes half as much memory for the loss.
         """
         with jax.named_scope("head"):
-            logits = jnp.matmul(*self.features_and_head(x)).astype(jnp.float32)
+            features, head = self.features_and_head(x)
+            logits = jnp.matmul(features, head).astype(jnp.float32)
+            if self.config.center_head:
+                logits += jnp.sum(features * self._mean_of_head().ravel(), axis=-1, keepdims=True)
         return constrain(logits, "batch", "sequence", "vocab")
 
     def features_and_head(self, x: jax.Array) -> tuple[jax.Array, jax.Array]:
-        """Returns the two factors of the logits: the normalized `x`, and [width, vocabulary]."""
+        """Returns the two factors of the logits: the normalized `x`, and [width, vocabulary].
+
+        With `center_head`, their product lacks one number for each token, which a softmax ignores.
+        """
         x = normalize(self.final_norm, x)
+        tied = self.config.tied_head
+        table: nnx.Variable = self.embedding if tied else self.head
+        if self.config.center_head:
+            table = table.replace(table[...] - self._mean_of_head())
+        return x, head_matrix(table, self.config.dtype if tied else x.dtype, tied)
+
+    def _mean_of_head(self) -> jax.Array:
         if self.config.tied_head:
-            return x, head_matrix(self.embedding, self.config.dtype, tied=True)
-        return x, head_matrix(self.head, x.dtype)
+            return mean_of_head(self.embedding[...], axis=0)
+        return mean_of_head(self.head[...], axis=1)
 
     def _token_keys(self, keys: jax.Array | None, x: jax.Array) -> jax.Array | None:
         """Returns a key for each token of `x`, [batch, sequence], from `keys` [batch].

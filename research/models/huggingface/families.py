@@ -29,7 +29,7 @@ FAMILIES: dict[str, ModuleType] = {
 
 ONLY_FOR_TRAINING = {
     *("dropout", "initial_deviation", "dtype", "products", "remat", "unroll", "attention"),
-    *("max_logits", "expert_kernel", "sequence_parallel"),
+    *("max_logits", "expert_kernel", "sequence_parallel", "center_head"),
     *("context_parallelism", "capacity_factor", "balance_loss", "router_z_loss", "separator"),
 }
 """Settings that do not change what a trained model computes."""

@@ -235,6 +235,7 @@ class Sharded:
             attention=kernels,
             experts=kernels,
             max_logits=MAX_LOGITS if kernels else None,
+            center_head=kernels,
         )
         self.notes: list[Note] = []
         """The patterns that got kernels or fewer bits, and those that did not, with their lines."""

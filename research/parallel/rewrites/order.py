@@ -28,10 +28,11 @@ def rewrites_for(
     attention: bool,
     experts: bool,
     max_logits: int | None,
+    center_head: bool = False,
 ) -> list[Rewrite]:
     """Returns the chosen rewrites, which append to `notes`."""
     mesh = jax.sharding.get_abstract_mesh().shape
-    rewrites = [in_bfloat16(notes)] if bfloat16 else []
+    rewrites = [in_bfloat16(notes, center_head)] if bfloat16 else []
     rewrites += [in_float8(notes)] if float8 else []
     rewrites += [replacing("attention", find_attention, notes)] if attention else []
     rewrites += [with_local_experts(notes)] if experts else []

@@ -9,6 +9,11 @@ A matmul stays in float32 if it:
 - is an outer product or depends on no parameter, like the angles of positions;
 - is the last one before a sine, a cosine or a matrix factorization.
 
+The rows of an output layer can share a mean that is far larger than their differences, as in
+GPT-2. Rounding then biases the loss. So a large head can be centered, with the same result:
+
+    x @ W      ->      round(x) @ round(W - m) + x · m          m: the mean over the vocabulary
+
 `in_float8` follows it, and takes the matmuls with large weights except the model's last one.
 
 JAX differentiates a broadcast or a lookup into a sum of the same type. So `with_wide_sums` gives
@@ -21,7 +26,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Var, jaxprs_in_params
+from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
 
 from research.hosts.system.jax_internals import scopes_of
 from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
@@ -34,12 +39,15 @@ from research.parallel.rewriting import (
     inlined,
     is_float,
     place_of,
+    shape_of,
 )
 
 _PINNED = "pinned_to_float32"
 STAYS_WIDE = "a matmul stays in float32"
 IN_FLOAT8 = "matmuls in float8"
 MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
+SMALLEST_HEAD = 2**14
+"""Number of outputs from which a model's last matmul counts as the head of a language model."""
 _OPEN = ("jit", "closed_call", "remat2", "scan", "while", "cond", "shard_map")
 _MOVES = {"reshape", "transpose", "squeeze", "broadcast_in_dim"}
 _MOVES |= {"slice", "dynamic_slice", "split", "unstack"}
@@ -67,7 +75,7 @@ def pinned(function: Callable[..., Any]) -> Callable[..., Any]:
     return in_scope
 
 
-def in_bfloat16(notes: list[Note]) -> Rewrite:
+def in_bfloat16(notes: list[Note], center_head: bool = False) -> Rewrite:
     """Returns the rewrite that computes the matmuls and convolutions of float32 in bfloat16."""
     roles_in = _finder_of_roles()
 
@@ -89,10 +97,38 @@ def in_bfloat16(notes: list[Note]) -> Rewrite:
             left, right = left.astype(jnp.bfloat16), right.astype(jnp.bfloat16)
             return equation.primitive.bind(left, right, *sizes, **options).astype(result.aval.dtype)
 
+        def centered(x: jax.Array, head: jax.Array) -> jax.Array:
+            [of_x], [of_head] = equation.params["dimension_numbers"][0]
+            mean = mean_of_head(head, axis=1 - of_head)
+            shift = jnp.sum(jnp.moveaxis(x, of_x, -1) * mean.ravel(), axis=-1, keepdims=True)
+            return narrow(x, head - mean) + shift
+
         notes.append(Note("matmuls in bfloat16", _place(nesting), True))
+        if center_head and _is_head(equation, roles):
+            notes.append(Note("the head is centered before it is rounded", _place(nesting), True))
+            return inlined(equation, centered, equation.invars, equation.outvars)
         return inlined(equation, narrow, equation.invars, equation.outvars)
 
     return rewrite
+
+
+def mean_of_head(head: jax.Array, axis: int) -> jax.Array:
+    """Returns the mean of `head` over the vocabulary along `axis`, which keeps a size of 1.
+
+    It needs no gradient, because the logits are the same for any value.
+    """
+    return jnp.mean(jax.lax.stop_gradient(head), axis, keepdims=True)
+
+
+def _is_head(matmul: JaxprEqn, roles: _Roles) -> bool:
+    """Returns whether this is the last matmul, and has a large matrix of weights in float32."""
+    if matmul.primitive.name != "dot_general" or matmul.outvars[0] not in roles.last:
+        return False
+    (summed, _), (shared, _) = matmul.params["dimension_numbers"]
+    weights, logits = shape_of(matmul.invars[1]), shape_of(matmul.outvars[0])
+    if weights.ndim != 2 or len(summed) != 1 or shared or logits.shape[-1] < SMALLEST_HEAD:
+        return False
+    return matmul.invars[1] in roles.weights and weights.dtype == logits.dtype == jnp.float32
 
 
 def in_float8(notes: list[Note]) -> Rewrite:
