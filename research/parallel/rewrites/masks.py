@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.parallel.dimensions.rules import rule_of
 from research.parallel.rewrites.patterns import ELEMENTWISE, Graph
 
 COMPARISONS = ("eq", "ne", "lt", "le", "gt", "ge")
@@ -58,11 +59,8 @@ def repeats(graph: Graph, x: Any, axis: int) -> int:
 
 def _before(equation: Any, operand: Any, axis: int | None, is_whole: bool = True) -> int | None:
     """Returns the axis of `operand` that becomes `axis` of the result, or else its last part."""
-    options, old, new = equation.params, operand.aval.shape, equation.outvars[0].aval.shape
-    if axis is None or "permutation" in options or options.get("dimensions"):
-        return None if axis is None or "dimensions" in options else options["permutation"][axis]
-    if equation.primitive.name == "reshape":
-        fits = (n for n in range(len(old)) if math.prod(old[n + 1 :]) == math.prod(new[axis + 1 :]))
-        return next((n for n in fits if old[n] > 1 and (old[n] == new[axis] or not is_whole)), None)
-    places = options.get("broadcast_dimensions", range(len(old)))
-    return next((n for n, place in enumerate(places) if place == axis and old[n] > 1), None)
+    rule = rule_of(equation)
+    if axis is None or rule is None:
+        return None
+    number = next(n for n, atom in enumerate(equation.invars) if atom is operand)
+    return rule.shared_axes(number, end=None if is_whole else -1).get(axis)
