@@ -232,6 +232,17 @@ def test_rows_of_a_draw_with_more_than_2_to_the_32_entries_have_their_own_counte
     np.testing.assert_array_equal(found, first ^ second)
 
 
+def test_a_teacher_whose_mean_the_parts_read_gets_a_note():
+    def loss(w, x):
+        target = jnp.tanh(x @ BLOCKS[0]["up"])
+        return (x @ w * (target - target.mean(0))).mean()
+
+    w = BLOCKS[1]["up"]
+    sharded = research.shard(loss, w, BATCH["x"], mesh={}, microbatches=2)
+    jax.eval_shape(sharded.value_and_grad, w, BATCH["x"])
+    assert ["whole batch before" in note.text for note in sharded.notes] == [True]
+
+
 def test_a_large_assembled_value_gets_a_note():
     def loss(w, x):
         return jnp.sort(x @ w, axis=0)[0].sum()
@@ -279,7 +290,7 @@ def test_only_what_mixes_inside_the_blocks_sees_one_microbatch(mixing, options, 
         def inside(h):
             return mixing(h) * jax.random.bernoulli(key, 0.8, h.shape)
 
-        x = batch["x"] - batch["x"].mean(0)
+        x = jax.lax.stop_gradient(batch["x"]) - batch["x"].mean(0)
         return clip(weights, batch | {"x": x}, key, inside)
 
     found, rows = computed(loss, CLIP, **options)

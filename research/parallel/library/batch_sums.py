@@ -24,7 +24,7 @@ from research.parallel.dimensions.execution import keeps_its_mesh, run
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Fact, Part, whole_program, with_derivative
-from research.parallel.microbatches.phases import Plan
+from research.parallel.microbatches.phases import Plan, work_of
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pipeline import on_current_mesh
 from research.parallel.rewriting import Note, place_of, pruned
@@ -243,7 +243,8 @@ class BatchSums:
         return loss
 
     def notes(self) -> list[Note]:
-        """Returns a note for each large value that is assembled from its rows."""
+        """Returns a note for each large value that is assembled from its rows, and for a network
+        that must run before the parts."""
         sources = {v: each for each in self._plan.traced.equations for v in each.outvars}
         notes = []
         for share in self._shares:
@@ -255,4 +256,11 @@ class BatchSums:
                 )
                 source = sources.get(share.variable)
                 notes.append(Note(text, place_of(source) if source else None, False))
+        early = (step.equation for step in self._plan.before.steps)
+        if first := next((equation for equation in early if work_of(equation) > 0), None):
+            text = (
+                "matmuls run on the whole batch before the microbatches, because these read a "
+                "statistic or another order of their results"
+            )
+            notes.append(Note(text, place_of(first), False))
         return notes

@@ -20,6 +20,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core.primitives import copy_p
 
 from research.parallel.analysis.growth import Growth, growth_of_results
 from research.parallel.dimensions.rules import Atom, Reduction, rule_of, shape
@@ -218,9 +219,10 @@ class Alone:
             self._add_step(step)
 
     def _link(self, source: Value, target: Value) -> None:
+        """Hands a value from one trace to the other."""
         assert isinstance(target.atom, Var)
         equation = self._twin.equations[0].replace(
-            invars=[source.atom], outvars=[target.atom], effects=set()
+            invars=[source.atom], outvars=[target.atom], primitive=copy_p, params={}, effects=set()
         )
         self._add_step(Step(equation, (source.form,), (target.form,), function=_unchanged))
 
