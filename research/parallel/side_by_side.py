@@ -9,16 +9,29 @@ from typing import Any
 
 import jax
 
+from research.hosts.group.log import warn_once
 from research.parallel.surroundings import AROUND
 
 
 def side_by_side(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns `jax.vmap(function)`, for a function that may call a model."""
+    """Returns `jax.vmap(function)`, for a function that may call a model.
+
+    If JAX cannot map one of its operations, such as `ragged_dot`, a loop computes the same results.
+    """
 
     def mapped(*arguments: Any) -> Any:
         size = len(jax.tree.leaves(arguments)[0])
         with AROUND.changed(num_mapped=num_side_by_side() * max(size, 1)):
-            return jax.vmap(function)(*arguments)
+            try:
+                return jax.vmap(function)(*arguments)
+            except NotImplementedError as error:
+                reason = str(error).partition("\n")[0]
+            results = jax.lax.map(lambda row: function(*row), arguments)
+        warn_once(
+            "examples, clients or models run one after another, with the same results, because "
+            f"JAX has no `vmap` for an operation of the model: {reason}"
+        )
+        return results
 
     return mapped
 
