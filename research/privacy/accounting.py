@@ -13,6 +13,7 @@ the batch with probability q, independently of everything else. Two accountants 
   is fast and never below the true ε. It gives a first estimate of the noise.
 - PLD (privacy loss distributions; Koskela et al. 2020, arXiv:1906.03049; Doroshenko et al. 2022,
   arXiv:2207.04380) is tight. It determines the noise and all reported values. It only rounds up.
+  With almost no noise its grid overflows, and RDP takes its place.
 
 With cyclic batches (`research.privacy.noise`), fixed groups of units take turns. Then one pass over
 the data costs one Gaussian release (q = 1), and T steps cost ⌈T / groups⌉ of them.
@@ -58,6 +59,8 @@ FINEST = 5e-5
 """Grid step below which a grid is not refined for tiny losses."""
 LITTLE_NOISE = 0.25
 """Noise multiplier below which the grid becomes coarser."""
+TINY_NOISE = LITTLE_NOISE * 2**-9.5
+"""Noise multiplier below which a step of the coarse grid exceeds 709, so that e^step overflows."""
 SMALLEST_NOISE, LARGEST_NOISE = 0.01, 1e6
 """Noise multipliers at which the search for a budget ends."""
 ORDERS = (*range(2, 129), 160, 192, 256, 384, 512, 768, 1024)
@@ -180,6 +183,10 @@ def epsilon_of(spent: Spent, delta: float, grid: float = FINE) -> float:
     return epsilon if min(usual, full) <= RESERVED * delta else math.inf
 
 
+def _has_tiny_noise(spent: Spent) -> bool:
+    return any(event.noise_multiplier < TINY_NOISE for event, count in spent if count)
+
+
 def releases(spent: Spent) -> Spent:
     """Returns `spent`, where events of cyclic batches are replaced by one Gaussian release for each
     pass that has begun."""
@@ -204,11 +211,14 @@ def rdp_epsilon(spent: Spent, delta: float) -> float:
 def pld_epsilon(spent: Spent, delta: float, grid: float = FINE) -> float:
     """Returns ε at `delta` from privacy loss distributions, for one unit added or removed.
 
-    `grid` is the step between privacy losses, unless they are very small or very large.
+    `grid` is the step between privacy losses, unless they are very small or very large. Below
+    `TINY_NOISE`, no grid has room for the losses, and the result is the upper bound of RDP.
     """
     events = [(event, count) for event, count in releases(spent) if count > 0]
     if not events:
         return 0.0
+    if _has_tiny_noise(events):
+        return rdp_epsilon(events, delta)
     total, grid = None, _fitted_grid(events, grid)
     for event, count in events:
         part = _loss_distribution(event, grid).self_compose(count)
@@ -431,11 +441,12 @@ class Account:
         )
         sampling = "cyclic batches" if self.event.groups else "Poisson sampling"
         epsilon = epsilon_of([*self.budget.before, *rows], self.budget.delta)
+        accountant = "RDP" if _has_tiny_noise([*self.budget.before, *rows]) else "PLD"
         schema = " and the estimates in the schema" if self.budget.before else ""
         return (
             f"{steps:,} steps{schema} have spent ε = {epsilon:.3f} at δ = "
-            f"{self.budget.delta:g} per {self.budget.unit} ({NEIGHBORS}, {sampling}, PLD "
-            "accountant)"
+            f"{self.budget.delta:g} per {self.budget.unit} ({NEIGHBORS}, {sampling}, "
+            f"{accountant} accountant)"
             + (f": {events}" if events else "")
             + (f" (this {does_not_hold(self.violations)})" if self.violations else "")
         )
@@ -466,13 +477,20 @@ BEST_STEP = "the best step was chosen by held-out records without noise"
 CHOSEN_PARENT = "the step of the parent was chosen by its records without noise"
 STOPPED_EARLY = "a callback stopped the run at this step, by metrics without noise"
 MAYBE_STOPPED_EARLY = "a callback may have stopped the run at this step, by metrics without noise"
+CROSSED_DEVICES = "an earlier version let a collective of the model mix units across devices"
+UNPROVEN_GHOST = (
+    "an earlier version used ghost clipping, and nothing shows that it clipped single examples"
+)
+UNBOUNDED_INFLUENCE = "the model mixes examples, so that clipping does not bound their influence"
 
 OF_STEPS = (BEST_STEP, STOPPED_EARLY, MAYBE_STOPPED_EARLY)
 """Reasons that concern one checkpoint of a run, and not the others."""
-UNPROVEN = (UNKNOWN_UNIT, UNKNOWN_WEIGHTS, UNKNOWN_TEACHER, ONLY_SITES_KNOW)
+UNKNOWN_ORIGINS = (UNKNOWN_UNIT, UNKNOWN_WEIGHTS, UNKNOWN_TEACHER, ONLY_SITES_KNOW)
+UNPROVEN = (*UNKNOWN_ORIGINS, UNPROVEN_GHOST)
 """Reasons that are a missing proof, and no known fault."""
-OF_ANCESTORS = (PRIVATE_PARENT, SEEN_BY_PARENT, CHOSEN_PARENT, OTHER_UNIT, *UNPROVEN)
-NOT_OF_DATA = (PUBLIC_SEED, CANARIES, *OF_ANCESTORS, *OF_STEPS)
+OF_ANCESTORS = (PRIVATE_PARENT, SEEN_BY_PARENT, CHOSEN_PARENT, OTHER_UNIT, *UNKNOWN_ORIGINS)
+OF_MODEL = (CROSSED_DEVICES, UNPROVEN_GHOST, UNBOUNDED_INFLUENCE)
+NOT_OF_DATA = (PUBLIC_SEED, CANARIES, *OF_ANCESTORS, *OF_MODEL, *OF_STEPS)
 
 
 def does_not_hold(violations: Sequence[str]) -> str:

@@ -58,6 +58,12 @@ def test_pld_is_the_gaussian_of_balle_and_wang() -> None:
     assert exact <= measured <= exact * (1 + 1e-3)
 
 
+@pytest.mark.parametrize("noise", [1e-4, 3.4e-4, 3.5e-4, 1e-30])
+def test_almost_no_noise_has_a_finite_upper_bound(noise: float) -> None:
+    """The privacy loss of a Gaussian has the mean 1/(2z²), and the order 2 of RDP gives 1/z²."""
+    assert 0.5 < epsilon_of([(Event(noise, 1.0), 1)], 1e-5, COARSE) * noise**2 < 1.001
+
+
 def test_different_steps_add_up() -> None:
     one, other = (Event(1.0, 0.01), 50), (Event(2.0, 0.05), 100)
     both = pld_epsilon([one, other], 1e-5)
