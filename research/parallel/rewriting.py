@@ -15,6 +15,7 @@ from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.errors import user_place
 from research.hosts.system import jax_internals
+from research.parallel.surroundings import AROUND
 
 JAX = jax.__path__[0] + os.sep
 PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
@@ -307,7 +308,8 @@ def derivative_of(equation: Any) -> Any:
         with jax_internals.context_of(equation):
             cotangents = [*map(shape_of, filter(is_float, equation.outvars))]
             mesh = jax.sharding.get_abstract_mesh()  # in a `shard_map`, it may have collectives
-            axes = [(axis, mesh.shape[axis]) for axis in mesh.manual_axes]
+            visible = (axis for axis in mesh.manual_axes if axis not in AROUND.now.unbound_axes)
+            axes = [(axis, mesh.shape[axis]) for axis in visible]
             return jax.make_jaxpr(derivative, axis_env=axes)([*map(shape_of, inputs)], cotangents)
     except Exception:
         return None

@@ -14,6 +14,8 @@ class Surroundings(NamedTuple):
     """Number of models or examples that a `vmap` runs at once (0: none): see `side_by_side`."""
     splits_tokens: bool = False
     """Whether `tensor` splits its tokens: see `sequence_parallel`."""
+    unbound_axes: tuple[str, ...] = ()
+    """The manual axes that its collectives must not reach: see `without_manual_axes`."""
 
 
 AROUND = Scoped(Surroundings())

@@ -58,6 +58,7 @@ from research.runs.preparation.held_out import check_held_out
 from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.kernels import choose_kernels, record_kernels
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
+from research.runs.preparation.privacy_faults import check_influence
 from research.runs.preparation.privacy_releases import load_secret, with_noise_for_rest
 from research.runs.preparation.private_schema import (
     has_private_preparation,
@@ -306,6 +307,7 @@ def new_setup(experiment: Experiment, prepare: Callable[..., RunSetup]) -> RunSe
         check_tokenizer(place, setup.data)
         if (weights := setup.given_weights()) is not None:
             Fit(setup.experiment, setup.training.functions.single, weights)
+    check_influence(setup)
     return setup
 
 

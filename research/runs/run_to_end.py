@@ -42,6 +42,7 @@ from research.runs.opening import Opening
 from research.runs.pages.run_page import record_step
 from research.runs.preparation.initial_state import initial_state
 from research.runs.preparation.prepare import check_devices, check_disk_space
+from research.runs.preparation.privacy_faults import note_faults_of_model
 from research.runs.preparation.privacy_guarantee import report_guarantee
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import (
@@ -75,6 +76,8 @@ def running(
         run = kind(setup, folder, checkpoints, stop, identity, resources)
         attach_features(run)
         _print_introduction(setup)
+        if restoring:
+            note_faults_of_model(setup, folder)
         report_guarantee(setup.training.account, folder, setup.experiment)
         _restore(run, restoring)
         # A run that cannot be restored changes nothing at its address.

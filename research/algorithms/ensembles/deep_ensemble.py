@@ -59,6 +59,7 @@ from research.losses.loss import mean_loss
 from research.models import MLPConfig
 from research.models.model import override_dropout
 from research.models.small.linear_and_mlp import mask_hidden_units
+from research.models.wrapping.own_collectives import without_manual_axes
 from research.optimizers import Optax, Optimizer, with_learning_rate
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.mesh import MeshConfig
@@ -336,7 +337,10 @@ class DeepEnsembleFunctions(EnsembleFunctions):
         """Returns gradients, sums and buffers of one member, like `Learner.gradients`."""
         key = key_of_model(self.single.key(step), number)
         with override_dropout(values.get("dropout")):
-            return self.single.gradients(parameters, buffers, batch, key)
+            # The votes of PATE are private only if no member sees the examples of another.
+            return without_manual_axes(
+                partial(self.single.gradients, parameters, buffers, batch, key)
+            )
 
     def _update(
         self, step: jax.Array, values: Values, member: Member, result: Any

@@ -198,6 +198,22 @@ def batching_rule_of(equation: Any) -> Any:
     return None if getattr(rule, "__module__", "").startswith("jax._src.pallas.") else rule
 
 
+@contextmanager
+def unbound_axes(names: Sequence[str]) -> Iterator[None]:
+    """Returns a context in which a collective over one of these axes raises NameError, as it does
+    outside of their `shard_map`. Public functions can bind a name, but cannot unbind it."""
+    from jax._src import core
+
+    outside = inside = core.get_axis_env()
+    for name in filter(outside.axis_exists, names):
+        inside = inside.pop_pure(name)
+    core.trace_ctx.set_axis_env(inside)
+    try:
+        yield
+    finally:
+        core.trace_ctx.set_axis_env(outside)
+
+
 # Compilation ----------------------------------------------------------------------------------
 
 

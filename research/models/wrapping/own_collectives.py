@@ -3,6 +3,9 @@
 Such a module calls `psum`, `pmean` or `axis_index` with the name of a mesh axis. In a run, it sees
 whole arrays, and XLA splits them. So each such axis has size 1 for the module, on every mesh: a
 `vmap` over one entry binds the name, and leaves no collective in the program.
+
+A module may also try a collective, and go on without it after a NameError. No trace on one device
+shows that. Where devices hold different units of privacy, `without_manual_axes` keeps them apart.
 """
 
 import re
@@ -17,6 +20,7 @@ from flax import nnx
 from jax.extend.core import Var
 
 from research.base import Tree
+from research.hosts.system.jax_internals import unbound_axes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.pipeline_stages import user_class
 from research.parallel.rewriting import (
@@ -29,6 +33,7 @@ from research.parallel.rewriting import (
     call_rewritten,
     is_from,
 )
+from research.parallel.surroundings import AROUND
 
 _named: WeakKeyDictionary[type, dict[str, str | None]] = WeakKeyDictionary()
 
@@ -74,6 +79,17 @@ def with_axes(
             raise
         missed(missing, error)
     return with_axes(function, [*names, missing], missed)
+
+
+def without_manual_axes(function: Callable[[], Tree]) -> Tree:
+    """Returns `function()`, in which no collective reaches a manual axis of the current mesh.
+
+    The function sees what it sees on one device: the names are unbound, and an axis that it cannot
+    do without has size 1. Take gradients inside it, because JAX traces a custom derivative late.
+    """
+    axes = tuple(jax.sharding.get_abstract_mesh().manual_axes)
+    with unbound_axes(axes), AROUND.changed(unbound_axes=axes):
+        return with_axes(function, ())
 
 
 def _in_vmap(name: str, function: Callable[[], Tree]) -> Tree:

@@ -16,6 +16,7 @@ from research.hosts.group.processes import is_first
 from research.privacy.accounting import (
     CANARIES,
     CHOSEN_PARENT,
+    CROSSED_DEVICES,
     NOT_OF_DATA,
     OF_STEPS,
     OTHER_UNIT,
@@ -23,8 +24,10 @@ from research.privacy.accounting import (
     PUBLIC_SEED,
     SEEN_BY_PARENT,
     STOPPED_EARLY,
+    UNBOUNDED_INFLUENCE,
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
+    UNPROVEN_GHOST,
     Account,
     Budget,
     Event,
@@ -229,6 +232,9 @@ FIXES_OF_SETTINGS = {
     UNKNOWN_UNIT: "train on these data from the first step",
     UNKNOWN_WEIGHTS: "start from a run, its export or a name on the Hub (or declare the weights "
     "public, as docs/differential_privacy.md shows)",
+    CROSSED_DEVICES: "train with this version from the first step",
+    UNPROVEN_GHOST: "train with this version from the first step",
+    UNBOUNDED_INFLUENCE: "let the model compute each example alone",
 }
 
 
@@ -240,7 +246,7 @@ def fix_for(violations: Sequence[str], experiment: Experiment) -> str:
     fixes = [fix for reason, fix in FIXES_OF_SETTINGS.items() if reason in violations]
     if not fixes or {*violations} - {*NOT_OF_DATA}:
         fixes.insert(0, _fix_of_data(violations, experiment))
-    return ", and ".join(fixes)
+    return ", and ".join(dict.fromkeys(fixes))
 
 
 def _fix_of_data(violations: Sequence[str], experiment: Experiment) -> str:

@@ -36,6 +36,9 @@ from research.runs.storage.guarantee import SECRET
 from research.runs.storage.metrics import Record, read
 
 RELEASES = "releases"
+EXAMINED = "is_examined"
+"""Entry of `releases.json` which says that the verdict covers the faults of `privacy_faults`.
+Versions with these faults drop it when they continue a run."""
 ROUNDS = "rounds.jsonl"
 """File of a federation across owners, with a line for each round. The line is written before the
 round's result is sent."""
@@ -143,7 +146,7 @@ def begin(
     if is_first():
         branches = _load(folder)
         branches.begin(saved.tobytes().hex(), history.tobytes().hex(), step, account.event)
-        content = branches.to_json()
+        content = branches.to_json() | {EXAMINED: True}
     lost = broadcast_from_process_0("lost releases", json.dumps(content.get("lost")))
     account.lost = _events(json.loads(lost))
 
@@ -157,6 +160,12 @@ def begin(
 def lost_releases(folder: RunFolder) -> Spent:
     """Returns the releases of a run that its newest checkpoint does not follow from."""
     return _events(_load(folder).lost)
+
+
+def has_unexamined_steps(folder: RunFolder) -> bool:
+    """Returns whether the last private steps of a run are those of a version up to 0.8.0."""
+    content = folder.read(RELEASES, missing_ok=True)
+    return bool(content) and not content.get(EXAMINED)
 
 
 def with_noise_for_rest(
@@ -214,7 +223,7 @@ def forget_releases_after(folder: RunFolder, step: int) -> None:
         current = branches[current]["parent"]
     kept = {name: branch for name, branch in branches.items() if branch["first"] < step}
     kept[current] = branches[current] | {"last": step}
-    folder.write(RELEASES, {"current": current, "lost": content["lost"], "branches": kept})
+    folder.write(RELEASES, content | {"current": current, "branches": kept})
 
 
 def _with_noise(run_setup: RunSetup, noise: float | None) -> RunSetup:

@@ -24,9 +24,10 @@ from unittest.mock import patch
 import jax
 import numpy as np
 
+from research.algorithms.private.engine.sensitivity import excess_influence
 from research.base.configuration import is_shipped
 from research.data import Dataset, load_data
-from research.data.source import read_rows
+from research.data.source import Example, read_rows
 from research.data.user_examples import indexed, leaves
 from research.errors import Preempted, UserError
 from research.experiment import Experiment, MeshConfig
@@ -255,40 +256,16 @@ def step_sends_what_it_needs(trial: Trial) -> Iterator[str]:
         )
 
 
-ROUNDING = 1.001
-
-
 def examples_have_bounded_influence(trial: Trial) -> Iterator[str]:
     """Leaves out each of a few examples, and compares the sums to which noise is added."""
-    functions: Any = trial.alone.training.functions
-    if not hasattr(functions, "clipped_sum"):
+    if (training := trial.alone.training).account is None:
         return
-    training, state = trial.alone.training, trial.steps_alone.state
-    count = training.batch_layout.count
-    rows = trial.examples(count)
-    weights = np.ones(count, np.float32)
-    bound = float(np.linalg.norm(state.bounds)) * ROUNDING
-    with jax.set_mesh(trial.alone.mesh):
-        compiled, key = functions.jit(functions.clipped_sum), jax.random.key(0)
 
-        def clipped_sum(weights: np.ndarray) -> np.ndarray:
-            batch = training.batch_layout.place(rows | {"weights": weights})
-            gradients = compiled(
-                state.parameters, state.bounds, batch, key, state.buffers
-            ).gradients
-            return np.concatenate([np.ravel(x) for x in jax.tree.leaves(jax.device_get(gradients))])
+    def read(indexes: np.ndarray) -> Example:
+        return trial.examples(len(indexes))
 
-        whole = clipped_sum(weights)
-        for example in range(min(4, count)):
-            without = weights.copy()
-            without[example] = 0
-            influence = float(np.linalg.norm(clipped_sum(without) - whole))
-            if not influence <= bound:
-                yield (
-                    f"one example changes the private sum by {influence:.3g}, but the bound is "
-                    f"{bound:.3g}: {trial.model_name} mixes the examples of a batch"
-                )
-                return
+    if problem := excess_influence(training, read, trial.steps_alone.state):
+        yield f"{problem}: {trial.model_name} mixes the examples of a batch"
 
 
 def resuming_changes_nothing(trial: Trial) -> Iterator[str]:

@@ -263,7 +263,7 @@ class Strided:
 )
 @pytest.mark.parametrize("by_layer", [False, True], ids=["whole", "by-layer"])
 def test_ghost_clipping_equals_plain_clipping(
-    model: Any, specification: Specification, by_layer: bool
+    model: Any, specification: Specification, by_layer: bool, capfd: pytest.CaptureFixture[str]
 ) -> None:
     rows = batch_for(specification)
     rows["inputs"][3] = np.nan  # dropped by both methods
@@ -273,6 +273,7 @@ def test_ghost_clipping_equals_plain_clipping(
         clipped_sum(private(model, specification, norm_method=method, **clipping), rows)
         for method in methods
     )
+    assert "needs a proof" not in capfd.readouterr().err  # or both methods were per_example
     assert ghost.dropped == 1 and 0 < ghost.clipped < ghost.examples
     # The methods compute norms by different products, so results differ by float32 rounding.
     jax.tree.map(

@@ -121,6 +121,20 @@ def test_an_equation_knows_its_mesh_its_scopes_and_its_line():
     assert lines[0] == function.__code__.co_firstlineno + 2
 
 
+def test_an_unbound_axis_is_missed_also_by_a_function_that_was_traced_with_it():
+    summed = jax.jit(lambda x: jax.lax.psum(x, "data"))
+
+    def function(x):
+        summed(x)
+        with jax_internals.unbound_axes(["data", "absent"]):
+            assert jax.lax.axis_size("other") == 3
+            with pytest.raises(NameError, match="data"):
+                summed(x)
+        assert jax.lax.axis_size("data") == 2
+
+    jax.make_jaxpr(function, axis_env=[("data", 2), ("other", 3)])(1.0)
+
+
 def test_a_tracer_knows_its_variable():
     seen = []
     program = jax.make_jaxpr(seen.append)(1.0)

@@ -17,6 +17,8 @@ from typing import Any, ClassVar, Self
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import PrivacyNeeds, Setup, Training
 from research.algorithms.federated.engine.base import FederatedAlgorithm
@@ -25,12 +27,15 @@ from research.algorithms.federated.engine.method import Client, LocalBatches
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
 from research.algorithms.private.engine.base import budget_of_units, check_separable
 from research.algorithms.private.engine.clipping import ClippedSum, per_example
+from research.algorithms.private.engine.sensitivity import Clipping
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt, PositiveShare
+from research.communication.collective import DEVICE
 from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
 from research.errors import UserError
 from research.learner import Batch, StepMetrics
+from research.parallel.layout import BatchLayout
 from research.privacy import Account, Budget, Event, Groups, SimulationSeed, StepKeys, accounting
 from research.privacy.accounting import Spent
 from research.privacy.exact_noise import Grid
@@ -230,6 +235,27 @@ class PrivateClientFunctions(FederatedFunctions):
     def _compile(self) -> None:
         check_separable(self.single)
         super()._compile()
+
+    def clipping(self, rows: int) -> Clipping:
+        """Returns how the clients of all devices clip a microbatch each, for `excess_influence`.
+        Their microbatches have a fixed size, whatever the `rows` of a local batch are."""
+        learner = self.single
+
+        def on_device(model: tuple[Tree, Tree], batch: Batch, bounds: jax.Array) -> Tree:
+            parameters, buffers = model
+            clip = per_example(learner.objective, Groups.of(parameters, False), learner.fixed)
+            clipped = clip((learner.gathered(parameters), buffers), batch, bounds)
+            return jax.lax.psum(clipped.gradients, DEVICE)
+
+        summed = jax.shard_map(
+            on_device,
+            in_specs=(P(), P(DEVICE), P()),
+            out_specs=P(),
+            axis_names={DEVICE},
+            check_vma=False,
+        )
+        sharding = NamedSharding(self.mesh, P(DEVICE))
+        return Clipping(summed, BatchLayout.of(sharding, MICROBATCH * self.mesh.shape[DEVICE]))
 
     def _initial(self, weights: Tree = None) -> FederatedState:
         return self.with_ledger(super()._initial(weights), accounting.empty())

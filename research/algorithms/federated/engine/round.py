@@ -48,6 +48,7 @@ from research.communication.collective import DEVICE, Replicas
 from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
 from research.learner.gradient_average import where_fixed
 from research.learner.stack import stacked_sharding
+from research.models.wrapping.own_collectives import without_manual_axes
 from research.parallel.layout import abstract
 from research.parallel.optimizer_sharding import state_shardings
 from research.parallel.side_by_side import side_by_side
@@ -294,11 +295,14 @@ class Round:
         check takes a seventh of a round.
         """
         devices, is_mean = Replicas(self.model.mesh.shape[DEVICE]), self.aggregation.is_mean
+        is_private = self.algorithm.privacy_needs() != "none"
 
         def on_device(state: FederatedState, info: Batch, old_states: Tree, examples: Batch) -> Any:
             def run(check: bool) -> Any:
                 run_client = partial(self._run_client, state, joined(examples), check)
-                return sum_over_clients(run_client, self.width, info, old_states)
+                summed = partial(sum_over_clients, run_client, self.width, info, old_states)
+                # A collective over `replica` would let a client into the updates of the others.
+                return without_manual_axes(summed) if is_private else summed()
 
             first = sums, (new_states, updates) = run(check=not is_mean)
             if is_mean:

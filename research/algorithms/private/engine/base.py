@@ -38,12 +38,15 @@ from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
 from research.algorithms.private.engine.clipping import (
     ClipMicrobatch,
     ClippedSum,
+    Layers,
     ghost,
     obstacle,
     padded_batch,
     per_example,
     sum_over_microbatches,
+    traced_layers,
 )
+from research.algorithms.private.engine.sensitivity import Clipping
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt
 from research.data import Dataset, DistillationData, PoissonBatches, Source
@@ -58,6 +61,7 @@ from research.learner.state import without_shardings
 from research.learner.traits import never_updated
 from research.losses import Loss
 from research.optimizers import Optimizer
+from research.parallel.dimensions.splits import Split
 from research.parallel.layout import BatchLayout, batch_sharding, constrain
 from research.parallel.mesh import MeshConfig
 from research.parallel.stacked_lists import NO_LISTS
@@ -265,6 +269,15 @@ class PrivateFunctions(Functions):
             self._clip, (parameters, buffers or {}), batch, bounds, self.microbatches, self.single
         )
 
+    def clipping(self, rows: int) -> Clipping:
+        """Returns how a step clips a microbatch of so many `rows`, for `excess_influence`."""
+
+        def summed(model: tuple[Tree, Tree], batch: Batch, bounds: jax.Array) -> Tree:
+            return sum_over_microbatches(self._clip, model, batch, bounds, 1, self.single).gradients
+
+        layout = BatchLayout.of(batch_sharding(self.mesh, rows), rows)
+        return Clipping(summed, layout, self.groups.size, self.grid)
+
     def _exact_noise(self, parameters: Tree) -> tuple[Any, Any]:
         """Returns the grid of the vectors and the noise of the counts, or (None, None)."""
         summands, quantile = self.mechanism.exact_summands, self.mechanism.quantile
@@ -283,19 +296,50 @@ class PrivateFunctions(Functions):
                 "--algorithm.exact-noise True rounds the gradient of each example, which "
                 "--algorithm.norm-method ghost does not compute: use auto"
             )
-        if norm_method != "per_example" and self.grid is None:
-            reason = self._obstacle_to_ghost()
-            if reason is None:
-                assert isinstance(self.single.loss, Loss)
-                return ghost(self.structure, self.single.loss, self.groups, fixed)
-            if norm_method == "ghost":
-                raise UserError(
-                    f"--algorithm.norm-method ghost does not work for this model, as {reason}: "
-                    "use auto"
-                )
-        return per_example(
+        of_each = per_example(
             self.single.objective, self.groups, fixed, self.grid, self._clipped_apart
         )
+        if norm_method == "per_example" or self.grid is not None:
+            return of_each
+        if (reason := self._obstacle_to_ghost()) is not None:
+            if norm_method == "auto":
+                return of_each
+            raise UserError(
+                f"--algorithm.norm-method ghost does not work for this model, as {reason}: use auto"
+            )
+
+        def without_proof(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
+            if norm_method == "ghost":
+                warn_once(
+                    "--algorithm.norm-method ghost needs a proof of where each layer has its "
+                    "examples, which this model lacks: the run uses per_example, with more memory"
+                )
+            return of_each(model, rows, bounds)
+
+        assert isinstance(self.single.loss, Loss)
+        return ghost(self.structure, self.single.loss, self.groups, fixed, without_proof)
+
+    def had_unproven_ghost(self, rows: int) -> bool:
+        """Returns whether versions up to 0.8.0 gave ghost clipping to this model, although nothing
+        proves their assumption: that every layer has its `rows` examples first, one by one."""
+        if self._obstacle_to_ghost() is not None:
+            return False
+        single = self.single
+        loss = single.loss
+        assert isinstance(loss, Loss)
+        traces: list[Layers] = []
+
+        def examine(weights: Tree, parameters: Tree, buffers: Tree, batch: Batch) -> None:
+            batch = batch | {"keys": jax.random.split(jax.random.key(0), rows)}
+            with single.frozen.replaced(weights):
+                traces.append(traced_layers(self.structure, loss, parameters, buffers, batch))
+
+        model = without_shardings((single.abstract_state.parameters, single.abstract_state.buffers))
+        jax.eval_shape(examine, single.frozen.abstract, *model, self.specification.batch(rows))
+        [(uses, splits)] = traces
+        if splits is None:
+            return True
+        return any(splits[path] != Split(0, len(x) // rows) for path, [(x, _)] in uses.items())
 
     def _never_updated(self) -> Tree:
         """Returns the parameters that the optimizer leaves as they are, like `Learner.fixed`."""
@@ -404,7 +448,7 @@ class PrivateAlgorithm(AuditableAlgorithm):
     norm_method: NormMethod = "auto"
     """How the gradients' norms are computed: per_example (from the gradient of each example), ghost
     (without these gradients, for models of linear layers and convolutions), or auto (ghost if
-    possible)."""
+    possible). Without a proof of where each layer has its examples, both use per_example."""
 
     microbatch: PositiveInt = 32
     """Number of examples that a device clips at a time. A smaller number needs less memory."""

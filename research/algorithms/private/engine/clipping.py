@@ -5,6 +5,9 @@ and `ghost`. Both return sums over examples, which are added up over microbatche
 number of examples in a batch is random, and the other rows are padding. The loop ends after the
 last microbatch that has an example, so padding costs no computation.
 
+Devices hold different examples, so the model and the loss run `without_manual_axes`: none of their
+collectives reaches another device.
+
 **Per-example clipping** computes the gradient of every example, for models that do not mix
 examples:
 
@@ -26,10 +29,15 @@ This takes one forward and one backward pass, which ends at δ. The product in t
 the product for ∂ℓ/∂W in a step without clipping. A convolution is a linear layer on patches. If
 2·T² exceeds the size of W, the gradients of single examples are cheaper than the norms above (Bu et
 al. 2022, arXiv:2205.10683). Then the layer computes these gradients.
+
+These formulas need the entries of x and δ that belong to example i. `parallel.dimensions` proves
+which axis of each layer holds the examples, and that no loss depends on another example. A model
+without that proof gets per-example clipping.
 """
 
 import math
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -41,7 +49,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
 from research.data.privacy_units import SIZES
-from research.learner import Batch, Learner, Sums
+from research.learner import Batch, Learner, Sums, num_rows
 from research.learner.gradient_average import without_gradients, zeros_if_fixed
 from research.learner.objectives import totals_of
 from research.losses import Loss, Totals
@@ -49,6 +57,10 @@ from research.losses.loss import divisor
 from research.models.kernels.convolution import patches
 from research.models.model import Extras, Model
 from research.models.wrapping.any_module import Structure
+from research.models.wrapping.own_collectives import without_manual_axes
+from research.parallel.dimensions.proof import follow
+from research.parallel.dimensions.splits import Split, rows_first
+from research.parallel.dimensions.steps import Value
 from research.parallel.gradient import Objective, scattered_once
 from research.parallel.layout import LAYOUT, into_microbatches
 from research.parallel.side_by_side import side_by_side
@@ -211,7 +223,8 @@ def per_example(
             g, metrics = jax.grad(mean_loss, has_aux=True)(parameters, row)
             return (own := lists.listed(g)), groups.squared_norms(own), metrics
 
-        gradients, squared_norms, metrics = side_by_side(gradient)(rows)
+        of_each_example = partial(side_by_side(gradient), rows)
+        gradients, squared_norms, metrics = without_manual_axes(of_each_example)
         clipping = clip_factors(squared_norms, bounds)
         factors = clipping.factors * (weights > 0)[:, None]
         bound = jnp.sqrt(jnp.sum(bounds**2))
@@ -289,15 +302,37 @@ class KernelGradients(NamedTuple):
         return jnp.einsum("pi,po->io", x, delta, precision=EXACT)
 
 
-def ghost(structure: Structure, loss: Loss, groups: Groups, fixed: Tree) -> ClipMicrobatch:
+class Layers(NamedTuple):
+    """What the trace of a microbatch shows about the linear layers and convolutions."""
+
+    uses: dict[Path, list[tuple[jax.ShapeDtypeStruct, jax.ShapeDtypeStruct]]]
+    """The input and the output of each call of a layer."""
+    splits: dict[Path, Split] | None
+    """Where both hold the examples (None: the table of dimensions does not prove that)."""
+
+
+def ghost(
+    structure: Structure, loss: Loss, groups: Groups, fixed: Tree, otherwise: ClipMicrobatch
+) -> ClipMicrobatch:
     """Returns the function that clips a microbatch, for a model without an `obstacle`. `fixed`
-    parameters get no gradient."""
+    parameters get no gradient.
+
+    A model may do other things for another number of examples. So the function proves where the
+    examples are for the microbatch that it gets, and without a proof it clips it `otherwise`.
+    """
 
     def clip(model: tuple[Tree, Tree], rows: Batch, bounds: jax.Array) -> ClippedSum:
-        (parameters, buffers), weights = model, weights_of_examples(rows)
-        rows, units = examples_of(rows), len(weights)
-        shapes = _inputs_and_outputs(structure, loss, parameters, buffers, rows)
-        taps = {path: jnp.zeros(y.shape, y.dtype) for path, ((_, y),) in shapes.items()}
+        return without_manual_axes(partial(clip_if_proven, model, rows, bounds))
+
+    def clip_if_proven(model: tuple[Tree, Tree], of_units: Batch, bounds: jax.Array) -> ClippedSum:
+        parameters, buffers = model
+        weights = weights_of_examples(of_units)
+        units = len(weights)
+        rows = examples_of(of_units)
+        uses, splits = traced_layers(structure, loss, parameters, buffers, rows)
+        if splits is None:
+            return otherwise(model, of_units, bounds)
+        taps = {path: jnp.zeros(y.shape, y.dtype) for path, ((_, y),) in uses.items()}
 
         def objective(taps: Any) -> tuple[jax.Array, tuple[Totals, Any]]:
             totals, record = _forward(structure, loss, parameters, buffers, rows, taps)
@@ -307,10 +342,11 @@ def ghost(structure: Structure, loss: Loss, groups: Groups, fixed: Tree) -> Clip
         deltas, (totals, record) = jax.grad(objective, has_aux=True)(taps)
         module = structure.merge(parameters, buffers)
         layers = {path: layer for path, _, layer in _layers(module)}
-        kernels = {
-            path: _kernel_gradients(layers[path], record[path][0], delta, units)
-            for path, delta in deltas.items()
-        }
+        kernels = {}
+        for path, delta in deltas.items():
+            examples_first = partial(_examples_first, split=splits[path], count=num_rows(rows))
+            x = examples_first(record[path][0])
+            kernels[path] = _kernel_gradients(layers[path], x, examples_first(delta), units)
         gradients = {
             path: None if k.uses_gram_matrices else k.gradients() for path, k in kernels.items()
         }
@@ -353,7 +389,7 @@ def obstacle(
     """
     module = structure.merge(parameters, buffers)
     if not isinstance(module, Model):
-        return f"{type(module).__name__} is your own module, and may mix the examples of a batch"
+        return f"{type(module).__name__} is no subclass of research.models.Model"
     if loss.uses_model:
         return f"the loss {loss.name} uses the parameters or random numbers"
     layers = {path: layer for path, _, layer in _layers(module)}
@@ -365,9 +401,11 @@ def obstacle(
         if isinstance(layer, nnx.Conv) and not _is_plain(layer):
             return f"{'.'.join(path)} is a convolution with dilation, groups or unusual padding"
     try:
-        record = _inputs_and_outputs(structure, loss, parameters, buffers, batch)
+        record = traced_layers(structure, loss, parameters, buffers, batch).uses
     except TypeError as error:  # see `_forward`
         return str(error)
+    except jax.errors.UnexpectedTracerError:  # the recorded input has left its trace
+        return "a layer runs inside a loop or another transform of JAX"
     for path in layers:
         if len(record.get(path, ())) != 1:
             return f"{'.'.join(path)} is used {len(record.get(path, ()))} times"
@@ -389,15 +427,36 @@ def _forward(
     return totals, record
 
 
-def _inputs_and_outputs(
+def traced_layers(
     structure: Structure, loss: Loss, parameters: Tree, buffers: Tree, rows: Batch
-) -> dict[Path, list[Any]]:
-    """Returns the shapes of the inputs and outputs of every layer, one pair for each use."""
-    return jax.eval_shape(
-        lambda parameters, rows: _forward(structure, loss, parameters, buffers, rows, None)[1],
-        parameters,
-        rows,
-    )
+) -> Layers:
+    """Traces the losses of these `rows`, and follows the examples through the program."""
+
+    def forward(model: tuple[Tree, Tree], rows: Batch) -> tuple[Totals, dict[Path, list[Any]]]:
+        return _forward(structure, loss, *model, rows, None)
+
+    model = parameters, buffers
+    count = num_rows(rows)
+    program, shapes = jax.make_jaxpr(forward, return_shape=True)(model, rows)
+    uses = shapes[1]
+    if count == 1:  # every entry belongs to the one example
+        return Layers(uses, dict.fromkeys(uses, Split(0)))
+
+    facts = [None] * len(jax.tree.leaves(model)) + [Split(0)] * len(jax.tree.leaves(rows))
+    proof = follow(program, facts, count)
+    totals, calls = jax.tree.unflatten(jax.tree.structure(shapes), program.jaxpr.outvars)
+    if any(proof.fact(total) not in (None, Split(0)) for total in jax.tree.leaves(totals)):
+        return Layers(uses, None)
+    splits = {}
+    for path, [(x, y), *_] in calls.items():
+        split = proof.fact(y)
+        # A subclass of `Split` stands for rows that the model has sorted.
+        if type(split) is not Split or proof.fact(x) != split:
+            return Layers(uses, None)
+        splits[path] = split
+    # One more example moves the later ones to other rows, which must not change their gradients.
+    outputs = [Value(atom, proof.fact(atom)) for atom in program.jaxpr.outvars]
+    return Layers(uses, None if proof.program(outputs).needs_rows else splits)
 
 
 def _layers(model: Any) -> Iterator[tuple[Path, Any, Any]]:
@@ -423,13 +482,23 @@ def _is_plain(layer: nnx.Conv) -> bool:
     )
 
 
-def _kernel_gradients(layer: Any, x: jax.Array, delta: jax.Array, rows: int) -> KernelGradients:
-    """Returns the factors of `rows` units. The examples of a unit are further positions."""
+def _examples_first(array: jax.Array, split: Split, count: int) -> jax.Array:
+    """Returns an array that holds `count` examples at `split` as [count, ...]."""
+    return array[None] if count == 1 else rows_first(array, split, count)
+
+
+def _kernel_gradients(
+    layer: nnx.Linear | nnx.Conv, x: jax.Array, delta: jax.Array, units: int
+) -> KernelGradients:
+    """Returns the factors of so many `units`, from arrays [examples, ...]. The examples of a unit
+    are further positions."""
     if isinstance(layer, nnx.Conv):
         padding: Any = layer.padding
-        x = patches(x, layer.kernel_size, padding, np.broadcast_to(layer.strides or 1, 2).tolist())
-    x = x.astype(jnp.float32).reshape(rows, -1, x.shape[-1])
-    return KernelGradients(x, delta.astype(jnp.float32).reshape(rows, -1, delta.shape[-1]))
+        images = x.reshape(-1, *x.shape[-3:])
+        strides = np.broadcast_to(layer.strides or 1, 2).tolist()
+        x = patches(images, layer.kernel_size, padding, strides)
+    x = x.astype(jnp.float32).reshape(units, -1, x.shape[-1])
+    return KernelGradients(x, delta.astype(jnp.float32).reshape(units, -1, delta.shape[-1]))
 
 
 def _where(factors: jax.Array, rows: jax.Array) -> jax.Array:
