@@ -213,7 +213,7 @@ def test_random_numbers_of_the_host_are_not_taken_for_mixing(capfd):
         ("time-major", "ghost", False),
         ("flat time-major", "ghost", False),
         ("constant", "ghost", True),
-        ("reversed", "auto", False),
+        ("reversed", "ghost", True),
         ("loop", "auto", False),
     ],
 )

@@ -316,6 +316,8 @@ class PrivateFunctions(Functions):
                 )
             return of_each(model, rows, bounds)
 
+        if self.single.analysis.mixing(True):  # the proof would not see a row's number in its loss
+            return without_proof
         assert isinstance(self.single.loss, Loss)
         return ghost(self.structure, self.single.loss, self.groups, fixed, without_proof)
 
@@ -364,8 +366,9 @@ class PrivateFunctions(Functions):
             return f"the objective {loss.name} calls the module itself"
         if single.stack.members:
             return "--pipeline.blocks stacks the layers"
-        if single.structure.is_model and (mixing := single.analysis.mixing(True)):
-            return f"it may mix the examples of a batch ({mixing.place})"
+        mixing = single.analysis.mixing(True) if single.structure.is_model else None
+        if mixing and mixing.is_certain:
+            return f"it mixes the examples of a batch ({mixing.place})"
         model = single.abstract_state.parameters, single.abstract_state.buffers
 
         def examine(weights: Tree) -> None:
