@@ -47,6 +47,7 @@ from research.runs.preparation.saved_experiment import (
     with_new_settings,
 )
 from research.runs.results.compare_runs import RunGroups, compare_runs
+from research.runs.storage.disk_errors import names_in
 from research.runs.storage.folder import (
     OUTCOME,
     Outcome,
@@ -229,9 +230,8 @@ def state_at(path: Path) -> str:
     run, saved = StoredRun(path), complete_steps(RunFolder(path).checkpoints)
     if run.state == "stopped" and read_json(path / "not_finite.json").get("step") == run.step:
         return "diverged"
-    is_saving = any(run.folder.checkpoints.glob("*")) and max(saved, default=0) < min(
-        run.step, run.steps
-    )
+    lacks_last = max(saved, default=0) < min(run.step, run.steps)
+    is_saving = lacks_last and bool(names_in(run.folder.checkpoints))
     return "stopped" if run.state == "finished" and is_saving else run.state
 
 

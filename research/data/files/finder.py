@@ -155,6 +155,7 @@ Kind = Callable[[Path], bool]
 """Returns whether a file has a format."""
 
 HIDDEN, OTHER_KIND, REPEATED = "are hidden", "are of another kind", "repeat another file"
+UNREADABLE = "are folders that cannot be read"
 _RECORDS = (".parquet", ".pq", ".arrow", ".jsonl", ".ndjson", ".json", ".csv", ".tsv")
 _DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 
@@ -177,13 +178,17 @@ def find_files(
         real = dict(walk(place, follows_links=not legacy))
     else:
         paths = [source] if os.path.exists(source) else glob.glob(source, recursive=True)
-        real = {p: os.path.realpath(p) for p in sorted(map(Path, paths)) if not p.is_dir()}
+        real = {p: os.path.realpath(p) for p in sorted(map(Path, paths)) if not os.path.isdir(p)}
     found = Found(source, list(real), folders=[Path(p) for p in paths if os.path.isdir(p)])
+    if not os.path.exists(source):
+        found.leave_out(_closed_to(source), UNREADABLE)
     if len(real) == 1 and not (is_folder or checks_patterns):
         return found
     if is_folder and not keeps_hidden:
         found.leave_out([file for file in real if is_hidden(file, place)], HIDDEN)
-    found.leave_out([f for f in found.files if not f.is_file()], "lead to no file")
+    others = [file for file in found.files if not os.path.isfile(file)]
+    found.leave_out(others, "lead to no file")
+    found.leave_out(filter(_is_closed, others), UNREADABLE)
     if is_folder or not legacy:
         found.leave_out(_outdated(found.files, legacy), "are cached or earlier results")
     if not legacy:
@@ -195,6 +200,31 @@ def find_files(
     if not legacy:
         found.leave_out(_repeated(found.files, real), REPEATED)
     return found
+
+
+def _closed_to(pattern: str) -> list[Path]:
+    """Returns the folders in which `glob` could not look for a `pattern`. It hides their errors."""
+    parts, closed = Path(pattern).parts, set[Path]()
+    for depth, part in enumerate(parts):
+        if depth and parts[depth - 1] == "**":  # its folders have been listed
+            continue
+        above = Path(*parts[: depth + 1 if part == "**" else depth])
+        matches = glob.glob(os.path.join(above, ""), recursive=True)
+        name = None if glob.escape(part) != part else part
+        closed.update(folder for folder in map(Path, matches) if _is_closed(folder, name))
+    return sorted(closed)
+
+
+def _is_closed(folder: Path, name: str | None = None) -> bool:
+    """Returns whether a folder fails to say if it has this `name` (None: which names it has)."""
+    try:
+        if name is None:
+            os.scandir(folder).close()
+        else:
+            os.lstat(folder / name)
+    except OSError as error:
+        return os.path.isdir(folder) and not isinstance(error, FileNotFoundError)
+    return False
 
 
 def walk(folder: Path, follows_links: bool = True) -> Iterator[tuple[Path, str]]:

@@ -64,7 +64,7 @@ def find_start(place: str) -> Start:
         return Start("safetensors", path)
     if (path / "config.json").exists() or not path.exists():
         return Start("huggingface", Path(place))
-    if len(files := [*path.glob("*.safetensors")]) == 1 or index_in(path):
+    if len(files := disk_errors.matching(path, "*.safetensors")) == 1 or index_in(path):
         return Start("safetensors", files[0] if len(files) == 1 else path)
     return Start("orbax", path, step)
 
@@ -201,4 +201,4 @@ def _files_of(start: Start) -> list[Path]:
         path /= str(start.step)
     if not path.exists():
         raise UserError(f"the weights below this adapter were in {path}: bring them back")
-    return sorted(file for file in (path, *path.rglob("*")) if file.is_file())
+    return sorted(file for file in (path, *disk_errors.files_below(path)) if file.is_file())

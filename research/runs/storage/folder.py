@@ -396,7 +396,7 @@ class RunFolder:
             step = path.read_text()
         except FileNotFoundError:
             return
-        is_incomplete = any(self.checkpoints.glob(f"{step}.*tmp*"))
+        is_incomplete = bool(disk_errors.matching(self.checkpoints, f"{step}.*tmp*"))
         if self.metrics.exists() and self.metrics.stat().st_size and not is_incomplete:
             raise UserError(
                 f"the checkpoints of {self.path} are gone: bring {self.checkpoints} back (from a "

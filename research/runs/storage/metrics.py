@@ -32,6 +32,7 @@ from research.base.optional_packages import install_command
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings, warn
 from research.hosts.group.processes import is_first, on_process_0
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import RunFolder, read_json, read_lines, write_atomically
 
 Record = dict[str, float | int]
@@ -154,7 +155,7 @@ class MediaFiles:
 
 
 def _media_files(folder: Path) -> list[Path]:
-    files = (folder / MEDIA).glob("*/*")
+    files = (file for name in matching(folder / MEDIA, "*") for file in matching(name, "*"))
     return [file for file in files if re.fullmatch(r"[0-9]+\.(png|txt)", file.name)]
 
 

@@ -15,6 +15,7 @@ from research.base import formats
 from research.data import ChatConfig, CSVConfig, ImageFolderConfig, TextConfig, read_rows
 from research.data.corpus import TokensConfig, tokenize_files
 from research.data.files import finder
+from research.data.files.finder import find_files
 from research.data.schema_report import short_form
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.data.texts.conversations import read_records, to_conversation
@@ -66,6 +67,21 @@ def test_every_kind_of_data_reads_a_file_once_and_counts_the_others(tokenizer, t
         assert counts(data, "files") == (1, dict.fromkeys(reasons, 1)), ending
         assert counts(data, "records") == (records, {}), ending
         assert dict(short_form(data))["files"].startswith("5 found, 1 used, 4 left out: 1 ")
+
+
+@pytest.mark.parametrize("pattern", ["", "**/*.txt", "*/*.txt", "*/a.txt", "**"])
+def test_a_folder_that_cannot_be_read_is_counted(pattern, monkeypatch, tmp_path):
+    monkeypatch.chdir(write(tmp_path, {"books/a.txt": "a", "web/a.txt": "b"}))
+    tmp_path.chmod(0o755)
+    (tmp_path / "web").chmod(0)
+    user = os.geteuid()
+    os.seteuid(user or 65534)  # permissions do not hold for root
+    try:
+        count = find_files(f"./{pattern}", lambda file: True).count()
+    finally:
+        os.seteuid(user)
+        (tmp_path / "web").chmod(0o755)
+    assert str(count) == "2 found, 1 used, 1 left out: 1 are folders that cannot be read (web)"
 
 
 def test_stored_runs_keep_the_files_that_they_found(tmp_path):
