@@ -448,7 +448,10 @@ class _Watcher(importlib.abc.MetaPathFinder):
 
 
 def _keep_content(loader: Any) -> bool:
-    if type(loader) is not SourceFileLoader or is_installed(os.path.dirname(loader.path)):
+    if type(loader) is not SourceFileLoader:
+        return False
+    # The folder is the cheaper question, but the record of `pip install --target` lists files.
+    if is_installed(os.path.dirname(loader.path)) or is_installed(loader.path):
         return False
     with contextlib.suppress(OSError):
         vars(loader)["content"] = Path(loader.path).read_bytes()

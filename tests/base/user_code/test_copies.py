@@ -125,3 +125,11 @@ with importable(files, Path("copy")):
 def test_a_script_is_its_own_copy_until_it_changes_a_variable(tmp_path: Path):
     (tmp_path / "study.py").write_text(SCRIPT)
     subprocess.run([sys.executable, tmp_path / "study.py"], check=True)
+
+
+def test_a_library_from_pip_with_a_target_is_not_kept(project):
+    (project / "zoo_sizes-1.0.dist-info").mkdir()
+    (project / "zoo_sizes-1.0.dist-info" / "RECORD").write_text("zoo_sizes/units.py,,\n")
+    assert create("zoo.small") == 6
+    files = with_loaded(source_of(sys.modules["zoo.factory"].create))
+    assert {file.path for file in files} == {"zoo/__init__.py", "zoo/factory.py", "zoo/small.py"}
