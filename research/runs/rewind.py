@@ -54,11 +54,17 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
         now = f"{datetime.now():%Y%m%dT%H%M%S-%f}"
         write_atomically(folder.path / ".identity", f"{folder.identity().partition('+')[0]}+{now}")
         (aside := folder.checkpoints / f"abandoned-{now}").mkdir()
-        for file in (*matching(folder.path, "*.json*"), *matching(folder.path, MEDIA)):
+        # Files are copied, because `checkpoints` may be a link to another disk.
+        logs = {
+            file for name in ("*.json*", MEDIA, *ENDINGS) for file in matching(folder.path, name)
+        }
+        for file in sorted(logs):
             copy_synced(file, aside / file.name)
-        later = [f"checkpoints/{n}" for n in complete_steps(folder.checkpoints)[::-1] if n > last]
-        for each in filter(Path.exists, (folder.path / name for name in (*ENDINGS, *later))):
-            each.replace(aside / each.name)
+        sync(aside)
+        for name in ENDINGS:
+            (folder.path / name).unlink(missing_ok=True)
+        for later in (str(n) for n in complete_steps(folder.checkpoints)[::-1] if n > last):
+            (folder.checkpoints / later).replace(aside / later)
         sync(folder.checkpoints)
         remove_records_after(folder.metrics, last)
         consumed.skipping(last, skip_batches).write(folder)

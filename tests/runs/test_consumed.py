@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import tempfile
 
 import numpy as np
 import pytest
@@ -13,7 +14,7 @@ from research.data.tokenizers.tokenizer import write_tokenizer
 from research.errors import UserError
 from research.runs.preparation.consumed import Consumed
 from research.runs.storage.folder import RunFolder, complete_steps
-from research.runs.storage.snapshot_files import snapshot_folder
+from research.runs.storage.snapshot_files import memory_folder, snapshot_folder
 from research.tools.cli.main import main
 from tests.laws.run_folders import arrays
 
@@ -170,6 +171,17 @@ def test_a_rewound_run_skips_batches_with_its_old_command_and_deletes_nothing(ru
         [kept] = run.glob(f"checkpoints/abandoned-*/{step}/digests.json")
         assert kept.read_bytes() == (parent / f"checkpoints/{step}/digests.json").read_bytes()
     assert (kept.parents[1] / "metrics.jsonl").read_text() == (parent / "metrics.jsonl").read_text()
+
+
+def test_a_run_is_rewound_whose_checkpoints_are_on_another_disk(run):
+    (run / "sample.txt").write_text("a sample")
+    with tempfile.TemporaryDirectory(dir=memory_folder()) as disk:
+        (run / "checkpoints").symlink_to(shutil.move(run / "checkpoints", disk))
+        research.rewind(run, 2)
+        [aside] = (run / "checkpoints").glob("abandoned-*")
+        assert (complete_steps(run / "checkpoints"), complete_steps(aside)) == ([2], [4, 6])
+        assert (aside / "sample.txt").read_text() == "a sample"
+        assert not (run / "sample.txt").exists()
 
 
 def test_a_refused_rewind_changes_nothing(run, mistake):
