@@ -5,6 +5,7 @@
     SLURM_STEP_NUM_TASKS, SLURM_PROCID, SLURM_STEP_NODELIST       `srun`
     JOB_COMPLETION_INDEX                                          an Indexed Job of Kubernetes
     TPU_WORKER_HOSTNAMES, TPU_WORKER_ID                           the hosts of a TPU slice
+      or TPU_PROCESS_ADDRESSES, TPU_PROCESS_ADDRESSES_PATH        or its processes
       with MEGASCALE_NUM_SLICES, _SLICE_ID, _COORDINATOR_ADDRESS  and of several slices
 
 The first of these that is set is used. Without any, the run has a single process. Open MPI comes
@@ -23,6 +24,7 @@ import re
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from research.errors import RunError, UserError
 from research.hosts.system.jax_internals import tpu_cluster
@@ -35,6 +37,9 @@ STEP_STRIDE = 1021
 """Distance between the ports of a SLURM job's steps, which may run at the same time."""
 
 TPU_PORT = 8476
+
+TPU_LISTS = ("TPU_PROCESS_ADDRESSES_PATH", "TPU_PROCESS_ADDRESSES", "TPU_WORKER_HOSTNAMES")
+"""Variables that list the processes of a TPU slice. As in JAX, the first one that is set counts."""
 
 
 @dataclass(frozen=True)
@@ -179,15 +184,15 @@ def _addresses(uri: str) -> list[str]:
 
 
 def _tpu(environment: Mapping[str, str]) -> Placement | None:
-    names = environment.get("TPU_WORKER_HOSTNAMES", "")
-    if not names or "TPU_WORKER_ID" not in environment:
+    variable = next(filter(environment.get, TPU_LISTS), None)
+    if variable is None or "TPU_WORKER_ID" not in environment:
         return None
-    hosts = names.split(",")
+    hosts = _tpu_hosts(variable, environment[variable])
     index = _number(environment, "TPU_WORKER_ID")
     if index >= len(hosts):
         raise UserError(
-            f"TPU_WORKER_ID must be below {len(hosts)}, the number of hosts in "
-            f"TPU_WORKER_HOSTNAMES, but is {index}"
+            f"TPU_WORKER_ID must be below {len(hosts)}, the number of entries in "
+            f"{variable}, but is {index}"
         )
     first, slices, own = hosts[0], 1, 0
     if environment.get("MEGASCALE_NUM_SLICES", "1") not in ("", "1"):
@@ -204,6 +209,20 @@ def _tpu(environment: Mapping[str, str]) -> Placement | None:
             )
     size = len(hosts)
     return Placement(f"{first}:{TPU_PORT}", slices * size, own * size + index, hosts[index])
+
+
+def _tpu_hosts(variable: str, text: str) -> list[str]:
+    """Returns the host of each process, from the `text` of one of the `TPU_LISTS`."""
+    if variable.endswith("_PATH"):
+        fix = "write the addresses of all processes into that file, with commas between them"
+        try:
+            listing = Path(text).read_text(errors="replace").strip()
+        except OSError as error:
+            raise UserError(f"{variable} {text} cannot be read ({error.strerror}): {fix}") from None
+        if not listing:
+            raise UserError(f"{variable} {text} is empty: {fix}")
+        text = listing
+    return [re.sub(r"^([^:]+|\[.+\]):\d+$", r"\1", entry.strip()) for entry in text.split(",")]
 
 
 def _number(environment: Mapping[str, str], name: str) -> int:

@@ -134,3 +134,15 @@ def test_the_hosts_of_several_tpu_slices_are_numbered_slice_after_slice():
     for name, value in (("MEGASCALE_SLICE_ID", "2"), ("MEGASCALE_COORDINATOR_ADDRESS", "")):
         with pytest.raises(UserError, match=name):
             detect_placement(own | {"TPU_WORKER_ID": "0", name: value})
+
+
+def test_the_addresses_of_tpu_processes_come_before_the_names_of_their_hosts(tmp_path):
+    addresses, file = "a:8471,a:8472,b:8471,b:8472", tmp_path / "addresses"
+    hosts = {"TPU_WORKER_HOSTNAMES": "a,b", "TPU_WORKER_ID": "2"}
+    expected = Placement("a:8476", 4, 2, "b")
+    assert detect_placement(hosts | {"TPU_PROCESS_ADDRESSES": addresses}) == expected
+    in_file = hosts | {"TPU_PROCESS_ADDRESSES": "c:1", "TPU_PROCESS_ADDRESSES_PATH": str(file)}
+    with pytest.raises(UserError, match="TPU_PROCESS_ADDRESSES_PATH .* cannot be read"):
+        detect_placement(in_file)
+    file.write_text(addresses + "\n")
+    assert detect_placement(in_file) == expected
