@@ -66,6 +66,7 @@ from research.runs.preparation.private_schema import (
 )
 from research.runs.preparation.saved_experiment import (
     KERNELS,
+    check_data,
     lost_fields,
     own_source,
     remember_config,
@@ -390,6 +391,7 @@ def stored(path: Path | str) -> Iterator[RunFolder]:
 @contextlib.contextmanager
 def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iterator[Opening]:
     path, change, data, fork, is_repeated, only_reads = request
+    check_data(data)
     with stored(path) as folder:
         address, config = address_in(folder.path), folder.read("config")
         if fork is None:

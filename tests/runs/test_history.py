@@ -9,7 +9,17 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from research import ArraysConfig, Experiment, MLPConfig, RunConfig, evaluate, load, resume, train
+from research import (
+    ArraysConfig,
+    Experiment,
+    MLPConfig,
+    RunConfig,
+    branch,
+    evaluate,
+    load,
+    resume,
+    train,
+)
 from research.algorithms import DPFTRL, DPSGD
 from research.errors import RunError, UserError
 from research.runs.storage import digests, snapshot_files
@@ -209,3 +219,11 @@ def test_a_run_ends_soon_after_a_save_has_failed_in_the_background(tmp_path, mon
     with pytest.raises(RunError, match="the checkpoint of step 300 could not be written"):
         train(experiment, callbacks=[wait_for_the_disk])
     assert steps[-1] < 590  # the next save would also notice it
+
+
+@pytest.mark.parametrize("command", [branch, resume, evaluate])
+def test_data_of_a_wrong_type_get_a_sentence(command, trained, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(UserError, match=r"`data` is {'batch': 16}, but must be a config of data"):
+        command(trained, data={"batch": 16})
+    assert not any(tmp_path.iterdir())

@@ -30,6 +30,7 @@ from research.base.configuration import (
     from_json,
     import_path,
     module_name,
+    normalized,
     to_json,
 )
 from research.base.paths import find_config, with_absolute_paths
@@ -225,6 +226,15 @@ def restore_threads(folder: RunFolder) -> None:
         keep_threads(threads)
         if num_threads() < available:
             warn(f"this run keeps its former number of threads: set NPROC={available} for more")
+
+
+def check_data(data: object) -> None:
+    """Raises UserError unless the argument `data` of a command is None or a config of data."""
+    if data is not None and not hasattr(normalized(field_types(Experiment)["data"], data), "load"):
+        raise UserError(
+            f"`data` is {data!r:.60}, but must be a config of data, such as ArraysConfig(...): to "
+            'change one of its settings, write {"data.batch": 16} after the run'
+        )
 
 
 def with_data(experiment: Experiment, data: DataConfig | None) -> Experiment:

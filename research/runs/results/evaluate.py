@@ -40,6 +40,7 @@ from research.runs.preparation.privacy_guarantee import (
 from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import (
+    check_data,
     SCHEMA,
     stored_schema,
     with_data,
@@ -94,6 +95,7 @@ def evaluate(
         >>> metrics["loss"] < 2.3  # the loss of guessing one of 10 digits
         True
     """
+    check_data(data)
     folder, step = RunFolder.existing(path), chosen_step(path, step)
     if reading and file is None:
         raise UserError(
