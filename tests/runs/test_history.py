@@ -9,17 +9,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from research import (
-    ArraysConfig,
-    Experiment,
-    MLPConfig,
-    RunConfig,
-    branch,
-    evaluate,
-    load,
-    resume,
-    train,
-)
+import research
+from research import ArraysConfig, Experiment, MLPConfig, RunConfig, evaluate, load, resume, train
 from research.algorithms import DPFTRL, DPSGD
 from research.errors import RunError, UserError
 from research.runs.storage import digests, snapshot_files
@@ -221,7 +212,7 @@ def test_a_run_ends_soon_after_a_save_has_failed_in_the_background(tmp_path, mon
     assert steps[-1] < 590  # the next save would also notice it
 
 
-@pytest.mark.parametrize("command", [branch, resume, evaluate])
+@pytest.mark.parametrize("command", [research.branch, resume, evaluate])
 def test_data_of_a_wrong_type_get_a_sentence(command, trained, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(UserError, match=r"`data` is {'batch': 16}, but must be a config of data"):

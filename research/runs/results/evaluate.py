@@ -40,8 +40,8 @@ from research.runs.preparation.privacy_guarantee import (
 from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import (
-    check_data,
     SCHEMA,
+    check_data,
     stored_schema,
     with_data,
     with_lost_data,

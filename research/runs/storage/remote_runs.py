@@ -318,9 +318,17 @@ def _fetch_run(store: Store, folder: Path) -> None:
     if read_file(folder / WRITER):
         old = _set_aside(folder)
         log(f"another machine has continued this run; its earlier state on this one is in {old}")
+    elif ".identity" in names and _is_other_run(store, folder):
+        _set_aside(folder)  # it has files that the new run lacks, such as history.json
     (folder / WRITER).unlink(missing_ok=True)
     _store_file(folder / ADDRESS, store.address.encode())
     in_parallel(lambda name: _store_file(folder / name, store.read(name) or b""), names)
+
+
+def _is_other_run(store: Store, folder: Path) -> bool:
+    """Returns whether the run at an address was replaced or rewound since `folder` has got it."""
+    has_copy = (folder / "config.json").exists()
+    return has_copy and store.read(".identity") != read_file(folder / ".identity")
 
 
 def fetch_checkpoint(folder: Path) -> None:

@@ -33,6 +33,7 @@ from research.runs.storage.remote_runs import (
     copied_steps,
     fetch_checkpoint,
     fetch_files,
+    fetch_run,
     remember_address,
     working_folder,
 )
@@ -272,6 +273,19 @@ def save(folder: RunFolder, step: int) -> None:
 
 
 @pytest.mark.exhaustive
+def test_a_new_run_at_an_address_gets_no_cached_file_of_the_earlier_one(bucket):
+    def cached(files):
+        for name, content in files.items():
+            Store(RUN).write(name, content)
+        fetch_run(RUN, working_folder(RUN))
+        return {path.name for path in working_folder(RUN).glob("*.json")}
+
+    first = {"config.json": b"{}", ".identity": b"first", "history.json": b"{}"}
+    assert cached(first) == {"config.json", "history.json"}
+    Store(RUN).remove([*first])
+    assert cached({"config.json": b"{}", ".identity": b"second"}) == {"config.json"}
+
+
 def test_a_run_branches_to_another_address_and_to_a_disk(tmp_path: Path) -> None:
     second = "s3://bucket/runs/second"
     train(experiment_in(RUN))
