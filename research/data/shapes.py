@@ -65,12 +65,16 @@ def shapes_only(
     )
 
 
-def shapes_of_run(data: Mapping[str, Any]) -> Dataset:
-    """Returns a data set of zeros for the run whose data.json has the content `data`."""
+def shapes_of_run(data: Mapping[str, Any], context: int | None = None) -> Dataset:
+    """Returns a data set of zeros for the run whose data.json has the content `data`. The sequences
+    of a language model get `context` tokens (None: as stored)."""
     from research.models.specification import Specification  # imports JAX
 
+    specification = Specification.from_json(data)
+    if context is not None and specification.shape != (context,):
+        specification = specification.with_context(context)
     return shapes_only(
-        Specification.from_json(data),
+        specification,
         data["unit"],
         data["examples"]["train"] or ENDLESS,
         data.get("clients", 0),

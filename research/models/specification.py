@@ -72,6 +72,13 @@ class Specification:
             dict(self.example_of("examples")),
         )
 
+    def with_context(self, context: int) -> "Specification":
+        """Returns the specification of a language model for sequences of `context` tokens."""
+
+        arrays = (self.example or {}).items()
+        example = {name: ArrayType((context,), array.dtype) for name, array in arrays}
+        return Specification((context,), self.outputs, example or None, self.ignored)
+
     def to_json(self) -> dict[str, Any]:
         """Returns the specification in a form for the json module."""
         content: dict[str, Any] = {"shape": list(self.shape), "outputs": self.outputs}

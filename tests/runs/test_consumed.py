@@ -3,6 +3,7 @@
 import json
 import shutil
 import tempfile
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -144,6 +145,21 @@ def test_trained_tokens_never_become_validation_data(mixed):
             command(run, steps=2, validation_fraction=0.4)
     with pytest.raises(UserError, match="would move between training and evaluation"):
         research.evaluate(run, more)
+
+
+def test_a_context_that_joins_other_files_holds_out_other_tokens(mixed, tmp_path, monkeypatch):
+    """Each of the three files has 82 tokens. A group needs (context + 2) / 0.1 of them."""
+    monkeypatch.setattr("research.data.corpus.config.JOINED_TOKENS", 1)
+    data = mixed.replace(sources=(f"{tmp_path}/*.npy",), weights=()).data
+    assert [replace(data, context=n).holds_out_like(data) for n in (6, 7)] == [True, False]
+
+
+def test_each_checkpoint_has_the_context_of_its_steps(mixed):
+    run = research.resume(research.train(mixed, steps=2), {"data.context": 3}, steps=3)
+    for step, context in ((2, 2), (3, 3)):
+        model = research.load(run, step).model
+        assert model.schema.inputs.context == context
+        assert model._functions.specification.shape == (context,)
 
 
 def test_a_damaged_record_is_named(run):

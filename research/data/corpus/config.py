@@ -195,6 +195,17 @@ class TokensConfig:
         count = sum(len(ends_of_documents(file, end)) for each in sources for file in each.files)
         return {"unit": "document" if count >= max(self.batch, 2) else "block"}
 
+    def holds_out_like(self, other: "TokensConfig") -> bool:
+        """Returns whether `other` holds out the ends of the same groups of files. A longer
+        `context` can join more files, so that the held-out end has tokens that were trained on."""
+        if self.context == other.context or self.unit is not None:
+            return True
+        splits = self._open().splits
+        return "validation" in splits or all(
+            [*map(len, self._groups(corpus.files))] == [*map(len, other._groups(corpus.files))]
+            for corpus in splits["train"]
+        )
+
     def _open(self) -> Corpora:
         if not self.sources:
             raise UserError(

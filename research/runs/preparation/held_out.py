@@ -1,6 +1,6 @@
 """Keeps the examples on which a run has trained out of its validation and test splits."""
 
-from research.data import DataConfig, Dataset
+from research.data import DataConfig, Dataset, TokensConfig
 from research.data.files.file_digests import PARTIAL
 from research.errors import UserError
 from research.hosts.group.log import warn
@@ -33,4 +33,12 @@ def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: R
             warn(
                 f"{option} is {after:g}, but was {before:g}: evaluations may now have examples on "
                 "which the parent has trained"
+            )
+    if isinstance(saved, TokensConfig) and isinstance(changed, TokensConfig):
+        is_same_data = run.read("data")["digest"] == data.digest
+        if is_same_data and not changed.holds_out_like(saved):
+            raise UserError(
+                f"--data.context {changed.context} joins other files than {saved.context}, so "
+                "examples would move between training and evaluation: add a file such as val.bin "
+                "to the --data.sources of a branch"
             )

@@ -22,7 +22,12 @@ from research.parallel.rewriting import pruned
 from research.parallel.stacked_layers import Layers, positions
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.pretrained import find_start, weights_in_files, with_known_base
-from research.runs.preparation.saved_experiment import config_at, own_source, saved_experiment
+from research.runs.preparation.saved_experiment import (
+    config_at,
+    context_at,
+    own_source,
+    saved_experiment,
+)
 from research.runs.preparation.setup import RunSetup, tune_process
 from research.runs.storage.checkpoints import Checkpoints, Step, fetch_chosen
 from research.runs.storage.folder import RunFolder, complete_steps
@@ -72,7 +77,7 @@ class LoadedRun:
         _warn_of_unused_options(saved, experiment)
         self.data = folder.read("data")
         meshes = _meshes(experiment.mesh, is_chosen=experiment.mesh != saved.mesh)
-        shapes = shapes_of_run(self.data)
+        shapes = shapes_of_run(self.data, context_at(folder, expected))
         self.specification = shapes.specification
         tune_process(experiment)
         for mesh in meshes:

@@ -49,7 +49,7 @@ from research.base.user_code.source import (
 )
 from research.data import DataConfig, load_data
 from research.data.arrays import InMemory, save_arrays
-from research.data.schema import Schema
+from research.data.schema import Schema, TokenInputs
 from research.data.schema.stated import LEGACY, stated_schema, takes_schema, with_schema
 from research.data.source import reading
 from research.errors import UserError
@@ -132,12 +132,20 @@ def config_at(folder: RunFolder, step: int | None) -> dict[str, Any]:
     names = ("steps", "seed", "tokens", "examples", "batch_schedule", "consumed")
     run = {name: value for name, value in config["run"].items() if name not in names}
     shares = ("weights", "weight_schedule") * (then["data"].get("type") == "TokensConfig")
-    mixture = {name: v for name, v in then["data"].items() if name in shares}
+    recorded = {name: v for name, v in then["data"].items() if name in ("context", *shares)}
     # A resume keeps the data and the pretrained weights, but it may find them at other paths.
     return then | {
-        "data": config["data"] | {"batch": then["data"]["batch"]} | mixture,
+        "data": config["data"] | {"batch": then["data"]["batch"]} | recorded,
         "run": run | {name: value for name, value in then["run"].items() if name in names},
     }
+
+
+def context_at(folder: RunFolder, step: int | None) -> int | None:
+    """Returns the `--data.context` of `config_at`, or None if the run is no language model on our
+    data. data.json and schema.json have that of the first step, but a resume can change it."""
+    data = config_at(folder, step).get("data", {})
+    is_text = data.get("type") in ("TextConfig", "TokensConfig", "ChatConfig")
+    return data.get("context") if is_text else None
 
 
 def _found_callbacks(named: Any, folder: RunFolder) -> tuple[Any, ...]:
@@ -466,10 +474,14 @@ def _is_in_memory(data: InMemory) -> bool:
 SCHEMA = "schema.json"
 
 
-def stored_schema(folder: RunFolder) -> Schema:
-    """Returns the schema of a run. Raises UserError if it has none, and its data are gone."""
+def stored_schema(folder: RunFolder, step: int | None = None) -> Schema:
+    """Returns the schema of a run at `step` (None: that with which it continues). Raises UserError
+    if it has none, and its data are gone."""
     if (folder.path / SCHEMA).exists():
-        return Schema.read(folder.path / SCHEMA)
+        schema = Schema.read(folder.path / SCHEMA)
+        if isinstance(schema.inputs, TokenInputs) and (context := context_at(folder, step)):
+            return replace(schema, inputs=replace(schema.inputs, context=context))
+        return schema
     with own_source(folder):
         experiment = saved_experiment(folder)
         try:

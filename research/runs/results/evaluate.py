@@ -105,7 +105,7 @@ def evaluate(
         placed = on_mesh(path)
         loaded = LoadedRun(folder, lambda e: with_data(placed(e).replace(change), data), step, True)
     if file is not None:
-        model = TrainedModel.of(loaded, lambda: stored_schema(folder))
+        model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
         return evaluate_file(model, file, reading, folder, guarantee_of(folder, loaded, step))
     with spinner("reading data"):
         run = prepare(with_lost_data(loaded.experiment, folder), loaded.mesh)

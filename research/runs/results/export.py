@@ -106,9 +106,9 @@ def export(
     if only_adapter or format == "huggingface" or (is_free and _fits_hugging_face(loaded)):
         _export_for_hugging_face(loaded, folder, destination, only_adapter)
         if (folder.path / SCHEMA).exists():
-            on_process_0(lambda: stored_schema(folder).write(destination / SCHEMA))
+            on_process_0(lambda: stored_schema(folder, loaded.step).write(destination / SCHEMA))
     else:
-        model = TrainedModel.of(loaded, lambda: stored_schema(folder))
+        model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
         problem = export_function(model, destination, function, inputs)
         if isinstance(model.schema.inputs, TokenInputs):
             on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))

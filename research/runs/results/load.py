@@ -334,7 +334,7 @@ class Run(PosixPath):
         """The model of the chosen checkpoint."""
         with own_source(self._folder):
             loaded = LoadedRun(self._folder, on_mesh(self), self._step, only_weights=True)
-        return TrainedModel.of(loaded, lambda: self.schema)
+        return TrainedModel.of(loaded, lambda: stored_schema(self._folder, loaded.step))
 
     @functools.cached_property
     def module(self) -> Any:
