@@ -144,7 +144,7 @@ QUICK_DATA = FineWeb(
     tokenizer="byte",
 )
 QUICK_SIZE = {"model.layers": 2, "model.width": 128, "model.dtype": "float32"}
-QUICK_SIZE |= {"run.steps": 500, "run.evaluate_every": 125}
+QUICK_SIZE |= {"run.steps": 250, "run.evaluate_every": 125}
 QUICK_CHANGES = {
     "muon": {
         "model.head_dim": 32,
@@ -157,7 +157,7 @@ QUICK_CHANGES = {
         "model.vocabulary_size": QUICK_DATA.vocabulary,
         "model.unroll": 2,
         "optimizer.learning_rate": 3e-3,  # five times the rate, for a sixth of the width
-        "optimizer.warmup_steps": 20,  # the same share of the steps
+        "optimizer.warmup_steps": 10,  # the same share of the steps
     },
 }
 RECIPES |= {
