@@ -262,7 +262,7 @@ def test_a_loss_that_mixes_examples_is_named_and_computes_whole_microbatches(cap
     assert_close(sharded.value_and_grad(WEIGHTS, BATCH, state), expected)
     line = normalized.__code__.co_firstlineno + 1
     assert f"test_shard.py:{line}: the loss may mix examples" in capsys.readouterr().err
-    with pytest.raises(RunError, match="on data 2, the loss differs"):
+    with pytest.raises(RunError, match=rf"on data 2, the loss differs.*:{line} on, each micro"):
         sharded.check(WEIGHTS, BATCH, state)
     research.shard(normalized, WEIGHTS, BATCH, state, **options | {"microbatches": 1}).check(
         WEIGHTS, BATCH, state

@@ -39,7 +39,7 @@ from research.parallel.library.placement import (
     leaves_of,
     unknown_name,
 )
-from research.parallel.library.sharded_loss import ShardedLoss, partitionable
+from research.parallel.library.sharded_loss import ALONE, ShardedLoss, partitionable
 from research.parallel.library.trees import ARRAYS, Stacks, hidden, names_of, shown
 from research.parallel.mesh import AXES, MeshConfig, describe
 from research.parallel.optimizer_sharding import state_shardings
@@ -107,10 +107,10 @@ def shard(
         rounds: the chunks of layers on each stage, for `interleaved`.
         recompute: whether a stage saves only its input.
         skip_idle: whether an idle stage computes nothing (None: on CPUs, and if `schedule` must).
-        independent_examples: your statement about what microbatches are not proven to keep
-            apart. True says that the network mixes no examples, and ends the warning. False lets
-            all that mixes them see one microbatch at a time, also a contrastive loss, which then
-            needs no second forward pass.
+        independent_examples: what to do with operations that may mix the examples of a batch.
+            Inside the network, each microbatch computes them alone, with a warning. True ends
+            that warning. False also lets a contrastive loss see one microbatch at a time, which
+            saves its second forward pass.
 
     Raises:
         UserError: if the loss is no scalar, or if the mesh does not fit the batch or the model.
@@ -408,6 +408,8 @@ class Sharded:
             problem = first_differing_array(found, expected, zeros, share, [disturbed])
         if problem:
             cause = problem.removeprefix("a ").replace("right change", "right norm")
+            if places := [note.place for note in self.notes if note.text == ALONE]:
+                cause += f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
             raise RunError(f"on {describe(self.mesh)}, the {cause}")
 
     @cached_property

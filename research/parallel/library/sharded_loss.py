@@ -39,6 +39,8 @@ from research.parallel.pipelines.stages import Stages
 from research.parallel.rewriting import Note, Rewrite, call_rewritten, place_of, with_rewrites
 from research.parallel.side_effects import manual_callbacks
 
+ALONE = "each microbatch computes what may mix examples as if it were the batch"
+
 
 def partitionable(function: Callable[..., Any], may_map: bool = True) -> Callable[..., Any]:
     """Returns `function`, in which XLA can partition all that a user has written."""
@@ -120,8 +122,10 @@ class ShardedLoss:
             self.warn(
                 f"{_place(plan.alone_from)}: the loss may mix examples here, inside of the "
                 "network, so each microbatch computes the layers from here on as if it were the "
-                "batch: pass independent_examples=True if nothing mixes, or False to accept that"
+                "batch: independent_examples=True keeps these results without this warning"
             )
+        if plan.alone_from is not None:
+            self._add_notes([Note(ALONE, _place(plan.alone_from), False)])
         sums = BatchSums(request, plan)
         self._add_notes(sums.notes())
         arguments = weights, batch, others
