@@ -12,6 +12,7 @@ formula of its sums to a penalty: the first half returns the sums, and the secon
 
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import compress
 
 import jax
@@ -167,7 +168,7 @@ class Proof:
     def _call(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
         body = body_of(equation)
         inner = self.of_body(body, facts)
-        return inner._halves(equation, facts, [*map(inner.fact, _jaxpr(body).outvars)], None)
+        return inner._halves(_Call(equation, [*map(inner.fact, _jaxpr(body).outvars)]), facts)
 
     def _scan(self, equation: JaxprEqn, facts: Sequence[Fact]) -> list[Step]:
         body = body_of(equation)
@@ -178,7 +179,7 @@ class Proof:
         rows = [_shifted(fact, -1) for fact in stacks]
         inner, carry = self._carried(equation, body, fixed, start, rows)
         outputs = [*carry, *map(inner.fact, _jaxpr(body).outvars[len(carry) :])]
-        return inner._halves(equation, facts, outputs, loop)
+        return inner._halves(_Call(equation, outputs, loop), facts)
 
     def _loop_over_rows(self, equation: JaxprEqn, loop: Loop, facts: Sequence[Fact]) -> list[Step]:
         """Proves a `lax.map` over the rows, whose iterations do not know of each other."""
@@ -329,75 +330,60 @@ class Proof:
 
         return replace(program, inputs=[Value(v, form_of(v)) for v in inputs], compiled={})
 
-    def _halves(
-        self, equation: JaxprEqn, facts: Sequence[Fact], outputs: Sequence[Fact], loop: Loop | None
-    ) -> list[Step]:
+    def _halves(self, call: "_Call", facts: Sequence[Fact]) -> list[Step]:
         """Returns the steps of a call or a scan whose body this proves: one for the parts, and a
-        second one if something is late. `outputs` are the facts of the body's results."""
-        jaxpr = _jaxpr(body_of(equation))
-        fixed, carried = (loop.fixed, loop.carried) if loop else (0, 0)
-        carry = jaxpr.invars[fixed : fixed + carried]
-        stacks = jaxpr.invars[fixed + carried :] if loop else []
-        outer = dict(zip(jaxpr.invars, equation.invars, strict=True))
-        is_late = [isinstance(fact, Late) for fact in outputs]
-        is_early = [not late for late in is_late]
-        late_carry = [*compress(carry, is_late)]
-
+        second one if something is late. `facts` are those of its operands."""
         after = whole_program(
             self.steps,
-            [*compress(jaxpr.outvars, is_late)],
+            [*compress(call.body.outvars, call.is_late)],
             self.constants,
             is_given=lambda step, value: step.is_divided and _is_in_place(value.form),
             must_run=lambda step: step.is_late and step.prints,
         )
+        # The second half gets the call's operands directly, and all else from the first half.
         read = variables(value.atom for value in after.inputs)
-        handed = [v for v in read if v not in outer or (v in carry and v not in late_carry)]
-        length = [equation.params["length"]] if loop else []
-        handed_outside = [_stacked(variable, length) for variable in handed]
+        direct = {*call.body.invars} - {*call.early_carry}
+        handed = {v: call.variable_outside(v) for v in read if v not in direct}
+        first = self._first_half(call, handed)
+        if not any(call.is_late) and not after.steps:
+            has_all_operands = len(first.operands) == len(facts)
+            uncut = replace(first, equation=call.equation, is_half=False)
+            return [uncut if has_all_operands else first]
 
-        # The first half.
-        early = [
-            *compress(map(Value, jaxpr.outvars, outputs), is_early),
+        late = _first_late(facts)
+        if late is None and not is_from(call.body, JAX):  # JAX caches its bodies, with their lines
+            late = _first_late([fact for step in self.steps for fact in step.results])
+        late = late or Late(call.equation)
+        if not first.is_divided or not all(map(_is_in_place, first.results)):
+            return [Step.whole(call.equation, late)]
+        return [first, _second_half(call, after, handed, late)]
+
+    def _first_half(self, call: "_Call", handed: dict[Var, Var]) -> Step:
+        """Returns the step with the early results of a call, and with the `handed` values."""
+        is_early = [not is_late for is_late in call.is_late]
+        outputs = [
+            *compress(map(Value, call.body.outvars, call.outputs), is_early),
             *(Value(variable, self.fact(variable)) for variable in handed),
         ]
-        inputs = [v for v in jaxpr.invars if not isinstance(self.fact(v), Late)]
-        program = self.program(early, must_run=_prints_early)
-        program = self._taking(program, inputs, {*inputs} - {*carry})
-        early_carry = carried - len(late_carry)
-        first = Step(
-            equation.replace(
-                invars=[outer[variable] for variable in inputs],
-                outvars=[*compress(equation.outvars, is_early), *handed_outside],
-            ),
-            operands=tuple(_shifted(form, int(v in stacks)) for v, form in program.inputs),
-            results=tuple(
-                _shifted(value.form, int(loop is not None and number >= early_carry))
-                for number, value in enumerate(early)
-            ),
-            bodies=(program,),
-            loop=loop and Loop(len({*inputs} - {*carry, *stacks}), early_carry),
-        )
-        if not any(is_late) and not after.steps:
-            is_same = len(inputs) == len(jaxpr.invars)
-            return [replace(first, equation=equation) if is_same else replace(first, is_half=True)]
+        inputs = [v for v in call.body.invars if not isinstance(self.fact(v), Late)]
+        program = self.program(outputs, must_run=_prints_early)
+        program = self._taking(program, inputs, selectable={*inputs} - {*call.carry})
 
-        # The second half.
-        late = _first_late(facts)
-        if late is None and not is_from(jaxpr, JAX):  # JAX caches its bodies, with their lines
-            late = _first_late([fact for step in self.steps for fact in step.results])
-        late = late or Late(equation)
-        if not first.is_divided or not all(map(_is_in_place, first.results)):
-            return [Step.whole(equation, late)]
-        given = [v for v in jaxpr.invars if v in late_carry or (v in read and v not in handed)]
-        operands = [*(outer[variable] for variable in given), *handed_outside]
-        results = [*compress(equation.outvars, is_late)]
-        second = replace(
-            Step.whole(equation.replace(invars=operands, outvars=results), late),
-            bodies=(replace(after, inputs=[Value(v, None) for v in (*given, *handed)]),),
-            loop=loop and Loop(len({*given} - {*carry, *stacks}), len(late_carry)),
-            is_half=True,
+        # Outside of a scan, its stacked operands and results have one more axis.
+        operands = [
+            _shifted(value.form, 1) if variable in call.stacks else value.form
+            for variable, value in zip(inputs, program.inputs, strict=True)
+        ]
+        results = [value.form for value in outputs]
+        if call.loop is not None:
+            carried = len(call.early_carry)
+            results[carried:] = [_shifted(form, 1) for form in results[carried:]]
+        equation = call.equation.replace(
+            invars=call.operands_for(inputs),
+            outvars=[*compress(call.equation.outvars, is_early), *handed.values()],
         )
-        return [replace(first, is_half=True), second]
+        loop = call.loop_over(inputs)
+        return Step(equation, tuple(operands), tuple(results), (program,), loop, is_half=True)
 
     def program(
         self,
@@ -482,6 +468,66 @@ class Proof:
         return None if reads_all else derived
 
 
+@dataclass(frozen=True)
+class _Call:
+    """A call or a scan, with the facts of its body's results. Only a scan has a `loop`."""
+
+    equation: JaxprEqn
+    outputs: Sequence[Fact]
+    loop: Loop | None = None
+
+    @property
+    def body(self) -> Jaxpr:
+        return _jaxpr(body_of(self.equation))
+
+    @property
+    def is_late(self) -> list[bool]:
+        return [isinstance(fact, Late) for fact in self.outputs]
+
+    @cached_property
+    def carry(self) -> list[Var]:
+        return self.body.invars[self.loop.fixed :][: self.loop.carried] if self.loop else []
+
+    @cached_property
+    def early_carry(self) -> list[Var]:
+        pairs = zip(self.carry, self.is_late, strict=False)
+        return [variable for variable, is_late in pairs if not is_late]
+
+    @cached_property
+    def stacks(self) -> list[Var]:
+        """The body's inputs that are a row of a stacked operand."""
+        return self.body.invars[self.loop.fixed + self.loop.carried :] if self.loop else []
+
+    def operands_for(self, inputs: Sequence[Var]) -> list[Atom]:
+        """Returns the equation's operands for some `inputs` of its body."""
+        operands = dict(zip(self.body.invars, self.equation.invars, strict=True))
+        return [operands[variable] for variable in inputs]
+
+    def loop_over(self, inputs: Sequence[Var]) -> Loop | None:
+        """Returns the loop of a half that has these `inputs` of the body."""
+        fixed = {*inputs} - {*self.carry, *self.stacks}
+        return Loop(len(fixed), carried=len({*inputs} & {*self.carry})) if self.loop else None
+
+    def variable_outside(self, variable: Var) -> Var:
+        """Returns a new result of the equation for a variable of its body."""
+        lengths = [self.equation.params["length"]] if self.loop else []
+        dtype = getattr(variable.aval, "dtype", None)
+        return Var(jax.core.ShapedArray((*lengths, *shape(variable)), dtype))
+
+
+def _second_half(call: _Call, after: Program, handed: dict[Var, Var], late: Late) -> Step:
+    """Returns the step that computes the late results of a call by the program `after`."""
+    needed = {*call.carry, *variables(value.atom for value in after.inputs)} - {*call.early_carry}
+    inputs = [variable for variable in call.body.invars if variable in needed]
+    equation = call.equation.replace(
+        invars=[*call.operands_for(inputs), *handed.values()],
+        outvars=[*compress(call.equation.outvars, call.is_late)],
+    )
+    body = replace(after, inputs=[Value(variable, None) for variable in (*inputs, *handed)])
+    step = Step.whole(equation, late)
+    return replace(step, bodies=(body,), loop=call.loop_over(inputs), is_half=True)
+
+
 def _linear_step(equation: JaxprEqn, facts: Sequence[Fact]) -> Step | None:
     """Returns the step of an equation that is linear in the sums among its operands, or None."""
     name = equation.primitive.name
@@ -529,11 +575,6 @@ def _prints_early(step: Step) -> bool:
 
 def _shifted(fact: Fact, axes: int) -> Fact:
     return replace(fact, axis=fact.axis + axes) if isinstance(fact, Split) else fact
-
-
-def _stacked(variable: Var, lengths: Sequence[int]) -> Var:
-    dtype = getattr(variable.aval, "dtype", None)
-    return Var(jax.core.ShapedArray((*lengths, *shape(variable)), dtype))
 
 
 def body_of(equation: JaxprEqn) -> Body:
