@@ -142,6 +142,20 @@ def own_derivative(blocks, batch, key):
     return (network(blocks, batch["x"], lambda h: clipped(jax.nn.relu(h))) ** 2).mean(), ()
 
 
+@jax.custom_vjp
+def with_auxiliary_loss(x, loss):
+    return x
+
+
+with_auxiliary_loss.defvjp(lambda x, loss: (x, None), lambda _, g: (g, jnp.float32(1)))
+
+
+def added_loss(blocks, batch, key):
+    """Both the network and a penalty read the weights that carry the auxiliary loss."""
+    up = with_auxiliary_loss(blocks[0]["up"], jnp.sum(blocks[0]["down"] ** 2))
+    return network([blocks[0] | {"up": up}], batch["x"]).mean() + jnp.sum(up**2), ()
+
+
 def sorted_experts(blocks, batch, key):
     def mixture(h):
         shares, chosen = map(jnp.ravel, jax.lax.top_k(h[:, :3], 2))
@@ -157,7 +171,7 @@ def sorted_experts(blocks, batch, key):
     "loss",
     [
         *(ppo, grpo, dpo, interleaved_pairs, flow_matching, mixup, generator, state_in_a_scan),
-        *(tied_maximum, matching, own_derivative, sorted_experts),
+        *(tied_maximum, matching, own_derivative, added_loss, sorted_experts),
     ],
     ids=lambda loss: loss.__name__,
 )

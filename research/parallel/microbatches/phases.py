@@ -18,7 +18,7 @@ from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
 
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Atom, Reduction, shape
-from research.parallel.dimensions.sorted_rows import orders_in
+from research.parallel.dimensions.sorted_rows import filled_with, orders_in
 from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import (
     Fact,
@@ -26,6 +26,7 @@ from research.parallel.dimensions.steps import (
     Program,
     Step,
     Value,
+    all_steps,
     variables,
     whole_program,
 )
@@ -79,7 +80,7 @@ class Phases:
         for step in self.prove(equation) if steps is None else steps:
             self.proof.add([step])
             self.record(equation, step)
-            if step.is_divided:
+            if step.is_divided or (not step.is_late and _adds_gradient(step)):
                 self.shares.update(
                     result
                     for result, form in zip(step.equation.outvars, step.results, strict=True)
@@ -214,6 +215,16 @@ def _whole(atoms: Iterable[Atom]) -> list[Value]:
 
 def _has_late(steps: Sequence[Step]) -> bool:
     return any(isinstance(fact, Late) for step in steps for fact in step.results)
+
+
+def _adds_gradient(step: Step) -> bool:
+    """Returns whether a `custom_vjp` adds a gradient whatever its cotangent is, as for an auxiliary
+    loss. That must happen once, so it cannot run both in the parts and after them."""
+    calls = (
+        each for each in all_steps([step]) if each.equation.primitive.name == "custom_vjp_call"
+    )
+    constants = (value for call in calls for body in call.bodies[2:] for value in body.selections)
+    return any(form is Reduction.SUM and filled_with(atom, {}) != 0 for atom, form in constants)
 
 
 def work_of(equation: JaxprEqn) -> int:

@@ -142,9 +142,10 @@ def _readers_of_blocks(attempt: _Attempt, request: Request) -> list[Step]:
         if of_blocks.isdisjoint(operands):
             continue
         data = [variable for variable in operands if variable in phases.of_batch]
+        no_sums = (v for v in data if not isinstance(phases.proof.fact(v), Reduction))
         if not data:
             of_blocks.update(step.equation.outvars)
-        elif work_of_step(step) or any(_may_have_rows(variable, examples) for variable in data):
+        elif work_of_step(step) or any(_may_have_rows(variable, examples) for variable in no_sums):
             readers.append(step)  # unlike the sum of the loss and a penalty
     return readers
 
