@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
-from research import ComputeConfig, PipelineConfig
+from research import ComputeConfig, PipelineConfig, inspect
 from research.aggregation.robust import Median
 from research.algorithms import Ditto, FedAvg, FedBuff, GradientPush, Scaffold
 from research.cost.topology import devices_of
@@ -35,6 +35,7 @@ from research.experiment import (
 )
 from research.runs.inspect import inspect_experiment
 from research.runs.plots.inspection import size_text
+from tests.own_models import gru
 
 ROOT = Path(__file__).parents[2]
 
@@ -327,6 +328,13 @@ def test_the_time_of_a_step_is_estimated_for_gpus(config: Path, research: Any) -
     assert 0 < content["utilization"] < 1
     printed = research(*words).stdout
     assert "estimated time of a step" in printed and "waiting for messages" in printed
+
+
+@pytest.mark.exhaustive
+def test_a_model_with_random_state_compiles_for_absent_gpus() -> None:
+    if find_spec("jax_plugins") is None:
+        pytest.skip("compiles for GPUs with jax[cuda13], which is not installed")
+    assert inspect(gru.experiment, topology="h100:1").platform == "gpu"
 
 
 def test_sizes_have_units() -> None:

@@ -226,7 +226,9 @@ class Structure:
 
     def shapes(self) -> Any:
         """Returns the module with the arrays that it was built with."""
-        return self.merge(*map(nnx.to_pure_dict, (self.parameters, self.buffers, self.frozen)))
+        arrays = map(nnx.to_pure_dict, (self.parameters, self.buffers, self.frozen))
+        with without_devices():  # it computes the state of generators, and the GPUs may be absent
+            return self.merge(*arrays)
 
     def overwritten(self, buffers: Any) -> Any:
         """Returns `{OVERWRITTEN: those of the buffers}`, or an empty dict if there are none."""
