@@ -15,6 +15,7 @@ from jax._src import cache_key
 
 from research.base.paths import PACKAGE, source_files
 from research.hosts.system import jax_internals
+from research.parallel.rewriting import JAX, is_from, place_of
 
 PRIVATE = re.compile(
     r"\b(jax|jaxlib)(\.\w+)*\._[a-z]"  # also in the text of a patch
@@ -166,3 +167,22 @@ def test_an_equation_knows_its_batching_rule():
     double = jax.custom_batching.sequential_vmap(lambda x: 2 * x)
     equations = jax.make_jaxpr(lambda x: double(double(x)))(1.0).eqns
     assert [*map(jax_internals.batching_rule_of, equations)] == [double.vmap_rule] * 2
+
+
+def test_a_new_equation_gets_the_line_and_the_scopes_of_another():
+    [old] = jax.make_jaxpr(jax.named_scope("layer")(lambda x: jax.lax.sin(x)))(1.0).eqns
+
+    def again(x):
+        with jax_internals.traced_like(old, jax.sharding.get_abstract_mesh()):
+            return jax.lax.cos(x)
+
+    [new] = jax.make_jaxpr(again)(1.0).eqns
+    assert jax_internals.scopes_of(new) == "layer"
+    assert place_of(new) == place_of(old)
+
+
+def test_a_function_can_trace_under_the_name_of_another():
+    [call] = jax.make_jaxpr(jnp.argsort)(jnp.ones(2)).eqns
+    function = jax_internals.named_like(lambda x: x + 1, call.params["jaxpr"])
+    [named] = jax.make_jaxpr(jax.jit(function))(1.0).eqns
+    assert is_from(named.params["jaxpr"], JAX)
