@@ -15,8 +15,7 @@ from typing import Any
 import jax
 from jax.sharding import PartitionSpec as P
 
-from research.algorithms.private.engine.base import PrivateFunctions
-from research.algorithms.private.engine.sensitivity import excess_influence
+from research.algorithms.sensitivity import excess_influence
 from research.base import Tree
 from research.base.user_code.source import own_parts
 from research.errors import UserError
@@ -80,7 +79,7 @@ def _faults_of_earlier_steps(setup: RunSetup, folder: RunFolder) -> Iterator[str
     if axes and _reaches(setup.training.functions.single, axes):
         yield CROSSED_DEVICES
     functions = setup.training.functions
-    if isinstance(functions, PrivateFunctions) and any(map(_allows_ghost, configs)):
+    if any(map(_allows_ghost, configs)):
         rows = max(setup.training.rows_at_once, 2)  # a single example shows no axis
         with jax.set_mesh(setup.mesh):
             is_unproven = functions.had_unproven_ghost(rows)

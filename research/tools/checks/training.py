@@ -24,7 +24,7 @@ from unittest.mock import patch
 import jax
 import numpy as np
 
-from research.algorithms.private.engine.sensitivity import excess_influence
+from research.algorithms.sensitivity import excess_influence
 from research.base.configuration import is_shipped
 from research.data import Dataset, load_data
 from research.data.source import Example, read_rows

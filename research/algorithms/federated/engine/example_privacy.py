@@ -27,7 +27,7 @@ from research.algorithms.federated.engine.method import Client, LocalBatches
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
 from research.algorithms.private.engine.base import budget_of_units, check_separable
 from research.algorithms.private.engine.clipping import ClippedSum, per_example
-from research.algorithms.private.engine.sensitivity import Clipping
+from research.algorithms.sensitivity import Clipping
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt, PositiveShare
 from research.communication.collective import DEVICE

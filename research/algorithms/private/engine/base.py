@@ -46,7 +46,7 @@ from research.algorithms.private.engine.clipping import (
     sum_over_microbatches,
     traced_layers,
 )
-from research.algorithms.private.engine.sensitivity import Clipping
+from research.algorithms.sensitivity import Clipping
 from research.base import Tree
 from research.base.configuration import InnerShare, PositiveFloat, PositiveInt
 from research.data import Dataset, DistillationData, PoissonBatches, Source
