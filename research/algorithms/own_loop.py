@@ -334,7 +334,7 @@ class ServerState(NamedTuple):
 
 
 class _Message(NamedTuple):
-    """What a client sends."""
+    """The message that a client sends."""
 
     update: Tree  # its change, after the stages that it applies itself; zeros if it is not finite
     is_finite: jax.Array  # [] bool

@@ -138,7 +138,7 @@ APPLY_ANNOTATIONS = ("unbox", "_apply_sharding")
 
 
 class Translation(NamedTuple):
-    """What a front end adds to the translation of constraints."""
+    """The settings that a front end adds to the translation of constraints."""
 
     table: Mapping[str, Name]
     on_unknown: Callable[[str], None]

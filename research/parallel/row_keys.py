@@ -44,7 +44,7 @@ class RowKeys:
     words: jax.Array  # [batch, 3] uint32: the key of the whole batch, and the number of the row
     total: int = field(metadata={"static": True})  # rows of the whole batch
     draws: frozenset[Draw] | None = field(metadata={"static": True})
-    """None if a part traces the function of the whole batch, with the `whole_key`."""
+    """The random arrays (None: a part traces the whole batch's function, with `whole_key`)."""
 
     @classmethod
     def of(cls, key: jax.Array, rows: int, draws: frozenset[Draw] | None) -> "RowKeys":
@@ -146,7 +146,8 @@ def drawn_rows(
     if key.ndim:
         return jax.vmap(lambda key: drawn_rows(key, shape, axis, rows, width))(key)
     own = (*shape[:axis], len(rows), *shape[axis + 1 :])
-    before, after = math.prod(shape[:axis]), math.prod(shape[axis + 1 :])
+    before = math.prod(shape[:axis])
+    after = math.prod(shape[axis + 1 :])
     majors = jnp.arange(before, dtype=jnp.uint32).reshape(*shape[:axis], 1)
     numbers = majors * jnp.uint32(shape[axis]) + rows.astype(jnp.uint32)
     numbers = jnp.expand_dims(numbers, range(axis + 1, len(shape)))

@@ -152,7 +152,8 @@ def _index(equation: JaxprEqn, facts: Sequence[Fact]) -> Step | None:
             return None
         result = facts[1]
     elif name in ("broadcast_in_dim", "reshape") or _widens(equation):
-        old, new = shape(equation.invars[0]), shape(equation.outvars[0])
+        old = shape(equation.invars[0])
+        new = shape(equation.outvars[0])
         if new[0] != old[0] or math.prod(new) != old[0]:
             return None
         result = first

@@ -40,7 +40,7 @@ class Split:
 
 
 Form = Split | Reduction | None
-"""What a part has of a value: its rows, its share of a reduction, or all of it (None)."""
+"""The form of a value in a part: its rows, its share of a reduction, or all of it (None)."""
 
 
 @dataclass(frozen=True)

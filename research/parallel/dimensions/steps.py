@@ -114,7 +114,7 @@ class Program:
     outputs: list[Value]
     constants: dict[Var, jax.Array]
     compiled: dict[int, Callable[..., list[jax.Array]]] = field(default_factory=dict)
-    """Its `jit` for each size of a part, so that JAX traces a shared function only once."""
+    """The `jit` for each size of a part, so that JAX traces a shared function only once."""
 
     @cached_property
     def selections(self) -> list[Value]:

@@ -61,7 +61,7 @@ class KernelChoices:
     """The decisions about the kernels of one model."""
 
     faults: dict[str, str] = field(default_factory=dict)
-    """What went wrong in each failed trial, by the trial's name."""
+    """The fault of each failed trial, by the trial's name."""
     passed: set[str] = field(default_factory=set)
     """The names of the other trials."""
     max_workspace: float | None = None
@@ -98,7 +98,7 @@ class KernelChoices:
 
 
 class Target(NamedTuple):
-    """What a kernel has to know about the program that is being traced, besides the mesh."""
+    """The facts that a kernel needs about the program that is being traced, besides the mesh."""
 
     choices: KernelChoices | None = None
     """The decisions of the program's model (None: each kernel decides anew)."""

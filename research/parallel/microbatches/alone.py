@@ -47,7 +47,7 @@ class Alone:
         self._count = phases.proof.options.count
         self._size = shape(twin.batch[0])[0]
         self._positions = _positions_in_twin(phases.traced.equations, twin.equations)
-        """From the `id` of an equation to the position of its twin."""
+        """The position of each equation's twin, by the equation's `id`."""
         self._originals = {
             self._positions[id(equation)]: equation
             for equation in phases.traced.equations

@@ -45,11 +45,11 @@ class Plan:
     count: int
     """The number of rows. These are the examples, unless the network runs on groups of them."""
     before: Program
-    """From the arguments to the inputs of `parts` that are no arguments as they are."""
+    """The program from the arguments to the further inputs of `parts`."""
     parts: Program
-    """Its outputs are the *shares*: a part's rows, sums and extremes."""
+    """The program of one part. It returns the *shares*: the part's rows, sums and extremes."""
     after: Program
-    """From the arguments and the combined shares to the function's results."""
+    """The program from the arguments and the combined shares to the function's results."""
     averaged: frozenset[Var] = frozenset()
     """The shares that count as their mean over the parts."""
     alone_from: JaxprEqn | None = None

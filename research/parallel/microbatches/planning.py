@@ -28,7 +28,7 @@ class Request:
 
     function: BatchFunction
     shapes: tuple[Tree, Tree, Tree]
-    """Those of the weights, the batch and the others."""
+    """The shapes of the weights, the batch and the others."""
     microbatches: int
     devices: int
     """The number of devices that divide a microbatch."""

@@ -37,7 +37,8 @@ def find_head(max_logits: int, graph: Graph, head: Any) -> Any:
     if not is_matmul(head) or not has_size(head.outvars, max_logits + 1):
         return None
     (summed, shared), sizes = head.params["dimension_numbers"], shape(head.outvars[0])
-    readers, length = graph.large_readers(head), sizes[-2]
+    readers = graph.large_readers(head)
+    length = sizes[-2]
     is_loss = any(e.primitive.name == "exp" or is_call_of(e, NORMALIZER) for e in readers)
     is_linear = not shared[0] and head.invars[1].aval.ndim == 2 and summed[0] == (len(sizes) - 1,)
     fewest = (

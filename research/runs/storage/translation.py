@@ -206,7 +206,7 @@ class StoredLayer(NamedTuple):
     array: str
     """Name of the stored array, which may stack it with others."""
     shape: Shape
-    """Its shape in the module, or that of the stored array if the two do not fit."""
+    """The shape in the module, or that of the stored array if the two do not fit."""
 
 
 def stored_layers(stored: Weights, model: Mapping[str, Parameter]) -> dict[str, StoredLayer]:

@@ -303,7 +303,7 @@ class KernelGradients(NamedTuple):
 
 
 class Layers(NamedTuple):
-    """What the trace of a microbatch shows about the linear layers and convolutions."""
+    """The linear layers and convolutions, as the trace of a microbatch shows them."""
 
     uses: dict[Path, list[tuple[jax.ShapeDtypeStruct, jax.ShapeDtypeStruct]]]
     """The input and the output of each call of a layer."""
