@@ -26,7 +26,6 @@ import numpy as np
 import research
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.compilation import optimizations
 from research.parallel.rewriting import equations_of
 
 ROWS, WIDTH, LAYERS, EXPERTS = 24, 5, 2, 3
@@ -286,11 +285,6 @@ def judge(drawn):
     except Exception:
         return "crash", traceback.format_exc(-12)
     error = largest_error(found, expected)
-    if np.isinf(error) and jax.config.read("jax_disable_most_optimizations"):
-        # Without its optimizations, XLA may round `z - z.mean(0)` in two ways. No entry then equals
-        # their minimum, whose gradient becomes NaN, also in plain JAX. Users have them switched on.
-        with optimizations(True):
-            return judge(drawn)
     if "microbatch" in printed.getvalue():
         return "warned", f"{error:.1e}; {printed.getvalue().strip()}"
     if error > TOLERANCE:
