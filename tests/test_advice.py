@@ -36,3 +36,10 @@ def test_every_option_that_a_message_names_exists():
                     is_begun = name.endswith("-") and any(k.startswith(name) for k in known)
                     unknown += [] if name in known or is_begun else [f"{file.name}: --{name}"]
     assert count > 500 and not unknown, unknown
+
+
+def test_every_setting_that_both_front_ends_spell_exists():
+    text = "".join(file.read_text() for file in source_files())
+    paths = set(re.findall(r"\bsetting\(['\"]([a-z_]+\.[a-z_]+)['\"]", text))
+    assert len(paths) > 5
+    assert {path.replace("_", "-") for path in paths} <= options_of(Experiment, "")

@@ -22,6 +22,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Any
 
+from research.base.spelling import setting
 from research.errors import CHOICES, UserError
 
 # Types of numbers with bounds ---------------------------------------------------------------------
@@ -319,7 +320,7 @@ def shorten(text: str) -> str:
 def option(where: str) -> str:
     """Returns the option of a field: `--algorithm.period` for `experiment.algorithm.period`."""
     _, _, path = where.partition(".")
-    return f"--{path.replace('_', '-')}"
+    return setting(path)
 
 
 def check_names(given: typing.Iterable[str], known: list[str], where: str) -> None:

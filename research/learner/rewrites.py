@@ -12,20 +12,20 @@ from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, TrainState
 from research.losses import Objective
 from research.models.wrapping.any_module import Structure
-from research.parallel.rewrites.order import rewrites_for
+from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewriting import Note, Rewrite, with_rewrites
 
 
 def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
     compute = structure.compute
-    return rewrites_for(
-        notes,
+    settings = RewriteSettings(
         bfloat16=bool(compute.dtype and compute.own_matmuls),
         float8=compute.dtype == "float8",
         attention=compute.fused_attention,
         experts=compute.local_experts,
         max_logits=compute.max_logits,
     )
+    return rewrites_for(settings, notes)
 
 
 def rewritten(forward: Callable[[], Any], structure: Structure, weights: Tree) -> Any:

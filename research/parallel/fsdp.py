@@ -22,6 +22,7 @@ import jax
 from jax.sharding import NamedSharding, PartitionSpec
 
 from research.base import Tree
+from research.base.spelling import setting
 from research.errors import UserError
 from research.hosts.system import jax_internals
 from research.parallel.layout import Axes, axes_of_dimension, constrain, is_split, path_text
@@ -60,9 +61,9 @@ def without_fsdp(arrays: Tree) -> Tree:
         spec = [None if entry == "fsdp" else entry for entry in leaf.sharding.spec]
         if shared := [axes for axes in map(axes_of_dimension, spec) if "fsdp" in axes]:
             raise UserError(
-                f"--sharding.zero 1 and 2 need a dimension that `fsdp` splits alone, but "
-                f"{path_text(path)} has {'+'.join(shared[0])}: name only fsdp there, or use "
-                "--sharding.zero 3"
+                f"{setting('sharding.zero', 1)} and 2 need a dimension that `fsdp` splits alone, "
+                f"but {path_text(path)} has {'+'.join(shared[0])}: name only fsdp there, or use "
+                f"{setting('sharding.zero', 3)}"
             )
         return leaf.update(sharding=NamedSharding(leaf.sharding.mesh, PartitionSpec(*spec)))
 

@@ -20,6 +20,7 @@ from jax.sharding import AxisType, Mesh
 
 from research.base import Tree
 from research.base.configuration import COUNTABLE, Range, check, normalized
+from research.base.spelling import has_arguments
 from research.errors import UserError, is_interactive
 
 AXES = ("replica", "stage", "data", "fsdp", "expert", "context", "tensor")
@@ -123,6 +124,8 @@ class MeshConfig:
 
 def _fitting(sizes: dict[str, int], devices: int) -> str:
     """Returns the options that change the mesh so that it uses all `devices`."""
+    if has_arguments():
+        return "sizes that fit them"
     others = {axis: size for axis, size in sizes.items() if axis != "data" and size != 1}
     options = [] if sizes["data"] == -1 else ["--mesh.data -1"]
     if -1 in others.values() or devices % math.prod(others.values()):
@@ -133,6 +136,8 @@ def _fitting(sizes: dict[str, int], devices: int) -> str:
 def _more_devices(count: int) -> str:
     if is_interactive():
         return f"restart the kernel and call research.create_virtual_devices({count}) first"
+    if has_arguments():
+        return f"simulate {count} devices with research.create_virtual_devices({count})"
     return f"simulate {count} devices with --cpu-devices {count}"
 
 

@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.random import define_prng_impl, threefry2x32_p
 
+from research.base.spelling import setting
 from research.hosts.group.log import warn_once
 from research.parallel.rewriting import equations_of
 
@@ -85,8 +86,8 @@ def _generator(rows: int, total: int, draws: frozenset[Draw]) -> Any:
     if (shape := ambiguous_shape(draws, rows)) is not None:
         warn_once(
             f"the model draws two kinds of random arrays {list(shape)} in a microbatch of {rows} "
-            "examples, so they depend on the microbatches: use another --optimizer.microbatches "
-            "for the numbers of one device"
+            "examples, so they depend on the microbatches: use another "
+            f"{setting('optimizer.microbatches')} for the numbers of one device"
         )
     axes = {(d.is_split, d.shape_for(rows)): d.axis for d in draws if d.axis is not None}
 

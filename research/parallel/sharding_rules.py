@@ -6,6 +6,7 @@ from fnmatch import fnmatchcase
 from typing import Annotated, Any
 
 from research.base.configuration import Range
+from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.layout import Axes, Name
 
@@ -61,7 +62,8 @@ def matches(pattern: str, path: str) -> bool:
 def _sides(text: str, option: str, example: str) -> tuple[str, str]:
     left, sign, right = text.partition("=")
     if not sign or not left.strip():
-        raise UserError(f"--sharding.{option} `{text}` needs a name and `=`: write it as {example}")
+        name = setting(f"sharding.{option}")
+        raise UserError(f"{name} `{text}` needs a name and `=`: write it as {example}")
     return left.strip(), right.strip()
 
 

@@ -18,7 +18,7 @@ from research.experiment import Experiment, MeshConfig
 from research.parallel.compilation import compile_program
 from research.parallel.fsdp import without_fsdp
 from research.parallel.layout import abstract, bytes_per_device, describe_sharding
-from research.parallel.library.trees import hidden, names_of, shown
+from research.parallel.library.trees import restore_static
 from research.parallel.mesh import AXES
 from research.runs.inspect import inspect_experiment, traced_run
 from research.runs.plan import hardware_named, plan_experiment, with_options
@@ -102,7 +102,7 @@ def _of_meshes(experiment: Experiment, topology: str | None, changes: dict[str, 
 
 def _of_step(step: Any, arguments: tuple[Any, ...]) -> InspectionView:
     sharded, like_weights = step.sharded, []
-    free, passes = jax.NamedSharding(sharded.mesh, jax.P()), sharded._sharded
+    free, passes = sharded._trees.unknown, sharded._passes
 
     def placed(leaf: Any, sharding: Any) -> Any:
         """Shapes and arrays that lie on no mesh get the place that they have after a step."""
@@ -111,22 +111,22 @@ def _of_step(step: Any, arguments: tuple[Any, ...]) -> InspectionView:
         like_weights.extend([leaf] * (sharding is not free))
         return leaf
 
-    arguments, began = hidden(arguments, sharded._settings), time.perf_counter()
-    arguments = jax.tree.map(placed, arguments, sharded._shardings(arguments, free))
-    lowered, remat = step.lower(*shown(arguments)), passes.scan.remat
+    arguments, began = sharded._loss.hide_static(arguments), time.perf_counter()
+    arguments = jax.tree.map(placed, arguments, sharded.shardings(arguments))
+    lowered, remat = step.lower(*restore_static(arguments)), passes.scan.remat
     ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
     with jax.set_mesh(sharded.mesh):
         compiled = compile_program(lowered)
     seconds, division = (ended - began, time.perf_counter() - ended), passes.division
-    weights = {"/".join(names_of(p)): w for p, w in zip(sharded._paths, passes.stored, strict=True)}
+    weights = dict(zip(map("/".join, passes.loss.weight_paths), passes.stored, strict=True))
     stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
     gathered = (bytes_per_device(without_fsdp(passes.stored)) - stored) * (division.zero < 3)
-    held = stored, gathered, bytes_per_device(sharded._shards), max(state - stored, 0), state
+    held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
     parts = passes.stages, division.zero, remat == "full", held, seconds
     found = read_step(compiled, sharded.mesh, weights, *parts)[0]
-    lines = {"sharding": describe_sharding(weights), "precision": sharded._dtype}
+    lines = {"sharding": describe_sharding(weights), "precision": sharded._settings.dtype}
     if layers := passes.stacks.layers:
-        lines["blocks"] = f"{layers.count} of `{layers.name}` run in a scan, with remat {remat}"
+        lines["blocks"] = f"{layers.length} of `{layers.name}` run in a scan, with remat {remat}"
     lines["rewritten"] = "; ".join(f"{each.text} at {each.place}" for each in sharded.notes)
     known = {name: line for name, line in lines.items() if line}
     return replace(InspectionView(**vars(found)), passes=known, remat_option="remat")

@@ -5,13 +5,13 @@ import jax.numpy as jnp
 import optax
 
 from research import ComputeConfig
-from research.parallel.rewrites.order import rewrites_for
+from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewriting import with_rewrites
 
 
 def test_4096_tokens_with_the_vocabulary_of_gpt_2_run_in_chunks():
     notes, off = [], dict.fromkeys(("bfloat16", "float8", "attention", "experts"), False)
-    rewrites = rewrites_for(notes, max_logits=ComputeConfig().max_logits, **off)
+    rewrites = rewrites_for(RewriteSettings(max_logits=ComputeConfig().max_logits, **off), notes)
 
     def loss(w, x):
         def forward():

@@ -52,7 +52,7 @@ from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.layout import path_text
 from research.parallel.mesh import platform
 from research.parallel.pipelines.pipeline import OVERWRITTEN
-from research.parallel.rewrites.order import rewrites_for
+from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewriting import with_rewrites
 
 
@@ -181,14 +181,14 @@ def predicted(call: Callable[[Any], Any], module: nnx.Module, is_exported: bool 
     that works only on these devices, or with this version of JAX.
     """
     compute, parts = compute_of(module), nnx.split(module)
-    rewrites = rewrites_for(
-        [],
+    settings = RewriteSettings(
         bfloat16=bool(compute.dtype and compute.own_matmuls),
         float8=False,
         attention=compute.fused_attention and not (is_exported and platform() == "gpu"),
         experts=compute.local_experts and not is_exported,
         max_logits=None,
     )
+    rewrites = rewrites_for(settings, notes=[])
     # A call sets the module's generators, which a caller's loop may do only in a copy.
     weights = nnx.state(module, nnx.Param)
     return with_rewrites(lambda: call(nnx.merge(*parts, copy=True)), weights, rewrites, [])()

@@ -27,6 +27,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
+from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.compilation import HOPPER, compute_capability, counting_cores
@@ -71,10 +72,11 @@ def choose_kernel(choice: Choice, weights: jax.Array) -> Kernel:
         return _of_pallas()
     if choice == "pallas":
         raise UserError(f"--model.expert-kernel pallas {obstacle}: use --model.expert-kernel auto")
+    silence = "" if has_arguments() else ", or accept it with --model.expert-kernel xla"
     warn_once(
         "experts fall back to a loop that copies each expert's matrices 5 times, with up to 25 % "
         f"more FLOPs, because the grouped kernel {obstacle}: give each device one expert with "
-        "--mesh.expert, or accept it with --model.expert-kernel xla"
+        f"{setting('mesh.expert')}{silence}"
     )
     return TILES
 
@@ -84,7 +86,7 @@ def obstacle_to_kernel(weights: jax.Array) -> str | None:
     if platform() != "tpu" and (platform() != "gpu" or compute_capability() != HOPPER):
         return "runs only on TPUs and on GPUs of the H100's generation"
     if weights.dtype != jnp.bfloat16:
-        return "needs --model.dtype bfloat16"
+        return f"needs {setting('model.dtype', 'bfloat16')}"
     if any(size % LANES for size in weights.shape[1:]):
         sizes = " and ".join(map(str, sorted(weights.shape[1:])))
         return f"needs a width and hidden units per device that {LANES} divides, not {sizes}"

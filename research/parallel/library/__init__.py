@@ -1,1 +1,11 @@
-"""`research.shard`. Start with `sharded_loss.py`, which has all transformations in their order."""
+"""`research.shard`, from the outside in.
+
+shard.py           the function, which checks its arguments           settings.py
+sharded.py         the object that it returns
+user_loss.py       the user's function, with its weights in a list    trees.py
+placement.py       the sharding of each weight                        frozen_weights.py
+tree_shardings.py  the shardings of other trees, such as an optimizer's state
+sharded_loss.py    all transformations of a step, in their order      batch_sums.py
+meshes.py          the user's mesh, and the mesh of a caller
+comparison.py      `check`, against plain JAX on one device
+"""

@@ -5,113 +5,37 @@ are derived for each tree in which neither names them. `fsdp` then takes a free 
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
-from jax.extend.core import Jaxpr, Var
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import NamedSharding
 
-from research.base import Tree
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from research.parallel.analysis.repeated_layers import Repeated, find_layers
-from research.parallel.axis_names import (
-    Annotation,
-    annotations_of,
-    for_all_dimensions,
-    name_parts,
-    resolve,
-)
+from research.parallel.axis_names import for_all_dimensions, name_parts, resolve
 from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
-from research.parallel.layout import Annotated, Axes, Name, array_shardings, path_text, rule_of
-from research.parallel.library.trees import names_of
+from research.parallel.layout import Annotated, Axes, Name, array_shardings, rule_of
+from research.parallel.library.frozen_weights import Leaf, Weights
+from research.parallel.library.settings import Settings
+from research.parallel.library.user_loss import STAGE_NAMES, warn_of_unknown_name
 from research.parallel.sharding_rules import matches
 from research.parallel.stacked_lists import Path
 
-STAGE_NAMES: dict[str, Name] = dict.fromkeys(("pipeline", "pp"))
-"""Further names of `stage`, which splits only repeated blocks."""
 
-Shape = tuple[int, ...]
-Rules = Sequence[tuple[str, Axes]]
-
-
-class Leaf(NamedTuple):
-    """An array among the arguments of the loss."""
-
-    argument: int
-    """0 for the parameters, and from 1 for the arguments after the batch."""
-    path: Path
-    """The `names_of` its path within that argument. A module of NNX and its state share them."""
-    shape: Shape
-    dtype: jnp.dtype
-    annotation: Annotation | None
-
-    @property
-    def name(self) -> str:
-        return path_text(self.path)
-
-
-def leaves_of(arguments: Sequence[Tree]) -> list[Leaf]:
-    """Returns the leaves of the parameters and the further `arguments`, which are abstract."""
-    return [
-        Leaf(number, names_of(path), array.shape, array.dtype, annotation)
-        for number, tree in enumerate(arguments)
-        for (path, array), annotation in zip(
-            jax.tree.leaves_with_path(tree), annotations_of(tree), strict=True
-        )
-    ]
-
-
-def known_end(path: Path, shape: Shape, known: Mapping[tuple[Path, Shape], object]) -> Path | None:
-    """Returns the longest end of `path` at which an array of this `shape` is `known`."""
-    ends = (path[start:] for start in range(len(path) + 1))
-    return next((end for end in ends if (end, shape) in known), None)
-
-
-def frozen_weights(
-    leaves: Mapping[Var, Leaf], trained: Sequence[Leaf], jaxpr: Jaxpr, rules: Rules
-) -> dict[Var, Leaf]:
-    """Returns the `leaves` without a gradient that need a sharding of their own.
-
-    These are matrices of floats or of quantized integers. Vectors, such as the statistics of
-    BatchNorm, are not worth a message unless the user has stated their sharding.
-    """
-    read = {atom for equation in jaxpr.eqns for atom in equation.invars if isinstance(atom, Var)}
-    parameters = {(leaf.path, leaf.shape): leaf for leaf in trained}
-
-    def is_weight(leaf: Leaf) -> bool:
-        if known_end(leaf.path, leaf.shape, parameters) is not None:
-            return False  # a copy of the parameters, such as DPO's reference, is split like them
-        is_quantized = jnp.issubdtype(leaf.dtype, jnp.integer) and leaf.dtype.itemsize == 1
-        if not (is_quantized or jnp.issubdtype(leaf.dtype, jnp.inexact)):
-            return False
-        has_rule = any(matches(pattern, leaf.name) for pattern, _ in rules)
-        return len(leaf.shape) >= 2 or has_rule or leaf.annotation is not None
-
-    return {var: leaf for var, leaf in leaves.items() if var in read and is_weight(leaf)}
-
-
-@dataclass(frozen=True)
 class Placement:
     """The weights of a traced loss, and the settings that decide their shardings."""
 
-    trained: list[Leaf]
-    frozen: list[Leaf]
-    jaxpr: Jaxpr
-    """The loss. Its first inputs are the trained weights, and the next ones the frozen weights."""
-    mesh: Mesh
-    rules: Rules
-    layers: Repeated | None
-    zero: int
-    warn: Callable[[str], None]
-
-    @property
-    def _weights(self) -> list[Leaf]:
-        return [*self.trained, *self.frozen]
+    def __init__(self, weights: Weights, layers: Repeated | None, settings: Settings):
+        self._weights = [*weights.trained, *weights.frozen]
+        self.trained = weights.trained
+        self.frozen = weights.frozen
+        self.jaxpr = weights.jaxpr
+        self.layers = layers
+        self.mesh = settings.mesh
+        self.rules = settings.rules
+        self.zero = settings.zero
 
     def shardings(self) -> list[NamedSharding]:
         """Returns the shardings of the trained weights, and then those of the frozen ones.
@@ -167,7 +91,7 @@ class Placement:
             return None
         names = leaf.annotation.names
         if len(names) > len(leaf.shape):
-            self.warn(
+            warn_once(
                 f"the annotation {names} of {leaf.name} {[*leaf.shape]} has too many names, and is "
                 "left out: give it one axis or None for each dimension"
             )
@@ -180,7 +104,7 @@ class Placement:
             for name in for_all_dimensions(names, len(leaf.shape), linear_array)
         )
         for name in unknown if self.mesh.shape["tensor"] > 1 else ():
-            self.warn(unknown_name(name))
+            warn_of_unknown_name(name)
         return axes
 
     @cached_property
@@ -250,7 +174,7 @@ class Placement:
                     kept.append(axis)
                     continue
                 if name != "key_value_heads":  # they may be fewer than the devices
-                    self.warn(f"`{axis}` does not split {leaf.name} {[*leaf.shape]}: {fix}")
+                    warn_once(f"`{axis}` does not split {leaf.name} {[*leaf.shape]}: {fix}")
             possible.append(name if kept == wanted else tuple(kept) or None)
         return tuple(possible)
 
@@ -286,11 +210,3 @@ class Placement:
             else sharding
             for number, sharding in zip(numbers, found, strict=True)
         }
-
-
-def unknown_name(name: str) -> str:
-    """Returns the warning for a `name` in an annotation or a constraint that means no mesh axis."""
-    return (
-        f"the model's axis `{name}` leads to no mesh axis: give it one with Flax's logical rules, "
-        f"as in `flax.linen.set_logical_axis_rules([({name!r}, 'tensor')])`, or rename it"
-    )

@@ -7,21 +7,32 @@ cut        before the layers | a layer | after them                    pipelines
 run        the layers in a scan with remat, or on stages               pipelines/parts.py
 add up     the gradients of microbatches and devices                   gradient.py
 guard      operations that XLA cannot partition                        `partitionable`
-compile    XLA's options, and the search for hangs                     checked_programs.py
+compile    XLA's options, and the check for deadlocks                  checked_programs.py
+
+`ShardedLoss` does the first one. It turns any loss into a sum over parts of the batch:
+
+    loss = sum(errors(weights, batch) * mask) / sum(mask)
+
+    count = sum(mask)                                          before the parts
+    total = Σ sum(errors(weights, part) * mask of the part)    in the parts
+    loss  = total / count                                      after them
+
+The gradient of the loss is then that of Σ total of a part · ∂loss/∂total. The last factor is the
+cotangent. `_Sum` computes such a sum and its gradient, with all the other transformations.
 """
 
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial, wraps
-from itertools import compress
-from typing import Any
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from research.base import Tree
+from research.hosts.group.log import warn_once
 from research.parallel.embedding_lookup import OWN_MODULE, whole_tables
 from research.parallel.fsdp import gather_once, placed_like
 from research.parallel.fused_attention import local_attention
@@ -29,86 +40,94 @@ from research.parallel.gradient import Division, summed_gradient
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import LAYOUT, constrain, into_microbatches
 from research.parallel.library.batch_sums import BatchSums, ForParts
-from research.parallel.library.trees import Stacks
+from research.parallel.library.trees import Stacked, Stacks
+from research.parallel.library.user_loss import Arguments, Others, UserLoss
 from research.parallel.mesh import platform
 from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.parts import Layered, in_a_scan
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.pipelines.stages import Stages
+from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewriting import Note, Rewrite, call_rewritten, place_of, with_rewrites
 from research.parallel.side_effects import manual_callbacks
 
 ALONE = "each microbatch computes what may mix examples as if it were the batch"
 
+OfPart = Callable[[list[jax.Array], Batch], tuple[Tree, Tree]]
+"""`of_part(weights, part)` returns the terms to differentiate, and a report. Both are summed over
+the parts. A part has its `examples`, and the numbers of their `rows` in the batch."""
 
-def partitionable(function: Callable[..., Any], may_map: bool = True) -> Callable[..., Any]:
-    """Returns `function`, in which XLA can partition all that a user has written."""
+NO_BUFFERS = ()
+"""The passes also serve runs, whose models have buffers. A user's state is among the `others`."""
+NO_FROZEN_LAYERS = ()
+"""A run's layers are pairs of parameters and frozen weights."""
 
-    @wraps(function)
-    def guarded(*arguments: Any) -> Any:
-        num_axes = sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes)
-        is_needed = may_map, num_axes >= 3, platform() == "gpu"
-        rewrites = compress((manual_callbacks, whole_tables, local_attention), is_needed)
-        return call_rewritten(partial(function, *arguments), *rewrites)
 
-    return guarded
+class Outcome(NamedTuple):
+    """The result of a function, and the gradient of each weight (empty after a forward pass)."""
+
+    result: Tree
+    gradients: list[jax.Array]
 
 
 @dataclass(frozen=True)
 class ShardedLoss:
-    """`loss(weights, batch, others)`, which returns a scalar and further results, on a mesh."""
+    """A user's loss on a mesh."""
 
-    loss: Callable[[list[jax.Array], Tree, Tree], tuple[jax.Array, Tree]]
-    stored: list[Any]
+    loss: UserLoss
+    stored: list[jax.ShapeDtypeStruct]
     """The shapes and shardings of the weights."""
     stacks: Stacks
     division: Division
     scan: LayerScan
     stages: Stages | None
-    rewrites: Callable[[list[Note]], list[Rewrite]]
+    rewrites: RewriteSettings
     notes: list[Note]
     """The patterns that the rewrites have replaced or left, in all traces."""
-    warn: Callable[[str], None]
-    independent_examples: bool | None = None
+    independent_examples: bool | None
     """The user's statement about what no proof covers. See `research.shard`."""
 
-    def __call__(self, backward: bool, weights: Tree, batch: Tree, others: Tree) -> Any:
-        """Returns the result of the loss, and after a `backward` pass its gradients."""
+    def __call__(
+        self, backward: bool, weights: list[jax.Array], batch: Tree, others: Others
+    ) -> Outcome:
+        """Returns the loss and its further results, and after a `backward` pass its gradients."""
         batch = jax.tree.map(_as_batch, batch)
-        weights = placed_like(weights, self.stored)
+        arguments = Arguments(placed_like(weights, self.stored), batch, others)
         if self.division.microbatches == 1:
-            return self._at_once(backward, weights, batch, others)
-        request = self._request(weights, batch, others)
+            return self._at_once(arguments, backward)
+        request = self._request(arguments)
         plan = plan_for(request)
         if isinstance(plan, Plan):
-            return self._in_parts(request, plan, backward, weights, batch, others)
+            return self._in_parts(request, plan, arguments, backward)
+
+        # No proof allows any parts. That costs memory, but never changes a result.
         if plan.cause is not None:
-            self.warn(
+            warn_once(
                 f"{_place(plan.cause)}: microbatches cannot divide the network from here on, so "
                 "the whole batch runs at once, with the same results but all its memory: compute "
                 "the examples side by side, with `jax.vmap`, and take their number from the batch"
             )
         undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
-        return undivided._at_once(backward, weights, batch, others)
+        return undivided._at_once(arguments, backward)
 
-    def _at_once(
-        self, backward: bool, weights: Tree, batch: Tree, others: Tree
-    ) -> tuple[Tree, Tree]:
-        def whole(weights: Tree, part: Batch) -> tuple[jax.Array, Tree]:
-            result = self.loss(weights, part["examples"], others)
-            return result[0], result
+    def _at_once(self, arguments: Arguments, backward: bool) -> Outcome:
+        """Runs the loss as it is written, as a sum over one part."""
 
-        count = len(jax.tree.leaves(batch)[0])
-        return self._summed(whole, False, backward, weights, batch, count)
+        def of_batch(weights: list[jax.Array], part: Batch) -> tuple[jax.Array, Tree]:
+            loss, aux = self.loss(weights, part["examples"], arguments.others)
+            return loss, (loss, aux)
 
-    def _request(self, *arguments: Tree) -> Request:
+        num_rows = len(jax.tree.leaves(arguments.batch)[0])
+        whole = _Sum(self, of_batch, is_separable=False)
+        return whole(arguments.weights, arguments.batch, num_rows, backward)
+
+    def _request(self, arguments: Arguments) -> Request:
         mesh = jax.sharding.get_abstract_mesh()
         layers = self.stacks.layers
-        weights, batch, others = jax.tree.map(_shape_and_type, arguments)
         return Request(
             self.loss,
-            shapes=(weights, batch, others),
+            shapes=jax.tree.map(_shape_and_type, arguments),
             microbatches=self.division.microbatches,
             devices=math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes),
             blocks=frozenset(layers.leaves if layers else ()),
@@ -116,112 +135,188 @@ class ShardedLoss:
         )
 
     def _in_parts(
-        self, request: Request, plan: Plan, backward: bool, weights: Tree, batch: Tree, others: Tree
-    ) -> tuple[Tree, Tree]:
-        if plan.alone_from is not None and self.independent_examples is None:
-            self.warn(
-                f"{_place(plan.alone_from)}: the loss may mix examples here, inside of the "
-                "network, so each microbatch computes the layers from here on as if it were the "
-                "batch: independent_examples=True keeps these results without this warning"
-            )
+        self, request: Request, plan: Plan, arguments: Arguments, backward: bool
+    ) -> Outcome:
+        """Runs the loss before, in and after the microbatches, as the `plan` divides it."""
         if plan.alone_from is not None:
-            self._add_notes([Note(ALONE, _place(plan.alone_from), False)])
+            self._tell_of_mixing(plan.alone_from)
         sums = BatchSums(request, plan)
-        self._add_notes(sums.notes())
-        arguments = weights, batch, others
-        given = sums.given(*arguments)
+        self.add_notes(sums.notes())
+        given = sums.given(*arguments)  # all that comes before the parts
 
-        def summed(cotangents: ForParts, backward: bool) -> tuple[Tree, Tree]:
-            def of_part(weights: Tree, part: Tree) -> tuple[Tree, Tree]:
-                given_rows, cotangent_rows = part["examples"]
+        def over_parts(cotangents: ForParts, backward: bool) -> Outcome:
+            """Returns the totals of the parts, and the gradient of totals · `cotangents`."""
+
+            def of_part(weights: list[jax.Array], part: Batch) -> tuple[Tree, Tree]:
+                examples: Tree = part["examples"]
+                given_rows, cotangent_rows = examples
                 with jax.named_scope(OWN_MODULE):
                     return sums.of_part(
                         weights,
-                        jax.tree.map(on_current_mesh, others),
+                        jax.tree.map(on_current_mesh, arguments.others),
                         replace(given, by_row=given_rows),
                         replace(cotangents, by_row=cotangent_rows),
                         part["rows"],
                     )
 
+            # Each part gets its own rows of these arrays, as if they were the batch.
             by_row = jax.tree.map(_as_batch, (given.by_row, cotangents.by_row))
-            separates = plan.alone_from is None  # or devices would compute even less together
-            return self._summed(of_part, separates, backward, weights, by_row, plan.count)
+            total = _Sum(self, of_part, is_separable=plan.alone_from is None)
+            return total(arguments.weights, by_row, plan.count, backward)
 
         if backward and sums.is_linear():
-            totals = sums.zeros()
+            totals = sums.zeros()  # the cotangents are the same for any totals
         else:
-            totals, _ = summed(sums.no_cotangents(), backward=False)
+            totals = over_parts(sums.no_cotangents(), backward=False).result
         if not backward:
-            return sums.finish(*arguments, totals), None
-        totals, gradients = summed(sums.cotangents(arguments, totals), backward=True)
-        result, direct = jax.value_and_grad(sums.finish, has_aux=True)(*arguments, totals)
-        return result, jax.tree.map(jnp.add, gradients, direct)
+            return Outcome(sums.finish(*arguments, totals), [])
+        totals, through_parts = over_parts(sums.cotangents(arguments, totals), backward=True)
 
-    def _add_notes(self, notes: list[Note]) -> None:
+        # The code after the parts may read weights too, as weight decay does.
+        result, direct = jax.value_and_grad(sums.finish, has_aux=True)(*arguments, totals)
+        return Outcome(result, jax.tree.map(jnp.add, through_parts, direct))
+
+    def _tell_of_mixing(self, equation: JaxprEqn) -> None:
+        if self.independent_examples is None:
+            warn_once(
+                f"{_place(equation)}: the loss may mix examples here, inside of the "
+                "network, so each microbatch computes the layers from here on as if it were the "
+                "batch: independent_examples=True keeps these results without this warning"
+            )
+        self.add_notes([Note(ALONE, _place(equation), False)])
+
+    def add_notes(self, notes: list[Note]) -> None:
+        """Keeps the new ones of the `notes`. A step is traced several times."""
         self.notes.extend([note for note in dict.fromkeys(notes) if note not in self.notes])
 
-    def _summed(
-        self,
-        function: Callable[..., Any],
-        separates: bool,
-        backward: bool,
-        weights: Tree,
-        batch: Tree,
-        num_rows: int,
-    ) -> tuple[Tree, Tree]:
-        """Returns the report of `function(weights, part)` and the gradient of its terms, summed
-        over the parts of a batch. It `separates` the examples if devices may divide a part."""
-        stacks, division = self.stacks, replace(self.division, by_device=separates)
-        shards, stored = division.shards, stacks.stacked(self.stored)
-        rows = constrain(jnp.arange(num_rows), "batch")
-        parameters, batch = (
-            placed_like(stacks.stacked(weights), stored),
-            {"examples": batch, "rows": rows},
-        )
+
+@dataclass(frozen=True)
+class _Sum:
+    """A function that is summed over the microbatches, in a loop or in a pipeline."""
+
+    passes: ShardedLoss
+    of_part: OfPart
+    is_separable: bool
+    """Whether any group of examples may run by itself. Devices along `data` then add up their own
+    gradients before one all-reduce, and stages share the work after the last layer."""
+
+    def __call__(
+        self, weights: list[jax.Array], examples: Tree, num_rows: int, backward: bool
+    ) -> Outcome:
+        """Returns the sum of the reports, and the gradient of the sum of the terms."""
+        stacks = self.passes.stacks
+        division = replace(self.passes.division, by_device=self.is_separable)
+        batch = {"examples": examples, "rows": constrain(jnp.arange(num_rows), "batch")}
+        stored = stacks.stacked(self.passes.stored)
+        parameters = placed_like(stacks.stacked(weights), stored)
         if division.zero < 3:
-            parameters = gather_once(parameters, stored, shards)
+            parameters = gather_once(parameters, stored, division.shards)
+        if not backward:
+            return Outcome(self._forward(parameters, batch), [])
 
-        def rewritten(layers: Tree, others: tuple[Tree, Batch, Tree]) -> Any:
-            own = layers[0] if is_stacked else zip(*(each[0] for each in layers), strict=True)
-            weights = stacks.listed([*own], others[0])
-            forward, notes = partial(function, weights, others[1]), list[Note]()
-            result = with_rewrites(forward, weights, self.rewrites(notes), notes)()
-            self._add_notes(notes)
-            return result, ()
+        on_stages = partial(self._on_stages, backward=True) if self.passes.stages else None
+        total, (report, _) = summed_gradient(
+            self._objective, on_stages, division, parameters, NO_BUFFERS, batch
+        )
+        gradients = stacks.listed(placed_like(total, division.shards))
+        return Outcome(report, [g.astype(w.dtype) for g, w in zip(gradients, weights, strict=True)])
 
-        def own_examples(part: Batch, own: Own) -> Batch | None:
-            count = jax.sharding.get_abstract_mesh().shape["stage"]
-            return jax.tree.map(own, part) if separates and len(part["rows"]) % count == 0 else None
+    def _forward(self, parameters: Stacked, batch: Batch) -> Tree:
+        """Returns the sum of the reports."""
+        if self.passes.stages:
+            _, (report, _) = self._on_stages(parameters, NO_BUFFERS, batch, backward=False)
+            return report
 
-        name, count, _, is_stacked = stacks.layers or ("", 0, (), True)
-        settings = self.scan, (shards[0], ()), own_examples, None, stacks.further_lists
-        model = Layered(rewritten, name, count, is_stacked, *settings)
+        def report_of(part: Batch) -> Tree:
+            _, (report, _) = self._objective(parameters, NO_BUFFERS, part)
+            return report
 
-        def objective(parameters: Tree, _: Tree, part: Batch) -> Any:
-            layers, others = (parameters[0], ()), (parameters[1], part, ())
-            run = partial(in_a_scan, model, stored=shards[1]) if count else rewritten
-            (terms, report), _ = run(layers, others)
-            return sum(jax.tree.leaves(terms), jnp.zeros(())), (report, ())
+        count = self.passes.division.microbatches
+        if count == 1:
+            return report_of(batch)
+        parts = jax.tree.map(lambda rows: into_microbatches(rows, count), batch)
+        return jax.tree.map(partial(jnp.sum, axis=0), jax.lax.map(report_of, parts))
 
-        def on_stages(parameters: Tree, _: Tree, batch: Batch) -> Any:
-            assert self.stages is not None
-            layers = jax.tree.map(self.stages.in_rounds, parameters[0], shards[0]), ()
-            others = parameters[1], batch, ()
-            (layers, shared), report, _ = self.stages.run(
-                model, layers, others, separates, backward
-            )
-            return ([*map(self.stages.in_order, layers, shards[0])], shared), (report, ())
+    def _objective(self, parameters: Stacked, buffers: Tree, part: Batch) -> tuple[jax.Array, Tree]:
+        """Returns the scalar to differentiate for one microbatch, and (report, buffers)."""
+        layers = parameters.layers, NO_FROZEN_LAYERS
+        others = parameters.shared, part, buffers
+        if self.passes.stacks.layers is None:
+            (terms, report), _ = self._rewritten(layers, others)
+        else:
+            shared = self.passes.division.shards.shared
+            (terms, report), _ = in_a_scan(self._layered(), layers, others, stored=shared)
+        return sum(jax.tree.leaves(terms), jnp.zeros(())), (report, buffers)
 
-        if backward:
-            passes = on_stages if self.stages else None
-            total, (report, _) = summed_gradient(objective, passes, division, parameters, (), batch)
-            gradients = stacks.listed(*placed_like(total, shards))
-            return report, jax.tree.map(lambda g, w: g.astype(w.dtype), gradients, weights)
-        if self.stages or division.microbatches == 1:
-            return (on_stages if self.stages else objective)(parameters, (), batch)[1][0], None
-        parts = jax.tree.map(lambda rows: into_microbatches(rows, division.microbatches), batch)
-        reports = jax.lax.map(lambda part: objective(parameters, (), part)[1][0], parts)
-        return jax.tree.map(partial(jnp.sum, axis=0), reports), None
+    def _on_stages(
+        self, parameters: Stacked, buffers: Tree, batch: Batch, backward: bool
+    ) -> tuple[Stacked, Tree]:
+        """Returns the gradients of the whole batch from the pipeline, and (report, buffers)."""
+        stages = self.passes.stages
+        assert stages is not None
+        shards = self.passes.division.shards.layers
+        # [layers, ...] -> [rounds, layers per round, ...], since a stage may have several chunks
+        layers = [*map(stages.in_rounds, parameters.layers, shards)], NO_FROZEN_LAYERS
+        others = parameters.shared, batch, buffers
+        (of_layers, of_shared), report, _ = stages.run(
+            self._layered(), layers, others, self.is_separable, backward
+        )
+        return Stacked([*map(stages.in_order, of_layers, shards)], of_shared), (report, buffers)
+
+    def _layered(self) -> Layered:
+        """Returns the function in the form that a scan or a pipeline cuts at its layers."""
+        stacks = self.passes.stacks
+        assert stacks.layers is not None
+        return Layered(
+            self._rewritten,
+            name=stacks.layers.name,
+            count=stacks.layers.length,
+            is_stacked=stacks.layers.is_stacked,
+            scan=self.passes.scan,
+            stored=(self.passes.division.shards.layers, NO_FROZEN_LAYERS),
+            own_examples=self._examples_of_stage,
+            further_lists=stacks.further_lists,
+        )
+
+    def _rewritten(self, layers: Tree, others: tuple[Tree, Batch, Tree]) -> tuple[Tree, Tree]:
+        """Returns the result of `of_part`, with kernels and mixed precision, and the buffers."""
+        shared, part, buffers = others
+        if self.passes.stacks.is_listed:  # a pair for each layer
+            columns = [*zip(*(arrays for arrays, _ in layers), strict=True)]
+        else:  # one pair of stacks
+            columns, _ = layers
+        weights = self.passes.stacks.listed(Stacked(columns, shared))
+        notes: list[Note] = []
+        rewrites = rewrites_for(self.passes.rewrites, notes)
+        result = with_rewrites(partial(self.of_part, weights, part), weights, rewrites, notes)()
+        self.passes.add_notes(notes)
+        return result, buffers
+
+    def _examples_of_stage(self, part: Batch, own: Own) -> Batch | None:
+        """Returns a stage's share of a microbatch, for the work after the last layer."""
+        num_stages = jax.sharding.get_abstract_mesh().shape["stage"]
+        if not self.is_separable or len(part["rows"]) % num_stages:
+            return None
+        return jax.tree.map(own, part)
+
+
+def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
+    """Returns `function`, in which XLA can partition all that a user has written. It `may_map`
+    callbacks, with a `shard_map`, if its mesh has several devices."""
+
+    @wraps(function)
+    def guarded(*arguments: Tree) -> Tree:
+        num_axes = sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes)
+        rewrites: list[Rewrite] = []
+        if may_map:
+            rewrites.append(manual_callbacks)
+        if num_axes >= 3:
+            rewrites.append(whole_tables)
+        if platform() == "gpu":
+            rewrites.append(local_attention)
+        return call_rewritten(partial(function, *arguments), *rewrites)
+
+    return guarded
 
 
 def _as_batch(array: jax.Array) -> jax.Array:

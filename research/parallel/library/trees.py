@@ -1,12 +1,13 @@
-"""A user's tree of parameters: its settings, its paths, and how stages and scans get its layers."""
+"""A user's trees: their static leaves, their paths, and how stages and scans get their layers."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.sharding import NamedSharding
 
 from research.base import Tree
 from research.parallel.analysis.repeated_layers import Repeated, outer_lists
@@ -17,69 +18,104 @@ ARRAYS = jax.Array | jax.ShapeDtypeStruct | np.ndarray | np.generic
 
 @jax.tree_util.register_static
 @dataclass(frozen=True)
-class _Setting:
-    value: Any
+class _Static:
+    value: object
 
 
-def hidden(tree: Tree, settings: frozenset[Path] = frozenset()) -> Tree:
+def hide_static(tree: Tree, static_paths: frozenset[Path] = frozenset()) -> Tree:
     """Returns `tree` without the leaves that JAX cannot trace, such as the functions in a module of
-    Equinox. It lacks flags too, and numbers whose paths end like one of the `settings`."""
+    Equinox. It lacks flags too, and numbers whose paths end like one of the `static_paths`."""
 
-    def hide(path: Path, leaf: Any) -> Any:
+    def hide(path: Path, leaf: Tree) -> Tree:
         if isinstance(leaf, ARRAYS):
             return leaf
-        is_setting = isinstance(leaf, bool) or any(
-            path[start:] in settings for start in range(len(path) + 1)
-        )
-        return (
-            leaf if isinstance(leaf, int | float | complex) and not is_setting else _Setting(leaf)
-        )
+        is_number = isinstance(leaf, int | float | complex) and not isinstance(leaf, bool)
+        if is_number and not any(end in static_paths for end in ends_of(path)):
+            return leaf
+        return _Static(leaf)
 
     return jax.tree.map_with_path(hide, tree)
 
 
-def shown(tree: Tree, as_none: bool = False) -> Tree:
-    """Inverts `hidden`, or puts None in the place of the hidden leaves."""
-    return jax.tree.map(
-        lambda x: (None if as_none else x.value) if isinstance(x, _Setting) else x,
-        tree,
-        is_leaf=lambda node: isinstance(node, _Setting),
-    )
+def restore_static(tree: Tree, as_none: bool = False) -> Tree:
+    """Inverts `hide_static`, or puts None in the place of the static leaves."""
+
+    def restore(node: Tree) -> Tree:
+        if not isinstance(node, _Static):
+            return node
+        return None if as_none else node.value
+
+    return jax.tree.map(restore, tree, is_leaf=lambda node: isinstance(node, _Static))
+
+
+def ends_of(path: Path) -> list[Path]:
+    """Returns all ends of a `path`, from the whole one to the empty one."""
+    return [path[start:] for start in range(len(path) + 1)]
 
 
 def names_of(path: Path) -> Path:
     """Returns a path of `jax.tree_util` as users write it. A box of Flax adds no name."""
-    names = tuple(jax.tree_util.keystr((key,), simple=True) for key in path)
-    return names[:-1] if path[1:] and getattr(path[-1], "name", None) == "value" else names
+    is_boxed = len(path) > 1 and getattr(path[-1], "name", None) == "value"
+    keys = path[:-1] if is_boxed else path
+    return tuple(jax.tree_util.keystr((key,), simple=True) for key in keys)
+
+
+def shapes_of(tree: Tree) -> Tree:
+    """Returns the shapes and dtypes that JAX gives the leaves, without their shardings."""
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)), tree)
+
+
+class Stacked(NamedTuple):
+    """A model's weights, as a scan and the stages take them. They may be abstract."""
+
+    layers: list[Tree]
+    """For each array of a layer, its stack [layers, ...]."""
+    shared: list[Tree]
+    """All other weights."""
 
 
 class Stacks:
-    """Converts between a list of weights and a pair: the stacks of its `layers`, and the rest."""
+    """Converts between the list of a model's weights and their `Stacked` form."""
 
-    def __init__(self, layers: Repeated | None, paths: list[Path], shapes: list[Any]):
-        self.layers, self._count = layers, len(paths)
+    def __init__(
+        self, layers: Repeated | None, paths: list[Path], shapes: list[jax.ShapeDtypeStruct]
+    ):
+        self.layers = layers
+        self._num_weights = len(paths)
         self._columns = layers.columns if layers else []
-        self._is_listed = bool(layers and not layers.is_stacked)
-        self._rest = [n for n in range(len(paths)) if not (layers and n in layers.leaves)]
-        self.further_lists = outer_lists(*([own[n] for n in self._rest] for own in (paths, shapes)))
-        """The lists of layers in the rest."""
+        self.is_listed = layers is not None and not layers.is_stacked
+        """Whether the user's tree has separate arrays for each layer."""
+        in_layers = layers.leaves if layers else set()
+        self._shared = [number for number in range(len(paths)) if number not in in_layers]
+        self.further_lists = outer_lists(
+            [paths[number] for number in self._shared], [shapes[number] for number in self._shared]
+        )
+        """The lists of layers among the shared weights."""
 
-    def stacked(self, weights: Sequence[Any]) -> tuple[list[Any], list[Any]]:
-        """Returns the pair, also for abstract `weights`."""
+    def stacked(self, weights: Sequence[Tree]) -> Stacked:
+        """Returns the `weights`, which may be abstract, with their layers in stacks."""
+        stacks = [self._stack([weights[number] for number in column]) for column in self._columns]
+        return Stacked(stacks, [weights[number] for number in self._shared])
 
-        def stack(column: list[Any]) -> Any:
-            if not self._is_listed or not isinstance(w := column[0], jax.ShapeDtypeStruct):
-                return jnp.stack(column) if self._is_listed else column[0]
-            sharding = w.sharding.update(spec=jax.P(None, *w.sharding.spec))  # type: ignore[attr-defined]
-            return w.update(shape=(len(column), *w.shape), sharding=sharding)
+    def _stack(self, column: list[Tree]) -> Tree:
+        first = column[0]
+        if not self.is_listed:
+            return first
+        if not isinstance(first, jax.ShapeDtypeStruct):
+            return jnp.stack(column)
+        sharding = cast(NamedSharding, first.sharding)
+        of_stack = sharding.update(spec=jax.P(None, *sharding.spec))
+        return first.update(shape=(len(column), *first.shape), sharding=of_stack)
 
-        stacks = [stack([weights[n] for n in column]) for column in self._columns]
-        return stacks, [weights[n] for n in self._rest]
-
-    def listed(self, stacks: Sequence[Any], rest: Sequence[Any]) -> list[Any]:
-        """Inverts `stacked`. A stack may also be a list of its layers."""
-        found = dict(zip(self._rest, rest, strict=True))
-        for column, stack in zip(self._columns, stacks, strict=True):
-            rows = jnp.unstack(stack) if isinstance(stack, jax.Array) and self._is_listed else stack
-            found.update(zip(column, rows if self._is_listed else [stack], strict=True))
-        return [found[number] for number in range(self._count)]
+    def listed(self, weights: Stacked) -> list[jax.Array]:
+        """Inverts `stacked`. In the place of a stack, it also takes a sequence of its layers."""
+        by_number = dict(zip(self._shared, weights.shared, strict=True))
+        for column, stack in zip(self._columns, weights.layers, strict=True):
+            if not self.is_listed:
+                arrays = [stack]
+            elif isinstance(stack, jax.Array):
+                arrays = [*jnp.unstack(stack)]
+            else:
+                arrays = stack
+            by_number.update(zip(column, arrays, strict=True))
+        return [by_number[number] for number in range(self._num_weights)]

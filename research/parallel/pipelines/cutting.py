@@ -31,6 +31,7 @@ import numpy as np
 from jax.extend.core import Var
 
 from research.base import Tree
+from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.parallel.pipelines.graph import Graph, Operation, inputs_of, needed_operations
 from research.parallel.pipelines.kinds import form_of, type_of_value
@@ -335,13 +336,12 @@ class _OfLayers(Cut):
     def __init__(self, graph: Graph, others: Tree, name: str, runs_once: bool):
         super().__init__(graph, others)
         self._name = name
-        self._limit, self._way_out = (
-            "a pipeline stage has only its own blocks",
-            "use --mesh.stage 1",
-        )
+        self._limit = "a pipeline stage has only its own blocks"
+        self._way_out = f"use {setting('mesh.stage', 1)}"
         if jax.sharding.get_abstract_mesh().shape.get("stage", 1) == 1:
             self._limit = "a scan has one block at a time"
-            self._way_out = "leave out --compute.scan and --compute.remat"
+            causes = "remat" if has_arguments() else "--compute.scan and --compute.remat"
+            self._way_out = f"leave out {causes}"
         self._written = self._take_buffers(len(others[-1]))
         self._follow_gradients()
         self._owners = self._assigned()

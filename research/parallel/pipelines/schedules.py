@@ -23,6 +23,7 @@ from typing import Any, Literal, NamedTuple, Self
 import numpy as np
 
 from research.base.configuration import IF_ABSENT, PositiveInt
+from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.pipelines import orders
 from research.parallel.pipelines.orders import Order
@@ -254,15 +255,17 @@ class PipelineConfig:
             are = "microbatches are" if microbatches > 1 else "microbatch is"
             raise UserError(
                 f"{microbatches} {are} fewer than the {stages} stages: use "
-                f"--optimizer.microbatches {stages} or more, or --mesh.stage {max(microbatches, 1)}"
+                f"{setting('optimizer.microbatches', stages)} or more, or "
+                f"{setting('mesh.stage', max(microbatches, 1))}"
             )
         rounds = self.rounds_of(stages) if self.schedule == "interleaved" else 1
         if self.schedule == "interleaved" and microbatches % stages:
             below = microbatches - microbatches % stages
             raise UserError(
-                f"--pipeline.schedule interleaved needs a multiple of {stages} microbatches, the "
-                f"number of stages, but there are {microbatches}: use --optimizer.microbatches "
-                f"{below} or {below + stages}, or --pipeline.schedule gpipe"
+                f"{setting('pipeline.schedule', 'interleaved')} needs a multiple of {stages} "
+                f"microbatches, the number of stages, but there are {microbatches}: use "
+                f"{setting('optimizer.microbatches', below)} or {below + stages}, or "
+                f"{setting('pipeline.schedule', 'gpipe')}"
             )
         if self.on("gpu").skip_idle:
             order = (
@@ -276,7 +279,8 @@ class PipelineConfig:
         else:
             raise UserError(
                 f"the stages of the schedule {self.name} run different passes at the same time: "
-                "leave out --pipeline.skip-idle False, or use --pipeline.schedule 1f1b"
+                f"leave out {setting('pipeline.skip_idle', False)}, or use "
+                f"{setting('pipeline.schedule', '1f1b')}"
             )
         return replace(schedule, recomputes=self.recompute)
 

@@ -5,7 +5,6 @@ A stage computes with the layers that it stores, if the stacks are arranged for 
 and gradients back. If the chunks do not divide them, each stage stores a part of every layer.
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -14,6 +13,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 
 from research.base import Tree
+from research.base.spelling import setting
 from research.hosts.group.log import warn_once
 from research.parallel.layout import axes_of_dimension
 from research.parallel.pipelines import executor
@@ -42,7 +42,6 @@ class Stages:
         microbatches: int,
         count: int,
         has_full_remat: bool,
-        warn: Callable[[str], None] = warn_once,
         is_arranged: bool = False,
     ):
         """`is_arranged` says that the stacks have the `order_for` the schedule's chunks.
@@ -63,7 +62,7 @@ class Stages:
         self.gathers_layers = self.padding > 0 and not is_arranged
         """Whether each step collects the layers from all stages, and adds the padding."""
         self._forward_schedule = replace(config.forward(stages, microbatches), stored=stored)
-        self._count, self._warn = count, warn
+        self._count = count
 
     def run(
         self,
@@ -99,11 +98,11 @@ class Stages:
         if not executor.may_hang(program):
             return True
         asked, self.schedule = self.schedule, self._in_lockstep()
-        self._warn(
+        warn_once(
             f"the schedule {asked.name} is replaced by {self.schedule.name} in lockstep, in which "
             "idle stages compute too: on this mesh, a pass has a collective-permute, which waits "
-            f"for all stages; --pipeline.schedule {self.schedule.name} --pipeline.skip-idle False "
-            "saves a compilation"
+            f"for all stages; {setting('pipeline.schedule', self.schedule.name)} "
+            f"{setting('pipeline.skip_idle', False)} saves a compilation"
         )
         return False
 

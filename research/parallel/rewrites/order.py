@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 import jax
 from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
@@ -21,25 +22,38 @@ MAX_LOGITS = 2**29
 """Default number of logits that a device holds at most."""
 
 
-def rewrites_for(
-    notes: list[Note],
-    bfloat16: bool,
-    float8: bool,
-    attention: bool,
-    experts: bool,
-    max_logits: int | None,
-    center_head: bool = False,
-) -> list[Rewrite]:
-    """Returns the chosen rewrites, which append to `notes`."""
+class RewriteSettings(NamedTuple):
+    """The rewrites that a front end asks for."""
+
+    bfloat16: bool
+    float8: bool
+    attention: bool
+    experts: bool
+    max_logits: int | None
+    """Number of logits on a device above which the LM head runs in chunks (None: never)."""
+    center_head: bool = False
+    """Whether the mean of a large head's rows is subtracted before they are rounded."""
+
+
+def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
+    """Returns the chosen rewrites, which append to `notes`. Each gets the program that those
+    before it have left."""
     mesh = jax.sharding.get_abstract_mesh().shape
-    rewrites = [in_bfloat16(notes, center_head)] if bfloat16 else []
-    rewrites += [in_float8(notes)] if float8 else []
-    rewrites += [replacing("attention", find_attention, notes)] if attention else []
-    rewrites += [with_local_experts(notes)] if experts else []
-    if experts and mesh.get("expert", 1) > 1:
+    rewrites: list[Rewrite] = []
+    # Precision comes first, because the choice of a kernel depends on the dtypes.
+    if settings.bfloat16:
+        rewrites.append(in_bfloat16(notes, settings.center_head))
+    if settings.float8:
+        rewrites.append(in_float8(notes))
+    if settings.attention:
+        rewrites.append(replacing("attention", find_attention, notes))
+    if settings.experts:
+        rewrites.append(with_local_experts(notes))
+    if settings.experts and mesh.get("expert", 1) > 1:
         rewrites.append(with_sent_tokens(notes))
-    if max_logits:  # stages share the head by tokens, which they cannot do with chunks
-        limit = max_logits * mesh.get("stage", 1)
+    if settings.max_logits:
+        # Stages share the head by tokens, which they cannot do with chunks.
+        limit = settings.max_logits * mesh.get("stage", 1)
         rewrites.append(replacing("the head", partial(find_head, limit), notes))
     return rewrites
 
@@ -47,16 +61,17 @@ def rewrites_for(
 def agree_on_kernels(
     compilation: Compilation,
     mesh: Mesh,
-    rewrites: Callable[[list[Note]], list[Rewrite]],
+    settings: RewriteSettings,
     loss: Callable[..., Tree],
     *shapes: Tree,
 ) -> None:
-    """Tries the kernels that `rewrites` give to `loss(weights, ...)`, for arguments with these
+    """Tries the kernels that the rewrites give to `loss(weights, ...)`, for arguments with these
     `shapes`. All processes of `mesh` must call it, and then avoid the same kernels."""
 
     def forward(weights: Tree, *others: Tree) -> None:
         notes = list[Note]()
-        with_rewrites(partial(loss, weights, *others), weights, rewrites(notes), notes)
+        rewrites = rewrites_for(settings, notes)
+        with_rewrites(partial(loss, weights, *others), weights, rewrites, notes)
 
     with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
         if platform() != "cpu":

@@ -1,0 +1,123 @@
+"""Finds the weights among the arguments of a loss: the trained ones, and frozen ones such as the
+base model of LoRA or a teacher."""
+
+from collections.abc import Container, Sequence
+from itertools import compress
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Jaxpr, Var
+
+from research.base import Tree
+from research.parallel.axis_names import Annotation, annotations_of
+from research.parallel.layout import path_text
+from research.parallel.library.settings import Rules, Settings
+from research.parallel.library.trees import ends_of, names_of
+from research.parallel.library.user_loss import Arguments, UserLoss
+from research.parallel.sharding_rules import matches
+from research.parallel.stacked_lists import Path
+
+Shape = tuple[int, ...]
+
+
+class Leaf(NamedTuple):
+    """An array among the arguments of the loss."""
+
+    argument: int
+    """0 for the parameters, and from 1 for the arguments after the batch."""
+    path: Path
+    """The `names_of` its path within that argument. A module of NNX and its state share them."""
+    shape: Shape
+    dtype: jnp.dtype
+    annotation: Annotation | None
+
+    @property
+    def name(self) -> str:
+        return path_text(self.path)
+
+
+class Weights(NamedTuple):
+    """The arrays that get a sharding of their own."""
+
+    trained: list[Leaf]
+    frozen: list[Leaf]
+    jaxpr: Jaxpr
+    """The loss. Its first inputs are the trained weights, and the next ones the frozen weights."""
+
+
+def leaves_of(arguments: Sequence[Tree]) -> list[Leaf]:
+    """Returns the leaves of the parameters and the further `arguments`, which are abstract."""
+    return [
+        Leaf(number, names_of(path), array.shape, array.dtype, annotation)
+        for number, tree in enumerate(arguments)
+        for (path, array), annotation in zip(
+            jax.tree.leaves_with_path(tree), annotations_of(tree), strict=True
+        )
+    ]
+
+
+def known_end(path: Path, shape: Shape, known: Container[tuple[Path, Shape]]) -> Path | None:
+    """Returns the longest end of `path` at which an array of this `shape` is `known`."""
+    return next((end for end in ends_of(path) if (end, shape) in known), None)
+
+
+def find_weights(
+    loss: UserLoss, example: Arguments, leaves: list[Leaf], jaxpr: Jaxpr, settings: Settings
+) -> Weights:
+    """Returns the weights among the `leaves` of an `example`, for which `loss` has this `jaxpr`."""
+    is_trained = loss.is_weight + [False] * (len(leaves) - len(loss.is_weight))
+    trained = [*compress(leaves, is_trained)]
+    untrained = [leaf for leaf, trains in zip(leaves, is_trained, strict=True) if not trains]
+
+    # The program takes the trained weights, the batch, and then all other leaves.
+    untrained_inputs = jaxpr.invars[len(jaxpr.invars) - len(untrained) :]
+    read = {atom for equation in jaxpr.eqns for atom in equation.invars if isinstance(atom, Var)}
+    parameters = {(leaf.path, leaf.shape) for leaf in trained}
+    frozen = {
+        variable: leaf
+        for variable, leaf in zip(untrained_inputs, untrained, strict=True)
+        if variable in read and _needs_sharding(leaf, parameters, settings.rules)
+    }
+    frozen = _without_carries(frozen, loss, example, settings)
+
+    trained_inputs = jaxpr.invars[: len(trained)]
+    rest = [variable for variable in jaxpr.invars[len(trained) :] if variable not in frozen]
+    reordered = jaxpr.replace(invars=[*trained_inputs, *frozen, *rest])
+    return Weights(trained, [*frozen.values()], reordered)
+
+
+def _needs_sharding(leaf: Leaf, parameters: Container[tuple[Path, Shape]], rules: Rules) -> bool:
+    """Returns whether a `leaf` without a gradient is a matrix of floats or of quantized integers.
+
+    Vectors, such as the statistics of BatchNorm, are not worth a collective unless the user has
+    stated their sharding.
+    """
+    if known_end(leaf.path, leaf.shape, parameters) is not None:
+        return False  # a copy of the parameters, such as DPO's reference, is sharded like them
+    is_quantized = jnp.issubdtype(leaf.dtype, jnp.integer) and leaf.dtype.itemsize == 1
+    if not (is_quantized or jnp.issubdtype(leaf.dtype, jnp.inexact)):
+        return False
+    has_rule = any(matches(pattern, leaf.name) for pattern, _ in rules)
+    return len(leaf.shape) >= 2 or has_rule or leaf.annotation is not None
+
+
+def _without_carries(
+    candidates: dict[Var, Leaf], loss: UserLoss, example: Arguments, settings: Settings
+) -> dict[Var, Leaf]:
+    """Returns the `candidates` without arguments that have a row for each example, such as the
+    carry of an RNN."""
+    rows = jax.tree.leaves(example.batch)[0].shape[0]
+    models = {leaf.argument for leaf in candidates.values() if rows not in leaf.shape}
+    certain = {variable: leaf for variable, leaf in candidates.items() if leaf.argument in models}
+    if len(certain) == len(candidates):
+        return candidates
+
+    # The size of a weight may equal that of the batch by chance. Only a carry then has to grow
+    # with the batch.
+    doubled = jax.tree.map(lambda x: x.update(shape=(2 * rows, *x.shape[1:])), example.batch)
+    try:
+        loss.jaxpr(example._replace(batch=doubled), settings.mesh)
+    except Exception:  # the loss may check its shapes in any way
+        return certain
+    return candidates

@@ -1,0 +1,93 @@
+"""The mesh of `research.shard`: built from a user's sizes, and entered from any context."""
+
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager
+from functools import partial
+
+import jax
+from jax.sharding import AxisType, Mesh, NamedSharding, use_abstract_mesh
+
+from research.base import Tree
+from research.errors import UserError
+from research.parallel.checked_programs import is_traced
+from research.parallel.mesh import AXES, MeshConfig
+
+USUAL_NAMES = {
+    **dict.fromkeys(("model", "tp", "mp"), "tensor"),
+    **dict.fromkeys(("batch", "dp"), "data"),
+    **dict.fromkeys(("pipeline", "pp"), "stage"),
+    "ep": "expert",
+}
+USED_AXES = ("stage", "data", "fsdp", "tensor", "expert")
+
+
+def as_mesh(mesh: Mapping[str, int] | Mesh) -> Mesh:
+    """Returns a mesh with all our axes. That of a user keeps the order of its devices."""
+    given = mesh.shape if isinstance(mesh, Mesh) else mesh
+    if not isinstance(given, Mapping):
+        raise UserError(
+            f'mesh={mesh!r} does not name its axes: write it as {{"fsdp": 2, "stage": 2}}'
+        )
+    sizes = {USUAL_NAMES.get(name, name): size for name, size in given.items()}
+    unknown = [
+        name for name, size in sizes.items() if name not in (USED_AXES if size != 1 else AXES)
+    ]
+    has_synonyms = len(sizes) < len(given)
+    if unknown or has_synonyms:
+        raise UserError(
+            f"mesh has the axes {', '.join(map(str, given))}: name each one of "
+            f"{', '.join(USED_AXES)} at most once, and no others"
+        )
+    if isinstance(mesh, Mesh):
+        return with_axes(Mesh(mesh.devices, tuple(sizes)), AXES)
+    return MeshConfig(**{"data": 1} | sizes).build()
+
+
+def with_axes(mesh: Mesh, names: Iterable[str]) -> Mesh:
+    """Returns an automatic `mesh`, with an axis of one device for each of the missing `names`."""
+    added = [name for name in names if name not in mesh.axis_names]
+    devices = mesh.devices.reshape(*mesh.devices.shape, *[1] * len(added))
+    return Mesh(devices, (*mesh.axis_names, *added), axis_types=(AxisType.Auto,) * devices.ndim)
+
+
+def moved(tree: Tree, source: Mesh, target: Mesh) -> Tree:
+    """Returns `tree` with its arrays on `target` in the place of `source`. The two meshes differ
+    only in axes of one device, so no data moves."""
+
+    def move(leaf: Tree) -> Tree:
+        sharding = None if is_traced(leaf) else getattr(leaf, "sharding", None)
+        if not isinstance(sharding, NamedSharding) or sharding.mesh != source:
+            return leaf
+        return jax.device_put(leaf, NamedSharding(target, sharding.spec))
+
+    return tree if source == target else jax.tree.map(move, tree)
+
+
+def mesh_context(mesh: Mesh) -> AbstractContextManager[object]:
+    """Returns a context with this `mesh`, also inside a transformation of JAX."""
+    try:
+        return jax.set_mesh(mesh)
+    except ValueError:  # JAX has no public way to ask whether it is tracing
+        return use_abstract_mesh(mesh.abstract_mesh)
+
+
+def onto_devices(arguments: Tree, mesh: Mesh) -> Tree:
+    """Returns the `arguments` of a call, which tell a user's own `jit` the devices of `mesh`.
+
+    Our constraints name only axes. JAX takes the devices from the context or from an argument, and
+    without either it compiles the whole program for one device.
+    """
+    tracers = [leaf for leaf in jax.tree.leaves(arguments) if is_traced(leaf)]
+    has_context = not jax.sharding.get_abstract_mesh().empty
+    if not tracers or has_context or mesh.size == 1:
+        return arguments
+    if any(jax.typeof(leaf).sharding.mesh.size == mesh.size for leaf in tracers):
+        return arguments  # the user's mesh may have the devices in another order
+    return jax.tree.map(lambda x: _on_devices(x, mesh) if is_traced(x) else x, arguments)
+
+
+@partial(jax.jit, static_argnums=1)
+def _on_devices(array: jax.Array, mesh: Mesh) -> jax.Array:
+    """Returns `array` on the devices of `mesh`, with a sharding that XLA chooses."""
+    unconstrained = jax.P(*[jax.P.UNCONSTRAINED] * array.ndim)
+    return jax.lax.with_sharding_constraint(array, NamedSharding(mesh, unconstrained))

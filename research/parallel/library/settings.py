@@ -1,0 +1,90 @@
+"""The settings of `research.shard`, checked against each other and against a batch."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import Mesh
+
+from research.base import Tree
+from research.base.configuration import check_range, check_type, field_types, multiples_near
+from research.errors import UserError
+from research.parallel.layout import Axes
+from research.parallel.pipelines.orders import ORDERS
+from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.remat import REMAT_POLICIES
+from research.parallel.rewrites.order import MAX_LOGITS, RewriteSettings
+
+Rules = Sequence[tuple[str, Axes]]
+"""Pairs of a pattern for the end of a path, and an axis for each dimension."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The arguments of `research.shard`, which documents them, with their defaults filled in."""
+
+    mesh: Mesh
+    rules: Rules
+    zero: int
+    microbatches: int
+    remat: str | None
+    dtype: Literal["bfloat16", "float8"] | None
+    kernels: bool
+    pipeline: PipelineConfig
+    independent_examples: bool | None
+
+    def __post_init__(self) -> None:
+        if not callable(self.pipeline.schedule):
+            check_choice("schedule", self.pipeline.schedule, [*ORDERS])
+        check_choice("independent_examples", self.independent_examples, [None, True, False])
+        check_choice("remat", self.remat, [None, "none", *REMAT_POLICIES])
+        check_choice("dtype", self.dtype, [None, "bfloat16", "float8"])
+        for name, annotation in field_types(PipelineConfig).items():
+            value = getattr(self.pipeline, name)
+            check_type(annotation, value, name)
+            check_range(annotation, value, f"experiment.pipeline.{name}")
+        if not isinstance(self.microbatches, int) or self.microbatches < 1:
+            raise UserError(f"microbatches must be 1 or more, but is {self.microbatches!r}")
+
+    @property
+    def stages(self) -> int:
+        return self.mesh.shape["stage"]
+
+    @property
+    def rewrites(self) -> RewriteSettings:
+        return RewriteSettings(
+            bfloat16=self.dtype is not None,
+            float8=self.dtype == "float8",
+            attention=self.kernels,
+            experts=self.kernels,
+            max_logits=MAX_LOGITS if self.kernels else None,
+            center_head=self.kernels,
+        )
+
+    def check_batch(self, batch: Tree) -> None:
+        """Raises UserError unless the devices and the microbatches divide the `batch`."""
+        sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
+        if len(sizes) != 1 or () in sizes:
+            raise UserError(
+                f"the batch has the shapes {jax.tree.map(jnp.shape, batch)}, but all its arrays "
+                "need the examples first: pass the others as further arguments of the loss"
+            )
+        [(size,)] = sizes
+        divisors = {axis: self.mesh.shape[axis] for axis in ("data", "fsdp", "expert")}
+        divisors["microbatches"] = self.microbatches
+        num_parts = math.prod(divisors.values())
+        if size == 0 or size % num_parts:
+            product = " × ".join(f"{name} {count}" for name, count in divisors.items() if count > 1)
+            raise UserError(
+                f"a batch of {size} examples does not divide over {product or 'one device'}: use "
+                f"{multiples_near(size, num_parts)} examples, and mask any padding in the loss"
+            )
+
+
+def check_choice(name: str, value: object, choices: list[object]) -> None:
+    """Raises UserError unless the argument `name` is one of the `choices`."""
+    if value not in choices:
+        raise UserError(f"{name}={value!r} is unknown: use one of {choices}")

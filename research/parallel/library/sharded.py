@@ -1,0 +1,328 @@
+"""The object that `research.shard` returns. It plans once, and traces a step at each new call."""
+
+from collections.abc import Callable
+from functools import cached_property, partial, wraps
+from typing import NoReturn
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Jaxpr
+from jax.sharding import Mesh, NamedSharding, use_abstract_mesh
+
+from research.base import Tree
+from research.base.spelling import spelled_as_arguments
+from research.errors import RunError, UserError, located
+from research.parallel.analysis.repeated_layers import Repeated, find_layers
+from research.parallel.axis_names import name_parts
+from research.parallel.checked_programs import CheckedProgram, Compilation, is_traced
+from research.parallel.fsdp import placed_like
+from research.parallel.gradient import Division
+from research.parallel.layer_scan import LayerScan
+from research.parallel.layout import LAYOUT
+from research.parallel.library.comparison import (
+    IN_16_BITS,
+    IN_FLOAT32,
+    difference_from_one_device,
+)
+from research.parallel.library.frozen_weights import Leaf, find_weights, leaves_of
+from research.parallel.library.meshes import mesh_context, moved, onto_devices, with_axes
+from research.parallel.library.placement import Placement
+from research.parallel.library.settings import Settings
+from research.parallel.library.sharded_loss import ALONE, Outcome, ShardedLoss, partitionable
+from research.parallel.library.tree_shardings import TreeShardings
+from research.parallel.library.trees import Stacks, hide_static, restore_static, shapes_of
+from research.parallel.library.user_loss import UserLoss, user_constraints
+from research.parallel.mesh import describe
+from research.parallel.pipelines.stages import Stages
+from research.parallel.rewrites.order import agree_on_kernels
+from research.parallel.rewrites.precision import with_wide_sums
+from research.parallel.rewriting import Note, equations_of
+
+
+class Sharded:
+    """A loss on a mesh, as `research.shard` returns it."""
+
+    def __init__(
+        self,
+        loss: UserLoss,
+        settings: Settings,
+        parameters: Tree,
+        batch: Tree,
+        others: tuple[Tree, ...],
+    ):
+        self.mesh: Mesh = settings.mesh
+        """The mesh of all arrays. It has every axis of a run, most of them with one device."""
+        self.notes: list[Note] = []
+        """The patterns that got kernels or fewer bits, and those that did not, with their lines."""
+        self._loss = loss
+        self._settings = settings
+
+        # Trace the loss, and find its blocks.
+        example = shapes_of(loss.arguments(parameters, batch, others, {}))
+        settings.check_batch(example.batch)
+        jaxpr = loss.jaxpr(example, self.mesh)
+        self._has_16_bits = settings.dtype is not None or _has_16_bits(jaxpr)
+        layers = _blocks(loss, jaxpr, settings)
+
+        # Place its weights.
+        leaves = leaves_of(shapes_of((loss.hide_static(parameters), *hide_static(others))))
+        self._annotated_names = _names_in_annotations(leaves)
+        weights = find_weights(loss, example, leaves, jaxpr, settings)
+        shardings = Placement(weights, layers, settings).shardings()
+        self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero)
+
+        # Put the passes together.
+        self._compilation = Compilation()
+        self._compilation.pipeline = _stages(layers, settings)
+        stacks = Stacks(layers, loss.weight_paths, example.weights)
+        shards = stacks.stacked(self._trees.shards)
+        self._passes = ShardedLoss(
+            loss=loss,
+            stored=self._trees.stored,
+            stacks=stacks,
+            division=Division(settings.microbatches, settings.zero, shards, by_device=False),
+            scan=LayerScan(settings.remat or "auto"),
+            stages=self._compilation.pipeline,
+            rewrites=settings.rewrites,
+            notes=self.notes,
+            independent_examples=settings.independent_examples,
+        )
+        if settings.kernels and self.mesh.is_multi_process:
+            agree_on_kernels(self._compilation, self.mesh, settings.rewrites, loss, *example)
+
+    # The loss -----------------------------------------------------------------------------------
+
+    def value_and_grad(
+        self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree
+    ) -> tuple[Tree, Tree]:
+        """Returns the same as `jax.value_and_grad(loss, has_aux=has_aux)`, with sharded gradients.
+
+        A leaf that is no array of floats gets None.
+        """
+        call = parameters, batch, others, named
+        if not is_traced(call):
+            return self._jitted_value_and_grad(parameters, batch, *others, **named)
+        outcome = self._in_transformation(call, backward=True)
+        gradients = self._loss.like_parameters(outcome.gradients)
+        return self._as_returned(outcome), restore_static(gradients, as_none=True)
+
+    def __call__(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> Tree:
+        """Returns the result of the loss without a backward pass, for an evaluation."""
+        call = parameters, batch, others, named
+        if not is_traced(call):
+            return self._jitted_value(parameters, batch, *others, **named)
+        return self._as_returned(self._in_transformation(call, backward=False))
+
+    @cached_property
+    def _jitted_value_and_grad(self) -> Callable[..., Tree]:
+        return self.jit(self.value_and_grad)
+
+    @cached_property
+    def _jitted_value(self) -> Callable[..., Tree]:
+        return self.jit(self.__call__)
+
+    def _as_returned(self, outcome: Outcome) -> Tree:
+        loss, aux = outcome.result
+        return (loss, aux) if self._loss.has_aux else loss
+
+    def _in_transformation(self, call: Tree, backward: bool) -> Outcome:
+        """Returns the outcome of a traced `call`, inside our `jit` or a user's transformation."""
+        if not jax.sharding.get_abstract_mesh().empty:
+            return self._run(call, backward)
+        # The transformation may be a `vmap` alone, which would run each operation by itself.
+        return self._jitted_run(onto_devices(self._loss.hide_static(call), self.mesh), backward)
+
+    @cached_property
+    def _jitted_run(self) -> Callable[[Tree, bool], Outcome]:
+        return jax.jit(self._run, static_argnames="backward")
+
+    def _run(self, call: Tree, backward: bool) -> Outcome:
+        with spelled_as_arguments(), located(), use_abstract_mesh(self.mesh.abstract_mesh):
+            weights, batch, others = jax.tree.map(jnp.asarray, self._loss.arguments(*call))
+            self._settings.check_batch(batch)
+            if [w.shape for w in weights] != [w.shape for w in self._trees.stored]:
+                raise UserError(
+                    "the parameters have other shapes than those given to `shard`: call `shard` "
+                    "again for another model"
+                )
+            others = self._trees.with_frozen_sharded(others)
+            passes = partitionable(partial(self._passes, backward), may_map=self.mesh.size > 1)
+            if self._settings.dtype is not None:
+                passes = with_wide_sums(passes)
+            with self._compilation.tracing():
+                outcome: Outcome = passes(*_undifferentiated((weights, batch, others)))
+            if not backward:
+                return outcome
+            return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
+
+    # The user's trees ---------------------------------------------------------------------------
+
+    def init(self, function: Callable[..., Tree], *arguments: Tree) -> Tree:
+        """Returns `function(*arguments)`, such as parameters or the state of an optimizer, with its
+        `shardings`. Each device computes only its own shards."""
+
+        def create(*arguments: Tree) -> Tree:
+            with user_constraints():
+                return self._loss.hide_static(function(*restore_static(arguments)))
+
+        arguments = hide_static(arguments, frozenset({()}))  # any number may be a size
+        # NNX creates an annotated variable only on a mesh that has the names of its annotation.
+        mesh = with_axes(self.mesh, self._annotated_names)
+        arguments = moved(arguments, self.mesh, mesh)
+        with mesh_context(mesh):
+            shardings = self.shardings(jax.eval_shape(create, *arguments))
+            shardings = jax.tree.map(lambda sharding: NamedSharding(mesh, sharding.spec), shardings)
+            result = jax.jit(create, out_shardings=shardings)(*arguments)
+        return restore_static(moved(result, mesh, self.mesh))
+
+    def place(self, tree: Tree) -> Tree:
+        """Returns existing arrays with their `shardings`. All processes must have the same ones."""
+        return restore_static(self._trees.place(self._loss.hide_static(tree)))
+
+    def shardings(self, tree: Tree) -> Tree:
+        """Returns the sharding of each array or shape in `tree`, as a checkpoint needs it.
+
+        An array is sharded like the parameter or the frozen weight whose path ends its own. All
+        other arrays are replicated.
+        """
+        return self._trees.of(tree)
+
+    @property
+    def batch_sharding(self) -> NamedSharding:
+        """The sharding of a batch, for `jax.make_array_from_process_local_data`."""
+        return NamedSharding(self.mesh, jax.P(LAYOUT["batch"].mesh_axes))
+
+    # The user's step ----------------------------------------------------------------------------
+
+    def jit(
+        self, function: Callable[..., Tree] | None = None, **options: Tree
+    ) -> Callable[..., Tree]:
+        """Returns `jax.jit(function, **options)` on the mesh, or without a function a decorator.
+
+        Its results keep their `shardings`. It checks the compiled program for collective-permutes
+        that could deadlock, so that idle stages can skip their passes on every mesh.
+        """
+        if function is None:
+            return partial(self.jit, **options)
+        program = CheckedProgram(self._compilation, self._with_sharded_results(function), options)
+
+        def on_mesh(method: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:
+            call = self._loss.hide_static(arguments), self._loss.hide_static(named)
+            arguments, named = onto_devices(call, self.mesh)
+            with spelled_as_arguments(), mesh_context(self.mesh):
+                return method(*arguments, **named)
+
+        @wraps(function)
+        def step(*arguments: Tree, **named: Tree) -> Tree:
+            return restore_static(on_mesh(program, *arguments, **named))
+
+        step.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
+        step.sharded = self  # type: ignore[attr-defined]
+        return step
+
+    def _with_sharded_results(self, function: Callable[..., Tree]) -> Callable[..., Tree]:
+        """Returns `function` for trees without static leaves, with constraints on its results."""
+
+        def constrained(array: jax.Array, sharding: NamedSharding) -> jax.Array:
+            if sharding is self._trees.unknown:  # XLA chooses, as for per-example outputs
+                return array
+            return jax.lax.with_sharding_constraint(array, sharding)
+
+        @wraps(function)
+        def traced(*arguments: Tree, **named: Tree) -> Tree:
+            arguments, named = restore_static((arguments, named))
+            before = jax.tree.leaves((arguments, named))
+            result = self._loss.hide_static(function(*arguments, **named))
+            _check_nothing_is_lost(before, jax.tree.leaves((arguments, named)), result)
+            return jax.tree.map(constrained, result, self._trees.of(result))
+
+        return traced
+
+    def check(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> None:
+        """Compares the loss, its further results and its gradients with plain JAX on one device.
+
+        Raises RunError with the first array that differs by more than rounding explains.
+        """
+        result, gradients = self.value_and_grad(parameters, batch, *others, **named)
+        is_float32 = not self._has_16_bits and self.mesh.devices.flat[0].platform == "cpu"
+        cause = difference_from_one_device(
+            self._loss,
+            arguments=self._loss.arguments(parameters, batch, others, named),
+            result=result if self._loss.has_aux else (result, None),
+            gradients=jax.tree.leaves(gradients),
+            tolerance=IN_FLOAT32 if is_float32 else IN_16_BITS,
+        )
+        if cause is None:
+            return
+        if places := [note.place for note in self.notes if note.text == ALONE]:
+            cause += f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
+        raise RunError(f"on {describe(self.mesh)}, the {cause}")
+
+
+def _blocks(loss: UserLoss, jaxpr: Jaxpr, settings: Settings) -> Repeated | None:
+    """Returns the repeated blocks, if the `settings` need them."""
+    if settings.stages == 1 and settings.remat is None:
+        return None
+    # Without stages, the other lists get remat too, so the choice among them matters little.
+    takes_largest = settings.stages == 1
+    return find_layers(loss.weight_paths, jaxpr, settings.pipeline.blocks, takes_largest)
+
+
+def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:
+    """Returns the pipeline, if the mesh has stages. Raises UserError for too few `layers`."""
+    if layers is None or settings.stages == 1:
+        return None
+    chunks = settings.stages * settings.pipeline.rounds_of(settings.stages, settings.microbatches)
+    if layers.length < chunks:
+        fix = "use fewer stages"
+        if settings.stages <= layers.length:
+            fix += ' or rounds, or schedule="1f1b"'
+        raise UserError(
+            f"{layers.name or 'the model'} has {layers.length} blocks, too few for {chunks} "
+            f"chunks on the stages: {fix}"
+        )
+    return Stages(
+        settings.pipeline,
+        settings.mesh,
+        settings.microbatches,
+        layers.length,
+        has_full_remat=settings.remat == "full",
+    )
+
+
+def _has_16_bits(jaxpr: Jaxpr) -> bool:
+    results = (result for equation in equations_of(jaxpr) for result in equation.outvars)
+    dtypes = {getattr(result.aval, "dtype", None) for result in results}
+    return any(dtype in ("bfloat16", "float16") for dtype in dtypes)
+
+
+def _names_in_annotations(leaves: list[Leaf]) -> list[str]:
+    """Returns the mesh axes that Flax itself expects for the annotations of these `leaves`."""
+    names: set[str] = set()
+    for leaf in leaves:
+        if leaf.annotation is not None:
+            stated = name_parts(leaf.annotation.names)
+            names.update(stated, name_parts(tuple(map(leaf.annotation.rules.get, stated))))
+    return sorted(names)
+
+
+def _check_nothing_is_lost(before: list[Tree], after: list[Tree], result: Tree) -> None:
+    """Raises UserError if a step has put new arrays into its arguments, and has not returned them.
+    The leaves of the arguments are given `before` and `after` it."""
+    kept = {id(leaf) for leaf in (*before, *jax.tree.leaves(result))}
+    if any(isinstance(leaf, jax.Array) and id(leaf) not in kept for leaf in after):
+        raise UserError(
+            "the function changes its arguments in place, which a `jit` forgets: return "
+            "them, such as a model and an optimizer of NNX, and pass them to the next call"
+        )
+
+
+@jax.custom_jvp
+def _undifferentiated(arguments: Tree) -> Tree:
+    """Returns its `arguments`. A user's `jax.grad` around the passes would get zeros in silence."""
+    return arguments
+
+
+@_undifferentiated.defjvp
+def _refuse_derivative(*_: Tree) -> NoReturn:
+    raise UserError("a sharded loss computes its own gradient: call its `value_and_grad` instead")

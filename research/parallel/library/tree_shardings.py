@@ -1,0 +1,130 @@
+"""Gives any tree of a user the shardings of the weights: an optimizer's state, a `TrainState`, or
+the arguments of a call. An array belongs to the weight whose path ends its own."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh, NamedSharding
+
+from research.base import Tree
+from research.hosts.group.log import warn_once
+from research.parallel.fsdp import placed_like, without_fsdp
+from research.parallel.layout import abstract, path_text
+from research.parallel.library.frozen_weights import Weights, known_end
+from research.parallel.library.trees import ARRAYS, ends_of, names_of, shapes_of
+from research.parallel.library.user_loss import Others, UserLoss
+from research.parallel.optimizer_sharding import state_shardings
+from research.parallel.stacked_lists import Path
+
+LARGE_MATRIX = 2**20
+"""Number of values from which `place` warns of a matrix that it does not know."""
+
+NAMES_OF_PARAMETERS = {"params", "parameters", "model"}
+"""The fields in which a training state keeps the parameters themselves."""
+
+
+class TreeShardings:
+    """The shardings of the `weights` of a `loss`, and of all arrays that follow from them."""
+
+    def __init__(
+        self,
+        loss: UserLoss,
+        weights: Weights,
+        shardings: list[NamedSharding],
+        mesh: Mesh,
+        zero: int,
+    ):
+        self._loss = loss
+        self._zero = zero
+        self.unknown = NamedSharding(mesh, jax.P())
+        """The replicated sharding of an array that belongs to no weight. Test for it with `is`."""
+        leaves = [*weights.trained, *weights.frozen]
+        shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]
+        shards = abstract(shapes, shardings)
+        stored = without_fsdp(shards) if zero == 1 else shards
+        self.shards: list[jax.ShapeDtypeStruct] = shards[: len(weights.trained)]
+        """The shapes and shardings of the gradients, and of an optimizer's moments."""
+        self.stored: list[jax.ShapeDtypeStruct] = stored[: len(weights.trained)]
+        """Those of the trained weights. In stage 1 of ZeRO, they are replicated over `fsdp`."""
+        keys = [(leaf.path, leaf.shape) for leaf in leaves]
+        self._shard_at = dict(zip(keys, self.shards, strict=False))
+        # Of two weights with the same path and shape, the first one counts.
+        self._stored_at = dict(reversed([*zip(keys, stored, strict=True)]))
+
+    def of(self, tree: Tree) -> Tree:
+        """Returns the sharding of each array or shape in `tree`."""
+        shapes = shapes_of(self._loss.hide_static(tree))
+        # This also covers arrays with other shapes, such as the factors of Adafactor.
+        like_shards = state_shardings(shapes, self._loss.like_parameters(self.shards), self.unknown)
+        like_stored = state_shardings(shapes, self._loss.like_parameters(self.stored), self.unknown)
+        return jax.tree.map_with_path(self._chosen, shapes, like_shards, like_stored)
+
+    def _chosen(
+        self, keys: Path, array: jax.ShapeDtypeStruct, shard: NamedSharding, stored: NamedSharding
+    ) -> Tree:
+        path = names_of(keys)
+        end = known_end(path, array.shape, self._stored_at)
+        if end is not None:
+            weight = end, array.shape
+            if weight not in self._shard_at:  # it is frozen
+                return self._stored_at[weight].sharding
+            if shard is self.unknown:  # a module of NNX has other keys than its optimizer's state
+                shard = self._shard_at[weight].sharding
+                stored = self._stored_at[weight].sharding
+        return stored if self._is_parameter(path) else shard
+
+    def _is_parameter(self, path: Path) -> bool:
+        """Returns whether `path` leads to a parameter itself, rather than to one of its moments."""
+        end = next((end for end in ends_of(path) if end in self._loss.weight_paths), ())
+        fields = {name for name in path[: len(path) - len(end)] if not name.isdigit()}
+        return fields <= NAMES_OF_PARAMETERS
+
+    def place(self, tree: Tree) -> Tree:
+        """Returns the arrays of `tree` on their devices. It must have no static leaves."""
+        shardings = self.of(tree)
+        self._warn_of_unknown_matrix(tree, shardings)
+        return jax.tree.map(_on_devices, tree, shardings)
+
+    def _warn_of_unknown_matrix(self, tree: Tree, shardings: Tree) -> None:
+        if all(weight.sharding.is_fully_replicated for weight in self._stored_at.values()):
+            return
+        pairs = zip(jax.tree.leaves_with_path(tree), jax.tree.leaves(shardings), strict=True)
+        for (path, leaf), sharding in pairs:
+            if sharding is self.unknown and np.ndim(leaf) >= 2 and np.size(leaf) >= LARGE_MATRIX:
+                warn_once(
+                    f"`place` replicates {path_text(names_of(path)) or 'an array'} "
+                    f"{[*leaf.shape]}, which is no weight of the loss: give frozen weights to "
+                    "`shard` after the batch, and place that whole argument"
+                )
+                return
+
+    def with_frozen_sharded(self, others: Others) -> Others:
+        """Returns the `others` of a traced call, with their frozen weights sharded for a step."""
+
+        def in_tree(tree: Tree) -> Tree:
+            return jax.tree.map_with_path(lambda path, x: self._for_step(names_of(path), x), tree)
+
+        return others._replace(
+            named={name: in_tree(tree) for name, tree in others.named.items()},
+            fixed=[*map(self._for_step, self._loss.fixed_paths, others.fixed)],
+            positional=tuple(map(in_tree, others.positional)),
+        )
+
+    def _for_step(self, path: Path, array: jax.Array) -> jax.Array:
+        end = known_end(path, jnp.shape(array), self._stored_at)
+        if end is None or jnp.ndim(array) < 2:
+            return array
+        stored = self._stored_at[end, array.shape]
+        array = placed_like(array, stored)
+        if self._zero < 3:  # one all-gather for the whole step, as for the trained weights
+            return placed_like(array, without_fsdp(stored))
+        return array
+
+
+def _on_devices(leaf: Tree, sharding: NamedSharding) -> jax.Array:
+    is_global = isinstance(leaf, jax.Array) and not leaf.is_fully_addressable
+    if sharding.is_fully_addressable or is_global:
+        return jax.device_put(leaf, sharding)
+    # `device_put` would gather the array from all hosts, to compare it.
+    array: Tree = leaf if isinstance(leaf, ARRAYS) else np.asarray(leaf)
+    return jax.make_array_from_callback(array.shape, sharding, array.__getitem__)

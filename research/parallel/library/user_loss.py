@@ -1,0 +1,148 @@
+"""A user's loss in the one form that all passes take:
+
+loss(parameters, batch, *others, **named)      as the user calls it, with any pytrees
+loss(weights, batch, others) -> (scalar, aux)  `weights` is the list of arrays with gradients
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from itertools import compress
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import Jaxpr
+from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
+
+from research.base import Tree
+from research.errors import UserError
+from research.hosts.group.log import warn_once
+from research.parallel.axis_names import Translation, translated_constraints
+from research.parallel.embedding_lookup import OWN_MODULE
+from research.parallel.layout import Name
+from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
+
+STAGE_NAMES: dict[str, Name] = dict.fromkeys(("pipeline", "pp"))
+"""Further names of `stage`, which splits only repeated blocks."""
+
+
+class Others(NamedTuple):
+    """All inputs of a loss besides its weights and its batch, with their static leaves hidden."""
+
+    structure: Tree
+    """The treedef of the parameters."""
+    fixed: list[Tree]
+    """The arrays among the parameters that get no gradient, such as integers."""
+    positional: tuple[Tree, ...]
+    named: dict[str, Tree]
+
+
+class Arguments(NamedTuple):
+    """The arguments of a `UserLoss`, as arrays or shapes."""
+
+    weights: list[Tree]
+    batch: Tree
+    others: Others
+
+
+class UserLoss:
+    """A user's `function`, for parameters with the structure of the given ones."""
+
+    def __init__(self, function: Callable[..., Tree], has_aux: bool, parameters: Tree):
+        self._function = function
+        self.has_aux = has_aux
+        leaves = jax.tree.leaves_with_path(parameters)
+        self.static_paths = frozenset(path for path, leaf in leaves if not isinstance(leaf, ARRAYS))
+        """Where the parameters have settings, such as the rate of a dropout layer of Equinox."""
+        arrays, structure = jax.tree.flatten_with_path(self.hide_static(parameters))
+        self._structure: Tree = structure
+        self.is_weight = [jnp.issubdtype(array.dtype, jnp.inexact) for _, array in arrays]
+        """For each array of the parameters, whether it gets a gradient."""
+        self._is_fixed = [not is_weight for is_weight in self.is_weight]
+        paths = [names_of(path) for path, _ in arrays]
+        self.weight_paths = [*compress(paths, self.is_weight)]
+        self.fixed_paths = [*compress(paths, self._is_fixed)]
+
+    def hide_static(self, tree: Tree) -> Tree:
+        """Returns `tree` without static leaves. It may hold copies of the parameters anywhere."""
+        return hide_static(tree, self.static_paths)
+
+    def arguments(
+        self, parameters: Tree, batch: Tree, positional: Sequence[Tree], named: Mapping[str, Tree]
+    ) -> Arguments:
+        """Returns the arguments of a user's call in our form."""
+        arrays, structure = jax.tree.flatten(self.hide_static(parameters))
+        if len(arrays) != len(self.is_weight):
+            raise UserError(
+                f"the parameters have {len(arrays)} arrays, but those given to `shard` had "
+                f"{len(self.is_weight)}: call `shard` again for another model"
+            )
+        fixed = [*compress(arrays, self._is_fixed)]
+        others = Others(structure, fixed, tuple(positional), dict(named))
+        return Arguments([*compress(arrays, self.is_weight)], batch, hide_static(others))
+
+    def like_parameters(self, weights: Sequence[Tree]) -> Tree:
+        """Returns a value for each weight in the tree of the parameters, and None for the rest."""
+        return self._structure.unflatten(self._joined(weights, [None] * len(self.fixed_paths)))
+
+    def _joined(self, weights: Sequence[Tree], fixed: Sequence[Tree]) -> list[Tree]:
+        sources = {True: iter(weights), False: iter(fixed)}
+        return [next(sources[is_weight]) for is_weight in self.is_weight]
+
+    def __call__(
+        self, weights: list[jax.Array], batch: Tree, others: Others
+    ) -> tuple[jax.Array, Tree]:
+        """Returns the loss, and its further results or None."""
+        others = restore_static(others)
+        # The scope tells later passes which equations the user has written.
+        with jax.named_scope(OWN_MODULE), user_constraints():
+            arrays = self._joined(weights, others.fixed)
+            parameters = restore_static(others.structure.unflatten(arrays))
+            result = self._function(parameters, batch, *others.positional, **others.named)
+        return self._loss_and_aux(result)
+
+    def _loss_and_aux(self, result: Tree) -> tuple[jax.Array, Tree]:
+        num_results = len(result) if isinstance(result, tuple | list) else 1
+        is_pair = num_results == 2
+        if is_pair == self.has_aux:
+            loss, aux = result if is_pair else (result, None)
+            if _is_float_scalar(loss):
+                return loss, aux
+        if num_results > 2:
+            fix = "return a pair, such as `loss, (a, b)`, and use has_aux=True"
+        elif is_pair != self.has_aux:
+            fix = f"use has_aux={is_pair}"
+        else:
+            fix = "return a mean or a sum of floats"
+        shapes = jax.tree.map(lambda x: f"{jnp.result_type(x)}{[*jnp.shape(x)]}", result)
+        raise UserError(f"the loss must be a scalar, but the function returns {shapes}: {fix}")
+
+    def jaxpr(self, shapes: Arguments, mesh: Mesh) -> Jaxpr:
+        """Returns the program of the scalar loss. Its first inputs are the weights."""
+
+        def scalar(*arguments: Tree) -> jax.Array:
+            loss, _ = self(*arguments)
+            return loss
+
+        # A mesh can only replace one of its own size, or none.
+        with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
+            return jax.make_jaxpr(scalar)(*shapes).jaxpr
+
+
+def _is_float_scalar(value: object) -> bool:
+    if not isinstance(value, jax.Array):
+        return False
+    return value.shape == () and jnp.issubdtype(value.dtype, jnp.floating)
+
+
+def user_constraints() -> AbstractContextManager[None]:
+    """Translates the sharding constraints of the user's code in this context, as a run does."""
+    return translated_constraints(Translation(STAGE_NAMES, warn_of_unknown_name))
+
+
+def warn_of_unknown_name(name: str) -> None:
+    """Warns of a `name` in an annotation or a constraint that means no mesh axis."""
+    warn_once(
+        f"the model's axis `{name}` leads to no mesh axis: give it one with Flax's logical rules, "
+        f"as in `flax.linen.set_logical_axis_rules([({name!r}, 'tensor')])`, or rename it"
+    )
