@@ -42,7 +42,8 @@ from research.models.parameters import Parameter, without_model
 from research.optimizers import Optimizer
 from research.parallel.checked_programs import is_traced
 from research.parallel.layout import axes_of_spec
-from research.parallel.mesh import MeshConfig
+from research.parallel.library.meshes import OtherMesh, on_mesh, with_axes
+from research.parallel.mesh import AXES, MeshConfig
 from research.parallel.optimizer_sharding import placed_state
 from research.parallel.pipelines.schedules import PipelineConfig
 
@@ -82,7 +83,8 @@ class ReplicatedLoop:
         learning_rate: float | optax.Schedule | None = None,
     ):
         """`mesh` has an axis `replica`, over which replicas are divided (None: as many devices as
-        possible). Its other axes are free for the user's functions.
+        possible). Its other axes are free for the user's functions. For a step that uses
+        `research.shard`, pass `sharded.mesh`.
 
         `stacks` are the paths, such as `encoder.layers`, below which arrays are [layers, ...]
         (None: `blocks`, as in versions up to 0.6, with a warning).
@@ -214,8 +216,22 @@ class ReplicatedLoop:
                     f"the batch has an array {[*array.shape]}, whose rows do not divide over "
                     f"{count} replicas: give every array a multiple of {count} rows"
                 )
-        with jax.sharding.use_abstract_mesh(self._mesh.abstract_mesh):
-            replicas, metrics = step_on_devices(
+        try:
+            replicas, metrics = self._on_mesh(self._mesh, state, batch)
+        except OtherMesh:
+            # The step uses `research.shard`, which needs all our axes. Other steps keep the user's
+            # mesh, because their own constraints may name it.
+            complete = with_axes(self._mesh, AXES)
+            inputs = on_mesh((state, batch), complete)
+            results = self._on_mesh(complete, *inputs)
+            replicas, metrics = on_mesh(results, self._mesh)
+        replicas = jax.tree.unflatten(jax.tree.structure(state.replicas), jax.tree.leaves(replicas))
+        results = LoopState(state.step + 1, replicas), metrics
+        return jax.lax.with_sharding_constraint(results, (self._shardings, self._whole))
+
+    def _on_mesh(self, mesh: Mesh, state: LoopState, batch: Tree) -> tuple[Tree, Tree]:
+        with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
+            return step_on_devices(
                 self.replicas,
                 "vmap" if self._algorithm.schedule == "vmap" else "scan",
                 lambda step, number, replica, part: self._step(replica[0], part),
@@ -224,9 +240,6 @@ class ReplicatedLoop:
                 state.replicas,
                 batch,
             )
-        replicas = jax.tree.unflatten(jax.tree.structure(state.replicas), jax.tree.leaves(replicas))
-        results = LoopState(state.step + 1, replicas), metrics
-        return jax.lax.with_sharding_constraint(results, (self._shardings, self._whole))
 
     def _communicate(
         self, step: jax.Array, number: jax.Array, replica: Tree, result: Tree

@@ -477,6 +477,10 @@ class AxisShare(NamedTuple):
     largest_unsplit: str  # a path, or empty
 
 
+SMALL_SHARE = 0.25
+"""Share of the weights below which a mesh axis that splits them gets a warning."""
+
+
 def shares_of_axes(*trees: Any) -> dict[str, AxisShare]:
     """Returns the share of each mesh axis that splits an array of the `trees`.
 

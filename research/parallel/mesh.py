@@ -16,7 +16,7 @@ from typing import Annotated
 import jax
 import jax.numpy as jnp
 from jax.experimental import mesh_utils
-from jax.sharding import AxisType, Mesh
+from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from research.base import Tree
 from research.base.configuration import COUNTABLE, Range, check, normalized
@@ -153,7 +153,7 @@ def platform() -> str:
     return str(mesh.abstract_device.platform)
 
 
-def describe(mesh: Mesh) -> str:
+def describe(mesh: Mesh | AbstractMesh) -> str:
     """Returns a short description of the mesh, for example `data 2 × tensor 4`."""
     split = [f"{axis} {size}" for axis, size in mesh.shape.items() if size > 1]
     return " × ".join(split) or "1 device"

@@ -432,7 +432,7 @@ def mean_of(weights, x):
         ({"mesh": {"fsdp": 8, "stage": 2}}, "use sizes that fit them, or simulate 16"),
         ({"loss": lambda w, x: (mean_of(w, x), x, x), "has_aux": True}, "return a pair"),
         ({"rounds": "2"}, "^rounds is '2'"),
-        ({"mesh": {"rows": 2}}, "name each one of stage, data, fsdp, tensor"),
+        ({"mesh": {"rows": 2}}, "name each one of replica, stage, data, fsdp"),
         ({"mesh": {"data": 1024}}, r"research\.create_virtual_devices\(1024\)"),
         ({"mesh": {"tensor": 3}}, "finds no matmul to split"),
         ({"microbatches": 1}, r'use microbatches=2 or more, or mesh\["stage"\] = 1'),

@@ -136,9 +136,11 @@ def source_of(equation: Any) -> Any:
 
 
 @contextmanager
-def traced_like(equation: "JaxprEqn", mesh: "AbstractMesh") -> Iterator[None]:
+def traced_like(
+    equation: "JaxprEqn", mesh: "AbstractMesh", keeps_own: bool = True
+) -> Iterator[None]:
     """Gives new equations the place, the scopes and the options of `equation`, under `mesh`. An
-    equation keeps a mesh with other axes, as a model with explicit sharding has."""
+    equation `keeps_own` mesh if that has other axes, as a model with explicit sharding has."""
     from jax.extend import source_info_util
     from jax.sharding import AbstractMesh, get_abstract_mesh, use_abstract_mesh
 
@@ -146,7 +148,8 @@ def traced_like(equation: "JaxprEqn", mesh: "AbstractMesh") -> Iterator[None]:
     place = source_info_util.user_context(equation.source_info.traceback, name_stack=scopes)
     with place, context_of(equation):
         own = get_abstract_mesh()
-        if own == mesh or (not own.empty and own.axis_names != mesh.axis_names):
+        has_other_axes = not own.empty and own.axis_names != mesh.axis_names
+        if own == mesh or (keeps_own and has_other_axes):
             yield
         else:
             with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh):

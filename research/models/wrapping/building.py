@@ -45,10 +45,8 @@ from research.models.wrapping.concrete_values import (
 )
 from research.models.wrapping.effects import count_draws, methods_of, recording_layers
 from research.models.wrapping.explicit_sharding import (
-    NO_MESH,
     build_on_own_mesh,
     give_mesh,
-    names_in,
 )
 from research.models.wrapping.modes import (
     FLAGS,
@@ -74,6 +72,7 @@ from research.models.wrapping.sharding_annotations import (
 )
 from research.models.wrapping.tuple_parameters import unpack_parameters
 from research.parallel.mesh import AXES
+from research.parallel.own_meshes import NO_MESH, names_in
 from research.parallel.sharding_rules import ShardingConfig
 
 ONE_DEVICE = AbstractMesh((1,) * len(AXES), AXES, (jax.sharding.AxisType.Auto,) * len(AXES))

@@ -13,17 +13,14 @@ The results are the same.
 
 import copy
 import dataclasses
-import re
-import traceback
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from typing import Any
 
 import jax
 import numpy as np
 from flax import nnx
-from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstract_mesh
+from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
@@ -36,39 +33,15 @@ from research.parallel.axis_names import OWN
 from research.parallel.fsdp import are_whole
 from research.parallel.layout import LAYOUT, axes_of_dimension, rule_of
 from research.parallel.mesh import AXES
+from research.parallel.own_meshes import (
+    OwnAxes,
+    entered,
+    mesh_outside_of_traces,
+    moved_to,
+    with_names,
+)
 from research.parallel.rewriting import Nesting, call_rewritten, inlined
 from research.parallel.side_by_side import is_side_by_side
-
-OwnAxes = Mapping[str, str | None]
-"""For each of a module's names, the axis of ours whose place it takes (None: it has size 1)."""
-
-HIDDEN = "our "
-"""Prefix of one of our axes whose name the module uses for another."""
-
-NO_MESH = AbstractMesh((), ())
-
-
-def names_in(error: BaseException) -> list[str] | None:
-    """Returns the names of mesh axes that `error` mentions, or None if it is not about sharding."""
-    text = str(error)
-    specs = re.findall(r"\b(?:P|PartitionSpec)\(((?:[^()]|\([^()]*\))*)\)", text)
-    if isinstance(error, UserError):
-        return None
-    if needs_mesh(error) and not specs:
-        named = re.findall(r"(?:'|unbound axis name: )(\w[\w ]*?)(?:'|\.|$)", text)
-        return [name for name in named if name.removeprefix(HIDDEN) not in (*AXES, OWN)]
-    if not (specs or "AxisType" in text):
-        return None
-    return re.findall(r"'([^']+)'", " ".join(specs))
-
-
-def needs_mesh(error: BaseException) -> bool:
-    """Returns whether `error` says that a `shard_map` or a look at the mesh has missed an axis."""
-    frames = traceback.extract_tb(error.__traceback__)
-    if isinstance(error, KeyError):
-        return "mesh" in (frames[-1].line or "") or frames[-1].filename.endswith("shard_map.py")
-    is_of_axes = any(word in str(error) for word in ("mesh", "manual", "unbound axis name"))
-    return is_of_axes and any(frame.filename.endswith("shard_map.py") for frame in frames)
 
 
 def give_mesh(module: nnx.Module) -> None:
@@ -91,94 +64,6 @@ def give_mesh(module: nnx.Module) -> None:
             vars(layer).update({name: replaced(value) for name, value in vars(layer).items()})
 
 
-def with_names(attempt: Callable[[list[str]], Any], names: list[str]) -> Any:
-    """Returns `attempt(names)`. Adds to `names` those that JAX misses."""
-    while True:
-        try:
-            return attempt(names)
-        except Exception as error:
-            missing = [name for name in names_in(error) or () if name not in names]
-            if not missing:
-                raise
-            names += dict.fromkeys(missing)
-
-
-class _Alias(str):
-    """A module's name for an axis of size 1, if a manual axis of ours has that name too.
-
-    JAX 0.12 lists all explicit axes in each sharding, and XLA refuses the name of a manual one
-    there. So this text is `own data` for XLA, but equals `data` for the module's `P("data")`.
-    """
-
-    def __eq__(self, other: object) -> bool:
-        return other == self.removeprefix(f"{OWN} ")
-
-    def __hash__(self) -> int:
-        return hash(self.removeprefix(f"{OWN} "))
-
-
-def own_mesh(ours: AbstractMesh, axes: OwnAxes, is_explicit: bool = True) -> AbstractMesh:
-    """Returns `ours` with a module's `axes`. It keeps all our names, which our layers read."""
-    names = {axis: name for name, axis in axes.items() if axis is not None}
-    sizes = {
-        names.get(
-            axis, HIDDEN * (axis in axes or (is_explicit and axis in ours.manual_axes)) + axis
-        ): size
-        for axis, size in ours.shape.items()
-    }
-    for name in ours.manual_axes if is_explicit else ():
-        if name in axes and axes[name] is None:
-            # The second axis keeps JAX's caches from taking this mesh for one without an alias.
-            sizes |= {_Alias(f"{OWN} {name}"): 1, f"alias of {name}": 1}
-    sizes |= {name: 1 for name in (*AXES, *axes, OWN) if name not in sizes}
-    # No axis stays manual, which `jax.sharding.auto_axes` in Flax's `Embed` would refuse.
-    kinds = tuple(AxisType.Explicit if name in axes else AxisType.Auto for name in sizes)
-    if not is_explicit:
-        kinds = (*ours.axis_types, *[AxisType.Auto] * len(sizes))[: len(sizes)]
-    return AbstractMesh(
-        tuple(sizes.values()), tuple(sizes), kinds, abstract_device=ours.abstract_device
-    )
-
-
-@contextmanager
-def entered(
-    ours: AbstractMesh, axes: OwnAxes, is_explicit: bool = True
-) -> Iterator[Callable[[Tree], Tree]]:
-    """Makes the module's own mesh the current one. Yields a function that moves arrays back."""
-    theirs, devices = own_mesh(ours, axes, is_explicit), _mesh_outside_of_traces()
-    if devices is None:
-        with use_abstract_mesh(theirs):
-            yield partial(_moved, ours)
-        return
-    arranged = np.array(jax.local_devices()[:1]) if ours.empty else devices.devices
-    with jax.set_mesh(
-        Mesh(arranged.reshape(theirs.axis_sizes), theirs.axis_names, theirs.axis_types)
-    ):
-        yield partial(_moved, arranged.item(0) if ours.empty else devices)
-
-
-def _mesh_outside_of_traces() -> Mesh | None:
-    try:
-        return jax.sharding.get_mesh()
-    except ValueError:
-        return None
-
-
-def _moved(mesh: Any, tree: Tree, spec: P | None = None) -> Tree:
-    """Returns the arrays of `tree` on `mesh` or on one device (None: on the current mesh)."""
-    if mesh is None:
-        mesh = _mesh_outside_of_traces() or jax.sharding.get_abstract_mesh()
-
-    def move(leaf: Any) -> Any:
-        if not isinstance(leaf, jax.Array) or getattr(mesh, "empty", False):
-            return leaf
-        if isinstance(mesh, AbstractMesh):
-            return jax.sharding.reshard(leaf, NamedSharding(mesh, spec or P()))
-        return jax.device_put(leaf, NamedSharding(mesh, P()) if isinstance(mesh, Mesh) else mesh)
-
-    return jax.tree.map(move, tree)
-
-
 # Building -----------------------------------------------------------------------------------------
 
 
@@ -192,7 +77,7 @@ def build_on_own_mesh(
             entered(ours, dict.fromkeys(names)) as back,
             jax.remove_size_one_mesh_axis_from_type(not is_typed),
         ):
-            module = build(_moved(None, rngs))
+            module = build(moved_to(None, rngs))
         for _, node in nnx.iter_graph(module):
             value = node.get_raw_value() if isinstance(node, nnx.Variable) else None
             spec = tuple(jax.typeof(value).sharding.spec) if isinstance(value, jax.Array) else ()
@@ -244,13 +129,13 @@ def call_on_own_mesh(
             entered(ours, axes, is_explicit) as back,
             jax.remove_size_one_mesh_axis_from_type(is_explicit),
         ):
-            inside = nnx.map_state(lambda _, v: _moved(None, v, _spec(v, own)), state)
+            inside = nnx.map_state(lambda _, v: moved_to(None, v, _spec(v, own)), state)
             before = dict(jax.tree.leaves_with_path(inside))
             give_mesh(moved := nnx.merge(graph, inside))
             result = function(
                 moved,
                 *jax.tree.map(
-                    lambda x: _moved(None, x, by_rows if np.shape(x)[:1] == rows != () else None),
+                    lambda x: moved_to(None, x, by_rows if np.shape(x)[:1] == rows != () else None),
                     arguments,
                 ),
             )
@@ -297,7 +182,7 @@ def _places(
     """Returns for each name the first of its `wanted` axes whose place it can take."""
     places: dict[str, str | None] = dict.fromkeys(wanted)
     is_staged = is_explicit and ours.shape.get("stage", 1) > 1  # stages send values of one type
-    if not rows or is_staged or is_side_by_side() or _mesh_outside_of_traces() is not None:
+    if not rows or is_staged or is_side_by_side() or mesh_outside_of_traces() is not None:
         return places
     splits_batch, parts = True, 1
     for axis in (axis for axis in ours.auto_axes if ours.shape[axis] > 1):

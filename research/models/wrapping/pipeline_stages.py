@@ -11,7 +11,6 @@ every stage has a part of each round. A `LayerOrder` gives each stage the layers
 """
 
 import math
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -35,7 +34,12 @@ from research.models.stacks.blocks import (
     settings_of,
 )
 from research.models.wrapping.batch_invariance import intercepting
-from research.parallel.analysis.repeated_layers import lists_in, longest_repetition, period_of
+from research.parallel.analysis.repeated_layers import (
+    BlocksName,
+    lists_in,
+    longest_repetition,
+    period_of,
+)
 from research.parallel.layout import path_text
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.stacked_layers import LayerOrder, arranged, rows_of
@@ -413,9 +417,9 @@ def _named_blocks(module: Any, name: str) -> Blocks | None:
     path, node = nodes.get(name, ((), None))
     if isinstance(node, Blocks):
         return node
-    part = re.fullmatch(r"(.+)\[(-?\d+)?:(-?\d+)?\]", name)
-    if stack := lists.get(part[1] if part else name) or lists.get(name.rstrip("_*.")):
-        whole, stack = stack, _part_of(stack, *part.groups()[1:]) if part else stack
+    wanted = BlocksName.parse(name)
+    if whole := lists.get(wanted.path) or lists.get(name.rstrip("_*.")):
+        stack = whole if wanted.part is None else _part_of(whole, wanted.part)
         stack = _in_groups(stack, whole.members.index(stack.members[0]), _shapes(module))
         _check_stack(stack, paths, node)
         jax.eval_shape(stack.stacked, nnx.to_pure_dict(parameters))
@@ -433,16 +437,17 @@ def _named_blocks(module: Any, name: str) -> Blocks | None:
     return None
 
 
-def _part_of(stack: Stack, start: str | None, stop: str | None) -> Stack:
+def _part_of(stack: Stack, part: slice) -> Stack:
     """Returns a slice of the blocks. The state has it beside the others, as in `layers_stack`."""
-    members = stack.members[int(start or 0) : None if stop is None else int(stop)]
+    members = stack.members[part]
+    bounds = ":".join("" if bound is None else str(bound) for bound in (part.start, part.stop))
     if not members or not isinstance(stack.path[-1], str):
         raise UserError(
-            f"--pipeline.blocks cannot take [{start or ''}:{stop or ''}] of the "
+            f"--pipeline.blocks cannot take [{bounds}] of the "
             f"{len(stack.members)} blocks {path_text(stack.path)}: name at least one block, of a "
             "list that is an attribute"
         )
-    name = f"{path_text(stack.path)}[{start or ''}:{stop or ''}]"
+    name = f"{path_text(stack.path)}[{bounds}]"
     return Stack((*stack.path[:-1], f"{stack.path[-1]}_stack"), members, name=name)
 
 

@@ -30,8 +30,6 @@ from research.models.wrapping.code_words import words_in
 from research.models.wrapping.explicit_sharding import (
     call_on_own_mesh,
     changed_variables,
-    names_in,
-    needs_mesh,
 )
 from research.models.wrapping.own_collectives import (
     axes_to_hide,
@@ -52,6 +50,7 @@ from research.parallel.axis_names import (
 )
 from research.parallel.layout import LAYOUT, Axes, Name, path_text, rule_of
 from research.parallel.mesh import AXES
+from research.parallel.own_meshes import names_in, needs_mesh
 from research.parallel.sharding_rules import ShardingConfig, matches
 
 FLAX_METADATA = ("out_sharding", "sharding_rules", "mesh", "linen_meta_type", "rules")

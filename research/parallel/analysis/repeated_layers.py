@@ -7,7 +7,7 @@ from functools import partial
 from itertools import groupby, takewhile
 from typing import Any, NamedTuple
 
-from jax.extend.core import Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, Var, jaxprs_in_params
 
 from research.base.configuration import divisors
 from research.errors import UserError
@@ -30,22 +30,54 @@ class Repeated(NamedTuple):
         return {number for column in self.columns for number in column}
 
 
-def find_layers(paths: list[Path], jaxpr: Any, name: str | None, takes_largest: bool) -> Repeated:
+class BlocksName(NamedTuple):
+    """The setting `blocks`, such as `encoder.layers[1:]`."""
+
+    path: str
+    part: slice | None
+
+    @classmethod
+    def parse(cls, text: str) -> "BlocksName":
+        text = text.replace("/", ".")
+        match = re.fullmatch(r"(.*)\[(-?\d+)?:(-?\d+)?\]", text)
+        if match is None:
+            return cls(text, None)
+        start, stop = (None if bound is None else int(bound) for bound in (match[2], match[3]))
+        return cls(match[1], slice(start, stop))
+
+
+def find_layers(
+    paths: list[Path],
+    jaxpr: Jaxpr,
+    name: str | None,
+    takes_largest: bool,
+    has_flat_names: bool = False,
+) -> Repeated:
     """Returns the layers with this `name` (None: the only large ones). The first inputs of `jaxpr`
     are the leaves at these `paths`. Raises UserError if there are none, or several large ones,
-    unless it `takes_largest`."""
-    shapes = [each.aval for each in jaxpr.invars[: len(paths)]]
+    unless it `takes_largest`. A tree with Haiku's flat names also has Haiku's numbers."""
+    shapes = [variable.aval for variable in jaxpr.invars[: len(paths)]]
+    if has_flat_names:
+        paths = _with_first_numbers(paths)
+    wanted = None if name is None else BlocksName.parse(name)
+    if wanted is not None and wanted.part is not None:
+        return _slice_of_list(wanted.path, wanted.part, paths, shapes)
 
-    found = _by_size([*_lists(paths, shapes), *_stacks(paths, jaxpr)], shapes)
-    large = [a for a in _outer(found) if 10 * _size(shapes, a) >= _size(shapes, found[0])]
-    large = large[:1] if takes_largest else large
-    chosen = large if name is None else [each for each in found if each.name == name][:1]
+    lists = [*_lists(paths, shapes)]
+    if has_flat_names:
+        lists += _interleaved(lists)
+    found = _by_size([*lists, *_stacks(paths, jaxpr)], shapes)
     if not found:
         raise UserError(
             "stages and remat need repeated blocks of equal shapes, and the parameters have none: "
             "keep them there in a list, under numbered names or in the stacks of a scan (frozen "
             "ones behind `stop_gradient`), or leave out `stage` and `remat`"
         )
+    largest = _size(shapes, found[0])
+    large = [layers for layers in _outer(found) if 10 * _size(shapes, layers) >= largest]
+    if takes_largest:
+        large = large[:1]
+    chosen = large if wanted is None else [each for each in found if each.name == wanted.path][:1]
     if len(chosen) != 1:
         cause = (
             "the parameters have several lists of blocks"
@@ -54,6 +86,59 @@ def find_layers(paths: list[Path], jaxpr: Any, name: str | None, takes_largest: 
         )
         raise UserError(f"{cause}: use {' or '.join(f'blocks={each.name!r}' for each in large)}")
     return chosen[0]
+
+
+def _slice_of_list(name: str, part: slice, paths: list[Path], shapes: list[Any]) -> Repeated:
+    """Returns a `part` of the list with this `name`. Raises UserError unless all of it repeats."""
+    lists = {path_text(path): members for path, members in _lists_of_leaves(paths).items()}
+    if name not in lists:
+        raise UserError(
+            f"{name} is no list of blocks, so `blocks` cannot take a slice of it: name a list or "
+            "numbered entries, or leave out the slice"
+        )
+    members = lists[name][part]
+    layers = _repeated(name, members, paths, shapes) if members else None
+    leaves = {number for member in members for number in _leaves_below(member, paths)}
+    if layers is None or layers.leaves != leaves:
+        raise UserError(
+            f"the slice has {len(members)} of the {len(lists[name])} blocks of {name}, and they "
+            "do not repeat: give `blocks` a slice of two or more blocks with equal shapes"
+        )
+    return layers
+
+
+def _with_first_numbers(paths: list[Path]) -> list[Path]:
+    """Returns `paths` with `linear_0` for the `linear` that Haiku puts before `linear_1`."""
+    modules = {path[:depth] for path in paths for depth in range(1, len(path))}
+
+    def numbered(path: Path, depth: int) -> str:
+        parent, name = path[:depth], path[depth]
+        is_first = (*parent, f"{name}_1") in modules and (*parent, f"{name}_0") not in modules
+        return f"{name}_0" if is_first else name
+
+    return [tuple(numbered(path, depth) for depth in range(len(path))) for path in paths]
+
+
+def _interleaved(lists: list[Repeated]) -> list[Repeated]:
+    """Returns layers that consist of members of several `lists` in one module.
+
+    Haiku numbers each kind of module by itself. A loop that makes a norm, an attention and another
+    norm leaves `attention_1` beside `layer_norm_2` and `layer_norm_3`, and no name for the layer.
+    """
+    by_parent: dict[str, list[Repeated]] = {}
+    for layers in lists:
+        by_parent.setdefault(layers.name.rpartition(".")[0], []).append(layers)
+    joined = []
+    for parent, siblings in by_parent.items():
+        length = min(layers.length for layers in siblings)
+        columns = []
+        for layers in siblings:
+            step = layers.length // length  # its members in each layer; a final norm is left over
+            for column in layers.columns:
+                columns += [column[first : step * length : step] for first in range(step)]
+        if len(siblings) > 1:
+            joined.append(Repeated(parent, length, columns, is_stacked=False))
+    return joined
 
 
 def outer_lists(paths: list[Path], shapes: list[Any]) -> list[Repeated]:
@@ -73,17 +158,34 @@ def _outer(found: list[Repeated]) -> list[Repeated]:
     return [a for n, a in enumerate(found) if all(a.leaves.isdisjoint(b.leaves) for b in found[:n])]
 
 
+def _lists_of_leaves(paths: list[Path]) -> dict[Path, tuple[Path, ...]]:
+    """Returns `lists_in(paths)`, and also lists of single arrays."""
+    return lists_in([(*path, "") for path in paths])
+
+
 def _lists(paths: list[Path], shapes: list[Any]) -> Iterator[Repeated]:
-    for path, members in lists_in([(*each, "") for each in paths]).items():
-        blocks = [[n for n, p in enumerate(paths) if p[: len(each)] == each] for each in members]
-        forms = [
-            [(paths[n][len(members[0]) :], shapes[n].shape, shapes[n].dtype) for n in block]
-            for block in blocks
-        ]
-        if run := longest_repetition(forms):
-            size = period_of(forms[run.start : run.stop])
-            rows = [[n for block in blocks[j : j + size] for n in block] for j in run[::size]]
-            yield Repeated(path_text(path), len(rows), [*map(list, zip(*rows, strict=True))], False)
+    for path, members in _lists_of_leaves(paths).items():
+        if layers := _repeated(path_text(path), members, paths, shapes):
+            yield layers
+
+
+def _leaves_below(member: Path, paths: list[Path]) -> list[int]:
+    return [number for number, path in enumerate(paths) if path[: len(member)] == member]
+
+
+def _repeated(
+    name: str, members: Sequence[Path], paths: list[Path], shapes: list[Any]
+) -> Repeated | None:
+    """Returns the most `members` in a row that repeat. A layer may be a group of several."""
+    blocks = [_leaves_below(member, paths) for member in members]
+    depth = len(members[0])
+    forms = [[(paths[n][depth:], shapes[n].shape, shapes[n].dtype) for n in own] for own in blocks]
+    run = longest_repetition(forms)
+    if not run:
+        return None
+    size = period_of(forms[run.start : run.stop])
+    rows = [[n for block in blocks[first : first + size] for n in block] for first in run[::size]]
+    return Repeated(name, len(rows), [*map(list, zip(*rows, strict=True))], is_stacked=False)
 
 
 def _stacks(paths: list[Path], jaxpr: Any) -> Iterator[Repeated]:

@@ -56,7 +56,7 @@ def run(program: Program, inputs: Sequence[jax.Array], part: Part = WHOLE) -> Ar
 
     mesh = jax.sharding.get_abstract_mesh()
     for step in program.steps:
-        with jax_internals.traced_like(step.equation, mesh):
+        with jax_internals.traced_like(step.equation, mesh, part.keeps_own_mesh):
             results = _run_step(step, [*map(read, step.reads)], part)
         values.update(zip(step.writes, results, strict=True))
     return [*map(read, program.outputs)]
@@ -108,13 +108,15 @@ def _run_step(step: Step, operands: Arrays, part: Part) -> Sequence[jax.Array]:
         return (WITH_BODIES[name] if has_rules else _call)(step, operands, part)
     if step.draws_rows:
         return [_draw(step, operands, part)]
+    if name == "reshard" and not part.keeps_own_mesh:
+        return operands
     if name == "sharding_constraint":
         return [_constrained(equation, operands[0])]
 
     forms = Forms(step.operands, step.results)  # type: ignore[arg-type]
     parameters = parameters_of_part(equation, forms, part.size, part.count)
     for key in {"sharding", "out_sharding"} & parameters.keys():
-        if not _is_explicit(parameters[key]):
+        if not (part.keeps_own_mesh and _is_explicit(parameters[key])):
             parameters[key] = None  # it names only the mesh of the first trace
     return bind(equation, operands, parameters)
 

@@ -75,6 +75,13 @@ def follow(program: Body, facts: Sequence[Fact], count: int) -> "Proof":
     return Proof(Options(count)).of_body(program, facts)
 
 
+def as_steps(program: Body) -> Program | None:
+    """Returns the steps that repeat all of a program, or None if one of its bodies has none."""
+    jaxpr = _jaxpr(program)
+    proof = follow(program, [None] * len(jaxpr.invars), count=1)
+    return proof._complete(program, [None] * len(jaxpr.outvars))
+
+
 @dataclass
 class Proof:
     """The steps of a program so far, and what a part has of each variable."""

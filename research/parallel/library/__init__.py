@@ -2,7 +2,7 @@
 
 shard.py           the function, which checks its arguments           settings.py
 sharded.py         the object that it returns
-user_loss.py       the user's function, with its weights in a list    trees.py
+user_loss.py       the user's function, with its weights in a list    trees.py, explicit_axes.py
 placement.py       the sharding of each weight                        frozen_weights.py
 tree_shardings.py  the shardings of other trees, such as an optimizer's state
 sharded_loss.py    all transformations of a step, in their order      batch_sums.py

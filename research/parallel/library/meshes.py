@@ -5,12 +5,12 @@ from contextlib import AbstractContextManager
 from functools import partial
 
 import jax
-from jax.sharding import AxisType, Mesh, NamedSharding, use_abstract_mesh
+from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstract_mesh
 
 from research.base import Tree
 from research.errors import UserError
 from research.parallel.checked_programs import is_traced
-from research.parallel.mesh import AXES, MeshConfig
+from research.parallel.mesh import AXES, MeshConfig, describe
 
 USUAL_NAMES = {
     **dict.fromkeys(("model", "tp", "mp"), "tensor"),
@@ -18,7 +18,10 @@ USUAL_NAMES = {
     **dict.fromkeys(("pipeline", "pp"), "stage"),
     "ep": "expert",
 }
-USED_AXES = ("stage", "data", "fsdp", "tensor", "expert")
+
+
+class OtherMesh(UserError):
+    """A sharded loss was called inside a loop over replicas whose mesh lacks its axes."""
 
 
 def as_mesh(mesh: Mapping[str, int] | Mesh) -> Mesh:
@@ -29,14 +32,12 @@ def as_mesh(mesh: Mapping[str, int] | Mesh) -> Mesh:
             f'mesh={mesh!r} does not name its axes: write it as {{"fsdp": 2, "stage": 2}}'
         )
     sizes = {USUAL_NAMES.get(name, name): size for name, size in given.items()}
-    unknown = [
-        name for name, size in sizes.items() if name not in (USED_AXES if size != 1 else AXES)
-    ]
+    unknown = sizes.keys() - AXES
     has_synonyms = len(sizes) < len(given)
     if unknown or has_synonyms:
         raise UserError(
             f"mesh has the axes {', '.join(map(str, given))}: name each one of "
-            f"{', '.join(USED_AXES)} at most once, and no others"
+            f"{', '.join(AXES)} at most once, and no others"
         )
     if isinstance(mesh, Mesh):
         return with_axes(Mesh(mesh.devices, tuple(sizes)), AXES)
@@ -71,6 +72,23 @@ def mesh_context(mesh: Mesh) -> AbstractContextManager[object]:
         return use_abstract_mesh(mesh.abstract_mesh)
 
 
+def mesh_of_step(mesh: Mesh) -> AbstractMesh:
+    """Returns the mesh on which a loss that was planned for `mesh` runs in this context.
+
+    Inside a loop over replicas, that is the loop's mesh, whose axis `replica` is manual. Anywhere
+    else, `replica` splits the batch as `data` does, as for an evaluation of the replicas' mean.
+    """
+    outer = jax.sharding.get_abstract_mesh()
+    if "replica" not in outer.manual_axes:
+        return mesh.abstract_mesh
+    if {**outer.shape, "replica": 1} != {**mesh.shape, "replica": 1}:
+        raise OtherMesh(
+            f"the replicas have the mesh {describe(outer)}, but the loss was sharded for "
+            f"{describe(mesh)}: give `shard` a mesh with `replica`, and the loop `sharded.mesh`"
+        )
+    return outer
+
+
 def onto_devices(arguments: Tree, mesh: Mesh) -> Tree:
     """Returns the `arguments` of a call, which tell a user's own `jit` the devices of `mesh`.
 
@@ -83,11 +101,15 @@ def onto_devices(arguments: Tree, mesh: Mesh) -> Tree:
         return arguments
     if any(jax.typeof(leaf).sharding.mesh.size == mesh.size for leaf in tracers):
         return arguments  # the user's mesh may have the devices in another order
-    return jax.tree.map(lambda x: _on_devices(x, mesh) if is_traced(x) else x, arguments)
+    return on_mesh(arguments, mesh)
+
+
+def on_mesh(tree: Tree, mesh: Mesh) -> Tree:
+    """Returns the traced arrays of `tree` on `mesh`, with shardings that XLA chooses."""
+    return jax.tree.map(lambda x: _on_devices(x, mesh) if is_traced(x) else x, tree)
 
 
 @partial(jax.jit, static_argnums=1)
 def _on_devices(array: jax.Array, mesh: Mesh) -> jax.Array:
-    """Returns `array` on the devices of `mesh`, with a sharding that XLA chooses."""
     unconstrained = jax.P(*[jax.P.UNCONSTRAINED] * array.ndim)
     return jax.lax.with_sharding_constraint(array, NamedSharding(mesh, unconstrained))

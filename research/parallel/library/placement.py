@@ -14,7 +14,7 @@ from jax.sharding import NamedSharding
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.analysis.repeated_layers import Repeated, find_layers
-from research.parallel.axis_names import for_all_dimensions, name_parts, resolve
+from research.parallel.axis_names import PARAMETER_AXES, for_all_dimensions, name_parts, resolve
 from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
 from research.parallel.layout import Annotated, Axes, Name, array_shardings, rule_of
 from research.parallel.library.frozen_weights import Leaf, Weights
@@ -80,8 +80,15 @@ class Placement:
                     f"the rule {pattern} needs the end of a parameter's path, and an axis or None "
                     f"for each dimension: one parameter is {example.name} {[*example.shape]}"
                 )
+            unknown: list[str] = []
+            resolved = tuple(resolve(name, STAGE_NAMES, unknown) for name in axes)
+            if unknown:
+                raise UserError(
+                    f"the rule {pattern} names `{unknown[0]}`, which cannot split a parameter: "
+                    f"use None or one of {', '.join(PARAMETER_AXES)}"
+                )
             for number in fitting:
-                found[number] = axes
+                found[number] = resolved
         return found
 
     def _annotated_axes(self, number: int) -> Axes | None:

@@ -48,6 +48,11 @@ class Settings:
             check_range(annotation, value, f"experiment.pipeline.{name}")
         if not isinstance(self.microbatches, int) or self.microbatches < 1:
             raise UserError(f"microbatches must be 1 or more, but is {self.microbatches!r}")
+        if self.mesh.shape["context"] > 1 and not self.kernels:
+            raise UserError(
+                "`context` splits attention by our kernel, which kernels=False switches off: "
+                "leave out one of them"
+            )
 
     @property
     def stages(self) -> int:
@@ -64,8 +69,9 @@ class Settings:
             center_head=self.kernels,
         )
 
-    def check_batch(self, batch: Tree) -> None:
-        """Raises UserError unless the devices and the microbatches divide the `batch`."""
+    def check_batch(self, batch: Tree, replicas: int = 1) -> None:
+        """Raises UserError unless the microbatches and the devices of so many `replicas` divide
+        the `batch`."""
         sizes = {leaf.shape[:1] for leaf in jax.tree.leaves(batch)}
         if len(sizes) != 1 or () in sizes:
             raise UserError(
@@ -73,7 +79,8 @@ class Settings:
                 "need the examples first: pass the others as further arguments of the loss"
             )
         [(size,)] = sizes
-        divisors = {axis: self.mesh.shape[axis] for axis in ("data", "fsdp", "expert")}
+        divisors = {"replica": replicas}
+        divisors |= {axis: self.mesh.shape[axis] for axis in ("data", "fsdp", "expert")}
         divisors["microbatches"] = self.microbatches
         num_parts = math.prod(divisors.values())
         if size == 0 or size % num_parts:

@@ -50,15 +50,17 @@ def shard(
         batch: any pytree of arrays or shapes [examples, ...].
         *others: examples of further arguments, such as a state or frozen weights, which are
             sharded like the parameters. A single key can be left out.
-        mesh: the sizes of `data`, `fsdp`, `tensor`, `expert` and `stage`. One may be -1 for all
-            remaining devices. Or a `jax.sharding.Mesh` with these names.
+        mesh: the sizes of `data`, `fsdp`, `tensor`, `context`, `expert` and `stage`, and of
+            `replica` for a `ReplicatedLoop`. One may be -1 for all remaining devices. Or a
+            `jax.sharding.Mesh` with these names.
         has_aux: as in `jax.value_and_grad`. Return a state that changes in this way.
         rules: mesh axes by the end of a parameter's path, as in `{"up.kernel": (None, "tensor")}`.
             They replace Flax's annotations. Those for `tensor` and `expert` are derived, unless a
             rule or an annotation names that axis.
         zero: the stage of ZeRO over `fsdp`.
         microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
-        blocks: the path of the repeated blocks, if there are several lists of them.
+        blocks: the path of the repeated blocks, if there are several lists of them. A slice such
+            as `layers[1:]` takes a part of a list.
         remat: what the blocks save, such as `dots` (True: `full`). They then run in a scan.
         dtype: the type in which matmuls and convolutions compute (None: as written).
         kernels: whether attention, experts and a large head get our kernels.

@@ -12,23 +12,43 @@ from jax.sharding import Mesh, NamedSharding, use_abstract_mesh
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
+from research.hosts.group.log import warn_once
 from research.parallel.analysis.repeated_layers import Repeated, find_layers
 from research.parallel.axis_names import name_parts
 from research.parallel.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.fsdp import placed_like
 from research.parallel.gradient import Division
 from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import LAYOUT
+from research.parallel.layout import (
+    LAYOUT,
+    SMALL_SHARE,
+    describe_sharding,
+    num_parts,
+    shares_of_axes,
+)
 from research.parallel.library.comparison import (
     IN_16_BITS,
     IN_FLOAT32,
     difference_from_one_device,
 )
+from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_weights import Leaf, find_weights, leaves_of
-from research.parallel.library.meshes import mesh_context, moved, onto_devices, with_axes
+from research.parallel.library.meshes import (
+    mesh_context,
+    mesh_of_step,
+    moved,
+    onto_devices,
+    with_axes,
+)
 from research.parallel.library.placement import Placement
 from research.parallel.library.settings import Settings
-from research.parallel.library.sharded_loss import ALONE, Outcome, ShardedLoss, partitionable
+from research.parallel.library.sharded_loss import (
+    ALONE,
+    Outcome,
+    ShardedLoss,
+    has_sequence,
+    partitionable,
+)
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Stacks, hide_static, restore_static, shapes_of
 from research.parallel.library.user_loss import UserLoss, user_constraints
@@ -63,6 +83,9 @@ class Sharded:
         jaxpr = loss.jaxpr(example, self.mesh)
         self._has_16_bits = settings.dtype is not None or _has_16_bits(jaxpr)
         layers = _blocks(loss, jaxpr, settings)
+        if loss.explicit_axes:
+            text = f"XLA chooses the shardings that the model states for {loss.explicit_axes}"
+            self.notes.append(Note(text, "its `out_sharding` and `reshard`", False))
 
         # Place its weights.
         leaves = leaves_of(shapes_of((loss.hide_static(parameters), *hide_static(others))))
@@ -70,6 +93,7 @@ class Sharded:
         weights = find_weights(loss, example, leaves, jaxpr, settings)
         shardings = Placement(weights, layers, settings).shardings()
         self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero)
+        self._warn_of_replicated_weights()
 
         # Put the passes together.
         self._compilation = Compilation()
@@ -89,6 +113,41 @@ class Sharded:
         )
         if settings.kernels and self.mesh.is_multi_process:
             agree_on_kernels(self._compilation, self.mesh, settings.rewrites, loss, *example)
+
+    def __repr__(self) -> str:
+        """Returns what each axis of the mesh splits."""
+        settings = self._settings
+        lines = {
+            "mesh": describe(self.mesh),
+            "weights": describe_sharding(self._trees.by_name) or "all are replicated",
+        }
+        batch_axes = [axis for axis in LAYOUT["batch"].mesh_axes if self.mesh.shape[axis] > 1]
+        lines["batch"] = f"split over {' × '.join(batch_axes)}" if batch_axes else "replicated"
+        if settings.microbatches > 1:
+            lines["batch"] += f", in {settings.microbatches} microbatches"
+        if self.mesh.shape["context"] > 1:
+            lines["sequences"] = "split over context"
+        if layers := self._passes.stacks.layers:
+            lines["blocks"] = f"{layers.length} of `{layers.name}`"
+            if stages := self._passes.stages:
+                lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
+            if settings.remat is not None:
+                lines["blocks"] += f", with remat {settings.remat}"
+        return "\n  ".join(["Sharded", *(f"{name}: {line}" for name, line in lines.items())])
+
+    def _warn_of_replicated_weights(self) -> None:
+        shares = shares_of_axes(self._trees.by_name)
+        fixes = {
+            "tensor": "add `rules`, first for {}, or use `fsdp`",
+            "stage": "most weights, such as {}, are outside of the blocks, so add `fsdp`",
+        }
+        for axis, fix in fixes.items():
+            is_helped = axis == "stage" and self.mesh.shape["fsdp"] > 1
+            if axis in shares and shares[axis].share < SMALL_SHARE and not is_helped:
+                warn_once(
+                    f"`{axis}` splits only {shares[axis].share:.0%} of the weights, and replicates "
+                    f"the others: {fix.format(shares[axis].largest_unsplit)}"
+                )
 
     # The loss -----------------------------------------------------------------------------------
 
@@ -137,9 +196,11 @@ class Sharded:
         return jax.jit(self._run, static_argnames="backward")
 
     def _run(self, call: Tree, backward: bool) -> Outcome:
-        with spelled_as_arguments(), located(), use_abstract_mesh(self.mesh.abstract_mesh):
+        mesh = mesh_of_step(self.mesh)
+        with spelled_as_arguments(), located(), use_abstract_mesh(mesh):
             weights, batch, others = jax.tree.map(jnp.asarray, self._loss.arguments(*call))
-            self._settings.check_batch(batch)
+            replicas = 1 if "replica" in mesh.manual_axes else mesh.shape["replica"]
+            self._settings.check_batch(batch, replicas)
             if [w.shape for w in weights] != [w.shape for w in self._trees.stored]:
                 raise UserError(
                     "the parameters have other shapes than those given to `shard`: call `shard` "
@@ -151,9 +212,21 @@ class Sharded:
                 passes = with_wide_sums(passes)
             with self._compilation.tracing():
                 outcome: Outcome = passes(*_undifferentiated((weights, batch, others)))
+            self._warn_of_idle_context(batch)
             if not backward:
                 return outcome
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
+
+    def _warn_of_idle_context(self, batch: Tree) -> None:
+        replaced = [note.text for note in self.notes if note.is_replaced]
+        has_kernel = any(text.startswith("attention") for text in replaced)
+        is_used = has_kernel or any(map(has_sequence, jax.tree.leaves(batch)))
+        if (parts := num_parts("sequence")) > 1 and not is_used:
+            warn_once(
+                f"`context` = {parts} splits no array of the batch and no attention, so its "
+                f"devices repeat their work: pass sequences whose length {parts} divides, or use "
+                "`fsdp`"
+            )
 
     # The user's trees ---------------------------------------------------------------------------
 
@@ -161,9 +234,12 @@ class Sharded:
         """Returns `function(*arguments)`, such as parameters or the state of an optimizer, with its
         `shardings`. Each device computes only its own shards."""
 
-        def create(*arguments: Tree) -> Tree:
+        def as_written(*arguments: Tree) -> Tree:
             with user_constraints():
                 return self._loss.hide_static(function(*restore_static(arguments)))
+
+        def create(*arguments: Tree) -> Tree:
+            return call_with_explicit_axes(as_written, arguments, names=[])
 
         arguments = hide_static(arguments, frozenset({()}))  # any number may be a size
         # NNX creates an annotated variable only on a mesh that has the names of its annotation.
@@ -173,6 +249,9 @@ class Sharded:
             shardings = self.shardings(jax.eval_shape(create, *arguments))
             shardings = jax.tree.map(lambda sharding: NamedSharding(mesh, sharding.spec), shardings)
             result = jax.jit(create, out_shardings=shardings)(*arguments)
+            if is_traced(result):  # a loop over replicas reads the shardings from constraints
+                specs = jax.tree.map(lambda sharding: sharding.spec, shardings)
+                result = jax.lax.with_sharding_constraint(result, specs)
         return restore_static(moved(result, mesh, self.mesh))
 
     def place(self, tree: Tree) -> Tree:
@@ -265,7 +344,8 @@ def _blocks(loss: UserLoss, jaxpr: Jaxpr, settings: Settings) -> Repeated | None
         return None
     # Without stages, the other lists get remat too, so the choice among them matters little.
     takes_largest = settings.stages == 1
-    return find_layers(loss.weight_paths, jaxpr, settings.pipeline.blocks, takes_largest)
+    name = settings.pipeline.blocks
+    return find_layers(loss.weight_paths, jaxpr, name, takes_largest, loss.has_flat_names)
 
 
 def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:

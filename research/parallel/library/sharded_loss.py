@@ -21,7 +21,6 @@ The gradient of the loss is then that of Σ total of a part · ∂loss/∂total.
 cotangent. `_Sum` computes such a sum and its gradient, with all the other transformations.
 """
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial, wraps
@@ -38,9 +37,9 @@ from research.parallel.fsdp import gather_once, placed_like
 from research.parallel.fused_attention import local_attention
 from research.parallel.gradient import Division, summed_gradient
 from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import LAYOUT, constrain, into_microbatches
+from research.parallel.layout import constrain, into_microbatches, num_parts
 from research.parallel.library.batch_sums import BatchSums, ForParts
-from research.parallel.library.trees import Stacked, Stacks
+from research.parallel.library.trees import Stacked, Stacks, abstract_value
 from research.parallel.library.user_loss import Arguments, Others, UserLoss
 from research.parallel.mesh import platform
 from research.parallel.microbatches.phases import Plan
@@ -123,13 +122,12 @@ class ShardedLoss:
         return whole(arguments.weights, arguments.batch, num_rows, backward)
 
     def _request(self, arguments: Arguments) -> Request:
-        mesh = jax.sharding.get_abstract_mesh()
         layers = self.stacks.layers
         return Request(
             self.loss,
-            shapes=jax.tree.map(_shape_and_type, arguments),
+            shapes=jax.tree.map(abstract_value, arguments),
             microbatches=self.division.microbatches,
-            devices=math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes),
+            devices=num_parts("batch"),
             blocks=frozenset(layers.leaves if layers else ()),
             mixes_alone=self.independent_examples is False,
         )
@@ -319,13 +317,16 @@ def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callab
     return guarded
 
 
+def has_sequence(array: jax.Array) -> bool:
+    """Returns whether `context` splits an array of the batch: tokens, or their features."""
+    parts = num_parts("sequence")
+    return parts > 1 and array.ndim in (2, 3) and array.shape[1] % parts == 0
+
+
 def _as_batch(array: jax.Array) -> jax.Array:
+    if has_sequence(array):
+        return constrain(array, "batch", "sequence", *[None] * (array.ndim - 2))
     return constrain(array, "batch", *[None] * (array.ndim - 1))
-
-
-def _shape_and_type(array: jax.Array) -> jax.ShapeDtypeStruct:
-    aval = jax.typeof(array)
-    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
 
 
 def _place(equation: JaxprEqn) -> str:

@@ -50,6 +50,11 @@ class TreeShardings:
         self._shard_at = dict(zip(keys, self.shards, strict=False))
         # Of two weights with the same path and shape, the first one counts.
         self._stored_at = dict(reversed([*zip(keys, stored, strict=True)]))
+        self.by_name = {
+            leaf.name if leaf.argument == 0 else f"frozen {leaf.name}": shard
+            for leaf, shard in zip(leaves, shards, strict=True)
+        }
+        """The shards of all weights, for a description."""
 
     def of(self, tree: Tree) -> Tree:
         """Returns the sharding of each array or shape in `tree`."""

@@ -57,12 +57,19 @@ def names_of(path: Path) -> Path:
     """Returns a path of `jax.tree_util` as users write it. A box of Flax adds no name."""
     is_boxed = len(path) > 1 and getattr(path[-1], "name", None) == "value"
     keys = path[:-1] if is_boxed else path
-    return tuple(jax.tree_util.keystr((key,), simple=True) for key in keys)
+    names = (jax.tree_util.keystr((key,), simple=True) for key in keys)
+    return tuple(part for name in names for part in name.split("/"))  # Haiku's keys are paths
 
 
 def shapes_of(tree: Tree) -> Tree:
     """Returns the shapes and dtypes that JAX gives the leaves, without their shardings."""
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x)), tree)
+
+
+def abstract_value(array: jax.Array) -> jax.ShapeDtypeStruct:
+    """Returns the shape and the dtype of a traced `array`, which may be weak, without its mesh."""
+    aval = jax.typeof(array)
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
 
 
 class Stacked(NamedTuple):

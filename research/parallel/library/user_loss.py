@@ -20,6 +20,7 @@ from research.hosts.group.log import warn_once
 from research.parallel.axis_names import Translation, translated_constraints
 from research.parallel.embedding_lookup import OWN_MODULE
 from research.parallel.layout import Name
+from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
 
 STAGE_NAMES: dict[str, Name] = dict.fromkeys(("pipeline", "pp"))
@@ -62,6 +63,10 @@ class UserLoss:
         paths = [names_of(path) for path, _ in arrays]
         self.weight_paths = [*compress(paths, self.is_weight)]
         self.fixed_paths = [*compress(paths, self._is_fixed)]
+        self.has_flat_names = any("/" in jax.tree_util.keystr(path) for path, _ in arrays)
+        """Whether a key holds a whole path, as in Haiku."""
+        self.explicit_axes: list[str] = []
+        """The explicit mesh axes that the function has named so far."""
 
     def hide_static(self, tree: Tree) -> Tree:
         """Returns `tree` without static leaves. It may hold copies of the parameters anywhere."""
@@ -93,6 +98,11 @@ class UserLoss:
         self, weights: list[jax.Array], batch: Tree, others: Others
     ) -> tuple[jax.Array, Tree]:
         """Returns the loss, and its further results or None."""
+        return call_with_explicit_axes(self._call, (weights, batch, others), self.explicit_axes)
+
+    def _call(
+        self, weights: list[jax.Array], batch: Tree, others: Others
+    ) -> tuple[jax.Array, Tree]:
         others = restore_static(others)
         # The scope tells later passes which equations the user has written.
         with jax.named_scope(OWN_MODULE), user_constraints():

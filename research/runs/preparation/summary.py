@@ -23,7 +23,7 @@ from research.hosts.group.log import log, warn, warn_once
 from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
-from research.parallel.layout import describe_sharding, shares_of_axes
+from research.parallel.layout import SMALL_SHARE, describe_sharding, shares_of_axes
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee
@@ -120,12 +120,12 @@ def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
     learner = run_setup.training.functions.single
     shares = shares_of_axes(learner.shards, learner.frozen.abstract)
     split, staged = shares.get("tensor"), shares["stage"].share if "stage" in shares else 0
-    if learner.is_uneven and staged < 0.25:
+    if learner.is_uneven and staged < SMALL_SHARE:
         yield (
             f"every stage stores {1 - staged:.0%} of the weights: to save memory, let --mesh.stage "
             "divide the number of layers or their width, or add --mesh.fsdp"
         )
-    if run_setup.experiment.sharding.rules and split and split.share < 0.25:
+    if run_setup.experiment.sharding.rules and split and split.share < SMALL_SHARE:
         is_derived = "--sharding.rules" in run_setup.derived
         other = "use --mesh.fsdp" if is_derived else "state no rule, so that all are derived"
         yield (
