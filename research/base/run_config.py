@@ -126,8 +126,20 @@ class RunConfig:
     """A step, and the examples and tokens up to it, from which `tokens` or `examples` count on. A
     resume or a branch sets it, if earlier steps had other batches."""
 
+    tasks: tuple[str, ...] = ()
+    """Tasks of lm-evaluation-harness on which each evaluation scores a language model, such as
+    hellaswag. Their metrics have names such as validation_hellaswag/acc_norm."""
+
+    task_folder: FilePath | None = None
+    """Folder with your own `tasks`, as YAML files (None: only those of the library)."""
+
+    task_examples: PositiveInt | None = None
+    """Number of examples of each of the `tasks` that are scored, from its beginning (None: all)."""
+
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch_schedule", as_texts(self.batch_schedule))
+        if isinstance(self.tasks, str):  # one name, not its letters
+            object.__setattr__(self, "tasks", (self.tasks,))
 
     def batch_sizes(self, first: int) -> Piecewise[int]:
         """Returns the batch size of each step. Raises UserError for an invalid schedule."""

@@ -1,4 +1,4 @@
-"""The features of a run, as hooks: privacy, logs, a user's functions, the best step and samples.
+"""The features of a run, as hooks: privacy, logs, tasks, a user's functions, samples and more.
 
 `attach_features` lists them by event. A hook gets the run, and can attach further hooks to it.
 """
@@ -19,7 +19,7 @@ from flax import nnx
 
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.data.streams import StreamBatches
-from research.errors import BudgetReached, UserError
+from research.errors import BudgetReached, UserError, in_one_line
 from research.hosts.group.log import errors_as_warnings, is_notebook, spinner, warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first, on_process_0, to_host
 from research.hosts.group.stopping import BY_CALLBACK, StopRequest
@@ -58,7 +58,7 @@ from research.runs.preparation.setup import RunSetup
 from research.runs.results.sample import texts_of
 from research.runs.storage.checkpoints import BestCheckpoint, Checkpoints
 from research.runs.storage.folder import RunFolder
-from research.runs.storage.kept_steps import AUTO, Criterion
+from research.runs.storage.kept_steps import AUTO, PREFIX, Criterion
 from research.runs.storage.metrics import (
     JsonLines,
     MediaFiles,
@@ -155,7 +155,8 @@ def attach_features(run: ActiveRun) -> None:
     run.on_start += [_continue_bytes]
     run.on_start += [_watch_saves]
     run.on_start += [save_by_time]  # before a snapshot changes the agenda
-    run.on_start += [_evaluate_module, keep_best, _skip_batches, _follow_stream, _take_snapshots]
+    run.on_start += [_score_tasks, _evaluate_module]
+    run.on_start += [keep_best, _skip_batches, _follow_stream, _take_snapshots]
     run.on_start += [_feed_numpy, _watch_data]
     run.on_start += [_look_inside, _measure_steps]
     run.on_end += [_record_spent_budget, _sample_text]
@@ -334,7 +335,42 @@ def _is_true(answer: Any) -> bool:
     return answer is True or (is_array and bool(answer))
 
 
-# The user's function at each evaluation, on all processes -----------------------------------------
+# Tasks and the user's function at each evaluation, on all processes -------------------------------
+
+
+def _score_tasks(run: ActiveRun) -> None:
+    """Adds the scores of `--run.tasks` to each evaluation. A task that fails is left out of it."""
+    setup = run.setup
+    if not (tasks := setup.tasks()):
+        return
+    from research.runs.results.harness import QuietScorer  # needs an extra
+
+    assert setup.data.tokenizer is not None  # see `check_measurements`
+    scorer = QuietScorer(
+        experiment=setup.experiment,
+        specification=setup.data.specification,
+        mesh=setup.mesh,
+        functions=setup.training.functions,
+        tokenizer=setup.data.tokenizer,
+    )
+    criterion = run.criterion.name.removeprefix(PREFIX) if run.criterion else ""
+
+    def add_scores(results: dict[str, float], is_saved: bool) -> None:
+        scorer.state = run.state
+        for task in tasks:
+            try:
+                scores = task.scores(scorer)
+            except Exception as error:
+                run.warn(f"step {run.step}: {task.name} was not scored ({in_one_line(error)})")
+                if task.reports(criterion):  # an evaluation without this metric would end the run
+                    results[criterion] = math.nan
+            else:
+                results |= scores
+                shown = (f"{name} {value:.4g}" for name, value in scores.items())
+                run.progress.line(f"step {run.step}: {'  '.join(shown)}")
+        scorer.state = None  # later steps need its memory
+
+    run.on_results.append(add_scores)
 
 
 def _evaluate_module(run: ActiveRun) -> None:

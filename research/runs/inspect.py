@@ -36,6 +36,7 @@ from research.runs.plots.inspection import InspectionView
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import inferred, unsplit_weights
+from research.runs.results.sample import context_of
 from research.runs.storage.folder import RunFolder, read_json
 from research.runs.storage.metrics import Record
 
@@ -152,8 +153,35 @@ def _compile(lowered: jax.stages.Lowered, deterministic: bool) -> jax.stages.Com
 # Measured in a run --------------------------------------------------------------------------------
 
 
+def _check_tasks(setup: RunSetup) -> None:
+    config, tokenizer = setup.experiment.run, setup.data.tokenizer
+    if not config.tasks:
+        if config.task_folder is not None or config.task_examples is not None:
+            raise UserError(
+                "--run.task-folder and --run.task-examples need --run.tasks: name the tasks, or "
+                "set both to None"
+            )
+        return
+    if tokenizer is None:
+        raise UserError(
+            f"--run.tasks scores language models, but the data {setup.data.name} have no "
+            "tokenizer: leave it out, or train on text"
+        )
+    learner = setup.training.functions.single
+    if learner.has_own_objective and not learner.structure.is_model:
+        raise UserError(
+            "--run.tasks needs a model that maps tokens to logits, but only your objective can "
+            "call this module: score it in --on-evaluation"
+        )
+    with spinner("reading tasks"):
+        for task in setup.tasks():
+            task.check_length(tokenizer, context_of(setup.experiment, setup.data.specification))
+
+
 def check_measurements(setup: RunSetup) -> None:
-    """Raises UserError if a run cannot follow `--run.log-layers` or `--run.profile`."""
+    """Raises UserError if a run cannot follow `--run.log-layers`, `--run.profile` or
+    `--run.tasks`."""
+    _check_tasks(setup)
     config, training = setup.experiment.run, setup.training
     if (config.log_layers or config.profile) and not training.has_examples:
         raise UserError(

@@ -102,6 +102,7 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
         "--distillation": experiment.distillation,
         "callbacks": experiment.callbacks,
         "--on-evaluation": experiment.on_evaluation,
+        "--run.tasks": experiment.run.tasks,
         "--after-step": experiment.after_step,
     }.items():
         if value:

@@ -63,6 +63,7 @@ from research.runs.preparation.derived_settings import computing_model, with_der
 from research.runs.preparation.initial_weights import frozen_weights
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
 from research.runs.storage.translation import Weights
+from research.runs.tasks import LoadedTask, load_tasks
 
 
 class RunSetup:
@@ -84,6 +85,7 @@ class RunSetup:
         """
         self.mesh, self.data, self._open_weights = mesh, data, open_weights
         self._weights: Weights | None = None
+        self._tasks: list[LoadedTask] | None = None
         self.keys = StepKeys(secret or RunSecret.random())
         specification = data.specification
         specification = replace(specification, example=specification.example_of(data.unit))
@@ -140,6 +142,12 @@ class RunSetup:
             self._weights = self._open_weights(self.experiment)
         return self._weights
 
+    def tasks(self) -> list[LoadedTask]:
+        """Returns the tasks of `--run.tasks`. All processes must make the first call."""
+        if self._tasks is None:
+            self._tasks = load_tasks(self.experiment.run)
+        return self._tasks
+
     def read_base(self) -> None:
         """Reads the `given_weights` below an adapter, and frees the memory of the others."""
         if self.experiment.adapter is not None and self.given_weights() is not None:
@@ -151,7 +159,7 @@ class RunSetup:
     def with_experiment(self, experiment: Experiment) -> "RunSetup":
         """Returns the setup of another `experiment` with the same mesh and data."""
         setup = RunSetup(experiment, self.mesh, self.data, self.keys.secret, self._open_weights)
-        setup.derived = self.derived
+        setup.derived, setup._tasks = self.derived, self._tasks
         setup.training.functions.single.compiler.kernels = self.kernels
         return setup
 

@@ -11,7 +11,6 @@ another one, or for a generated text.
 
 import json
 from collections.abc import Callable, Iterator, Sequence
-from difflib import get_close_matches
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from research.algorithms import Functions
+from research.base import Tree
 from research.base.optional_packages import install_command
+from research.data import Tokenizer
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, log, spinner
@@ -28,19 +30,21 @@ from research.hosts.group.processes import is_first
 from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling, on_all_processes
+from research.models.specification import Specification
 from research.parallel.layout import constrain, is_split, num_parts
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source, with_own_source
 from research.runs.results.load import chosen_step
-from research.runs.results.sample import longest_context, read_tokenizer, texts_of
+from research.runs.results.sample import context_of, read_tokenizer, texts_of
 from research.runs.storage.checkpoints import Step
 from research.runs.storage.folder import RunFolder
+from research.runs.tasks import explaining_task, task_manager
 
 try:
     import lm_eval
+    from lm_eval.api.instance import Instance
     from lm_eval.api.model import TemplateLM
     from lm_eval.models.utils import normalize_gen_kwargs
-    from lm_eval.tasks import TaskManager
     from lm_eval.utils import get_rolling_token_windows, make_disjoint_window, make_table
     from tqdm import tqdm
 except ImportError as error:
@@ -66,17 +70,12 @@ def evaluate_tasks(
 
     `task_folder` has tasks of the user, as YAML files.
     """
-    if task_folder is not None and not Path(task_folder).is_dir():
-        raise UserError(f"--task-folder {task_folder} is no folder: give an existing one")
     with spinner("reading the list of tasks"):
-        manager = _task_manager(tasks, task_folder)
-    for name in tasks:
-        if not manager.match_tasks([name]):
-            near = get_close_matches(name, manager.all_tasks, n=1)
-            raise UserError(
-                f"--tasks must be names from `lm-eval ls tasks` or --task-folder, but is {name}"
-                + (f": did you mean `{near[0]}`?" if near else ": check how it is written")
-            )
+        manager = task_manager(tasks, task_folder, "--")
+    if task_folder is not None:  # a mistake in a user's file is told before the run is restored
+        for name in tasks:
+            with explaining_task(name, task_folder, "--"):
+                manager.load(manager.match_tasks([name]))
     model = HarnessModel(path, change, step)
     try:
         results = lm_eval.simple_evaluate(
@@ -99,65 +98,42 @@ def evaluate_tasks(
     return scores
 
 
-def _task_manager(tasks: Sequence[str], folder: Path | str | None) -> TaskManager:
-    """Returns the known tasks.
-
-    Reading the list of lm_eval's own tasks takes half a minute. So it is left out if `folder` has
-    all `tasks`. Raises UserError if one of these has a mistake.
-    """
-    if folder is None:
-        return TaskManager()
-    own = TaskManager(include_path=str(folder), include_defaults=False)
-    if not {*tasks} <= {*own.all_subtasks}:
-        return TaskManager(include_path=str(folder))
-    for name in tasks:
-        try:
-            own.load([name])
-        except Exception as error:  # from YAML, Jinja, `datasets` and lm_eval
-            raise UserError(
-                f"--tasks {name} cannot be used: correct its file in {folder} "
-                f"({type(error).__name__}: {str(error)[:200]})"
-            ) from error
-    return own
-
-
-class HarnessModel(TemplateLM):
-    """The language model of a run's newest checkpoint, for `lm_eval.simple_evaluate`."""
+class Scorer(TemplateLM):
+    """A language model on its mesh, which answers the requests of lm_eval."""
 
     def __init__(
         self,
-        path: Path | str,
-        change: Callable[[Experiment], Experiment] = lambda e: e,
-        step: Step = None,
+        experiment: Experiment,
+        specification: Specification,
+        mesh: jax.sharding.Mesh,
+        functions: Functions,
+        tokenizer: Tokenizer,
     ):
-        """`change` changes the settings of the run. A batch has as many tokens as in training."""
+        """A batch has as many tokens as in training. Set `state` before the first request."""
         super().__init__()
-        folder = RunFolder.existing(path)
-        with own_source(folder), spinner("restoring"):
-            loaded = LoadedRun(folder, change, chosen_step(path, step), only_weights=True)
-        self._tokenizer = read_tokenizer(folder)
-        self.step = loaded.step
-        """Number of training steps."""
-        self.max_length = longest_context(loaded)
+        self.state: Tree = None
+        """The state of the algorithm, which has the weights."""
+        self.max_length = context_of(experiment, specification)
         """Largest number of tokens that the model can read."""
-        self._mesh, self._state, self._functions = loaded.mesh, loaded.state, loaded.functions
-        self._tokens_of_batch = loaded.experiment.data.batch * loaded.specification.shape[0]
-        with jax.set_mesh(loaded.mesh):
+        self._mesh, self._functions, self._tokenizer = mesh, functions, tokenizer
+        self._tokens_of_batch = experiment.data.batch * specification.shape[0]
+        with jax.set_mesh(mesh):
             self._parts = num_parts("batch")
-            is_flexible = isinstance(loaded.experiment.model, TransformerConfig)
+            is_flexible = isinstance(experiment.model, TransformerConfig)
             is_flexible = is_flexible and not is_split("sequence")
         self._shortest = SHORTEST if is_flexible else self.max_length
+        self._generation_programs: dict[tuple[str, int], dict[str, Any]] = {}
 
         def score(state: Any, inputs: jax.Array, targets: jax.Array) -> Any:
             """Returns the log-likelihood of the `targets` [batch, tokens] that are not negative,
             [batch], and whether all of them are the most likely tokens."""
-            logits = loaded.functions.model(state)(inputs)
+            logits = functions.model(state)(inputs)
             losses, metrics, _ = CrossEntropy().terms(logits, targets, {})
             total = -jnp.sum(losses, axis=1, where=targets >= 0)
             is_greedy = jnp.all(metrics["accuracy"] == 1, axis=1, where=targets >= 0)
             return constrain(total, None), constrain(is_greedy, None)
 
-        self._score = on_all_processes(loaded.functions.jit(score))
+        self._score = on_all_processes(functions.jit(score))
 
     # Tokens ---------------------------------------------------------------------------------------
 
@@ -234,7 +210,7 @@ class HarnessModel(TemplateLM):
                         end = len(text) - 1
                         inputs[row, :end] = text[:-1]
                         targets[row, end - len(continuation) : end] = continuation
-                    totals, greedy = map(np.asarray, self._score(self._state, inputs, targets))
+                    totals, greedy = map(np.asarray, self._score(self.state, inputs, targets))
                     for row, number in enumerate(chosen):
                         scores[number] = float(totals[row]), bool(greedy[row])
                     progress.update(len(chosen))
@@ -251,9 +227,8 @@ class HarnessModel(TemplateLM):
             by_options.setdefault(repr(request.args[1]), []).append(number)
         progress = self._progress("texts", len(requests), disable_tqdm)
         with progress, jax.set_mesh(self._mesh):
-            for numbers in by_options.values():
+            for key, numbers in by_options.items():
                 options: Any = normalize_gen_kwargs(requests[numbers[0]].args[1])
-                programs: dict[str, Any] = {}
                 for rows, chosen in self._batches(numbers, self.max_length):
                     prompts = [
                         self._cut(requests[number].args[0], options["max_gen_toks"])
@@ -262,7 +237,7 @@ class HarnessModel(TemplateLM):
                     prompts += prompts[-1:] * (rows - len(prompts))
                     written = texts_of(
                         self._functions,
-                        self._state,
+                        self.state,
                         self._tokenizer,
                         prompts,
                         options["max_gen_toks"],
@@ -274,7 +249,7 @@ class HarnessModel(TemplateLM):
                         ),
                         self.max_length,
                         [text for text in options["until"] if text],
-                        programs=programs,
+                        programs=self._generation_programs.setdefault((key, rows), {}),
                     )
                     for number, prompt, text in zip(chosen, prompts, written, strict=False):
                         texts[number] = text.removeprefix(prompt)
@@ -300,3 +275,40 @@ class HarnessModel(TemplateLM):
 
     def _progress(self, name: str, total: int, is_hidden: bool) -> Any:
         return tqdm(total=total, desc=name, disable=is_hidden or not is_first())
+
+
+class HarnessModel(Scorer):
+    """The language model of a run's newest checkpoint, for `lm_eval.simple_evaluate`."""
+
+    def __init__(
+        self,
+        path: Path | str,
+        change: Callable[[Experiment], Experiment] = lambda e: e,
+        step: Step = None,
+    ):
+        """`change` changes the settings of the run. A batch has as many tokens as in training."""
+        folder = RunFolder.existing(path)
+        with own_source(folder), spinner("restoring"):
+            loaded = LoadedRun(folder, change, chosen_step(path, step), only_weights=True)
+        super().__init__(
+            experiment=loaded.experiment,
+            specification=loaded.specification,
+            mesh=loaded.mesh,
+            functions=loaded.functions,
+            tokenizer=read_tokenizer(folder),
+        )
+        self.state = loaded.state
+        self.step = loaded.step
+        """Number of training steps."""
+
+
+class QuietScorer(Scorer):
+    """A scorer without progress bars, which would break the live bar of a run."""
+
+    def loglikelihood(
+        self, requests: list[Instance], disable_tqdm: bool = True
+    ) -> list[tuple[float, bool]]:
+        return super().loglikelihood(requests, disable_tqdm)
+
+    def _progress(self, name: str, total: int, is_hidden: bool) -> tqdm:
+        return super()._progress(name, total, is_hidden=True)

@@ -20,6 +20,7 @@ from research.hosts.group.log import log, spinner, warn_once
 from research.hosts.group.processes import is_first
 from research.models import TransformerConfig
 from research.models.sampling.generation import DEFAULT, Sampling, generate
+from research.models.specification import Specification
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import with_own_source
 from research.runs.storage.checkpoints import Step
@@ -211,6 +212,11 @@ class _Stream:
 
 def longest_context(loaded: LoadedRun) -> int:
     """Returns the number of tokens that the model of a run can read."""
-    model = loaded.experiment.model
+    return context_of(loaded.experiment, loaded.specification)
+
+
+def context_of(experiment: Experiment, specification: Specification) -> int:
+    """Returns the number of tokens that the model of `experiment` can read."""
+    model = experiment.model
     longest = model.max_context if isinstance(model, TransformerConfig) else None
-    return longest or loaded.specification.shape[0]
+    return longest or specification.shape[0]

@@ -57,6 +57,9 @@ METRICS = {
         "gradient_signal": Metric("", "estimated squared norm of the true gradient; may be < 0"),
         "gradient_noise_scale": Metric("examples", "ratio of the moving averages of these two"),
     },
+    "With --run.tasks": {
+        "TASK/METRIC": Metric("", "score of lm_eval, such as hellaswag/acc; only in evaluations"),
+    },
     "Several processes": {
         "slowest_process": Metric("", "number of the process that waits longest for its data"),
         "step_seconds_N": Metric("s", "mean time of a step of process N"),
@@ -122,6 +125,8 @@ METRICS = {
 
 def metric(name: str) -> Metric | None:
     """Returns the unit and meaning of a metric in `metrics.jsonl`, or None for one that is new."""
-    name = re.sub(r"/.*", "/LAYER", name.removeprefix("validation_"))
+    if re.match(r"validation_.+/", name):
+        name = "TASK/METRIC"
+    name = re.sub(r"_norm/.*", "_norm/LAYER", name.removeprefix("validation_"))
     name = re.sub(r"_\d+$", "_N", name)
     return next((topic[name] for topic in METRICS.values() if name in topic), None)

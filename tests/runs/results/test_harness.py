@@ -1,16 +1,31 @@
-"""A run has the scores that lm-evaluation-harness computes itself for the exported model."""
+"""A run has the scores that lm-evaluation-harness computes itself for the exported model, also
+during its training."""
 
 import json
+import math
+import random
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from research import ImagesConfig, MLPConfig
 from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.errors import UserError
-from research.experiment import AdamW, Experiment, RunConfig, TextConfig, TransformerConfig
+from research.experiment import (
+    AdamW,
+    Experiment,
+    MeshConfig,
+    RunConfig,
+    TextConfig,
+    TransformerConfig,
+)
 from research.runs.results.export import export
+from research.runs.storage.metrics import Record
+from research.runs.tasks import load_tasks
 from research.runs.train import train
+from research.tools.cli.options import override
 
 lm_eval = pytest.importorskip(
     "lm_eval", reason="lm_eval is not installed: make setup EXTRA=lm-eval"
@@ -157,7 +172,156 @@ def test_a_mistake_in_a_task_is_named(
 ) -> None:
     from research.runs.results.harness import evaluate_tasks
 
-    description = (tasks / "questions.yaml").read_text()
-    (tmp_path / "questions.yaml").write_text(description.replace(correct, wrong))
+    changed_task(tasks, tmp_path, correct, wrong)
     with pytest.raises(UserError, match=f"--tasks questions cannot be used: {sentence}"):
         evaluate_tasks(run, ["questions"], tmp_path)
+
+
+# During training ----------------------------------------------------------------------------------
+
+Metrics = Callable[[Path], list[Record]]
+
+FAILS_ONCE = """
+calls = 0
+
+def accuracy(document, answers):
+    global calls
+    calls += 1
+    return {"acc": 1 / (calls - 1)}
+"""
+
+
+def scored(folder: Path, tasks: Path, options: str) -> Experiment:
+    """Returns a run of 4 steps with 2 evaluations, which score the tasks in `options`."""
+    (folder / "text.txt").write_text(TEXT)
+    experiment = Experiment(
+        model=TransformerConfig(layers=2, width=16, heads=2, initial_deviation=0.1),
+        data=TextConfig(str(folder / "text.txt"), tokenizer="character", context=32, batch=8),
+        optimizer=AdamW(learning_rate=1e-2, schedule="constant"),
+        run=RunConfig(
+            directory=str(folder / "run"),
+            steps=4,
+            evaluate_every=2,
+            checkpoint_every=2,
+            sample_tokens=0,
+            tensorboard=False,
+            task_folder=str(tasks),
+        ),
+    )
+    one_device = "" if "--mesh" in options else " --mesh.data 1"
+    return override(experiment, (options + one_device).split(), "test")
+
+
+def changed_task(tasks: Path, folder: Path, correct: str, wrong: str) -> None:
+    description = (tasks / "questions.yaml").read_text()
+    (folder / "questions.yaml").write_text(description.replace(correct, wrong))
+
+
+def assert_scores_of_checkpoints(run: Path, tasks: Path, records: list[Record]) -> None:
+    """Checks each evaluation against `simple_evaluate`, for its checkpoint on one device."""
+    from research.runs.results.harness import HarnessModel
+
+    def on_one_device(saved: Experiment) -> Experiment:
+        return saved.replace(mesh=MeshConfig(data=1))
+
+    evaluated = [record for record in records if "validation_loss" in record]
+    assert [record["step"] for record in evaluated] == [2, 4]
+    for record in evaluated:
+        results = evaluate(HarnessModel(run, on_one_device, int(record["step"])), tasks)["results"]
+        expected = {
+            f"validation_{task}/{metric}": results[task][f"{metric},none"]
+            for task, metric in [
+                ("questions", "acc"),
+                ("questions", "acc_norm"),
+                ("writing", "exact_match"),
+                ("whole_texts", "word_perplexity"),
+            ]
+        }
+        scores = {name: value for name, value in record.items() if "/" in name}
+        assert scores == pytest.approx(expected, rel=1e-4)  # meshes add in other orders
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    "options",
+    [
+        "",
+        "--mesh.data 2 --mesh.fsdp 2 --mesh.tensor 2",
+        "--mesh.data 2 --mesh.stage 2 --optimizer.microbatches 2",
+        "--mesh.data 1 --mesh.context 2 --mesh.expert 2 --model.experts 2",
+        "--mesh.data 1 --mesh.replica 2 --algorithm diloco --algorithm.replicas 2",
+    ],
+    ids=["alone", "fsdp-tensor", "stage", "context-expert", "replica"],
+)
+def test_an_evaluation_has_the_scores_of_its_checkpoint(
+    options: str, tasks: Path, tmp_path: Path, metrics: Metrics
+) -> None:
+    run = train(scored(tmp_path, tasks, f"--run.tasks {' '.join(TASKS)} {options}"))
+    assert_scores_of_checkpoints(run, tasks, metrics(run))
+
+
+@pytest.mark.exhaustive
+def test_two_processes_score_together(
+    tasks: Path, tmp_path: Path, research: Callable[..., object], metrics: Metrics
+) -> None:
+    experiment = scored(tmp_path, tasks, f"--run.tasks {' '.join(TASKS)} --mesh.fsdp 2")
+    (tmp_path / "config.json").write_text(json.dumps(experiment.to_json()))
+    research("launch", "--processes", 2, "--", "train", tmp_path / "config.json", XLA_FLAGS="")
+    assert_scores_of_checkpoints(tmp_path / "run", tasks, metrics(tmp_path / "run"))
+
+
+def test_a_failed_scoring_costs_only_its_scores(
+    tasks: Path, tmp_path: Path, metrics: Metrics, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The run continues, although the task decides which checkpoint is the best one."""
+    from research.runs.results.harness import evaluate_tasks
+
+    (tmp_path / "fails_once.py").write_text(FAILS_ONCE)
+    failing = "task: failing\nprocess_results: !function fails_once.accuracy"
+    changed_task(tasks, tmp_path, "task: questions", failing)
+    (tmp_path / "questions.yaml").rename(tmp_path / "failing.yaml")
+    (tmp_path / "whole_texts.yaml").write_text((tasks / "whole_texts.yaml").read_text())
+    options = "--run.tasks failing whole_texts --run.keep-best max:failing/acc"
+    run = train(scored(tmp_path, tmp_path, options))
+    assert "warning: step 2: failing was not scored (ZeroDivisionError" in capsys.readouterr().out
+    first, last = (record for record in metrics(run) if "validation_loss" in record)
+    assert math.isnan(first["validation_failing/acc"])
+    assert last["validation_failing/acc"] == pytest.approx(sum(1 / n for n in range(1, 7)) / 6)
+    expected = evaluate_tasks(run, ["whole_texts"], tasks)["whole_texts"]["word_perplexity,none"]
+    name = "validation_whole_texts/word_perplexity"
+    assert first[name] != last[name] == pytest.approx(expected)
+
+
+def test_only_the_first_examples_are_scored(tasks: Path) -> None:
+    random_state = random.getstate()
+    [task] = load_tasks(RunConfig(tasks=("questions",), task_folder=str(tasks), task_examples=2))
+    assert [request.args[0] for request in task.requests] == 3 * ["the cat"] + 3 * ["the dog"]
+    assert random.getstate() == random_state  # loading seeds it for a moment
+
+
+@pytest.mark.parametrize(
+    ("correct", "wrong", "options", "sentence"),
+    [
+        ("questions.jsonl", "none.jsonl", "", "questions cannot be used: correct its file in"),
+        ("{{text}}", "{{text[2] + ''}}", "", "questions cannot be used: .*UndefinedError"),
+        ("test_split", "unsafe_code: true\ntest_split", "", "executes code that the model writes"),
+        ("", "", "--data.context 16", "an answer of 19 tokens, but this model reads at most 16"),
+        ("", "", "--run.task-folder nowhere", "--run.task-folder .*nowhere is no folder"),
+        ("", "", "--run.tasks", "need --run.tasks"),
+    ],
+    ids=["file", "later-example", "unsafe", "long-answer", "folder", "no-tasks"],
+)
+def test_a_task_that_cannot_be_used_is_refused_before_the_run_begins(
+    correct: str, wrong: str, options: str, sentence: str, tasks: Path, tmp_path: Path
+) -> None:
+    changed_task(tasks, tmp_path, correct, wrong)
+    names = "" if options == "--run.tasks" else "--run.tasks questions"
+    with pytest.raises(UserError, match=sentence):
+        train(scored(tmp_path, tmp_path, f"{names} {options}"))
+    assert not (tmp_path / "run").exists()
+
+
+def test_a_classifier_has_no_tasks(tmp_path: Path) -> None:
+    run = RunConfig(directory=str(tmp_path / "run"), tasks=("hellaswag",))
+    with pytest.raises(UserError, match=r"--run\.tasks scores language models"):
+        train(Experiment(model=MLPConfig(), data=ImagesConfig(name="digits"), run=run))
