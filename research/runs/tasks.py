@@ -65,15 +65,23 @@ def task_manager(names: Sequence[str], folder: Path | str | None, section: str) 
     return manager
 
 
+def is_own(name: str, manager: "TaskManager", folder: Path | str | None) -> bool:
+    """Returns whether a file in the user's `folder` defines the task `name`."""
+    file = getattr(manager.task_index.get(name), "yaml_path", None)
+    if file is None or folder is None:
+        return False
+    return Path(folder).resolve() in file.resolve().parents
+
+
 @contextmanager
-def explaining_task(name: str, folder: Path | str | None, section: str) -> Iterator[None]:
-    """Turns every error in loading a task into a UserError."""
+def explaining_task(name: str, own_folder: Path | str | None, section: str) -> Iterator[None]:
+    """Turns every error in loading a task into a UserError. A public task has no `own_folder`."""
     try:
         yield
     except Exception as error:  # from YAML, Jinja, `datasets` and lm_eval
         fix = "check the connection to the Hugging Face Hub, or leave it out"
-        if folder is not None and not isinstance(error, ConnectionError):
-            fix = f"correct its file in {folder}"
+        if own_folder is not None:
+            fix = f"correct its file in {own_folder}"
         cause = " ".join(str(error).split())[:200]
         raise UserError(
             f"{section}tasks {name} cannot be used: {fix} ({type(error).__name__}: {cause})"
@@ -139,11 +147,12 @@ def load_tasks(config: RunConfig) -> list[LoadedTask]:
     def load() -> str:
         manager = task_manager(config.tasks, config.task_folder, "--run.")
         for name in dict.fromkeys(config.tasks):
-            with explaining_task(name, config.task_folder, "--run."), _default_seeds():
+            own_folder = config.task_folder if is_own(name, manager, config.task_folder) else None
+            with explaining_task(name, own_folder, "--run."), _default_seeds():
                 members = manager.load(manager.match_tasks([name]))
             for task in members["tasks"].values():
                 _check_supported(task)
-                with explaining_task(name, config.task_folder, "--run."), _default_seeds():
+                with explaining_task(name, own_folder, "--run."), _default_seeds():
                     _build_requests(task, config.task_examples)
             tasks.append(LoadedTask(name, members, config.task_examples))
         texts = [request.args for task in tasks for request in task.requests]

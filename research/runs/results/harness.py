@@ -38,7 +38,7 @@ from research.runs.results.load import chosen_step
 from research.runs.results.sample import context_of, read_tokenizer, texts_of
 from research.runs.storage.checkpoints import Step
 from research.runs.storage.folder import RunFolder
-from research.runs.tasks import explaining_task, task_manager
+from research.runs.tasks import explaining_task, is_own, task_manager
 
 try:
     import lm_eval
@@ -72,10 +72,10 @@ def evaluate_tasks(
     """
     with spinner("reading the list of tasks"):
         manager = task_manager(tasks, task_folder, "--")
-    if task_folder is not None:  # a mistake in a user's file is told before the run is restored
-        for name in tasks:
+    for name in tasks:
+        if is_own(name, manager, task_folder):  # its mistakes are told before the run is restored
             with explaining_task(name, task_folder, "--"):
-                manager.load(manager.match_tasks([name]))
+                manager.load([name])
     model = HarnessModel(path, change, step)
     try:
         results = lm_eval.simple_evaluate(

@@ -5,10 +5,13 @@ import json
 import math
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import jax
 import pytest
+from flax import nnx
 
 from research import ImagesConfig, MLPConfig
 from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
@@ -21,10 +24,11 @@ from research.experiment import (
     TextConfig,
     TransformerConfig,
 )
+from research.models import Specification
 from research.runs.results.export import export
 from research.runs.storage.metrics import Record
 from research.runs.tasks import load_tasks
-from research.runs.train import train
+from research.runs.train import resume, train
 from research.tools.cli.options import override
 
 lm_eval = pytest.importorskip(
@@ -260,13 +264,46 @@ def test_an_evaluation_has_the_scores_of_its_checkpoint(
     assert_scores_of_checkpoints(run, tasks, metrics(run))
 
 
+class Bigrams(nnx.Module):
+    """A user's language model, which knows nothing of this package."""
+
+    def __init__(self, vocabulary: int, rngs: nnx.Rngs):
+        self.embed = nnx.Embed(vocabulary, 16, rngs=rngs)
+        self.head = nnx.Linear(16, vocabulary, rngs=rngs)
+
+    def __call__(self, tokens: jax.Array) -> jax.Array:
+        return self.head(self.embed(tokens))
+
+
+@dataclass(frozen=True)
+class BigramsConfig:
+    def build(self, specification: Specification, rngs: nnx.Rngs) -> Bigrams:
+        return Bigrams(specification.outputs, rngs)
+
+
+@pytest.mark.exhaustive
+def test_a_resume_can_add_tasks_to_a_model_of_the_user(
+    tasks: Path, tmp_path: Path, metrics: Metrics
+) -> None:
+    from research.runs.results.harness import HarnessModel
+
+    experiment = scored(tmp_path, tasks, "--run.steps 2 --run.task-folder None")
+    run = train(experiment.replace(model=BigramsConfig()))
+    resume(run, steps=4, tasks=("whole_texts",), task_folder=str(tasks))
+    first, last = (record for record in metrics(run) if "validation_loss" in record)
+    expected = evaluate(HarnessModel(run), tasks)["results"]["whole_texts"]["word_perplexity,none"]
+    name = "validation_whole_texts/word_perplexity"
+    assert name not in first and last[name] == pytest.approx(expected)
+
+
 @pytest.mark.exhaustive
 def test_two_processes_score_together(
     tasks: Path, tmp_path: Path, research: Callable[..., object], metrics: Metrics
 ) -> None:
     experiment = scored(tmp_path, tasks, f"--run.tasks {' '.join(TASKS)} --mesh.fsdp 2")
     (tmp_path / "config.json").write_text(json.dumps(experiment.to_json()))
-    research("launch", "--processes", 2, "--", "train", tmp_path / "config.json", XLA_FLAGS="")
+    words = "train", tmp_path / "config.json", "--run.directory", tmp_path / "run"
+    research("launch", "--processes", 2, "--", *words, XLA_FLAGS="")
     assert_scores_of_checkpoints(tmp_path / "run", tasks, metrics(tmp_path / "run"))
 
 
