@@ -114,6 +114,38 @@ def test_an_editor_completes_every_name():
 # Docstrings ---------------------------------------------------------------------------------------
 
 FIRST = " ".join(FIRST_NAMES.values()).split()
+NOT_ON_THE_PAGE = ["create_virtual_devices", "secure_aggregation.simulate"]
+
+SLOW_EXAMPLES = {"sweep", "compare_runs", "harness_model", "layers.collect_extras"}
+"""Each one compiles for seconds. Other tests of CI call the same functions."""
+
+INCOMPLETE = {"export", "prepare", "rewind", "step_table", "with_modes", "algorithms.side_by_side"}
+"""Functions of the guides whose docstrings still lack an argument or an example."""
+
+
+def functions_of_the_guides() -> dict[str, object]:
+    """Returns the public functions that the README or a guide calls, imports or names in full."""
+    pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
+    text = "\n".join(page.read_text() for page in pages if page.name != "upgrading.md")
+    called = set(re.findall(r"(?<![\w.])(\w+)\(", text))
+    named = set(re.findall(r"\bresearch\.[\w.]*\w", text))
+    functions = {}
+    for path in sorted(public_paths() - {"research"}):
+        name = path.removeprefix("research.")
+        is_used = path in named or path.rpartition(".")[2] in called
+        if is_used and inspect.isfunction(find(name)):
+            functions[name] = find(name)
+    return functions
+
+
+def test_the_functions_of_the_guides_list_their_arguments_and_have_an_example():
+    functions, incomplete = functions_of_the_guides(), set()
+    assert {"shard", "train", "plots.timeline"} <= functions.keys()
+    for name, function in functions.items():
+        explained = {argument for argument, meaning in arguments(function).items() if meaning}
+        if explained != parameters(function).keys() or ">>> " not in function.__doc__:
+            incomplete.add(name)
+    assert incomplete == INCOMPLETE
 
 
 class LastLines(doctest.OutputChecker):
@@ -123,8 +155,16 @@ class LastLines(doctest.OutputChecker):
         return f"\n{got}".endswith(f"\n{want}")
 
 
-@pytest.mark.parametrize("name", FIRST)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.exhaustive] if name in SLOW_EXAMPLES else [])
+        for name in [*FIRST, *NOT_ON_THE_PAGE]
+    ],
+)
 def test_the_example_of_a_docstring_runs(name, tmp_path, monkeypatch):
+    if name == "harness_model":
+        pytest.importorskip("lm_eval", reason="lm_eval is not installed: make setup EXTRA=lm-eval")
     monkeypatch.chdir(tmp_path)
     if name != "layers.constrain":  # one device compiles faster
         first = jax.devices()[:1]

@@ -67,7 +67,24 @@ METHODS = ("synchronous", "elastic", "diloco")
 
 
 def goodput(method: str, devices: int, assumptions: Assumptions, days: float, seed: int) -> float:
-    """Returns the simulated goodput of `devices` over a number of days."""
+    """Simulates the failures of a cluster, and returns the share of its time that is useful.
+
+    Args:
+        method: how training recovers: "synchronous", "elastic" or "diloco".
+        devices: number of devices.
+        assumptions: the rate of failures, and the times of saves, restarts and repairs.
+        days: length of the simulated run.
+        seed: seed of the failures.
+
+    Returns:
+        The goodput, from 0 to 1: the work that is kept, divided by the work without failures.
+
+    Example:
+        >>> from research.comparison import Assumptions, goodput
+        >>> restarts = goodput("synchronous", 16_384, Assumptions(), days=30, seed=0)
+        >>> restarts < goodput("elastic", 16_384, Assumptions(), days=30, seed=0)
+        True
+    """
     random = np.random.default_rng([seed, devices, METHODS.index(method)])
     if method == "synchronous":
         return _synchronous(devices, assumptions, days * 86400, random)

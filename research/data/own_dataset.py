@@ -83,30 +83,48 @@ def own_dataset(
 ) -> Dataset:
     """Returns a data set of your own examples, for the method `load` of a class of your own.
 
-    `train` has arrays, `(x, y)` or a dict, or a sequence of examples that are read when needed, or
-    a dict with the arrays of each client. `validation` and `test` have the same form, or are shares
-    of the training examples. `clients` has the client of each training example, and `persons` its
-    person: all examples of a person are in one split, and are the unit of privacy. `schema` is that
-    of a private run.
-
     Whole numbers in y are classes, floats are values to predict, and booleans are several labels.
-    `classes` is the number of classes (None: the largest one plus 1). Targets with the label -1 or
-    -100 do not count.
-
-    If x is an array of bytes, such as the pixels of images, it is standardized: minus the mean, and
-    divided by the standard deviation, of the training examples.
+    Targets with the label -1 or -100 do not count. If x is an array of bytes, such as the pixels of
+    images, it is standardized with the mean and the standard deviation of the training examples.
 
     A sequence may augment its examples at random. The run then says what it cannot repeat exactly.
-    In contrast, `transform(example, generator)` repeats exactly: it changes each training example,
-    with a NumPy generator seeded by (seed, epoch, index). `evaluation_transform` changes validation
-    and test examples, with a generator seeded by the index alone. Then `inputs` and `target` choose
-    columns by name, such as those of a Hugging Face data set.
+    In contrast, a `transform` repeats exactly.
 
-    Examples can also be a stream: a grain `IterDataset`, a streaming Hugging Face data set, a
-    PyTorch DataLoader, or a function that returns an iterator. A run reads it `epochs` times at
-    most. `batched` says that it yields batches, which is known of DataLoaders and of grain.
+    Args:
+        train: arrays, as `(x, y)` or a dict, or a dict with the arrays of each client. It can also
+            be a sequence of examples that are read when needed, or a stream. A stream is a grain
+            `IterDataset`, a streaming Hugging Face data set, a PyTorch DataLoader, or a function
+            that returns an iterator.
+        validation: examples in the same form, or a share of the training examples.
+        test: the same for the test split.
+        name: name of the data in the run's summary and in errors.
+        clients: the client of each training example.
+        classes: number of classes (None: the largest label plus 1).
+        persons: the person of each training example. All examples of a person are in one split,
+            and are the unit of privacy.
+        schema: the schema of a private run.
+        transform: `transform(example, generator)` changes each training example. The NumPy
+            generator is seeded by (seed, epoch, index).
+        evaluation_transform: the same for validation and test examples, seeded by the index alone.
+        inputs: names of the columns that the model reads after the transform, such as those of a
+            Hugging Face data set.
+        target: name of the column that the model predicts.
+        epochs: maximum number of passes over a stream.
+        batched: whether a stream yields batches. That is known of DataLoaders and of grain.
 
-    Raises UserError, with names and shapes, for examples that do not fit together.
+    Returns:
+        A `Dataset` with the three splits.
+
+    Raises:
+        UserError: with names and shapes, if the examples do not fit together.
+
+    Example:
+        >>> import numpy as np
+        >>> from research.data import own_dataset
+        >>> x = np.random.default_rng(0).normal(size=(100, 4))
+        >>> data = own_dataset((x, np.arange(100) % 3), validation=0.2)
+        >>> len(data.train) + len(data.validation), data.specification.outputs
+        (100, 3)
     """
     stated, dropped = schema or Schema(), tuple[str, ...]()
     is_private = stated.split == "record"

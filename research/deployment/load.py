@@ -92,8 +92,29 @@ def harness_model(
 ) -> Any:
     """Returns the language model of a run, for `lm_eval.simple_evaluate`.
 
-    `change` changes the settings of the run, and `step` chooses the checkpoint as in `load`. Raises
-    UserError if lm_eval is not installed.
+    Args:
+        path: the run, or its folder.
+        change: function that returns other settings for the run's `Experiment`, such as a mesh.
+        step: checkpoint to use: its step, or "best" (None: the newest).
+
+    Returns:
+        A model of lm-evaluation-harness. Its batches have as many tokens as those of the training.
+
+    Raises:
+        UserError: if lm_eval is not installed, or if the run has trained no language model.
+
+    Example:
+        >>> from pathlib import Path
+        >>> import research
+        >>> _ = Path("text.txt").write_text("the cat sat on the mat. " * 100)
+        >>> experiment = research.Experiment(
+        ...     model=research.TransformerConfig(layers=1, width=16, heads=2),
+        ...     data=research.TextConfig(source="text.txt", context=32, batch=8),
+        ...     run=research.RunConfig(steps=2, sample_tokens=0),
+        ... )
+        >>> model = research.harness_model(research.train(experiment))
+        >>> model.step, model.max_length  # now: lm_eval.simple_evaluate(model, tasks=[...])
+        (2, 32)
     """
     from research.runs.results.harness import HarnessModel  # needs an extra
 

@@ -136,7 +136,23 @@ class Collector:
 
 @contextmanager
 def collect_extras() -> Iterator[Collector]:
-    """Adds up what layers report in this context."""
+    """Adds up the auxiliary losses and statistics that layers report in this context.
+
+    A run does so itself. In your own loop, add the penalties to your loss.
+
+    Returns:
+        A context manager. Its collector has the sums in `extras.penalties` and `extras.statistics`.
+
+    Example:
+        >>> import jax.numpy as jnp
+        >>> from flax import nnx
+        >>> from research.layers import MixtureOfExperts, collect_extras
+        >>> mixture = MixtureOfExperts(8, hidden=16, experts=4, rngs=nnx.Rngs(0))
+        >>> with collect_extras() as collector:
+        ...     outputs = mixture(jnp.ones((2, 4, 8)))
+        >>> "balance_loss" in collector.extras.penalties
+        True
+    """
     with CALL.changed(collector=(collector := Collector())):
         yield collector
 

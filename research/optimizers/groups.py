@@ -36,15 +36,27 @@ def names_in(parameters: Tree) -> list[str]:
 
 
 def groups_by_name(groups: Mapping[str, str]) -> Callable[[Tree], Tree]:
-    """Returns the group of every parameter, for `optax.partition`.
+    """Assigns parameters to groups by their names, for `optax.partition`.
 
-        optax.partition(
-            {"slow": optax.adamw(1e-4), "fast": optax.adamw(1e-3), "frozen": optax.set_to_zero()},
-            groups_by_name({"embedding": "frozen", "blocks/attention": "slow", "*": "fast"}),
-        )
+    Args:
+        groups: the group of each pattern, such as `blocks/attention`. The first pattern that
+            matches a parameter counts, and `*` matches all.
 
-    `groups` has the group of each pattern, and the first one that matches counts. Raises UserError
-    for a pattern without parameters, and for a parameter without a group.
+    Returns:
+        A function that maps a tree of parameters to the tree of their groups.
+
+    Raises:
+        UserError: from that function, if a pattern has no parameter, or a parameter has no group.
+
+    Example:
+        >>> import jax.numpy as jnp
+        >>> import optax
+        >>> from research.optimizers import groups_by_name
+        >>> groups = groups_by_name({"embedding": "frozen", "*": "trained"})
+        >>> optimizers = {"trained": optax.adamw(1e-3), "frozen": optax.set_to_zero()}
+        >>> optimizer = optax.partition(optimizers, groups)
+        >>> groups({"embedding": jnp.ones((10, 4)), "head": jnp.ones((4, 10))})
+        {'embedding': 'frozen', 'head': 'trained'}
     """
 
     def labels(parameters: Tree) -> Tree:

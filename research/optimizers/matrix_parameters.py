@@ -494,8 +494,22 @@ def matrix_dimensions(parameters: Tree) -> Tree:
     `optax.contrib.muon(muon_weight_dimension_numbers=matrix_dimensions)`.
 
     Without it, optax takes arrays [m, n] for matrices. Here, layers are stacked as [layers, m, n],
-    and attention has several heads. The result is None for parameters that Muon should not train:
-    vectors, embeddings, and the output layer. In a run, it follows `--optimizer.matrices`.
+    and attention has several heads. In a run, it follows `--optimizer.matrices`.
+
+    Args:
+        parameters: a tree of arrays or shapes, with the names of the model's parameters.
+
+    Returns:
+        A tree of optax's `MuonDimensionNumbers`. It has None for parameters that Muon should not
+        train: vectors, embeddings, and the output layer.
+
+    Example:
+        >>> import jax.numpy as jnp
+        >>> from research.optimizers import matrix_dimensions
+        >>> layer = {"kernel": jnp.ones((4, 16)), "bias": jnp.ones(16)}
+        >>> dimensions = matrix_dimensions({"hidden": layer})["hidden"]
+        >>> dimensions["kernel"].reduction_axis, dimensions["bias"]
+        (-2, None)
     """
     return jax.tree_util.tree_map_with_path(dimensions_of, parameters)
 

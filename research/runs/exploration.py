@@ -42,6 +42,24 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
         topology: GPUs or TPUs such as h100:8 or v5e:2x4, which need not exist.
         **changes: other settings, as in `train`. A list of whole meshes for `mesh` returns a
             comparison too.
+
+    Returns:
+        The step's memory, FLOPs, collectives and shardings, which a notebook displays. On GPUs, it
+        also has an estimated time. A comparison has a `table`, and an index selects one result.
+
+    Raises:
+        UserError: if the step cannot be compiled, or does not fit on the devices.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(
+        ...     model=research.LinearConfig(),
+        ...     data=research.ImagesConfig(name="digits"),
+        ...     run=research.RunConfig(steps=20),
+        ... )
+        >>> inspection = research.inspect(experiment, mesh={"data": 1})
+        >>> inspection.memory.total < 1e6  # bytes on one device
+        True
     """
     if isinstance(target, list | tuple) and target and not arguments:
         return MeshComparison([_row(each, topology, changes) for each in target])
@@ -186,6 +204,24 @@ def plan(
         hardware: a GPU or TPU such as h100, or the file of `research doctor --json`.
         devices: their number (None: as in that file, or else in the experiment's mesh).
         compile: how many candidates to compile (0: none for our transformer, else up to 16).
+
+    Returns:
+        A ranking with a `table`. Each candidate has the `experiment` that trains with it.
+
+    Raises:
+        UserError: if the hardware is unknown, or if the experiment is invalid.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(
+        ...     model=research.TransformerConfig(
+        ...         layers=12, width=768, heads=12, vocabulary_size=50_304, dtype="bfloat16"
+        ...     ),
+        ...     data=research.TokensConfig(sources=("tokens/web",), context=1024, batch=64),
+        ... )
+        >>> ranking = research.plan(experiment, hardware="h100", devices=8)
+        >>> ranking[0].experiment.mesh.named_devices
+        8
     """
     (rates, reported), bar = hardware_named(str(hardware), None, None), ProgressBar()
     devices = (reported or experiment.mesh.named_devices) if devices is None else devices

@@ -85,6 +85,17 @@ def sweep(
     Raises:
         UserError: if a variant is invalid, or if its folder has a run with another identity.
         Preempted: if a signal has stopped a run. The same call continues it.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(
+        ...     model=research.LinearConfig(),
+        ...     data=research.ImagesConfig(name="digits"),
+        ...     run=research.RunConfig(steps=20),
+        ... )
+        >>> variants = {"slow": experiment, "fast": experiment.replace(learning_rate=0.1)}
+        >>> len(research.sweep(variants, "runs/rates"))
+        2
     """
     if is_address(directory) or count() > 1:
         raise UserError("a sweep needs a single process, and a folder on a disk of this machine")

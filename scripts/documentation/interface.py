@@ -16,12 +16,17 @@ from research.tools.cli.help import documentation
 
 FIRST_NAMES = {
     "Runs": "train resume evaluate load Run Stepper",
+    "Results": "sweep compare_runs run_table harness_model",
     "Experiments": "Experiment MeshConfig checks.check_experiment",
+    "Sharding": "plan inspect comparison.goodput",
     "Models": "MLPConfig TransformerConfig",
-    "Data": "ArraysConfig CSVConfig TextConfig data.federate",
+    "Data": "ArraysConfig CSVConfig TextConfig data.federate data.own_dataset "
+    "data.tokenize_documents",
+    "Optimizers": "optimizers.groups_by_name optimizers.matrix_dimensions",
     "Algorithms": "algorithms.DiLoCo algorithms.FedAvg algorithms.DPSGD",
-    "Plots": "plot_runs plots.loss_curves plots.client_labels",
-    "Layers": "layers.Blocks layers.SelfAttention layers.MixtureOfExperts layers.constrain",
+    "Plots": "plot_runs plots.loss_curves plots.client_labels plots.timeline",
+    "Layers": "layers.Blocks layers.SelfAttention layers.MixtureOfExperts layers.constrain "
+    "layers.collect_extras",
 }
 """Names below `research` that have a section with an example, by topic."""
 

@@ -45,10 +45,30 @@ def simulate(
     values: np.ndarray,
     drops: Mapping[int, int] | None = None,
 ) -> Outcome:
-    """Returns the sum of `values` (uint32 [clients, size]) over the clients that did not drop out.
+    """Runs a round of secure aggregation, with the server and all clients in this process.
 
-    `server` and `identities` are the identities of the server and of the clients. `drops` has the
-    stage (0 to 4) from which on a client sends nothing. Raises TooFew if too many clients drop out.
+    Args:
+        round: the public keys, the length of a vector and the threshold.
+        server: the identity of the server.
+        identities: the identities of the clients, in the order of their public keys.
+        values: the vector of each client, uint32 [clients, size].
+        drops: for a client's number, the stage (0 to 4) from which on it sends nothing.
+
+    Returns:
+        An `Outcome`, whose `total` is the sum over the `survivors`. It also has bytes and seconds.
+
+    Raises:
+        TooFew: if too many clients drop out.
+
+    Example:
+        >>> import numpy as np
+        >>> from research.secure_aggregation import Identity, RoundContext, simulate
+        >>> server, clients = Identity(), [Identity() for _ in range(4)]
+        >>> publics = tuple(client.public for client in clients)
+        >>> context = RoundContext(publics, 2, threshold=3, server=server.public)
+        >>> values = np.array([[1, 10], [2, 20], [3, 30], [4, 40]], np.uint32)
+        >>> simulate(context, server, clients, values).total.tolist()
+        [10, 100]
     """
     drops = drops or {}
     aggregator = Server(round, server)

@@ -39,9 +39,26 @@ Report = Callable[[int, int, int], None]
 
 
 def tokenize_documents(documents: Iterable[str], folder: Path, tokenizer: Tokenizer) -> int:
-    """Writes the tokens of `documents` to a new `folder`, and returns their number.
+    """Writes the tokens of documents to a folder, which `TokensConfig` reads.
 
     After each document comes the token for its end, if the tokenizer has one.
+
+    Args:
+        documents: the texts. They are read once, so a generator can exceed the memory.
+        folder: a new or empty folder.
+        tokenizer: turns a text into tokens. The folder gets a copy of it.
+
+    Returns:
+        The number of tokens.
+
+    Raises:
+        UserError: if the folder has other files.
+
+    Example:
+        >>> from pathlib import Path
+        >>> from research.data import ByteTokenizer, tokenize_documents
+        >>> tokenize_documents(["one", "three"], Path("tokens/words"), ByteTokenizer())
+        8
     """
     _check_plan(folder, {"documents": "from Python"})
     texts = ((document, True) for document in documents)

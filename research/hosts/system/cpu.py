@@ -23,9 +23,22 @@ class DevicesInUse(UserError, RuntimeError):
 
 
 def create_virtual_devices(count: int) -> None:
-    """Divides the CPU into `count` devices. Call it before JAX is first used.
+    """Divides the CPU into several devices, so that a mesh runs without accelerators.
 
-    Raises an error that is a UserError and a RuntimeError if JAX already uses another number.
+    Call it before JAX is first used. A later call with the same `count` does nothing.
+
+    Args:
+        count: number of devices in this process.
+
+    Raises:
+        UserError: if JAX already uses another number of devices. It is also a RuntimeError.
+
+    Example:
+        >>> import jax
+        >>> import research
+        >>> research.create_virtual_devices(8)
+        >>> jax.local_device_count("cpu")
+        8
     """
     import jax
 

@@ -15,12 +15,25 @@ MAX_NUMBERED = 64
 
 
 def timeline(*schedules: Schedule, path: Path | None = None) -> "Picture":
-    """Draws when each stage computes the forward and backward pass of each microbatch.
+    """Draws when each pipeline stage computes the forward and backward pass of each microbatch.
 
     A box is one pass, and shows the number of its microbatch. Later rounds are darker. Empty space
     is the bubble. All schedules have the same time axis. Its unit is the time that a stage needs
-    for the forward pass of a microbatch, in all rounds together. The figure is written to `path`
-    (.svg, .png, .pdf), if given.
+    for the forward pass of a microbatch, in all rounds together.
+
+    Args:
+        *schedules: results of `PipelineConfig.build`. Each one gets a panel.
+        path: file that also gets the figure: .svg, .png or .pdf (None: no file).
+
+    Returns:
+        A figure of matplotlib, which a notebook displays.
+
+    Example:
+        >>> import research
+        >>> pipelines = [research.PipelineConfig(schedule=name) for name in ("gpipe", "zb-h1")]
+        >>> schedules = [pipeline.build(stages=2, microbatches=4) for pipeline in pipelines]
+        >>> len(research.plots.timeline(*schedules).axes)
+        2
     """
     import matplotlib
 

@@ -258,6 +258,17 @@ def compare_runs(
 
     Raises:
         UserError: if there is no run, or if none has one of the metrics.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(
+        ...     model=research.LinearConfig(),
+        ...     data=research.ImagesConfig(name="digits"),
+        ...     run=research.RunConfig(steps=20),
+        ... )
+        >>> runs = [research.train(experiment, seed=seed) for seed in (0, 1)]
+        >>> len(research.compare_runs(runs, metrics=["accuracy"]))  # one row for both seeds
+        1
     """
     if split not in SPLITS:
         raise UserError(f"there is no split `{split}`: {nearest(split, list(SPLITS))}")
