@@ -77,7 +77,7 @@ def _section(name: str) -> Iterator[str]:
     value = find(name)
     text = inspect.getdoc(value) or ""
     docstring, meanings = google.parse(text), arguments(value)
-    description = re.split(r"^(?:Args|Example):", text, flags=re.MULTILINE)[0]
+    description = re.split(r"^(?:Args|Returns|Example):", text, flags=re.MULTILINE)[0]
     yield from (f"### `research.{name}`", "", _with_code_blocks(description), "")
     yield from ("```pycon", docstring.examples[0].description or "", "```", "")
     yield from ("| argument | meaning |", "|---|---|")
