@@ -88,7 +88,8 @@ def of_axis(peer, *ours, speed="speed"):
 
 def of_stages(peer):
     equal = of_axis("1F1B", "1f1b", speed="speed beside 1F1B")
-    cpu = f"| {{zb-h1/cpu_seconds/median:ms}} ms | {{{peer}/cpu_seconds/median:ms}} ms |"
+    ours, theirs = (f"{{{side}/cpu_seconds/median:ms}} ms" for side in ("zb-h1", peer))
+    cpu = f"They compute for {ours}, and PyTorch's for {theirs}."
     return [*equal, *of_axis(peer, "1f1b", "zb-h1", speed=f"speed beside {peer}"), cpu]
 
 
