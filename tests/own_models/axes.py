@@ -62,6 +62,7 @@ def learner_of(
         microbatches=microbatches if config.stage > 1 else 1,
         pipeline=PipelineConfig(schedule, blocks=blocks),
         loss=loss,
+        zero=sharding.get("zero") or 3,
     )
 
 

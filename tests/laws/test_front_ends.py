@@ -1,0 +1,126 @@
+"""The law of front ends: the same model and settings have the same shardings and collectives in a
+run and in `research.shard`. A test of losses passes even if every device does all the work."""
+
+from collections import Counter
+
+import jax
+import optax
+import pytest
+from flax import nnx
+
+import research
+from research.cost.collectives import collectives
+from research.learner.placed_model import shardings_of
+from research.parallel.layout import batch_sharding, path_text
+from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch
+
+WIDTH = 32
+BATCH = token_batch()
+
+
+class Block(nnx.Module):
+    def __init__(self, rngs, is_annotated):
+        def linear(inputs, outputs, names):
+            init = nnx.initializers.lecun_normal()
+            if is_annotated:
+                init = nnx.with_partitioning(init, names, eager_sharding=False)
+            return nnx.Linear(inputs, outputs, use_bias=False, kernel_init=init, rngs=rngs)
+
+        self.up = linear(WIDTH, 4 * WIDTH, ("model", None))  # derived rules take the columns
+        self.down = linear(4 * WIDTH, WIDTH, (None, "model"))
+
+    def __call__(self, x):
+        return x + self.down(nnx.gelu(self.up(x)))
+
+
+class Network(nnx.Module):
+    def __init__(self, rngs, is_annotated=False):
+        self.embed = nnx.Embed(VOCABULARY, WIDTH, rngs=rngs)
+        self.layers = nnx.List([Block(rngs, is_annotated) for _ in range(2)])
+        self.head = nnx.Linear(WIDTH, VOCABULARY, use_bias=False, rngs=rngs)
+
+    def __call__(self, tokens):
+        x = self.embed(tokens)
+        for layer in self.layers:
+            x = layer(x)
+        return self.head(x)
+
+
+def shard_shapes(weights):
+    """Returns the shape of a device's shard of each weight."""
+    leaves = jax.tree.leaves_with_path(weights)
+    return {path_text(path): leaf.sharding.shard_shape(leaf.shape) for path, leaf in leaves}
+
+
+def bytes_by_axis(compiled, mesh):
+    sent = Counter()
+    for collective in collectives(compiled.as_text(), mesh.shape):
+        sent[collective.axes] += collective.total
+    return sent
+
+
+def in_a_run(is_annotated, mesh, settings):
+    learner = learner_of(Built(lambda rngs: Network(rngs, is_annotated)), mesh, **settings)
+    batch = jax.device_put(BATCH, batch_sharding(learner.mesh, len(BATCH["inputs"])))
+    update = learner.jit(learner.update, out_shardings=(shardings_of(learner.abstract_state), None))
+    with jax.set_mesh(learner.mesh):
+        step = update.lower(learner.abstract_state, batch).compile()
+    return shard_shapes(learner.abstract_state.parameters), bytes_by_axis(step, learner.mesh)
+
+
+def in_the_library(is_annotated, mesh, settings):
+    graph, weights = nnx.split(Network(nnx.Rngs(0), is_annotated))
+
+    def loss(weights, batch):
+        logits = nnx.merge(graph, weights)(batch["inputs"])
+        # As in a run's loss. With a gather of the targets, XLA shards the activations otherwise.
+        targets = jax.nn.one_hot(batch["targets"], VOCABULARY)
+        return optax.softmax_cross_entropy(logits, targets).mean()
+
+    def update(weights, batch):
+        value, gradients = sharded.value_and_grad(weights, batch)
+        return jax.tree.map(lambda w, g: w - 0.1 * g, weights, gradients), value
+
+    sharded = research.shard(loss, weights, BATCH, mesh=mesh, **settings)
+    weights = sharded.place(weights)
+    step = (
+        sharded.jit(update).lower(weights, jax.device_put(BATCH, sharded.batch_sharding)).compile()
+    )
+    return shard_shapes(nnx.to_pure_dict(weights)), bytes_by_axis(step, sharded.mesh)
+
+
+def assert_alike(run, library):
+    (run_shards, run_bytes), (shards, sent) = run, library
+    assert shards == run_shards
+    # A run also adds up its count of targets and two norms, which are a few scalars.
+    for axes in {*sent, *run_bytes}:
+        assert sent[axes] == pytest.approx(run_bytes[axes], rel=0.01, abs=64), axes
+
+
+RULES = {"rules": {"up.kernel": (None, "model"), "down.kernel": ("model", None)}}
+
+
+@pytest.mark.parametrize(
+    ("is_annotated", "mesh", "settings"),
+    [
+        (True, {"fsdp": 2, "tensor": 2}, {}),
+        (False, {"data": 2, "tensor": 2}, RULES),
+        pytest.param(False, {"fsdp": 4}, {}, marks=pytest.mark.exhaustive),
+        pytest.param(False, {"data": 2, "fsdp": 2}, {"zero": 1}, marks=pytest.mark.exhaustive),
+    ],
+    ids=["annotations", "rules", "fsdp", "zero-1"],
+)
+def test_both_front_ends_have_the_same_shardings_and_collectives(is_annotated, mesh, settings):
+    case = is_annotated, mesh, settings
+    assert_alike(in_a_run(*case), in_the_library(*case))
+
+
+def test_the_law_catches_a_front_end_that_ignores_annotations(monkeypatch):
+    case = True, {"data": 2, "tensor": 2}, {}
+    monkeypatch.setattr(
+        "research.parallel.library.frozen_weights.annotations_of",
+        lambda tree: [None] * len(jax.tree.leaves(tree)),
+    )
+    run, library = in_a_run(*case), in_the_library(*case)
+    with pytest.raises(AssertionError):
+        assert_alike(run, library)
