@@ -73,6 +73,10 @@ def shard(
             that warning. False also lets a contrastive loss see one microbatch at a time, which
             saves its second forward pass.
 
+    Returns:
+        A `Sharded`. Its `value_and_grad` replaces JAX's, and its `init`, `place` and `jit` put your
+        parameters and your step on the mesh.
+
     Raises:
         UserError: if the loss is no scalar, or if the mesh does not fit the batch or the model.
 
