@@ -38,7 +38,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.learner.placed_model import Compiler, shardings_of
 from research.learner.stack import check_divides, stack_copies, stacked_sharding
-from research.models.parameters import Parameter, without_model
+from research.models.parameters import Parameter, depths_in_lists, without_model
 from research.optimizers import Optimizer
 from research.parallel.checked_programs import is_traced
 from research.parallel.layout import axes_of_spec
@@ -110,6 +110,7 @@ class ReplicatedLoop:
         check_divides(count, mesh, "replicas", "replicas=")
         self._init, self._step, self._algorithm, self._mesh = init, step, algorithm, mesh
         self._stacks = [stacks] if isinstance(stacks, str) else stacks
+        self._depths: dict[str, int] = {}
         devices_used = mesh.shape[DEVICE]
         self.replicas = Replicas(devices_used, count // devices_used, describe=self._describe)
         self._optimizer_index = optimizer_index
@@ -150,7 +151,7 @@ class ReplicatedLoop:
             with jax.sharding.use_abstract_mesh(self._mesh.abstract_mesh):
                 return LoopState(jnp.int32(0), stack_copies(start(parameters), self.replicas.count))
 
-        self._check_stacks(parameters)
+        self._find_layers(parameters)
         own = placed_state(self._init, jax.tree.map(placed, parameters), self._mesh)
         if not isinstance(own, tuple | list) or not own:
             raise UserError(
@@ -165,11 +166,17 @@ class ReplicatedLoop:
 
     def bytes_sent(self, parameters: Tree, step: int) -> int:
         """Returns the bytes that a device sends to others in `step` (from 0)."""
-        self._check_stacks(parameters)
+        self._find_layers(parameters)
         messages = self._rule.scheduled_messages(parameters, self.replicas)
         return sum(sent(each) for when, each in messages if when(step))
 
     def _describe(self, name: str) -> Parameter:
+        described = self._stack_or_array(name)
+        if described.depth is None:
+            return described._replace(depth=self._depths.get(name))
+        return described
+
+    def _stack_or_array(self, name: str) -> Parameter:
         if self._stacks is not None:
             is_stack = any(_is_below(name, path) for path in self._stacks)
             return Parameter(layers=1, depth="each") if is_stack else Parameter()
@@ -180,7 +187,9 @@ class ReplicatedLoop:
             )
         return without_model(name)
 
-    def _check_stacks(self, parameters: Tree) -> None:
+    def _find_layers(self, parameters: Tree) -> None:
+        """Checks the stated stacks, and notes the layers of lists, as for fragments."""
+        self._depths = _depths_by_name(parameters)
         names = [name for name, _ in leaves_by_name(parameters)]
         for path in self._stacks or ():
             if not any(_is_below(name, path) for name in names):
@@ -209,6 +218,7 @@ class ReplicatedLoop:
         )
 
     def _next(self, state: LoopState, batch: Any) -> tuple[LoopState, Any]:
+        self._find_layers(state.replicas[0][0])  # a restored state needs no `init`
         count = self.replicas.count
         for array in jax.tree.leaves(batch):
             if not array.ndim or len(array) % count:
@@ -267,6 +277,19 @@ class ReplicatedLoop:
         parameters = state.replicas[0][0]
         mean = jax.tree.map(lambda leaf: jnp.mean(leaf, axis=0).astype(leaf.dtype), parameters)
         return jax.lax.with_sharding_constraint(mean, self._of_mean)
+
+
+def _depths_by_name(parameters: Tree) -> dict[str, int]:
+    """Returns the position of each array's layer, if that is in a list of equal layers."""
+    leaves = dict(leaves_by_name(parameters))
+    paths = {name: tuple(part.strip("[]") for part in name.split(".")) for name in leaves}
+    depths = depths_in_lists({paths[name]: leaf for name, leaf in leaves.items()})
+    return {
+        name: depths[path[:end]]
+        for name, path in paths.items()
+        for end in reversed(range(len(path)))  # the outermost list counts
+        if path[:end] in depths
+    }
 
 
 def _is_below(name: str, path: str) -> bool:

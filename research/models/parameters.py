@@ -110,7 +110,7 @@ def describe_parameters(
     own, stored, stack = flatten_mapping(own), flatten_mapping(stored), stack_of(module)
     stacks = {*find_blocks(module), None if stack.members else staged_path(module)}
     order = {} if uses is None else {path: n for n, path in enumerate({**uses, **own})}
-    depths = {} if uses is None else _depths(own)
+    depths = {} if uses is None else depths_in_lists(own)
     sources = {stack.stored_path(path): path for path in own}
 
     def describe(path: Path, leaf: Any) -> Parameter:
@@ -151,12 +151,12 @@ def possible_stacks(names: Iterable[str], stored: Iterable[str] = ()) -> dict[st
     return stacks
 
 
-def _depths(parameters: Mapping[Path, Any]) -> dict[Path, int]:
+def depths_in_lists(parameters: Mapping[Path, Any]) -> dict[Path, int]:
     """Returns the positions of all layers that follow each other in a list with equal shapes."""
 
     def shapes(member: Path) -> dict[Path, Any]:
         size = len(member)
-        return {path[size:]: w.shape for path, w in parameters.items() if path[:size] == member}
+        return {path[size:]: np.shape(w) for path, w in parameters.items() if path[:size] == member}
 
     lists = lists_in([*parameters]).values()
     runs = ([*run] for members in lists for _, run in groupby(members, shapes))

@@ -5,12 +5,15 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 
 import research
 from research.algorithms import DiLoCo, ReplicatedLoop, StreamingDiLoCo
 from research.communication import Int8
 from research.errors import UserError
 from tests.laws.sent import sent_over_replica
+from tests.laws.test_front_ends import Network
+from tests.own_models.axes import Built, token_batch
 
 RANDOM = np.random.default_rng(0)
 OPTIMIZER = optax.sgd(0.1, momentum=0.9)
@@ -123,3 +126,45 @@ def test_a_loop_with_another_mesh_is_refused():
     loop = loop_of(sharded.value_and_grad, DiLoCo(replicas=2, period=2))
     with pytest.raises(UserError, match=r"mesh replica 2, but .* fsdp 2: .* `sharded.mesh`"):
         trained(loop, WEIGHTS)
+
+
+@pytest.mark.parametrize(
+    "mesh",
+    [{"replica": 2}, exhaustive({"replica": 2, "fsdp": 2, "stage": 2})],
+    ids=["replicas", "stages"],
+)
+def test_streaming_diloco_in_a_loop_has_the_losses_of_a_run(mesh):
+    tokens = token_batch(64)
+    stepper = research.Stepper(
+        research.Experiment(
+            model=Built(Network),
+            data=research.ArraysConfig(
+                train=(tokens["inputs"], tokens["targets"]), validation=0.25, batch=16
+            ),
+            algorithm=STREAMING,
+            optimizer=research.SGD(learning_rate=0.1, momentum=0.9, schedule="constant", clip=None),
+            mesh=research.MeshConfig(data=1, replica=2),
+        )
+    )
+    graph, weights = nnx.split(stepper.module)
+
+    def of_network(weights, batch):
+        logits = nnx.merge(graph, weights)(batch["inputs"])
+        return optax.softmax_cross_entropy_with_integer_labels(logits, batch["targets"]).mean()
+
+    sharded = research.shard(of_network, weights, token_batch(8), mesh=mesh)
+    loop = loop_of(sharded.value_and_grad, STREAMING, sharded.mesh)
+    state = loop.init(sharded.place(jax.device_get(weights)))
+    for _ in range(6):
+        batch = jax.device_get(stepper.next_batch())
+        state, value = loop.step(state, {name: batch[name] for name in ("inputs", "targets")})
+        assert float(value) == pytest.approx(stepper.step()["loss"], rel=1e-3)  # int8 rounds
+
+    # Losses alone would pass with other fragments. The layout law allows 2 % of the change.
+    start = jax.tree.leaves(weights)
+    found = jax.tree.leaves(loop.parameters(state))
+    expected = jax.tree.leaves(nnx.state(stepper.module))
+    start, found, expected = (
+        np.concatenate([np.ravel(array) for array in arrays]) for arrays in (start, found, expected)
+    )
+    assert np.linalg.norm(found - expected) <= 0.02 * np.linalg.norm(expected - start)
