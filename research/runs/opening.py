@@ -10,7 +10,7 @@ import os
 import secrets
 import shlex
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,6 @@ from research.base import formats
 from research.base.configuration import check_storable
 from research.base.paths import is_address, with_absolute_paths
 from research.base.plain_text import listed
-from research.base.run_config import FIXED, may_change, settings_with
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
 from research.data import DataConfig
@@ -54,7 +53,6 @@ from research.runs.inspect import check_measurements
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.autotune import autotune
 from research.runs.preparation.consumed import Consumed, with_budget
-from research.runs.preparation.held_out import check_held_out
 from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.kernels import choose_kernels, record_kernels
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
@@ -64,8 +62,8 @@ from research.runs.preparation.private_schema import (
     has_private_preparation,
     without_private_preparation,
 )
+from research.runs.preparation.refused_changes import check_held_out, check_same_examples
 from research.runs.preparation.saved_experiment import (
-    KERNELS,
     check_data,
     lost_fields,
     own_source,
@@ -105,6 +103,7 @@ from research.runs.storage.remote_runs import (
     share,
     working_folder,
 )
+from research.runs.storage.setting_changes import Repeat, is_applied_again, meaning_of
 from research.runs.storage.snapshot_files import remove_dead_snapshots
 
 
@@ -182,7 +181,7 @@ class Opening:
         setup = _checked(with_noise_for_rest(setup, saved, changed, folder))
         experiment = setup.experiment
         if parent is None or not (is_other_data or saved.algorithm != changed.algorithm):
-            setup.data.check_unchanged(folder.read, str(parent or folder.path))
+            check_same_examples(saved, experiment, setup.data, folder, parent or folder.path)
         check_held_out(saved.data, experiment.data, setup.data, folder)
         check_storable(experiment.to_json(), "experiment")
         print_changes(saved, experiment)
@@ -553,7 +552,8 @@ def as_repeated(
                 f"{given.run.directory} holds a run with other settings, {listed(found, 4)}: use "
                 'if_exists="restart" or another directory, or change that run with research.resume'
             )
-    kept = {name: getattr(saved.run, name) for name in ("directory", *settings_with(FIXED))}
+    fixed = [each.name for each in fields(saved.run) if not is_applied_again(f"run.{each.name}")]
+    kept = {name: getattr(saved.run, name) for name in ("directory", *fixed)}
     lost = {name: getattr(given.data, name) for name in lost_fields(saved)}
     run = replace(given.run, **kept)
     return saved.replace(run=run, mesh=given.mesh, callbacks=given.callbacks, data=lost)
@@ -563,11 +563,7 @@ def _differences(given: Experiment, stored: Experiment) -> list[str]:
     """Returns a phrase for each setting that makes `given` another run than `stored`."""
 
     def compare(new: Any, old: Any, path: str) -> Iterator[str]:
-        if (
-            new in (old, "auto")
-            or path in ("callbacks", "pipeline.joins_layers", "run.consumed", *KERNELS)
-            or may_change(path)
-        ):
+        if new in (old, "auto") or meaning_of(path).at_repeat is not Repeat.REFUSES:
             return
         if not (isinstance(new, dict) and isinstance(old, dict)):
             yield f"{path}={old!r:.40} instead of {new!r:.40}"

@@ -40,7 +40,6 @@ from research.hosts.launcher.signals import WARNINGS, handled
 from research.hosts.system.accelerators import job_environments
 from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.saved_experiment import (
-    KERNELS,
     identity_of_experiment,
     lost_fields,
     needs_trust,
@@ -57,6 +56,7 @@ from research.runs.storage.folder import (
     write_atomically,
 )
 from research.runs.storage.provenance import identity_of_run
+from research.runs.storage.setting_changes import KERNEL, meaning_of
 from research.runs.storage.table import StoredRun, is_run, settings_of
 from research.runs.train import resume, train
 
@@ -222,7 +222,8 @@ def check_same(
             given = with_absolute_paths(experiment)
             new = settings_of(replace(given, data=without_small_files(given.data)).to_json())
             old = settings_of(with_new_settings(RunFolder(path).read("config")))
-            shared = [name for name in new if old.get(name, "") != "" and name not in KERNELS]
+            compared = (name for name in new if meaning_of(name) is not KERNEL)
+            shared = [name for name in compared if old.get(name, "") != ""]
             names += [name for name in shared if new[name] not in (None, "auto", "", old[name])]
     for name in names[:1]:
         change = f"settings ({name} was {old.get(name)!r}, and is now {new.get(name)!r})"
@@ -530,7 +531,8 @@ def record_settings(folder: Path, settings: dict[str, dict[str, Any]]) -> None:
             known[name] = config
         elif name in known and not (folder / name / "identity.json").exists():
             old, new = (settings_of(with_new_settings(each)) for each in (known[name], config))
-            for key in (k for k in old | new if old.get(k) != new.get(k) and k not in KERNELS):
+            compared = (key for key in old | new if meaning_of(key) is not KERNEL)
+            for key in (key for key in compared if old.get(key) != new.get(key)):
                 raise UserError(
                     f"{folder / name} was trained with another {key}: choose another "
                     "--run.directory for this sweep"

@@ -65,6 +65,7 @@ from research.runs.storage.metrics import keep_name_as_id
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import Identity, record_identity
 from research.runs.storage.remote_runs import is_fetched, working_folder
+from research.runs.storage.setting_changes import with_past_settings
 
 CONFIG_FILE = "config_file.json"
 """File in `source/` with the path of the config, if the data come from there again."""
@@ -126,18 +127,7 @@ def config_at(folder: RunFolder, step: int | None) -> dict[str, Any]:
     which it continues)."""
     config = folder.read("config")
     later = [] if step is None else [e for e in folder.earlier_configs() if step < e["before"]]
-    if not later:
-        return config
-    then = later[0]["config"]
-    names = ("steps", "seed", "tokens", "examples", "batch_schedule", "consumed")
-    run = {name: value for name, value in config["run"].items() if name not in names}
-    shares = ("weights", "weight_schedule") * (then["data"].get("type") == "TokensConfig")
-    recorded = {name: v for name, v in then["data"].items() if name in ("context", *shares)}
-    # A resume keeps the data and the pretrained weights, but it may find them at other paths.
-    return then | {
-        "data": config["data"] | {"batch": then["data"]["batch"]} | recorded,
-        "run": run | {name: value for name, value in then["run"].items() if name in names},
-    }
+    return with_past_settings(config, later[0]["config"]) if later else config
 
 
 def context_at(folder: RunFolder, step: int | None) -> int | None:
@@ -514,17 +504,6 @@ def take_over(folder: RunFolder, saved: Experiment) -> None:
             "an earlier version computed this run's server state wrongly if its clients have "
             "different sizes, and resuming does not repair it: start a new run"
         )
-
-
-KERNELS = (
-    "compute.fused_attention",
-    "compute.local_experts",
-    "compute.own_matmuls",
-    "compute.max_logits",
-    "compute.bucket_gradients",
-    "pipeline.stores_in_order",
-)
-"""Settings that differ in old runs, and change only rounding. They make no other run."""
 
 
 def with_new_settings(config: dict[str, Any]) -> dict[str, Any]:

@@ -24,7 +24,6 @@ from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.base.configuration import option_name
 from research.base.paths import source_files
-from research.base.run_config import IDENTITY, RunConfig, settings_with
 from research.base.user_code.source import source_of
 from research.data import Dataset, cache_folder
 from research.errors import UserError
@@ -62,6 +61,7 @@ from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
+from research.runs.storage.setting_changes import learning_settings
 from research.runs.storage.translation import Weights
 from research.runs.tasks import LoadedTask, load_tasks
 
@@ -182,9 +182,7 @@ class RunSetup:
         """
         content = self.experiment.to_json()
         del content["mesh"]  # it may leave the size of an axis open
-        for field in fields(RunConfig):
-            if field.name not in settings_with(IDENTITY):
-                content["run"].pop(field.name, None)
+        content["run"] = {"type": content["run"]["type"]} | learning_settings(content["run"])
         content["data_digest"] = [self.data.name, self.data.digest, len(self.data.train)]
         content["mesh_shape"] = [dict(self.mesh.shape), self.mesh.devices.flat[0].device_kind]
         content["versions"] = [jax.__version__, jaxlib.__version__, jax.process_count()]

@@ -27,13 +27,13 @@ from rich.table import Table
 from research.base.configuration import nearest
 from research.base.paths import expand_home, shown_path
 from research.base.plain_text import clock, csv_cell, printable
-from research.base.run_config import IDENTITY, settings_with
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.runs.pages.index_page import page_entry, read_runs
 from research.runs.plots.console import report_console
 from research.runs.plots.curves import INTERVAL, half_interval
 from research.runs.storage.kept_steps import Criterion
+from research.runs.storage.setting_changes import meaning_of
 from research.runs.storage.table import SEED, Place, Runs, StoredRun, groups_of, is_run, read_each
 
 if TYPE_CHECKING:
@@ -204,7 +204,7 @@ def apart_from(varied: str, groups: Sequence[RunGroup]) -> list[str]:
             is_tied = name.startswith(section) and len({v for _, v in pairs}) == len(dict(pairs))
             if len({*pairs}) == len(dict(pairs)) and (is_tied or section == "model"):
                 continue
-        if name != varied and (not name.startswith("run.") or name[4:] in settings_with(IDENTITY)):
+        if name != varied and (not name.startswith("run.") or meaning_of(name).is_in_identity):
             names.append(name)
     return [name for name in names if not name.startswith(("callbacks", "data.schema"))]
 

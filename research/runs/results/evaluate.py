@@ -28,7 +28,6 @@ from research.losses import Loss
 from research.runs.hooks import results_of
 from research.runs.pages.run_page import write_run_page
 from research.runs.plots.run_pictures import draw_evaluation
-from research.runs.preparation.held_out import check_held_out
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import (
     guarantee_in,
@@ -38,6 +37,7 @@ from research.runs.preparation.privacy_guarantee import (
     report_guarantee,
 )
 from research.runs.preparation.privacy_releases import lost_releases
+from research.runs.preparation.refused_changes import check_held_out
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import (
     SCHEMA,

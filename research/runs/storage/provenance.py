@@ -27,19 +27,14 @@ from typing import Any
 
 from research.base import formats
 from research.base.configuration import IMPORT
-from research.base.run_config import IDENTITY, settings_with
 from research.base.user_code.source import DIGESTS, digest_of_source, read_source
 from research.hosts.group.processes import count
 from research.hosts.system.cpu import num_threads
 from research.runs.storage.folder import RunFolder, read_json
 from research.runs.storage.origin import Origin
+from research.runs.storage.setting_changes import learning_settings, meaning_of
 
 SEED = "run.seed"
-
-PLACEMENT = ("mesh", "pipeline", "sharding.zero", "sharding.rules", "sharding.axes")
-
-NO_HISTORY = (*PLACEMENT, "data.schema_text", "run.tokens", "run.examples", "run.consumed")
-"""Settings that a resume can replace without changing what earlier steps have learned."""
 
 
 @dataclass(frozen=True)
@@ -58,12 +53,9 @@ class Identity:
     @classmethod
     def of(cls, config: dict[str, Any], code: str, data: str) -> "Identity":
         """Returns the identity of an experiment in the form of `config.json`."""
-        run = {
-            name: value for name in settings_with(IDENTITY) if (value := config["run"].get(name))
-        }
-        learned = {
-            k: v for k, v in config.items() if k not in ("type", "callbacks", "on_evaluation")
-        }
+        run = {name: value for name, value in learning_settings(config["run"]).items() if value}
+        parts = (part for part in config if part != "type" and meaning_of(part).is_in_identity)
+        learned = {part: config[part] for part in parts}
         return cls(dict(_by_name(learned | {"run": {"seed": 0} | run}, "")), code, data)
 
     @property
@@ -167,7 +159,7 @@ def _replaced(old: dict[str, Any], new: dict[str, Any], end: int) -> str:
             phrases += [f"{name} {' '.join(past[0]) or None}"] * (past[0] != past[1])
             continue
         is_moved = all(isinstance(x, str) and os.path.isabs(x) for x in (value, new.get(name)))
-        if value == new.get(name) or is_added or is_moved or name.startswith(NO_HISTORY):
+        if value == new.get(name) or is_added or is_moved or not meaning_of(name).is_in_history:
             continue
         if name != "run.steps" or _uses_length(old, end, min(value or 0, new.get(name, 0))):
             phrases.append("another seed" if name == SEED else f"{name} {value}")

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 
 from research.base.configuration import NonNegativeInt
 from research.base.paths import is_address, with_absolute_paths
-from research.base.run_config import may_change
 from research.errors import HoldsRun, UserError
 from research.hosts.group import processes
 from research.hosts.group.log import log, spinner, warn
 from research.hosts.launcher.launch import resumed_folder
 from research.hosts.launcher.supervision import report_phase
 from research.hosts.launcher.watchdog import LOADING
+from research.runs.storage.setting_changes import is_applied_again
 from research.tools.cli.commands import DEVICES, add_cpu_devices, add_step, read_target
 from research.tools.cli.options import Parser, change, number, override, split_options
 
@@ -226,7 +226,7 @@ def _divide(fields: list[str]) -> tuple[list[str], list[list[str]]]:
     applied, others = [], []
     for option in split_options(fields):
         flag = option[0].replace("_", "-")
-        if not (may_change(flag[2:].replace("-", "_")) or flag.startswith(("--help", "-h"))):
+        if not (is_applied_again(flag[2:].replace("-", "_")) or flag.startswith(("--help", "-h"))):
             others.append(option)
         elif flag != "--run.directory":
             applied += option

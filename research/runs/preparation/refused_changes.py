@@ -1,0 +1,91 @@
+"""Refuses the changes of data that `setting_changes` declares so, if they have an effect.
+
+The reader of checkpoints refuses other shapes.
+"""
+
+from pathlib import Path
+
+from research.base.configuration import Json, to_json
+from research.data import DataConfig, Dataset, TokensConfig
+from research.data.files.file_digests import PARTIAL
+from research.errors import UserError
+from research.experiment import Experiment
+from research.hosts.group.log import warn
+from research.runs.pages.run_page import changed_options
+from research.runs.storage.folder import RunFolder
+from research.runs.storage.setting_changes import (
+    ENCODING,
+    EXAMPLES,
+    HELD_OUT,
+    LOCATION,
+    Kind,
+    meaning_of,
+    names_with,
+)
+
+
+def check_same_examples(
+    saved: Experiment, changed: Experiment, data: Dataset, run: RunFolder, shown: Path
+) -> None:
+    """Raises UserError unless `data` are those of a `run`, which the user knows as `shown`. The
+    sentence names the changed setting that can be the cause, if there is one."""
+    try:
+        data.check_unchanged(run.read, str(shown))
+    except UserError:
+        for option, value, before in changed_options(changed, saved):
+            meaning = meaning_of(option[2:].replace("-", "_"), type(changed.data).__name__)
+            if meaning.at_resume is Kind.REFUSED and option.startswith("--data."):
+                is_possible = meaning.at_branch is not Kind.REFUSED
+                fix = "use `research branch`" if is_possible else "start a new run"
+                raise UserError(
+                    f"{option} is {value}, so the data {data.name} changed since {shown} was "
+                    f"started: keep {before or 'its earlier value'}, or {fix}"
+                ) from None
+        raise
+
+
+def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: RunFolder) -> None:
+    """Raises UserError if the `changed` config divides the data of a `run` at another place than
+    the `saved` one. The digest of token files does not show that.
+
+    A branch can have new `data`. It is refused only if it holds out more of the same examples, and
+    gets a warning if it has some of the run's files.
+    """
+    for name in names_with(HELD_OUT, "data"):
+        before, after = getattr(saved, name, None), getattr(changed, name, None)
+        if not (isinstance(before, int | float) and isinstance(after, int | float)):
+            continue
+        if before == after or (stored := run.read("data")).get("examples") == data.sizes():
+            continue  # files with the names of splits leave a share without effect
+        option = f"--data.{name.replace('_', '-')}"
+        raw = data.raw_digest
+        is_same = raw == stored.get("raw_digest", "") and _reading(saved, raw) == _reading(
+            changed, raw
+        )
+        takes_trained = is_same and after > before
+        if takes_trained or stored["digest"] in (data.digest, data.earlier_digest):
+            raise UserError(
+                f"{option} is {after}, but the run has trained with {before}, so examples "
+                f"would move between training and evaluation: keep {before}, or start a new run"
+            )
+        files = {*data.raw_digest.split()} - {PARTIAL}
+        if files.intersection(stored.get("raw_digest", "").split()):
+            warn(
+                f"{option} is {after}, but was {before}: evaluations may now have examples on "
+                "which the parent has trained"
+            )
+    if isinstance(saved, TokensConfig) and isinstance(changed, TokensConfig):
+        is_same_data = run.read("data")["digest"] == data.digest
+        if is_same_data and not changed.holds_out_like(saved):
+            raise UserError(
+                f"--data.context {changed.context} joins other files than {saved.context}, so "
+                "examples would move between training and evaluation: add a file such as val.bin "
+                "to the --data.sources of a branch"
+            )
+
+
+def _reading(config: DataConfig, raw_digest: str) -> Json:
+    """Returns the settings that decide the examples. Without a digest of files, paths count too."""
+    meanings = [EXAMPLES, ENCODING] if raw_digest else [EXAMPLES, ENCODING, LOCATION]
+    content = to_json(config)
+    return {name: content[name] for name in content if meaning_of(f"data.{name}") in meanings}

@@ -1,0 +1,242 @@
+"""What a change of each setting means, at a resume and at a branch.
+
+    free       The run learns the same. All its steps have the present value.
+    recorded   The new value holds from that step on. Earlier checkpoints keep the old one.
+    refused    The run cannot continue with a value that has another effect.
+
+A refusal compares effects, because many values mean the same: `auto` and what it stands for, or a
+share of files that name their splits. The effects are the digest of the data, the held-out
+examples, and the shapes of the state. So a free or recorded setting is refused too if it changes
+one of these, as a path to other files does.
+
+A new setting needs its name in `SETTINGS`. This file imports no JAX.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from research.base.configuration import Json
+
+
+class Kind(Enum):
+    """What a run does with a changed setting."""
+
+    FREE = auto()
+    RECORDED = auto()
+    REFUSED = auto()
+
+
+class Repeat(Enum):
+    """What the command that began a run does with another value, if it is repeated."""
+
+    APPLIES = auto()
+    IGNORES = auto()
+    REFUSES = auto()
+
+
+@dataclass(frozen=True, eq=False)
+class Meaning:
+    """The meaning of a change, for a group of settings."""
+
+    at_resume: Kind
+    at_branch: Kind
+    at_repeat: Repeat = Repeat.REFUSES
+    is_in_identity: bool = True
+    """Whether two runs that differ in it are different experiments."""
+    is_in_history: bool = True
+    """Whether an earlier value makes a run differ from one that had the last value from step 0."""
+
+
+OPERATION = Meaning(Kind.FREE, Kind.FREE, Repeat.APPLIES, is_in_identity=False, is_in_history=False)
+"""What a run logs, evaluates and saves, and how fast it reads."""
+
+START = Meaning(Kind.FREE, Kind.FREE)
+"""The first weights. A checkpoint replaces them, and a digest guards those below an adapter."""
+
+LOCATION = Meaning(Kind.FREE, Kind.RECORDED)
+"""Where the data are. A resume needs the same examples there, and a branch may get new ones."""
+
+TRAINING = Meaning(Kind.RECORDED, Kind.RECORDED)
+"""What the next steps compute."""
+
+LENGTH = replace(TRAINING, at_repeat=Repeat.APPLIES)
+"""Where a run ends. A schedule of the learning rate depends on it."""
+
+BUDGET = replace(LENGTH, is_in_history=False)
+"""A length in other units, from which `run.steps` follows."""
+
+MESH = replace(TRAINING, at_repeat=Repeat.APPLIES, is_in_history=False)
+"""The devices. A job that is started again may have others."""
+
+PLACEMENT = replace(TRAINING, is_in_history=False)
+"""How the devices divide the work. It changes only rounding."""
+
+KERNEL = replace(PLACEMENT, at_repeat=Repeat.IGNORES)
+"""Forms of a computation in which runs of earlier versions differ. They make no other run."""
+
+COUNTER = replace(KERNEL, is_in_identity=False)
+"""What a run writes into its own settings, to count its budget."""
+
+OBSERVER = replace(TRAINING, is_in_identity=False, is_in_history=False)
+"""Functions of the user that only look at a model, and may need that of their own steps."""
+
+CALLBACK = replace(OBSERVER, at_repeat=Repeat.APPLIES)
+"""Functions of the user that only look at the metrics."""
+
+EXAMPLES = Meaning(Kind.REFUSED, Kind.RECORDED)
+"""Which examples the data have. A branch may get new ones."""
+
+SCHEMA = replace(EXAMPLES, is_in_history=False)
+"""The encoding that the user states, as a run writes it into its own settings."""
+
+ENCODING = Meaning(Kind.REFUSED, Kind.REFUSED)
+"""What the model's inputs and outputs mean. A branch keeps that, also for new examples."""
+
+HELD_OUT = Meaning(Kind.REFUSED, Kind.REFUSED)
+"""Which of the same examples are held out. A run must not be evaluated on trained ones. If a
+smaller share gives the data another digest, they are new examples for a branch."""
+
+SHAPES = Meaning(Kind.REFUSED, Kind.REFUSED)
+"""Which parameters a model has."""
+
+SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
+    OPERATION: {
+        "run": """
+            directory log_every log_layers profile tensorboard wandb_project sample_tokens
+            evaluate_every evaluate_batches
+            checkpoint_every checkpoint_minutes compress_checkpoints snapshot_every snapshot_seconds
+            keep_checkpoints keep_every keep_best
+            compilation_cache deterministic data_threads data_processes
+        """,
+    },
+    START: {"run": "initialize_from new_layers"},
+    LOCATION: {"data": "path source sources tokenizer template schema"},
+    TRAINING: {
+        "": "model loss objective independent_examples after_step optimizer algorithm adapter",
+        "run": "seed batch_schedule",
+        "data": """
+            batch context weights weight_schedule windows epochs class_weights pack
+            augmentation smallest_crop transform evaluation_transform template_text
+        """,
+        "model": """
+            activation dropout attention_dropout augmentation epsilon groups initial_deviation
+            experts_per_token capacity_factor balance_loss router_z_loss scale_embedding
+            rope_theta rope_factor rope_trained_context local_rope_theta max_context
+            window full_attention_every separator padding
+            dtype products remat max_logits unroll attention center_head
+            context_parallelism expert_kernel sequence_parallel
+            size crop interpolation mean deviation data_mean data_deviation new_head
+        """,
+        "compute": "scan remat dtype",
+        "loss": "*",
+        "objective": "*",
+        "optimizer": "*",
+        "algorithm": "*",
+        "adapter": "*",
+    },
+    LENGTH: {"run": "steps pad_streams"},
+    BUDGET: {"run": "tokens examples"},
+    MESH: {"mesh": "*"},
+    PLACEMENT: {"pipeline": "schedule rounds blocks recompute skip_idle", "sharding": "*"},
+    COUNTER: {"run": "consumed"},
+    KERNEL: {
+        "pipeline": "joins_layers stores_in_order",
+        "compute": "fused_attention local_experts own_matmuls max_logits bucket_gradients",
+    },
+    OBSERVER: {"": "on_evaluation"},
+    CALLBACK: {"": "callbacks"},
+    EXAMPLES: {
+        "": "data distillation",
+        "distillation": "*",
+        "data": """
+            name train target missing missing_values date_order separator decimal encoding header
+            client clients files_are_clients folders_are_clients person persons unit time group
+            sheet batched size color damaged vocabulary_size token_bits join_files max_bytes
+            file_splits legacy_files alpha beta devices seed
+        """,
+        "CSVConfig": "class_weights",
+        "ParquetConfig": "class_weights",
+        "ImageFolderConfig": "class_weights",
+        "LabeledTextConfig": "context",
+    },
+    ENCODING: {"data": "inputs ignore problem classes categories scaling dates"},
+    SCHEMA: {"data": "schema_text"},
+    HELD_OUT: {"data": "validation validation_fraction test test_fraction hold_out"},
+    SHAPES: {
+        "model": """
+            layers depth depths width widths stem_width hidden embedding bottleneck kind family
+            heads key_value_heads head_dim experts vocabulary_size positions segments patch grid
+            normalization query_key_norm output_norms tied_head bias query_key_value_bias
+        """,
+    },
+}
+"""The names of the settings with each meaning, by their part of the experiment. The empty part is
+the experiment itself, and `*` stands for all settings of a part. A class stands for its part where
+a name means something else in it."""
+
+DECLARED = {
+    f"{part}.{name}".lstrip("."): meaning
+    for meaning, parts in SETTINGS.items()
+    for part, names in parts.items()
+    for name in names.split()
+}
+"""The meanings by path, such as `run.steps` or `optimizer.*`."""
+
+OF_OWN_DATA = ("batch", "context")
+"""The settings that mean the same in a user's class of data as in ours."""
+
+
+def meaning_of(path: str, record: str = "") -> Meaning:
+    """Returns the meaning of a setting such as `run.steps`, or of anything inside of it.
+
+    `record` is the name of the class that has the setting. A field that only a user's class has
+    gets the meaning of its part.
+    """
+    part, name, *_ = *path.split("."), "*"
+    for key in (f"{record}.{name}", f"{part}.{name}", f"{part}.*", part):
+        if key in DECLARED:
+            return DECLARED[key]
+    return TRAINING
+
+
+def is_applied_again(path: str) -> bool:
+    """Returns whether a repeated command applies a setting, such as `run.steps`, to its run."""
+    is_misspelled = path.startswith("run.") and path not in DECLARED  # the parser explains it
+    return is_misspelled or meaning_of(path).at_repeat is Repeat.APPLIES
+
+
+def learning_settings(run: Json) -> Json:
+    """Returns those of the settings in `config["run"]` that decide what a run learns."""
+    declared = (name for name in run if f"run.{name}" in DECLARED)
+    return {name: run[name] for name in declared if meaning_of(f"run.{name}").is_in_identity}
+
+
+def names_with(meaning: Meaning, part: str) -> list[str]:
+    """Returns the names of the settings of a `part`, such as `data`, that have this `meaning`."""
+    return SETTINGS[meaning].get(part, "").split()
+
+
+def with_past_settings(present: Json, past: Json) -> Json:
+    """Returns the settings of an earlier step, in the form of `config.json`.
+
+    They are the `past` ones, but a resume may have found the same data and weights at other paths.
+    So `run` and `data` have their `present` values, except for those that are recorded.
+    """
+    parts = {part: _with_recorded(part, present[part], past[part]) for part in ("run", "data")}
+    return past | parts
+
+
+def _with_recorded(part: str, present: Json, past: Json) -> Json:
+    kind = str(present.get("type"))
+    if part == "data" and (":" in kind or kind != past.get("type")):
+        return present | {name: past[name] for name in OF_OWN_DATA if name in past}
+
+    def is_recorded(name: str) -> bool:
+        if isinstance(value := past.get(name), dict) and value.get("type") == "InMemory":
+            return False  # such as a lambda, which only the program of that time had
+        meaning = DECLARED.get(f"{part}.{name}")
+        return meaning is not None and meaning.at_resume is Kind.RECORDED
+
+    kept = {name: value for name, value in present.items() if not is_recorded(name)}
+    return kept | {name: value for name, value in past.items() if is_recorded(name)}

@@ -1,0 +1,252 @@
+"""Every setting is free, recorded or refused, at a resume and at a branch, as it is declared."""
+
+import dataclasses
+import json
+import shutil
+import typing
+from collections.abc import Iterator
+
+import numpy as np
+import pytest
+
+import research
+from research import Experiment
+from research.base.configuration import choices_of, field_types, members_of
+from research.data import ByteTokenizer, tokenize_documents
+from research.errors import UserError
+from research.runs.storage.provenance import identity_of_run
+from research.runs.storage.setting_changes import DECLARED, SETTINGS, Kind, meaning_of
+from tests.laws.test_sensitivity_from_files import tokenizer
+
+
+def records_of(part: str) -> list[type]:
+    """Returns the shipped classes that a part of an experiment can have."""
+    annotation = field_types(Experiment)[part]
+    kinds = [*choices_of(annotation).values(), annotation, *members_of(annotation)]
+    kinds += [inner for kind in kinds for inner in typing.get_args(kind)]
+    return [kind for kind in kinds if isinstance(kind, type) and dataclasses.is_dataclass(kind)]
+
+
+def all_paths() -> Iterator[str]:
+    for part in field_types(Experiment):
+        if not (records := records_of(part)):
+            yield part
+        for record in records:
+            if record is not research.HuggingFace:  # an experiment replaces it by its parts
+                yield from (f"{part}.{field.name}" for field in dataclasses.fields(record))
+
+
+def test_every_setting_has_one_meaning():
+    paths = {*all_paths()}
+    missing = {p for p in paths if p not in DECLARED and f"{p.split('.')[0]}.*" not in DECLARED}
+    assert not missing, "add them to SETTINGS in research/runs/storage/setting_changes.py"
+    for record in records_of("data"):
+        paths |= {f"{record.__name__}.{field.name}" for field in dataclasses.fields(record)}
+    assert not {path for path in DECLARED if "." in path and "*" not in path} - paths
+    listed = [names.split() for parts in SETTINGS.values() for names in parts.values()]
+    assert sum(map(len, listed)) == len(DECLARED)
+
+
+def doubled(example, generator):
+    inputs, target = example
+    return 2 * inputs, target
+
+
+RUN = research.RunConfig(
+    steps=2, log_every=1, keep_checkpoints=9, sample_tokens=0, tensorboard=False
+)
+SGD = research.SGD(learning_rate=0.5, schedule="constant", warmup_steps=0)
+TRANSFORMER = research.TransformerConfig(layers=1, width=8, heads=2)
+
+
+def first_experiment(name, home):
+    """Returns the experiment of a run that is changed after two steps."""
+    random = np.random.default_rng(0)
+    x, model = random.normal(size=(60, 2)).astype(np.float32), research.LinearConfig()
+    text = bytes(random.integers(97, 105, 600).tolist()).decode()
+    if name == "arrays":
+        y = (x[:, 0] > 0.5).astype(np.int32)
+        data = research.ArraysConfig(train=(x[:40], y[:40]), validation=(x[40:], y[40:]), batch=4)
+    elif name == "table":
+        rows = (f"{a},{b},{'pq'[int(a > 0.5)]},{'pq'[int(b > 0)]}\n" for a, b in x)
+        (home / "rows.csv").write_text("a,b,y,z\n" + "".join(rows))
+        data = research.CSVConfig(str(home / "rows.csv"), target="y", inputs=("a", "b"), batch=4)
+    elif name == "images":
+        data = research.ImagesConfig(name="digits", batch=4, hold_out=False)
+    elif name == "chat":
+        turns = ({"instruction": text[n : n + 2], "output": text[n + 2]} for n in range(100))
+        (home / "chat.jsonl").write_text("".join(json.dumps(turn) + "\n" for turn in turns))
+        model = TRANSFORMER
+        data = research.ChatConfig(str(home / "chat.jsonl"), tokenizer(home), context=96, batch=2)
+    elif name == "text":
+        (home / "text.txt").write_text(text)
+        model = TRANSFORMER
+        data = research.TextConfig(str(home / "text.txt"), "character", context=4, batch=4)
+    else:
+        tokenize_documents([text], home / "tokens", ByteTokenizer())
+        model = TRANSFORMER
+        data = research.TokensConfig(
+            (str(home / "tokens"),), context=4, batch=4, validation_fraction=0.1
+        )
+    return Experiment(model, data, optimizer=SGD, run=RUN, mesh=research.MeshConfig(data=1))
+
+
+CHANGES = {
+    "arrays": {
+        "run.seed": 1,
+        "run.log_every": 2,
+        "run.evaluate_every": 1,
+        "run.evaluate_batches": 1,
+        "run.checkpoint_every": 1,
+        "run.checkpoint_minutes": 5.0,
+        "run.snapshot_every": 1,
+        "run.snapshot_seconds": 5.0,
+        "run.keep_checkpoints": 5,
+        "run.keep_every": 1,
+        "run.keep_best": "accuracy",
+        "run.compress_checkpoints": True,
+        "run.sample_tokens": 1,
+        "run.tensorboard": True,
+        "run.deterministic": True,
+        "run.data_threads": 2,
+        "run.log_layers": True,
+        "run.new_layers": ("head",),
+        "run.pad_streams": True,
+        "run.batch_schedule": ("3:8",),
+        "data.batch": 8,
+        "data.transform": doubled,
+        "data.evaluation_transform": doubled,
+        "data.class_weights": "balanced",
+        "data.classes": 3,
+        "model.dtype": "bfloat16",
+        "optimizer.learning_rate": 0.25,
+        "mesh.data": 2,
+        "sharding.zero": 1,
+        "independent_examples": True,
+    },
+    "table": {
+        "data.target": "z",
+        "data.inputs": ("a",),
+        "data.ignore": ("b",),
+        "data.scaling": "client",
+        "data.missing": "drop",
+        "data.class_weights": "balanced",
+        "data.validation": 0.3,
+        "data.test": 0.3,
+        "data.time": "a",
+        "data.separator": ",",
+    },
+    "images": {"data.hold_out": True},
+    "chat": {"data.context": 64, "data.pack": False, "data.validation_fraction": 0.3},
+    "text": {
+        "data.context": 8,
+        "data.tokenizer": "byte",
+        "data.validation_fraction": 0.3,
+        "data.test_fraction": 0.3,
+    },
+    "tokens": {
+        "data.context": 8,
+        "data.validation_fraction": 0.3,
+        "data.windows": "consecutive",
+        "data.join_files": False,
+        "data.file_splits": False,
+        "model.layers": 2,
+        "model.width": 16,
+        "model.heads": 1,
+        "model.key_value_heads": 1,
+        "model.head_dim": 2,
+        "model.hidden": 4,
+        "model.experts": 2,
+        "model.positions": "none",
+        "model.normalization": "layer",
+        "model.query_key_norm": True,
+        "model.output_norms": True,
+        "model.tied_head": not TRANSFORMER.tied_head,
+        "model.bias": True,
+        "model.query_key_value_bias": True,
+        "model.rope_theta": 10.0,
+        "model.window": 2,
+        "model.dropout": 0.5,
+        "model.epsilon": 0.1,
+    },
+}
+"""Other values for the settings of each run."""
+
+IN_CI = {
+    ("arrays", "run.evaluate_every", "resume"),
+    ("arrays", "data.transform", "resume"),
+    ("table", "data.target", "resume"),
+    ("table", "data.validation", "branch"),
+}
+
+
+def cases():
+    for name, changes in CHANGES.items():
+        for path in changes:
+            for command in ("resume", "branch"):
+                is_in_ci = (name, path, command) in IN_CI
+                yield pytest.param(
+                    name, path, command, marks=() if is_in_ci else pytest.mark.exhaustive
+                )
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory):
+    """Returns a run after 2 steps, and the same run resumed to step 4 without a change."""
+    trained = {}
+
+    def runs(name):
+        if name not in trained:
+            home = tmp_path_factory.mktemp(name)
+            first = research.train(first_experiment(name, home), directory=str(home / "first"))
+            trained[name] = first, research.resume(shutil.copytree(first, home / "same"), steps=4)
+        return trained[name]
+
+    return runs
+
+
+def value_of(experiment, path):
+    part, _, name = path.partition(".")
+    return getattr(getattr(experiment, part), name) if name else getattr(experiment, part)
+
+
+@pytest.mark.parametrize(("name", "path", "command"), [*cases()])
+def test_a_change_does_what_is_declared(name, path, command, runs, tmp_path):
+    first, unchanged = runs(name)
+    meaning = meaning_of(path, type(first.experiment.data).__name__)
+    value = CHANGES[name][path]
+    kind = meaning.at_resume if command == "resume" else meaning.at_branch
+    before = value_of(first.experiment, path)
+    assert value != before
+    folder, changes = tmp_path / "run", {path: value, "run.steps": 4}
+    try:
+        if command == "resume":
+            run = research.resume(shutil.copytree(first, folder), changes)
+        else:
+            run = research.branch(first, changes, directory=str(folder))
+    except UserError:
+        if kind is not Kind.REFUSED:
+            raise
+        if command == "resume":
+            assert research.load(folder).experiment == first.experiment
+        assert folder.exists() == (command == "resume")
+        return
+    assert value_of(run.experiment, path) == value
+    if kind is Kind.RECORDED:
+        # A branch on new examples has no checkpoint that belongs to its parent's.
+        if meaning.at_resume is Kind.RECORDED:
+            assert value_of(research.load(folder, 2).experiment, path) == before
+        return
+    # A refused setting may pass only if it has no effect.
+    assert run.metrics["loss"][-1] == unchanged.metrics["loss"][-1]
+    if path != "run.evaluate_batches":
+        assert run.metrics["validation_loss"][-1] == unchanged.metrics["validation_loss"][-1]
+    if kind is Kind.FREE:
+        assert value_of(research.load(folder, 2).experiment, path) == value
+        assert path not in identity_of_run(folder).history
+
+
+def test_a_refusal_names_the_setting(runs, tmp_path):
+    run = shutil.copytree(runs("table")[0], tmp_path / "run")
+    with pytest.raises(UserError, match=r"--data.target is z, so .*: keep y, or use `research br"):
+        research.resume(run, target="z", steps=4)
