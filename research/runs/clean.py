@@ -7,6 +7,7 @@ from pathlib import Path
 
 from research.data import cache_folder
 from research.hosts.system.private_folders import check_private
+from research.runs.storage.disk_errors import files_below, matching
 from research.runs.storage.snapshot_files import RECENT_SECONDS, Leftover, snapshot_leftovers
 
 TEMPORARY_PREFIX = "reigen-reproduce-"
@@ -42,9 +43,9 @@ def clean(remove: bool = False, include_useful: bool = False) -> list[Leftover]:
 
 def _temporary_leftovers() -> list[Leftover]:
     """Returns old temporary folders, and files in the cache that were never completed."""
-    folders = Path(tempfile.gettempdir()).glob(f"{TEMPORARY_PREFIX}*")
+    folders = matching(Path(tempfile.gettempdir()), f"{TEMPORARY_PREFIX}*")
     caches = [cache_folder() / name for name in ("data", "tokenizers")]
-    files = [path for cache in caches for path in cache.rglob("tmp*") if path.is_file()]
+    files = [path for cache in caches for path in files_below(cache) if path.match("tmp*")]
     found = []
     for path in sorted([*folders, *files]):
         with contextlib.suppress(OSError):

@@ -37,6 +37,7 @@ from research.runs.preparation.saved_experiment import own_source, saved_experim
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import inferred, unsplit_weights
 from research.runs.results.sample import context_of
+from research.runs.storage.disk_errors import files_below, matching
 from research.runs.storage.folder import RunFolder, read_json
 from research.runs.storage.metrics import Record
 
@@ -305,8 +306,9 @@ class Tracer:
         loop, mesh = self._loop, self._loop.training.setup.mesh
         text, device = loop.training.program_text(), mesh.devices.flat[0].device_kind
         program, module = parse(text), re.split(r"[ ,]", text, maxsplit=2)[1]
-        file = max(self._folder.glob("plugins/profile/*/*.xplane.pb"))  # named by their times
-        for events in file.parent.glob("*.trace.json.gz"):
+        traces = files_below(self._folder / "plugins" / "profile")
+        file = max(path for path in traces if path.match("*.xplane.pb"))  # named by their times
+        for events in matching(file.parent, "*.trace.json.gz"):
             _with_scopes(events, self._folder / "perfetto.json.gz", program, module)
         trace = jax.profiler.ProfileData.from_file(str(file))
         content = {

@@ -33,6 +33,7 @@ from research.runs.pages.index_page import write_index
 from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
 from research.runs.plots.placement import model_placement
 from research.runs.plots.timeline import timeline
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import (
     FILES,
     RunFolder,
@@ -157,7 +158,7 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> dict[str
         "clients": clients_content(read_json(path / "clients.json")),
         "sites": read_json(path / "sites.json"),
         "evaluation": read_json(path / "evaluation.json"),
-        "new_files": [read_json(file) for file in sorted(path.glob("evaluation-*.json"))],
+        "new_files": [read_json(file) for file in sorted(matching(path, "evaluation-*.json"))],
         "generations": read_lines(path / "generations.jsonl"),
         "sample": read_text(path / "sample.txt"),
         "media": [_medium(file) for file in newest_media(path)],

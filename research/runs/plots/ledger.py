@@ -28,6 +28,7 @@ from research.base import formats
 from research.base.configuration import check_names, nearest
 from research.errors import UserError
 from research.runs.plots.console import report_console
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import read_json
 
 Holds = Literal["equal", "at most", "at least"]
@@ -119,7 +120,7 @@ def load_paper(path: Path, full: bool = False) -> Paper:
 
 def read_programs(experiments: Path) -> list[Program]:
     """Returns all comparisons with outside code in a folder of experiments."""
-    paths = sorted(experiments.glob("same_program/*.json"))
+    paths = sorted(matching(experiments / "same_program", "*.json"))
     return [_record(Program, read_json(path, fix="correct it"), str(path)) for path in paths]
 
 

@@ -36,6 +36,7 @@ from research.runs.preparation.pretrained import (
     is_hugging_face,
     is_run,
 )
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import RunFolder, complete_steps, read_json
 from research.runs.storage.remote_runs import working_folder
 
@@ -47,7 +48,9 @@ def with_fixed_start(experiment: Experiment) -> Experiment:
         return experiment
     experiment.check()
     kind, path, step = find_start(place)
-    is_local = path.is_absolute() or "/" not in place or any(map(is_run, path.parent.glob("*")))
+    is_local = (
+        path.is_absolute() or "/" not in place or any(map(is_run, matching(path.parent, "*")))
+    )
     if not (path.exists() or is_address(place)) and (is_local or kind != "huggingface"):
         raise UserError(
             f"there is no folder or file {path}: give --run.initialize-from a run, an export, an "

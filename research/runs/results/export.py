@@ -56,6 +56,7 @@ from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, wi
 from research.runs.results.load import ChosenMesh, TrainedModel, chosen_step, on_mesh
 from research.runs.results.sample import read_tokenizer
 from research.runs.storage.checkpoints import Step
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import RunFolder, write_atomically
 from research.runs.storage.guarantee import GUARANTEE, published_ancestors
 from research.runs.storage.origin import Origin
@@ -242,7 +243,7 @@ def export_transformer(
 
     def write() -> None:
         write_tokenizer(tokenizer, destination)
-        for weights in destination.glob("*.safetensors"):  # which only their owner may read so far
+        for weights in matching(destination, "*.safetensors"):  # only their owner may read them
             weights.chmod((destination / "tokenizer.json").stat().st_mode)
 
     on_process_0(write)
