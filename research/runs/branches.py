@@ -132,13 +132,17 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
     Raises UserError if there is nothing to continue, or if the new folder has such files already.
     """
     kept = [fork.step] if isinstance(fork.step, int) else complete_steps(parent.checkpoints)
-    first = next((s for s in reversed(kept) if is_intact(parent.checkpoints / str(s))), None)
+    on_line = [step for step in kept if not parent.why_abandoned(parent.checkpoints / str(step))]
+    first = next((s for s in reversed(on_line) if is_intact(parent.checkpoints / str(s))), None)
     if first is None:
         which = "checkpoint" if fork.step is None else f"checkpoint of step {fork.step}"
         raise UserError(
             f"{parent.path} has no intact {which} from which {branch.path} could continue: choose "
             "another step, or start a new run with `research train`"
         )
+    for left_out in (step for step in kept if step > first and step not in on_line):
+        reason = parent.why_abandoned(parent.checkpoints / str(left_out))
+        warn(f"checkpoint {left_out} of {parent.path} is not used, because {reason}")
     if first >= (steps := end(first)):
         raise UserError(
             f"{parent.path} is at step {first} of {steps}, so {branch.path} has nothing to train: "
@@ -151,7 +155,9 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
     origin = origin_of_branch(parent, first, fork)
     try:
         identity = branch.identity()
-        for step in map(str, kept[kept.index(first) :]):  # first, as a running parent deletes them
+        for step in map(
+            str, on_line[on_line.index(first) :]
+        ):  # first: a running parent deletes them
             digests.check_origin(parent.checkpoints / step, parent.known_identity())
             copy_synced(parent.checkpoints / step, branch.checkpoints / step)
         for name in names - {"checkpoints", "config.json"}:

@@ -190,7 +190,7 @@ class Opening:
             self.saved = adopt(setup, folder, saved)
             # A branch that is killed from now on must not resume with the settings of its parent.
             if is_first() and not formats.needs_number(folder.format):
-                self._record_changes(experiment)
+                self._record_changes(experiment, Origin.read(folder.path).step or 0)
             barrier("run folder")
         return setup
 
@@ -240,12 +240,12 @@ class Opening:
             segment = Segment(secrets.token_hex(8), step)._asdict()
             self.folder.add_environment(self._environment(experiment) | {"segment": segment})
             consumed.write(self.folder)
-            self._record_changes(experiment)
+            self._record_changes(experiment, step)
 
-    def _record_changes(self, experiment: Experiment) -> None:
+    def _record_changes(self, experiment: Experiment, step: int) -> None:
         assert self.saved is not None
         take_over(self.folder, self.saved)
-        save_changes(self.saved, experiment, self.folder)
+        save_changes(self.saved, experiment, self.folder, step)
         (self.folder.path / BRANCHING).unlink(missing_ok=True)
         self.saved = experiment
 

@@ -48,6 +48,11 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
             raise UserError(NO_FIXED_ORDER)
         if not is_intact(folder.checkpoints / str(last)):
             raise UserError(f"checkpoint {last} of {folder.place} is damaged: choose another step")
+        if reason := folder.why_abandoned(folder.checkpoints / str(last)):
+            raise UserError(
+                f"checkpoint {last} of {folder.place} is of another line, because {reason}: choose "
+                "another step"
+            )
         consumed = Consumed.read(folder, saved)
         consumed = consumed._replace(skips=[skip for skip in consumed.skips if skip[0] < last])
         # The hosts may still have snapshots of later steps. These are now of another run.
@@ -67,6 +72,7 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
             (folder.checkpoints / later).replace(aside / later)
         sync(folder.checkpoints)
         remove_records_after(folder.metrics, last)
+        folder.end_history(last)
         consumed.skipping(last, skip_batches).write(folder)
         rewind_address(folder, last, aside, ENDINGS)
     if isinstance(path, Run):

@@ -40,7 +40,7 @@ from research.runs.hooks import ActiveRun, attach_features
 from research.runs.loop.loop import MetricsLogger
 from research.runs.opening import Opening
 from research.runs.pages.run_page import record_step
-from research.runs.preparation.initial_state import initial_state
+from research.runs.preparation.initial_state import initial_state, shared_segments
 from research.runs.preparation.prepare import check_devices, check_disk_space
 from research.runs.preparation.privacy_faults import note_faults_of_model
 from research.runs.preparation.privacy_guarantee import report_guarantee
@@ -171,6 +171,7 @@ def _restore(run: ActiveRun, restoring: bool) -> None:
     if not restoring or (run.checkpoints.latest() or 0) < run.end:  # or it saves nothing
         check_disk_space(folder.path, state, count() if address else 1, restoring)
     run.checkpoints.orders = run.training.functions.single.orders
+    run.checkpoints.segments = shared_segments(folder)
     send_report(folder=str(folder.path.absolute()), identity=run.identity, address=address)
     dump_stacks_to(folder.stacks)
     report_phase("restoring")
@@ -197,6 +198,7 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
         opening.record_start(experiment, run.consumed, run.step)
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
+    run.checkpoints.segments = shared_segments(run.folder)
     print_summary(compiled=f"in {training.compiling_seconds:.1f} s")
 
 

@@ -37,6 +37,7 @@ def state_of(disk: Path, uploaded: dict[str, bytes]) -> Hashable:
             return content.rstrip().endswith(b"</html>")
         content = re.sub(rb"/d/[0-9a-f]+", b"/d/", content)
         content = re.sub(rb'("segment": {\s+"name": )"\w+"', rb"\1", content)
+        content = re.sub(rb'"segments": \[[^]]*]', lambda found: TOKEN.sub(b"", found[0]), content)
         content = TIME.sub(b"", TOKEN.sub(lambda found: owners.get(found[0], found[0]), content))
         lines = tuple(dict.fromkeys(content.split(b"\n"))) if "digests" in name else content
         return hash(lines)

@@ -77,7 +77,9 @@ def first_experiment(name, home):
         turns = ({"instruction": text[n : n + 2], "output": text[n + 2]} for n in range(100))
         (home / "chat.jsonl").write_text("".join(json.dumps(turn) + "\n" for turn in turns))
         model = TRANSFORMER
-        data = research.ChatConfig(str(home / "chat.jsonl"), tokenizer(home), context=96, batch=2)
+        template = "{% for m in messages %}{{ m.content }}<end>{% endfor %}"
+        source = str(home / "chat.jsonl")
+        data = research.ChatConfig(source, tokenizer(home), None, 16, 2, template_text=template)
     elif name == "text":
         (home / "text.txt").write_text(text)
         model = TRANSFORMER
@@ -137,7 +139,7 @@ CHANGES = {
         "data.separator": ",",
     },
     "images": {"data.hold_out": True},
-    "chat": {"data.context": 64, "data.pack": False, "data.validation_fraction": 0.3},
+    "chat": {"data.context": 8, "data.pack": False, "data.validation_fraction": 0.3},
     "text": {
         "data.context": 8,
         "data.tokenizer": "byte",

@@ -6,7 +6,6 @@ import os
 import platform
 import shutil
 import time
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -24,7 +23,9 @@ from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage import snapshots as host_memory
 from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import RunFolder, Segment
+from research.runs.storage.disk_errors import matching
+from research.runs.storage.folder import Line, RunFolder, Segment
+from research.runs.storage.remote_runs import address_in
 from research.runs.storage.snapshot_files import snapshot_folder
 
 HIGH_RATE = 3e-4
@@ -88,10 +89,10 @@ def new_state(run_setup: RunSetup, with_step: bool = False) -> Any:
 
 def remove_abandoned(folder: RunFolder) -> None:
     """Removes the parts of checkpoints and files that a killed process has left in its folder."""
-    abandoned = [*folder.checkpoints.glob("*.orbax-checkpoint-tmp*")]
+    abandoned = matching(folder.checkpoints, "*.orbax-checkpoint-tmp*")
     for path in abandoned:
         shutil.rmtree(path, ignore_errors=True)
-    for path in folder.path.glob(".*.part"):
+    for path in matching(folder.path, ".*.part"):
         with contextlib.suppress(OSError):
             if time.time() - path.stat().st_mtime > 60:  # others may write a page of the run
                 path.unlink()
@@ -125,15 +126,15 @@ def _from_snapshot(
     if host is None and count() > 1:
         return None
     folder = snapshot_folder(identity, run.path, platform.node() if host is None else host)
-    segments = shared_segments(run)
+    line = Line(shared_segments(run), is_complete=not address_in(run.path))
     if host is None:  # there may be a snapshot of an elastic run whose supervisor was killed
         offered = host_memory.newest(folder, identity) or 0
-        step = host_memory.newest(folder, identity, segments) or 0
+        step = host_memory.newest(folder, identity, line) or 0
     else:
         offered = step = int(os.environ["RESEARCH_SNAPSHOT"])  # the supervisor has its files
     if offered <= (latest or 0):
         return None
-    if reason := on_process_0(lambda: _why_abandoned(folder, identity, offered, segments)):
+    if reason := on_process_0(lambda: _why_abandoned(folder, identity, offered, line)):
         log(f"the snapshot of step {offered} is not used, because {reason}")
     if (reason and step == offered) or step <= (latest or 0):
         return None
@@ -142,7 +143,7 @@ def _from_snapshot(
     try:
         functions = run_setup.training.functions
         abstract, order = functions.abstract_state, functions.single.order
-        state = host_memory.restore(folder, identity, step, abstract, order, segments)
+        state = host_memory.restore(folder, identity, step, abstract, order, line)
     except (OSError, ValueError, StopIteration) as error:
         failure = f"process {index()}: {str(error) or 'it is incomplete'}"
     failures = [text for text in gather_from_processes("snapshot", failure) if text]
@@ -154,10 +155,8 @@ def _from_snapshot(
     return state, step
 
 
-def _why_abandoned(folder: Path, identity: str, step: int, segments: Sequence[Segment]) -> str:
+def _why_abandoned(folder: Path, identity: str, step: int, line: Line) -> str:
     """Returns a reason if the run has abandoned all its snapshots of `step` in `folder`."""
     files = [file for file in host_memory.files_of_run(folder, identity) if file.step == step]
-    causes = [cause for file in files if (cause := file.abandoned_by(segments))]
-    if not files or len(causes) < len(files):
-        return ""
-    return f"the run has since continued from step {causes[0].after}"
+    reasons = [file.why_excluded(line) for file in files]
+    return reasons[0] if reasons and all(reasons) else ""

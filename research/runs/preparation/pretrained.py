@@ -8,12 +8,10 @@ import contextlib
 import os
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 import jax
-import orbax.checkpoint as ocp
 
 from research.base.paths import is_address
 from research.data import (
@@ -29,16 +27,12 @@ from research.models.huggingface.hub import with_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files, index_in
 from research.models.huggingface.transformer_weights import TransformerWeights
 from research.runs.storage import digests, disk_errors
-from research.runs.storage.checkpoints import orders_in
+from research.runs.storage.checkpoints import StoredArrays
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.kept_steps import Step, fetch_chosen
-from research.runs.storage.orbax_folders import readable
 from research.runs.storage.remote_runs import fetch_checkpoint, fetch_files
 from research.runs.storage.translation import (
     Weights,
-    by_path,
-    restore_arguments,
-    shapes_of,
 )
 
 
@@ -100,10 +94,17 @@ def weights_in_files(experiment: Experiment) -> Weights:
             digests.check(path)
         except digests.Damaged as error:
             raise UserError(f"{path} is damaged ({error}): choose another step") from None
+        if reason := run.why_abandoned(path):
+            raise UserError(
+                f"{path} is of another line, because {reason}: choose another step, or move it out "
+                "of the run and give its new path"
+            )
     elif kind == "orbax" and step is not None:
         if step not in (steps := complete_steps(path)):
             raise UserError(f"{path} has no step {step}: choose one of the steps {steps}")
         path /= str(step)
+    if kind == "orbax":
+        _check_copy(path.parent if path.name == digests.COVERED else path)
     if kind != "safetensors":
         return orbax_weights(path)
     files = WeightFiles(path)
@@ -119,6 +120,19 @@ def weights_in_files(experiment: Experiment) -> Weights:
     return Weights(shapes, lambda wanted: {name: placed(name, wanted[name]) for name in wanted})
 
 
+def _check_copy(checkpoint: Path) -> None:
+    """Raises UserError if a checkpoint that was copied out of its run fails its digests."""
+    if digests.origin(checkpoint).step is None:  # another program has written it
+        return
+    try:
+        digests.check(checkpoint)
+    except digests.Damaged as error:
+        raise UserError(
+            f"{checkpoint} is damaged ({error}): copy it again, or delete its {digests.NAME} if "
+            "you have changed it on purpose"
+        ) from None
+
+
 def orbax_weights(folder: Path) -> Weights:
     """Returns the arrays of a tree that Orbax has saved, alone or as an item of a checkpoint."""
     places = (folder, *disk_errors.matching(folder, "*"))
@@ -130,7 +144,7 @@ def orbax_weights(folder: Path) -> Weights:
             "file of safetensors or a Hugging Face model"
         )
     disk_errors.quiet_orbax()
-    path, reader = trees[0].absolute(), ocp.PyTreeCheckpointer()
+    path = trees[0].absolute()
 
     @contextlib.contextmanager
     def explained() -> Iterator[None]:
@@ -143,17 +157,14 @@ def orbax_weights(folder: Path) -> Weights:
             problem = in_one_line(error)
             raise UserError(f"{path} cannot be read ({problem}): restore it from a copy") from None
 
-    with explained(), readable(path) as arrays:
-        # The reader would hide the errors of its handler, and a failed `stat` has no number.
-        metadata = partial(reader.handler.metadata, arrays)
-        tree = disk_errors.repeated(metadata, FileNotFoundError, NotADirectoryError).tree
-        orders = orders_in(path.parent)
+    with explained():
+        stored = StoredArrays(path)
 
     def read(wanted: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
-        with explained(), readable(path) as arrays:
-            return by_path(reader.restore(arrays, args=restore_arguments(tree, wanted)))
+        with explained():
+            return stored.read(wanted)
 
-    return Weights(shapes_of(tree), read, orders)
+    return Weights(stored.shapes, read, stored.orders)
 
 
 def with_known_base(experiment: Experiment) -> Experiment:

@@ -12,6 +12,7 @@ The schema of a run is its schema.json, or for a run of an earlier version, that
 """
 
 import contextlib
+import errno
 import functools
 import json
 import os
@@ -60,7 +61,8 @@ from research.hosts.system.cpu import create_virtual_devices, keep_threads, num_
 from research.hosts.system.jax_internals import has_backend
 from research.hosts.system.private_folders import Trust, check_private
 from research.runs.preparation.private_schema import without_private_preparation
-from research.runs.storage.folder import RunFolder, read_json, write_atomically
+from research.runs.storage.disk_errors import repeated
+from research.runs.storage.folder import RunFolder, complete_steps, read_json, write_atomically
 from research.runs.storage.metrics import keep_name_as_id
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import Identity, record_identity
@@ -305,10 +307,13 @@ def _make_private(folder: RunFolder) -> None:
             path.chmod(path.stat().st_mode & ~0o022)
 
 
-def save_changes(saved: Experiment, experiment: Experiment, folder: RunFolder) -> None:
-    """Stores the `experiment` with which a run continues. Its checkpoints keep the `saved` one."""
+def save_changes(saved: Experiment, experiment: Experiment, folder: RunFolder, step: int) -> None:
+    """Stores the `experiment` with which a run continues after `step`. The steps up to there keep
+    the `saved` one."""
+    folder.end_history(step)
     if experiment != saved:
-        folder.keep_config(saved.to_json())
+        if step or complete_steps(folder.checkpoints):  # or nothing has these settings
+            folder.keep_config(saved.to_json(), step)
         save_experiment(experiment, folder)
 
 
@@ -389,16 +394,26 @@ def check_trust(folder: RunFolder) -> None:
         for path in _files_to_trust(folder):
             check_private(path)
     except PermissionError as error:
+        problem = (
+            "cannot be listed" if error.strerror == os.strerror(errno.EACCES) else error.strerror
+        )
         raise UserError(
-            f"{error.filename} {error.strerror}, and this command would run the Python files in "
+            f"{error.filename} {problem}, and this command would run the Python files in "
             f"{folder.source}: read them, and add --trust if you trust them"
         ) from None
 
 
 def _files_to_trust(folder: RunFolder) -> list[Path]:
     """Returns the files and folders that decide which code the commands for a run execute."""
-    source = [folder.source, *folder.source.rglob("*")] if folder.source.exists() else []
-    return [folder.path, folder.path / "config.json", *folder.path.glob("history.json"), *source]
+    paths = [folder.path, folder.path / "config.json"]
+    paths += filter(Path.exists, [folder.path / "history.json"])
+    pending = [folder.source] if folder.source.exists() else []
+    while pending:
+        paths.append(path := pending.pop())
+        if path.is_dir() and (path == folder.source or not path.is_symlink()):
+            # Code can be read from a folder that cannot be listed, so that raises PermissionError.
+            pending += [path / name for name in repeated(functools.partial(os.listdir, path))]
+    return paths
 
 
 def lost_fields(experiment: Experiment) -> dict[str, InMemory]:

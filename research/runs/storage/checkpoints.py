@@ -20,6 +20,8 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +38,7 @@ from research.hosts.group.log import warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first
 from research.parallel.stacked_layers import LayerOrder
 from research.runs.storage import digests, disk_errors
-from research.runs.storage.folder import RunFolder, complete_steps
+from research.runs.storage.folder import Line, RunFolder, Segment, complete_steps
 from research.runs.storage.kept_steps import AUTO as AUTO
 from research.runs.storage.kept_steps import (
     PREFIX,
@@ -69,11 +71,35 @@ def describe(shape: Shape | None) -> str:
     return "is missing" if shape is None else f"has shape {tuple(shape)}"
 
 
-def orders_in(checkpoint: Path) -> dict[str, LayerOrder]:
-    """Returns the `Weights.orders` of a checkpoint."""
-    file = checkpoint / digests.ORDERS
-    stored = json.loads(file.read_text()) if file.exists() else {}
-    return {name: tuple(order) for name, order in stored.items()}
+class StoredArrays:
+    """The arrays that Orbax has saved in a folder. Every command reads checkpoints through it, also
+    those that were copied out of their run. `Translation` then finds the user's layers in them."""
+
+    def __init__(self, folder: Path):
+        """Reads the metadata. Raises the errors of Orbax, which are of many kinds."""
+        self._folder = folder.absolute()
+        with readable(self._folder) as arrays:
+            metadata = partial(tree_handler().metadata, arrays)
+            # Orbax takes a failed `stat` for a missing file.
+            self.tree = disk_errors.repeated(metadata, FileNotFoundError, NotADirectoryError).tree
+        self.shapes = shapes_of(self.tree)
+        file = self._folder.parent / digests.ORDERS
+        stored = json.loads(file.read_text()) if file.exists() else {}
+        self.orders: dict[str, LayerOrder] = {name: tuple(stored[name]) for name in stored}
+
+    def read(self, wanted: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
+        """Returns the `wanted` arrays by their exact names, with these types and shardings."""
+        arguments = restore_arguments(self.tree, wanted)
+        with readable(self._folder) as arrays:
+            return by_path(tree_handler().restore(arrays, args=arguments))
+
+
+class Skip(Enum):
+    """Why a restore has left a checkpoint out. Only a damaged one is deleted."""
+
+    DAMAGED = "damaged"
+    UNREADABLE = "unreadable"
+    ABANDONED = "abandoned"
 
 
 FILES_ARE_WRITTEN = "async_write_complete"
@@ -99,13 +125,15 @@ class Checkpoints:
         disk_errors.quiet_orbax()
         disk_errors.hide_closed_loops()
         self.folder, self._identity = folder, identity
-        self._skipped: dict[int, bool] = {}  # by step: whether its digests prove damage
+        self._skipped: dict[int, Skip] = {}  # by step
         self._saving: int | None = None  # step of the last save
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples, for a save. All processes call it."""
         self._position = ""  # of the last save
         self.orders: Mapping[str, LayerOrder] = {}
         """The `orders` of the learner whose states are saved."""
+        self.segments: Sequence[Segment] | None = None
+        """The segments of the run so far (None: its checkpoints name none)."""
         self._run = RunFolder(folder.parent)
         self._is_durable = True
         self._retention = Retention(keep, keep_every)
@@ -197,14 +225,15 @@ class Checkpoints:
                 )
             self._is_durable = False
 
-    def _remove_skipped(self, step: int, is_damaged: bool) -> None:
-        """Deletes a checkpoint that fails its digests. One without digests is only renamed."""
-        if is_damaged:
+    def _remove_skipped(self, step: int, cause: Skip) -> None:
+        """Deletes a checkpoint that fails its digests. Any other one is only renamed."""
+        if cause is Skip.DAMAGED:
             self._manager.delete(step)
             return
-        aside = self.folder / f"unreadable-{step}-{time.strftime('%Y%m%dT%H%M%S')}"
+        aside = self.folder / f"{cause.value}-{step}-{time.strftime('%Y%m%dT%H%M%S')}"
         processes.on_process_0(lambda: (self.folder / str(step)).rename(aside).name)
-        warn(f"checkpoint {step} is now in {aside}: delete it if you cannot repair it")
+        condition = "cannot repair" if cause is Skip.UNREADABLE else "do not need"
+        warn(f"checkpoint {step} is now in {aside}: delete it if you {condition} it")
         self._manager.reload()
 
     def saved_position(self, step: int) -> str | None:
@@ -247,9 +276,10 @@ class Checkpoints:
         """Returns step and state of the newest readable checkpoint, with the shapes and shardings
         of `abstract`.
 
-        Skips checkpoints that are damaged, and gives `report` one line about each. A run with an
-        address also tries the checkpoints there. With `only`, no other step is tried. With the
-        `model`, layers may be stacked otherwise. Arrays that are not `needed` may be None.
+        Skips checkpoints that are damaged or of another line, and gives `report` one line about
+        each. A run with an address also tries the checkpoints there. With `only`, no other step is
+        tried. With the `model`, layers may be stacked otherwise. Arrays that are not `needed` may
+        be None.
 
         Raises UserError if there is no checkpoint, or if it belongs to another run or model. Raises
         RunError for any other failure, because that checkpoint may be intact.
@@ -270,6 +300,9 @@ class Checkpoints:
             try:
                 digests.check_origin(self.folder / str(step), self._identity)
                 has_digests = self._check_digests(step, report)
+                if not self._is_on_line(step, report, is_chosen=only is not None):
+                    self._skipped[step] = Skip.ABANDONED
+                    continue
                 state = self._read(step, abstract, report, model, needed)
             except (UserError, RunError):
                 raise
@@ -281,13 +314,38 @@ class Checkpoints:
                 if only is not None:
                     raise UserError(f"{damage}: choose another step") from None
                 report(f"{damage}; using the previous one")
-                self._skipped[step] = is_damaged
+                self._skipped[step] = Skip.DAMAGED if is_damaged else Skip.UNREADABLE
                 continue
             return step, jax.tree.map(as_key, typed, state)
         raise UserError(
             f"none of the checkpoints {', '.join(map(str, steps))} in {self.folder} can be read: "
             "restore the folder from a copy, or start again with `research train`"
         )
+
+    def _is_on_line(self, step: int, report: Callable[[str], None], is_chosen: bool) -> bool:
+        """Returns whether a checkpoint is on the run's present line. Raises UserError if it
+        `is_chosen` and is not. Process 0 decides, because the others may have older files."""
+        checkpoint = self.folder / str(step)
+
+        def examine() -> tuple[str, bool]:
+            names = digests.origin(checkpoint).segments
+            is_known = not names or Line(self._run.segments()).knows(names)
+            return self._run.why_abandoned(checkpoint), is_known
+
+        reason, is_known = processes.on_process_0(examine)
+        if reason and is_chosen:
+            raise UserError(
+                f"checkpoint {step} is of another line, because {reason}: choose another step, or "
+                "move it out of the run and give it to --run.initialize-from"
+            )
+        if reason:
+            report(f"checkpoint {step} is not used, because {reason}; using the previous one")
+        elif not is_known:
+            report(
+                f"checkpoint {step} is from a launch that environment.json does not record, such "
+                "as that of a copy: it is used, but the earlier metrics may be of other steps"
+            )
+        return not reason
 
     def _not_read(self, step: int, error: Exception) -> RunError:
         return RunError(
@@ -305,22 +363,20 @@ class Checkpoints:
         needed: Collection[str] | None,
     ) -> Tree:
         """Returns the state of `step`. Raises UserError if its arrays differ from `abstract`."""
-        stored, rename = self._stored_tree(step), None
-        if not (shapes := shapes_of(stored)):
+        stored, rename = StoredArrays(self.folder / str(step) / digests.COVERED), None
+        if not (shapes := stored.shapes):
             raise ValueError("its metadata lists no arrays")
         if digests.origin(self.folder / str(step)).step is None:  # format 1 has no origin
             from research.compatibility.upgrade import as_stored
 
-            abstract, rename = as_stored(abstract, stored, report)
+            abstract, rename = as_stored(abstract, stored.tree, report)
 
         def read(wanted: dict[str, Any]) -> dict[str, Any]:
             if self._address:
                 self._check_digests(step, report, dict.fromkeys(shapes) | wanted)
-            return by_path(self._restored(step, restore_arguments(stored, wanted)))
+            return stored.read(wanted)
 
-        translation = Translation(
-            Weights(shapes, read, orders_in(self.folder / str(step))), abstract, model
-        )
+        translation = Translation(Weights(shapes, read, stored.orders), abstract, model)
         for name in (name for name in translation.misfits if name not in translation.regrouped):
             saved, expected = (describe(each.get(name)) for each in (shapes, shapes_of(abstract)))
             raise UserError(
@@ -342,19 +398,6 @@ class Checkpoints:
             )
         return rename(translation.read()) if rename else translation.read(needed, new)
 
-    def _stored_tree(self, step: int) -> Tree:
-        """Returns the shapes of a checkpoint's arrays."""
-        if not lacks_index(arrays := self.folder / str(step) / digests.COVERED):
-            return self._manager.item_metadata(step).tree
-        with readable(arrays) as merged:
-            return tree_handler().metadata(merged).tree
-
-    def _restored(self, step: int, arguments: ocp.args.PyTreeRestore) -> Tree:
-        if not lacks_index(arrays := self.folder / str(step) / digests.COVERED):
-            return self._manager.restore(step, args=arguments)
-        with readable(arrays) as merged:
-            return tree_handler().restore(merged, args=arguments)
-
     def _write_digests(self) -> None:
         """Writes the digests of a new checkpoint. Orbax calls this on process 0, after all files
         are written and before the folder gets its final name."""
@@ -375,7 +418,8 @@ class Checkpoints:
             (unnamed / digests.POSITION).write_text(self._position + "\n")
         if self.orders:
             (unnamed / digests.ORDERS).write_text(json.dumps(self.orders) + "\n")
-        write(unnamed, self._identity, self._saving, written)
+        names = None if self.segments is None else [segment.name for segment in self.segments]
+        write(unnamed, self._identity, self._saving, written, names)
         files = disk_errors.files_below(unnamed)
         folders = {unnamed / each for file in files for each in file.relative_to(unnamed).parents}
         with ThreadPoolExecutor(digests.THREADS) as pool:  # or a power cut could damage it

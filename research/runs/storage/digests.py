@@ -2,7 +2,7 @@
 
 `digests.json` is part of the checkpoint and covers its arrays and their metadata (`default/`). A
 bit that changes on the disk or in transfer causes an error instead of a slightly different model.
-It also names the run and the step, so that a checkpoint in a wrong place is not taken for another.
+It also names the run, the step and the segments, so that a checkpoint is not taken for another.
 The digests are no signature: whoever can change the checkpoint can also change them. To detect
 that, store the output of
 
@@ -16,7 +16,7 @@ each one reads a part of the files, both after writing and before restoring.
 import contextlib
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -48,6 +48,8 @@ class Origin(NamedTuple):
     run: str | None
     """Identifier of the run."""
     step: int | None
+    segments: Sequence[str] | None = None
+    """Names of the segments that the run had begun."""
 
 
 class WrittenFile(NamedTuple):
@@ -94,7 +96,11 @@ def receive(step: int | None) -> dict[str, WrittenFile]:
 
 
 def write(
-    checkpoint: Path, run: str, step: int | None, written: Mapping[str, WrittenFile] | None = None
+    checkpoint: Path,
+    run: str,
+    step: int | None,
+    written: Mapping[str, WrittenFile] | None = None,
+    segments: Sequence[str] | None = None,
 ) -> None:
     """Writes the digests of a checkpoint whose other files are complete, with its origin.
 
@@ -108,14 +114,20 @@ def write(
     }
     others = [name for name in names if name not in digests]
     digests |= dict(zip(others, _digests_of(checkpoint, others), strict=True))
-    record(checkpoint, run, step, digests)
+    record(checkpoint, run, step, digests, segments)
 
 
-def record(checkpoint: Path, run: str, step: int | None, digests: dict[str, str]) -> None:
+def record(
+    checkpoint: Path,
+    run: str,
+    step: int | None,
+    digests: dict[str, str],
+    segments: Sequence[str] | None = None,
+) -> None:
     """Writes the given `digests` of a checkpoint's arrays, with its origin."""
     beside = (name for name in (POSITION, ORDERS) if (checkpoint / name).exists())
     digests = digests | {name: of_file(checkpoint / name) for name in beside}
-    content = {"run": run, "step": step, "sha256": dict(sorted(digests.items()))}
+    content = Origin(run, step, segments)._asdict() | {"sha256": dict(sorted(digests.items()))}
     (checkpoint / NAME).write_text(
         json.dumps(formats.CHECKPOINT.numbered(content), indent=2) + "\n"
     )
@@ -129,10 +141,12 @@ def change_run(checkpoint: Path, run: str) -> None:
 
 
 def origin(checkpoint: Path) -> Origin:
-    """Returns the run and the step of a checkpoint, unless its digests are missing or damaged."""
+    """Returns where a checkpoint comes from, unless its digests are missing or damaged."""
     try:
         content = _read(checkpoint)
-        return Origin(content.get("run") or None, content.get("step"))
+        names = content.get("segments")
+        segments = tuple(map(str, names)) if isinstance(names, list) else None
+        return Origin(content.get("run") or None, content.get("step"), segments)
     except (FileNotFoundError, NotADirectoryError, ValueError, AttributeError):
         return Origin(None, None)
 

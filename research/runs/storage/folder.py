@@ -39,7 +39,7 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -186,6 +186,31 @@ class Segment(NamedTuple):
     """Step of the state that it continues. It abandons the later steps of earlier segments."""
 
 
+class Line(NamedTuple):
+    """The present line of a run. A stored state counts only if it lies on this line.
+
+    A checkpoint or a snapshot names the segments that its run had begun. The last one has trained
+    it, and says which state is its parent. States of versions up to 0.8 name none.
+    """
+
+    segments: Sequence[Segment] = ()
+    is_complete: bool = False
+    """Whether a state of any other segment is of another line. An address may lack the newest."""
+
+    def knows(self, names: Collection[str]) -> bool:
+        """Returns whether the run has recorded all these segments."""
+        return {*names} <= {segment.name for segment in self.segments}
+
+    def why_excluded(self, step: int, names: Collection[str]) -> str:
+        """Returns a reason if the state of `step` that has these `names` is not on the line."""
+        for segment in self.segments:
+            if segment.name not in names and segment.after < step:
+                return f"the run has since continued from step {segment.after}"
+        if self.is_complete and not self.knows(names):
+            return "it is from a launch that this folder does not record, as in an older copy"
+        return ""
+
+
 class RunFolder:
     """Paths and small files of one run."""
 
@@ -302,11 +327,13 @@ class RunFolder:
     def free_abandoned(self) -> None:
         """Frees the space of the checkpoints that a killed process has not completed. Their empty
         folders stay, because `check_restart` needs the names. Call it under the lock."""
-        for path in [*self.checkpoints.glob("*.orbax-checkpoint-tmp*/*")]:
-            with contextlib.suppress(OSError):
-                if not path.parent.is_symlink():
+        for unnamed in disk_errors.matching(self.checkpoints, "*.orbax-checkpoint-tmp*"):
+            for path in [] if unnamed.is_symlink() else disk_errors.matching(unnamed, "*"):
+                with contextlib.suppress(OSError):
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
-        for path in self.path.glob(".copying-*"):  # links to the files of an upload
+        for path in disk_errors.matching(
+            self.path, ".copying-*"
+        ):  # links to the files of an upload
             shutil.rmtree(path, ignore_errors=True)
 
     def remove_copy(self, before: Container[str]) -> None:
@@ -358,9 +385,14 @@ class RunFolder:
         self.record_first_checkpoint(step)
         with contextlib.suppress(OSError):  # a log never costs a checkpoint
             sync(self.metrics)
+        self.end_history(step - 1)
+
+    def end_history(self, step: int) -> None:
+        """Records that the steps after `step` have the present settings, also if the run has
+        passed them before."""
         history = self.earlier_configs()
-        if any(entry["before"] > step for entry in history):
-            earlier = [entry | {"before": min(entry["before"], step)} for entry in history]
+        if any(entry["before"] > step + 1 for entry in history):
+            earlier = [entry | {"before": min(entry["before"], step + 1)} for entry in history]
             self.write("history", formats.RUN.numbered({"earlier": earlier}))
 
     def earlier_configs(self) -> list[dict[str, Any]]:
@@ -378,11 +410,13 @@ class RunFolder:
         except (TypeError, ValueError) as error:
             raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
 
-    def keep_config(self, config: dict[str, Any]) -> None:
-        """Keeps the `config` of the checkpoints so far. Call it before config.json changes."""
-        history, newest = self.earlier_configs(), max(complete_steps(self.checkpoints), default=-1)
-        if newest >= max((entry["before"] for entry in history), default=0):
-            history.append({"before": newest + 1, "config": config})
+    def keep_config(self, config: dict[str, Any], step: int | None = None) -> None:
+        """Keeps the `config` of the steps up to `step` (None: the newest checkpoint). Call it
+        before config.json changes."""
+        history = self.earlier_configs()
+        last = max(complete_steps(self.checkpoints), default=-1) if step is None else step
+        if last >= max((entry["before"] for entry in history), default=0):
+            history.append({"before": last + 1, "config": config})
             self.write("history", formats.RUN.numbered({"earlier": history}))
 
     def check_restart(self) -> None:
@@ -434,6 +468,13 @@ class RunFolder:
         except (TypeError, ValueError) as error:
             path = self.path / "environment.json"
             raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
+
+    def why_abandoned(self, checkpoint: Path) -> str:
+        """Returns a reason if the run has left the line of one of its checkpoints."""
+        saved = digests.origin(checkpoint)
+        if not isinstance(saved.step, int) or saved.segments is None:
+            return ""
+        return Line(self.segments()).why_excluded(saved.step, saved.segments)
 
     def remove_if_unused(self) -> None:
         """Removes the folder and its lock file, unless it holds other files."""

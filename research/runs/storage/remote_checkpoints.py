@@ -142,6 +142,8 @@ def rewind_address(folder: RunFolder, last: int, aside: Path, removed: Sequence[
         store.copy(f"checkpoints/{step}", f"{place}/{step}")
         _Upload(folder)._remove_checkpoint(step)
     names = [".identity", "metrics.jsonl", "consumed.json"]
+    if folder.earlier_configs():
+        names.append("history.json")
     store.upload([folder.path / name for name in names], names)
 
 

@@ -28,6 +28,7 @@ from research.errors import RunError
 from research.hosts.group import failures
 from research.hosts.group.processes import barrier, count, index, is_first, on_each_process
 from research.runs.storage import digests
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import complete_steps
 from research.runs.storage.orbax_folders import for_orbax
 from research.runs.storage.remote_runs import fetch_files, is_chosen_for
@@ -53,7 +54,7 @@ def tree_handler(**options: Any) -> ocp.PyTreeCheckpointHandler:
 
 
 class ShardManager:
-    """Has the methods of Orbax's `CheckpointManager`, but needs no folder that all hosts see.
+    """Saves like Orbax's `CheckpointManager`, but needs no folder that all hosts see.
 
     All processes make the same calls.
     """
@@ -85,12 +86,6 @@ class ShardManager:
     def latest_step(self) -> int | None:
         return max(self._steps, default=None)
 
-    def item_metadata(self, step: int) -> Any:
-        return self._handler.metadata(_arrays_in(self._folder / str(step)))
-
-    def restore(self, step: int, args: Any) -> Any:
-        return self._handler.restore(_arrays_in(self._folder / str(step)), args=args)
-
     def delete(self, step: int) -> None:
         self._steps.discard(step)
         if self._is_chosen:
@@ -101,7 +96,7 @@ class ShardManager:
         unnamed = self._unnamed(step)
         own = unnamed.with_name(f"{unnamed.name}-{index()}")
         if self._is_chosen:
-            for abandoned in self._folder.glob(f"{self._unnamed('*').name}*"):
+            for abandoned in matching(self._folder, f"{self._unnamed('*').name}*"):
                 shutil.rmtree(abandoned, ignore_errors=True)
             unnamed.mkdir()
         barrier("new checkpoint")

@@ -33,8 +33,8 @@ from typing import IO, Any, NamedTuple
 
 from research.errors import RunError, UserError
 from research.hosts.system.private_folders import check_private, make_private
-from research.runs.storage.disk_errors import names_in, repeated
-from research.runs.storage.folder import RunFolder, Segment, complete_steps
+from research.runs.storage.disk_errors import files_below, matching, names_in, repeated
+from research.runs.storage.folder import Line, RunFolder, complete_steps
 
 NAME = re.compile(r"g(\d+)-s(\d+)-r(\d+)\.snapshot")
 
@@ -60,10 +60,9 @@ class SnapshotFile(NamedTuple):
     segments: tuple[str, ...] = ()
     """Names of the segments that the run had begun when this file was written."""
 
-    def abandoned_by(self, segments: Iterable[Segment]) -> Segment | None:
-        """Returns the first of a run's `segments` that has since continued from an earlier step."""
-        later = (segment for segment in segments if segment.name not in self.segments)
-        return next((segment for segment in later if segment.after < self.step), None)
+    def why_excluded(self, line: Line) -> str:
+        """Returns a reason if this file is not on the `line` of its run."""
+        return line.why_excluded(self.step, self.segments)
 
     @property
     def version(self) -> tuple[int, int]:
@@ -116,7 +115,7 @@ def list_files(folder: Path) -> list[SnapshotFile]:
         check_private(folder)
     except OSError:
         return []
-    for path in folder.glob("*.snapshot"):
+    for path in matching(folder, "*.snapshot"):
         if not (match := NAME.fullmatch(path.name)):
             continue
         try:
@@ -162,14 +161,14 @@ def remove_old(folder: Path, generation: int) -> None:
     for file in files:
         if file.generation < generation or file.version < oldest:
             file.path.unlink(missing_ok=True)
-    for path in folder.glob(".g*.part"):  # of a process that was killed while it wrote
+    for path in matching(folder, ".g*.part"):  # of a process that was killed while it wrote
         if (match := re.match(r"\.g(\d+)-", path.name)) and int(match[1]) < generation:
             path.unlink(missing_ok=True)
 
 
 def clear(folder: Path) -> None:
     """Removes the folder and its files."""
-    for path in folder.glob("*") if folder.is_dir() else []:
+    for path in matching(folder, "*"):
         path.unlink(missing_ok=True)
     if folder.is_dir():
         os.rmdir(folder)
@@ -198,7 +197,7 @@ class Leftover(NamedTuple):
     def size(self) -> int:
         """Returns its size in bytes."""
         total = 0
-        for path in (self.path, *self.path.rglob("*")):
+        for path in (self.path, *files_below(self.path)):
             with contextlib.suppress(FileNotFoundError):  # just removed
                 total += path.lstat().st_size if path.is_file() else 0
         return total
@@ -263,8 +262,8 @@ def _describe(folder: Path, digest: str) -> Leftover:
     # The names decide, because a file that cannot be read now may be intact.
     names = {*names_in(folder)}
     with contextlib.suppress(UserError, RunError):  # the run's own commands report its damage
-        segments = run.segments()
-        names -= {file.path.name for file in list_files(folder) if file.abandoned_by(segments)}
+        line = Line(run.segments())
+        names -= {file.path.name for file in list_files(folder) if file.why_excluded(line)}
     step = max((int(m[2]) for m in map(NAME.fullmatch, names) if m), default=-1)
     if step <= max(complete_steps(run.checkpoints), default=-1):
         text = f"snapshots of {run.path}, which does not need them"

@@ -31,7 +31,7 @@ from research.hosts.launcher.supervision import report_slow_work, send_report
 from research.hosts.system.private_folders import make_private
 from research.parallel.stacked_layers import LayerOrder
 from research.runs.storage import disk_errors, snapshot_files
-from research.runs.storage.folder import Segment
+from research.runs.storage.folder import Line, Segment
 from research.runs.storage.snapshot_files import SnapshotFile
 
 Box = tuple[tuple[int, int], ...]
@@ -234,17 +234,19 @@ class TimedSnapshots(Snapshots):
         return min(max(math.ceil(left * steps / max(now - began, 1e-9)), 0), steps)
 
 
-def files_of_run(
-    folder: Path, identity: str, segments: Sequence[Segment] = ()
-) -> list[SnapshotFile]:
-    """Returns the files of a run in `folder`, except those that its `segments` have abandoned."""
+ANY_LINE = Line()
+"""Excludes no snapshot."""
+
+
+def files_of_run(folder: Path, identity: str, line: Line = ANY_LINE) -> list[SnapshotFile]:
+    """Returns the files of a run in `folder` that are on its `line`."""
     files = snapshot_files.list_files(folder)
-    return [file for file in files if file.identity == identity and not file.abandoned_by(segments)]
+    return [file for file in files if file.identity == identity and not file.why_excluded(line)]
 
 
-def newest(folder: Path, identity: str, segments: Sequence[Segment] = ()) -> int | None:
+def newest(folder: Path, identity: str, line: Line = ANY_LINE) -> int | None:
     """Returns the step of the newest complete snapshot among the `files_of_run`, or None."""
-    complete = snapshot_files.complete_snapshots(files_of_run(folder, identity, segments))
+    complete = snapshot_files.complete_snapshots(files_of_run(folder, identity, line))
     return complete[0][0] if complete else None
 
 
@@ -264,13 +266,13 @@ def restore(
     step: int,
     abstract: Tree,
     order: LayerOrder = (),
-    segments: Sequence[Segment] = (),
+    line: Line = ANY_LINE,
 ) -> Tree:
     """Returns the state of the snapshot at `step`, with the shardings of `abstract`.
 
     Raises ValueError if the snapshot holds other arrays, and OSError if it cannot be read.
     """
-    files = files_of_run(folder, identity, segments)
+    files = files_of_run(folder, identity, line)
     version = next(v for v in snapshot_files.complete_snapshots(files) if v[0] == step)
     chosen: dict[str, SnapshotFile] = {f.part: f for f in files if f.version == version}
     reader = disk_errors.repeated(lambda: _Reader([file.path for file in chosen.values()]))
