@@ -70,7 +70,8 @@ class Machine:
         )
         self._worker = 0
 
-    def run(self, words: list[str], fault: Fault, environment: dict[str, str]) -> Ending:
+    def run(self, words: list[str], fault: Fault, environment: dict[str, str | None]) -> Ending:
+        """Runs a command. A variable of the `environment` that is None is removed."""
         self._server.stdin.write(json.dumps([words, fault, environment]).encode() + b"\n")
         self._worker = int(self._server.stdout.readline())
         if hangs := not select.select([self._server.stdout], [], [], HANG_SECONDS)[0]:
@@ -95,6 +96,10 @@ def _serve(library: str, watched: str, output: str, journal: str) -> int:
         with contextlib.suppress(ModuleNotFoundError):  # of an extra
             importlib.import_module(name)
     _search_for_hooks()
+    # Snapshots are on the failing disk too.
+    importlib.import_module("research.runs.storage.snapshot_files").memory_folder = lambda: Path(
+        watched
+    )
     gc.freeze()
     # JAX has no thread yet, and those of OpenBLAS and jemalloc are prepared for a fork.
     warnings.filterwarnings("ignore", ".*use of fork")
@@ -105,7 +110,9 @@ def _serve(library: str, watched: str, output: str, journal: str) -> int:
         os.write(replies, b"%d\n" % status)
     while request := sys.stdin.readline():
         words, (kind, operation, number), environment = json.loads(request)
-        os.environ.update(environment)
+        for name, value in environment.items():
+            os.environ.pop(name, None)
+            os.environ.update({} if value is None else {name: value})
         with open(output, "w") as file, open(journal, "w") as operations:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)

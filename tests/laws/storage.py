@@ -4,6 +4,7 @@ import contextlib
 import io
 import json
 import logging
+import platform
 import random
 import re
 import shutil
@@ -42,6 +43,14 @@ LAST_STEP = 5
 ADDRESS = "s3://law/run"
 TRAIN = "train {config} --resume --trust --run.directory "
 
+WORKER = {
+    "RESEARCH_HOST": platform.node(),
+    "RESEARCH_HOSTS": json.dumps([platform.node()]),
+    "RESEARCH_GENERATION": "1",
+    "RESEARCH_SNAPSHOT": "0",
+}
+"""What a supervisor tells its only worker."""
+
 
 class Scenario(NamedTuple):
     """Commands, and the folders that they write."""
@@ -54,6 +63,8 @@ class Scenario(NamedTuple):
     """Whether a signal also stops `command`."""
     then: str = ""
     """A command that follows `command`."""
+    takes_snapshots: bool = False
+    """Whether `command` is the worker of an elastic launch. It is repeated without a supervisor."""
 
 
 STOPPED, UPLOADED = (TRAIN + "{disk}/run",), (TRAIN + ADDRESS,)
@@ -68,6 +79,12 @@ SCENARIOS = {
     ),
     "rewind": Scenario(
         "rewind {disk}/run --step 2 --skip-batches 1", ("run",), STOPPED, then=STOPPED[0]
+    ),
+    "snapshots": Scenario(
+        "resume {disk}/run --run.snapshot-every 1 --run.checkpoint-every 0",
+        ("run",),
+        STOPPED,
+        takes_snapshots=True,
     ),
     "export": Scenario("export {disk}/run --to {disk}/export", ("export",), STOPPED),
     "sweep": Scenario("sweep {config} {disk}/sweep", ("sweep/run,seed-0", "sweep/run,seed-1")),
@@ -167,11 +184,18 @@ class Laboratory:
             "AWS_MAX_ATTEMPTS": "1",  # or the client would hide each fault
         }
 
-    def run(self, command: str, fault: Fault | None = None, is_warned: bool = False) -> Ending:
+    def run(
+        self,
+        command: str,
+        fault: Fault | None = None,
+        is_warned: bool = False,
+        is_worker: bool = False,
+    ) -> Ending:
         words = [word.format(config=self.config, disk=self.disk) for word in command.split()]
         if self.bucket:
             self.bucket.watch(fault or Fault())
         environment = self._environment | {"IS_WARNED": "1" * is_warned}
+        environment |= {name: value if is_worker else None for name, value in WORKER.items()}
         ending = self.machine.run(words, fault or Fault(), environment)
         ending.operations.extend(self.bucket.operations if self.bucket else ())
         return ending
@@ -236,7 +260,8 @@ class Trials:
         shutil.copytree(lab.disk, self._start, dirs_exist_ok=True)
         self._uploaded = lab.bucket.files() if lab.bucket else {}
         self._had = [{*checkpoints_in(lab.folder(result))} for result in scenario.results]
-        self.operations = self._succeed(scenario.command, scenario.is_warned).operations
+        first = self._succeed(scenario.command, scenario.is_warned, scenario.takes_snapshots)
+        self.operations = first.operations
         self._saved = [checkpoints_in(lab.folder(result)) for result in scenario.results]
         if scenario.is_warned or scenario.then:
             self._succeed(scenario.then or scenario.command)
@@ -269,7 +294,9 @@ class Trials:
         threads do not repeat all their operations in every run."""
         lab, scenario = self.lab, self.scenario
         self.reset()
-        status, output, operations = lab.run(scenario.command, fault, scenario.is_warned)
+        status, output, operations = lab.run(
+            scenario.command, fault, scenario.is_warned, scenario.takes_snapshots
+        )
         is_met = any(operation.startswith("!") for operation in operations)
 
         def require(holds: Any, problem: str) -> None:
@@ -281,7 +308,10 @@ class Trials:
         allowed = (0,) if not is_met else (-signal.SIGKILL,) if fault.kind == "kill" else (0, 1)
         require(status in allowed, f"its status is {status}")
         require(status != 1 or re.search("^error: ", output, re.M), "it fails without a sentence")
-        if fault.kind == "error" and LOGS.match(fault.operation) and "cannot copy" not in output:
+        # No snapshot may get ahead of the metrics.
+        needs_log = scenario.takes_snapshots and fault.operation.endswith("metrics.jsonl")
+        may_end = needs_log or "cannot copy" in output
+        if fault.kind == "error" and LOGS.match(fault.operation) and not may_end:
             require(status == 0, "a log has ended the run")
         claims = re.findall(r"(?:saved at|last complete one is) step (\d+)", output)
         for result, had, saved in zip(scenario.results, self._had, self._saved, strict=True):
@@ -326,8 +356,8 @@ class Trials:
     def _results(self) -> list[Any]:
         return [result_in(self.lab.folder(result)) for result in self.scenario.results]
 
-    def _succeed(self, command: str, is_warned: bool = False) -> Ending:
-        ending = self.lab.run(command, is_warned=is_warned)
+    def _succeed(self, command: str, is_warned: bool = False, is_worker: bool = False) -> Ending:
+        ending = self.lab.run(command, is_warned=is_warned, is_worker=is_worker)
         assert ending.status == 0, ending.output
         return ending
 

@@ -75,6 +75,11 @@ def test_the_disk_meets_the_threads_of_tensorstore(trials_of):
     assert verbs >= {"mkdir", "create", "write", "sync", "rename", "read"}
 
 
+def test_the_disk_meets_snapshots(trials_of):
+    operations = trials_of("snapshots").operations
+    assert {each.split()[0] for each in operations if ".g1-r0" in each} >= {"create", "write"}
+
+
 def states_of_two_runs(trials):
     states = set()
     for _ in range(2):
