@@ -1,0 +1,67 @@
+"""The law of sequences. `tests/laws/sequences.py` has its model, and a command for more of them."""
+
+import pytest
+
+pytest.importorskip("s3fs", reason="s3fs is not installed: make setup EXTRA=remote")
+pytest.importorskip("moto", reason="moto is not installed: make setup EXTRA=remote")
+
+import research
+from research.errors import UserError
+from tests.laws.sequences import FAULTS, Sequence, check_sequences, new_world
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory):
+    with new_world(tmp_path_factory.mktemp("sequences")) as world:
+        yield world
+
+
+@pytest.fixture
+def sequence(world):
+    sequence = Sequence(world)
+    yield sequence
+    sequence.teardown()
+
+
+def test_a_few_sequences_keep_one_history(world):
+    check_sequences(world, seed=0, count=2)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(1, 31))
+def test_all_sequences_keep_one_history(seed, world):
+    check_sequences(world, seed, count=10)
+
+
+def test_the_steps_of_a_snapshot_keep_their_settings_and_their_line(sequence):
+    sequence.train("run", is_list=False, layout="one", steps=1)
+    sequence.copy_or_move("a b", is_move=False, follows=False)
+    sequence.take_snapshots_and_kill({"rate": 0.25}, steps=3, then=None)
+    sequence.resume_and_kill({"rate": 0.125}, steps=1)
+    sequence.restore_from_a_copy_and_resume({})
+
+
+def test_a_checkpoint_of_an_abandoned_line_is_left_out(sequence):
+    sequence.train("run", is_list=False, layout="one", steps=4)
+    sequence.resume({"rate": 0.25}, steps=1)
+    sequence.rewind(choice=0, skip=1)
+    sequence.resume_and_kill({}, steps=1)
+    sequence.bring_back_an_abandoned_checkpoint()
+    with pytest.raises(UserError, match="of another line, because the run has since continued"):
+        sequence.evaluate(6)
+    sequence.resume({}, steps=1)
+
+
+def test_a_damaged_copy_of_a_checkpoint_is_refused(sequence, world):
+    sequence.train("run", is_list=False, layout="one", steps=1)
+    copy = sequence.copy_checkpoint(2)
+    (copy / "default" / "_sharding").write_text("{}")
+    with pytest.raises(UserError, match=r"is damaged \(default/_sharding has changed"):
+        research.Stepper(world.experiment, initialize_from=copy, callbacks=())
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_law_finds_a_planted_fault(fault, world):
+    with pytest.raises((AssertionError, UserError, pytest.fail.Exception)):
+        check_sequences(world, seed=0, count=100, fault=fault)
