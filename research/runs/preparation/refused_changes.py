@@ -32,6 +32,8 @@ def check_same_examples(
     try:
         data.check_unchanged(run.read, str(shown))
     except UserError:
+        if run.read("data")["digest"] in (data.digest, data.earlier_digest):
+            raise  # about the tokenizer
         for option, value, before in changed_options(changed, saved):
             meaning = meaning_of(option[2:].replace("-", "_"), type(changed.data).__name__)
             if meaning.at_resume is Kind.REFUSED and option.startswith("--data."):

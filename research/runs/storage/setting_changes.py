@@ -111,7 +111,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
         """,
     },
     START: {"run": "initialize_from new_layers"},
-    LOCATION: {"data": "path source sources tokenizer template schema"},
+    LOCATION: {"data": "path source sources template schema"},
     TRAINING: {
         "": "model loss objective independent_examples after_step optimizer algorithm adapter",
         "run": "seed batch_schedule",
@@ -160,7 +160,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
         "ImageFolderConfig": "class_weights",
         "LabeledTextConfig": "context",
     },
-    ENCODING: {"data": "inputs ignore problem classes categories scaling dates"},
+    ENCODING: {"data": "inputs ignore problem classes categories scaling dates tokenizer"},
     SCHEMA: {"data": "schema_text"},
     HELD_OUT: {"data": "validation validation_fraction test test_fraction hold_out"},
     SHAPES: {
