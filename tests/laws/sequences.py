@@ -196,7 +196,7 @@ class World:
             callbacks=(kill,),
         )
         stepper, batches = research.Stepper(self.experiment, callbacks=()), []
-        for _ in range(14 * OPERATIONS):  # up to 7 batches of 8 examples in an operation
+        for _ in range(16 * OPERATIONS):  # up to 8 batches of 8 examples in an operation
             batches.append(jax.device_get(dict(stepper.next_batch())))
             stepper.step()
         self.examples = jax.tree.map(lambda *parts: np.concatenate(parts), *batches)
@@ -268,10 +268,12 @@ class Sequence(RuleBasedStateMachine):
 
     @rule(change=CHANGES, steps=st.integers(3, 5), then=st.none() | CHANGES)
     def take_snapshots_and_kill(self, change: dict, steps: int, then: dict | None) -> None:
-        """The scheduler may `then` start the job on another host, which has no snapshot."""
+        """The scheduler may `then` start the job on another host, which has no snapshot, and
+        later on this one again."""
         self._resume("snapshot", change, steps, is_killed=True, host=platform.node())
         if then is not None:
             self._resume("resume on another host", then, 1, host="another")
+            self._resume("resume", {}, 1)
 
     @precondition(lambda self: len(self.line.states) > min(self.line.saved) + 1)
     @rule(choice=CHOICES, skip=st.integers(0, 1))
@@ -380,6 +382,8 @@ class Sequence(RuleBasedStateMachine):
     @rule(choice=CHOICES, exports=st.booleans())
     def evaluate_or_export(self, choice: int, exports: bool) -> None:
         step = self._saved_step(choice)
+        if self.line.is_local:
+            self._read_copy(step)
         if exports:
             self._export(step)
         else:
@@ -506,6 +510,13 @@ class Sequence(RuleBasedStateMachine):
         found = stacked(load_file(folder / "weights.safetensors"))
         assert_weights(found, self.line.states[step].weights)
         return folder
+
+    def _read_copy(self, step: int) -> None:
+        """Checks that a checkpoint has its weights also without its run."""
+        options = {"model": self.model, "initialize_from": self.copy_checkpoint(step)}
+        with self._operation("read a copied checkpoint"):
+            stepper = research.Stepper(self.world.experiment, callbacks=(), **options)
+        assert_weights(weights_of(stepper.module), self.line.states[step].weights)
 
     def copy_checkpoint(self, step: int) -> Path:
         checkpoint = Path(self.line.place, "checkpoints", str(step))

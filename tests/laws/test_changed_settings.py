@@ -56,7 +56,8 @@ RUN = research.RunConfig(
     steps=2, log_every=1, keep_checkpoints=9, sample_tokens=0, tensorboard=False
 )
 SGD = research.SGD(learning_rate=0.5, schedule="constant", warmup_steps=0)
-TRANSFORMER = research.TransformerConfig(layers=1, width=8, heads=2)
+TRANSFORMER = research.TransformerConfig(layers=1, width=8, heads=2, positions="rotary")
+"""Its shapes do not depend on the context."""
 
 
 def first_experiment(name, home):
@@ -149,7 +150,7 @@ CHANGES = {
     "tokens": {
         "data.context": 8,
         "data.validation_fraction": 0.3,
-        "data.windows": "consecutive",
+        "data.windows": "anywhere",
         "data.join_files": False,
         "data.file_splits": False,
         "model.layers": 2,
@@ -159,8 +160,8 @@ CHANGES = {
         "model.head_dim": 2,
         "model.hidden": 4,
         "model.experts": 2,
-        "model.positions": "none",
-        "model.normalization": "layer",
+        "model.positions": "learned",
+        "model.normalization": "rms",
         "model.query_key_norm": True,
         "model.output_norms": True,
         "model.tied_head": not TRANSFORMER.tied_head,
@@ -252,3 +253,12 @@ def test_a_refusal_names_the_setting(runs, tmp_path):
     run = shutil.copytree(runs("table")[0], tmp_path / "run")
     with pytest.raises(UserError, match=r"--data.target is z, so .*: keep y, or use `research br"):
         research.resume(run, target="z", steps=4)
+
+
+def test_moved_data_are_found_for_earlier_steps_too(runs, tmp_path):
+    first, unchanged = runs("table")
+    moved = str(shutil.copy(first.experiment.data.path, tmp_path))
+    run = research.resume(shutil.copytree(first, tmp_path / "run"), {"data.path": moved}, steps=4)
+    assert run.metrics["loss"][-1] == unchanged.metrics["loss"][-1]
+    assert research.load(run.path, 2).experiment.data.path == moved
+    assert identity_of_run(run).history == ""

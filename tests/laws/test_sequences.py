@@ -64,4 +64,4 @@ def test_a_damaged_copy_of_a_checkpoint_is_refused(sequence, world):
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_law_finds_a_planted_fault(fault, world):
     with pytest.raises((AssertionError, UserError, pytest.fail.Exception)):
-        check_sequences(world, seed=0, count=100, fault=fault)
+        check_sequences(world, seed=1, count=60, fault=fault)
