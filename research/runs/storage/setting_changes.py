@@ -120,8 +120,9 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
             augmentation smallest_crop transform evaluation_transform template_text
         """,
         "model": """
-            activation dropout attention_dropout augmentation epsilon groups initial_deviation
-            experts_per_token capacity_factor balance_loss router_z_loss scale_embedding
+            activation dropout attention_dropout augmentation epsilon normalization groups
+            initial_deviation scale_embedding
+            experts_per_token capacity_factor balance_loss router_z_loss
             rope_theta rope_factor rope_trained_context local_rope_theta max_context
             window full_attention_every separator padding
             dtype products remat max_logits unroll attention center_head
@@ -167,7 +168,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
         "model": """
             layers depth depths width widths stem_width hidden embedding bottleneck kind family
             heads key_value_heads head_dim experts vocabulary_size positions segments patch grid
-            normalization query_key_norm output_norms tied_head bias query_key_value_bias
+            query_key_norm output_norms tied_head bias query_key_value_bias
         """,
     },
 }
