@@ -1,18 +1,12 @@
 """The settings of the training loop: length, seed, logging, evaluation and checkpoints."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, replace
 
 from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt, Seed
 from research.base.paths import FilePath, PretrainedModel
 from research.base.piecewise import Piecewise, as_texts, read_changes
 from research.errors import UserError
-
-IDENTITY = "identity"
-"""Metadata of a setting that changes what a run learns. The others say what is logged and saved."""
-
-FIXED = "fixed"
-"""Metadata of a setting that keeps its value when the command that began a run is repeated."""
 
 
 @dataclass(frozen=True)
@@ -22,10 +16,10 @@ class RunConfig:
     directory: FilePath | None = None
     """Folder of the run (None: runs/<config>-<date>-<time>). `resume` continues in a new one."""
 
-    steps: NonNegativeInt = field(default=1000, metadata={IDENTITY: True})
+    steps: NonNegativeInt = 1000
     """Number of training steps. It follows from `tokens` or `examples`, if one of these is set."""
 
-    seed: Seed = field(default=0, metadata={IDENTITY: True, FIXED: True})
+    seed: Seed = 0
     """Seed of initialization, data order and dropout."""
 
     log_every: PositiveInt = 10
@@ -57,9 +51,7 @@ class RunConfig:
     sample_tokens: NonNegativeInt = 256
     """Number of tokens that a language model generates after training (0: none)."""
 
-    initialize_from: PretrainedModel | None = field(
-        default=None, metadata={IDENTITY: True, FIXED: True}
-    )
+    initialize_from: PretrainedModel | None = None
     """Initial weights: a run, RUN@STEP or RUN@best, an export, an Orbax tree, safetensors, or a
     Hugging Face model (None: random weights). --model hf:NAME also takes its architecture."""
 
@@ -92,7 +84,7 @@ class RunConfig:
     """Time after the last checkpoint at which the next one is saved, at the latest (None: only by
     steps)."""
 
-    new_layers: tuple[str, ...] = field(default=(), metadata={IDENTITY: True, FIXED: True})
+    new_layers: tuple[str, ...] = ()
     """Names of layers that do not get their weights from `initialize_from`. A head with another
     number of outputs is new anyway."""
 
@@ -108,21 +100,21 @@ class RunConfig:
     """Minimum time between two snapshots, unless `snapshot_every` is set. Those of a large state
     are further apart, so that they cost about 1 % of the run."""
 
-    pad_streams: bool = field(default=False, metadata={IDENTITY: True})
+    pad_streams: bool = False
     """Whether a host whose part of a stream has ended fills its batches with examples of weight 0,
     until all parts have ended. Otherwise, the run ends with the shortest part."""
 
-    tokens: PositiveFloat | None = field(default=None, metadata={IDENTITY: True})
+    tokens: PositiveFloat | None = None
     """Length of the run in tokens, such as 2e9, rounded up to whole steps (None: `steps`)."""
 
-    examples: PositiveFloat | None = field(default=None, metadata={IDENTITY: True})
+    examples: PositiveFloat | None = None
     """Length of the run in examples, rounded up to whole steps (None: `steps`)."""
 
-    batch_schedule: tuple[str, ...] = field(default=(), metadata={IDENTITY: True, FIXED: True})
+    batch_schedule: tuple[str, ...] = ()
     """Later batch sizes. With 100:64 500:128, --data.batch holds for 100 steps, then 64, and 128
     after step 500. In Python, it can be a dict such as {100: 64}."""
 
-    consumed: tuple[NonNegativeInt, ...] = field(default=(), metadata={FIXED: True})
+    consumed: tuple[NonNegativeInt, ...] = ()
     """A step, and the examples and tokens up to it, from which `tokens` or `examples` count on. A
     resume or a branch sets it, if earlier steps had other batches."""
 
@@ -160,14 +152,3 @@ class RunConfig:
         if lengths[1:]:
             raise UserError(f"--run.{' and --run.'.join(lengths)} each set the length: give one")
         return replace(self, tokens=None, examples=None) if lengths else self
-
-
-def settings_with(key: str) -> list[str]:
-    """Returns the names of the fields of `RunConfig` that are `IDENTITY`, or `FIXED`."""
-    return [each.name for each in fields(RunConfig) if each.metadata.get(key)]
-
-
-def may_change(path: str) -> bool:
-    """Returns whether a repeated command applies a setting, such as `run.steps`, to its run."""
-    part, _, name = path.partition(".")
-    return part == "mesh" or (part == "run" and name not in ("", *settings_with(FIXED)))

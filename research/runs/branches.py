@@ -155,9 +155,8 @@ def copy_run(parent: RunFolder, branch: RunFolder, end: Callable[[int], int], fo
     origin = origin_of_branch(parent, first, fork)
     try:
         identity = branch.identity()
-        for step in map(
-            str, on_line[on_line.index(first) :]
-        ):  # first: a running parent deletes them
+        # The checkpoints come first, because a running parent deletes them.
+        for step in map(str, on_line[on_line.index(first) :]):
             digests.check_origin(parent.checkpoints / step, parent.known_identity())
             copy_synced(parent.checkpoints / step, branch.checkpoints / step)
         for name in names - {"checkpoints", "config.json"}:

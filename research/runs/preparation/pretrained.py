@@ -31,9 +31,7 @@ from research.runs.storage.checkpoints import StoredArrays
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.kept_steps import Step, fetch_chosen
 from research.runs.storage.remote_runs import fetch_checkpoint, fetch_files
-from research.runs.storage.translation import (
-    Weights,
-)
+from research.runs.storage.translation import Weights
 
 
 class Start(NamedTuple):

@@ -61,9 +61,8 @@ def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: R
             continue  # files with the names of splits leave a share without effect
         option = f"--data.{name.replace('_', '-')}"
         raw = data.raw_digest
-        is_same = raw == stored.get("raw_digest", "") and _reading(saved, raw) == _reading(
-            changed, raw
-        )
+        has_same_files = raw == stored.get("raw_digest", "")
+        is_same = has_same_files and _reading(saved, raw) == _reading(changed, raw)
         takes_trained = is_same and after > before
         if takes_trained or stored["digest"] in (data.digest, data.earlier_digest):
             raise UserError(

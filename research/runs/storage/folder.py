@@ -331,9 +331,8 @@ class RunFolder:
             for path in [] if unnamed.is_symlink() else disk_errors.matching(unnamed, "*"):
                 with contextlib.suppress(OSError):
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
-        for path in disk_errors.matching(
-            self.path, ".copying-*"
-        ):  # links to the files of an upload
+        # These are links to the files of an upload.
+        for path in disk_errors.matching(self.path, ".copying-*"):
             shutil.rmtree(path, ignore_errors=True)
 
     def remove_copy(self, before: Container[str]) -> None:

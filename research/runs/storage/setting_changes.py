@@ -104,7 +104,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     OPERATION: {
         "run": """
             directory log_every log_layers profile tensorboard wandb_project sample_tokens
-            evaluate_every evaluate_batches
+            evaluate_every evaluate_batches tasks task_folder task_examples
             checkpoint_every checkpoint_minutes compress_checkpoints snapshot_every snapshot_seconds
             keep_checkpoints keep_every keep_best
             compilation_cache deterministic data_threads data_processes
