@@ -8,7 +8,6 @@ import math
 from dataclasses import replace
 from functools import partial
 from itertools import compress
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -21,7 +20,14 @@ from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Part, Program, Step, Value
 from research.parallel.layout import constrain, num_parts
 from research.parallel.mesh import platform
-from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, is_call_of, is_matmul
+from research.parallel.rewrites.patterns import (
+    Graph,
+    NearMiss,
+    Replacement,
+    has_size,
+    is_call_of,
+    is_matmul,
+)
 from research.parallel.rewriting import PACKAGE, needed_for
 
 NORMALIZER = f"log_normalizer at {PACKAGE}"
@@ -31,22 +37,28 @@ CHEAP = {*ELEMENTWISE, "broadcast_in_dim", "reshape"}
 """Primitives with which a chunk computes its part of a large operand, such as one-hot targets."""
 
 
-def find_head(max_logits: int, graph: Graph, head: Any) -> Any:
-    """Finds for `replacing` a head of which a device would hold more than `max_logits` results."""
-    max_logits = min(max_logits, MAX_ON_CPUS) if platform() == "cpu" else max_logits
+def find_head(max_logits: int, graph: Graph, head: JaxprEqn) -> Replacement | None:
+    """Returns a replacement for a `head` of which a device would hold more than `max_logits`."""
+    if platform() == "cpu":
+        max_logits = min(max_logits, MAX_ON_CPUS)
     if not is_matmul(head) or not has_size(head.outvars, max_logits + 1):
         return None
-    (summed, shared), sizes = head.params["dimension_numbers"], shape(head.outvars[0])
+
+    # A head is [..., tokens, width] @ [width, vocabulary], and only a softmax reads its result.
+    sizes = shape(head.outvars[0])
+    (summed, _), (batch_axes, _) = head.params["dimension_numbers"]
+    is_linear = not batch_axes and len(shape(head.invars[1])) == 2 and summed == (len(sizes) - 1,)
     readers = graph.large_readers(head)
-    length = sizes[-2]
     is_loss = any(e.primitive.name == "exp" or is_call_of(e, NORMALIZER) for e in readers)
-    is_linear = not shared[0] and head.invars[1].aval.ndim == 2 and summed[0] == (len(sizes) - 1,)
-    fewest = (
-        math.prod(sizes) / math.prod(map(num_parts, ("batch", "sequence", "vocab"))) / max_logits
-    )
-    count = next((n for n in range(math.ceil(fewest), length) if length % n == 0), length)
-    applies = is_loss and is_linear and count > 1 and not any(map(is_matmul, readers))
-    return applies and partial(_replace, graph, head, readers, count)
+    if not (is_linear and is_loss) or any(map(is_matmul, readers)):
+        return None
+
+    # The fewest chunks that fit, and that divide the tokens.
+    on_device = math.prod(sizes) / math.prod(map(num_parts, ("batch", "sequence", "vocab")))
+    length = sizes[-2]
+    fitting = range(math.ceil(on_device / max_logits), length)
+    count = next((number for number in fitting if length % number == 0), length)
+    return partial(_replace, graph, head, readers, count) if count > 1 else None
 
 
 def _replace(graph: Graph, head: JaxprEqn, readers: list[JaxprEqn], count: int) -> str:

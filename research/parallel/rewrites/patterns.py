@@ -1,147 +1,230 @@
-"""Finds and replaces patterns of several operations, also across JAX's own `jit` functions."""
+"""Finds and replaces patterns of several equations, also across JAX's own `jit` functions.
+
+A rewrite of a pattern is one function, `find(graph, equation)`, which gets every equation of every
+program. It returns None, or a `Replacement`. That calls `graph.replace`, or raises `NearMiss`. The
+user gets a note in both cases. CONTRIBUTING.md has an example.
+"""
 
 from collections import ChainMap, defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from itertools import takewhile
-from typing import Any
 
 import jax
-from jax.extend.core import Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
+from research.base import Tree
 from research.hosts.system import jax_internals
-from research.parallel.rewriting import JAX, PACKAGE, Nesting, Note, Rewrite, caller_of, place_of
+from research.parallel.dimensions.rules import Atom
+from research.parallel.rewriting import (
+    JAX,
+    PACKAGE,
+    Nesting,
+    Note,
+    Rewrite,
+    caller_of,
+    place_of,
+    scan_inputs,
+)
 
 ELEMENTWISE = {"add", "sub", "mul", "div", "neg", "abs", "sign", "max", "exp", "log", "tanh"}
 ELEMENTWISE |= {"and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "select_n", "is_finite"}
 ELEMENTWISE |= {"convert_element_type", "stop_gradient"}
 
+PLAIN_CALLS = ("jit", "closed_call", "remat2")
+"""The calls whose bodies get their operands unchanged."""
+
+Origin = Tree
+"""The equation that computes a variable, or its constant value, or None for an input."""
+
+Replacement = Callable[[], str]
+"""Replaces a pattern, and returns the words that follow its name in a note."""
+
+Find = Callable[["Graph", JaxprEqn], Replacement | None]
+
 
 class NearMiss(Exception):
-    """The reason why a pattern stays as it is."""
+    """The reason why a pattern stays as it is. It follows "because" in a note."""
 
 
 class Graph:
-    """The operations of a program, with JAX's functions opened. Variables are keyed by `id`."""
+    """The equations of one program, with JAX's functions, such as `softmax`, opened.
 
-    def __init__(self, program: Any, *outer: Any):
-        self.program, self.parts = program, {id(each): _opened(each) for each in program.eqns}
-        self.equations = [each for part in self.parts.values() for each in part]
-        self.edits, self.readers = dict[int, list[Any]](), defaultdict[int, list[Any]](list)
-        for each in (*self.equations, None):  # None is the program's caller
-            for variable in program.outvars if each is None else each.invars:
-                self.readers[id(variable)].append(each)
-        self.origins = ChainMap({id(v): e for e in self.equations for v in e.outvars}, *outer)
-        self.origins |= zip(
-            map(id, program.constvars), getattr(program, "consts", ()), strict=False
-        )
+    Variables and equations are keyed by `id`, because literals and equations have no hash.
+    """
 
-    def origin(self, variable: Any) -> Any:
+    def __init__(self, program: Jaxpr, *outer_origins: MutableMapping[int, Origin]):
+        self.opened = {id(equation): _opened(equation) for equation in program.eqns}
+        """The equations that stand for each equation of the program."""
+        self.equations = [equation for parts in self.opened.values() for equation in parts]
+        self.edits: dict[int, list[JaxprEqn]] = {}
+        """The equations that replace one of these."""
+        self.readers: dict[int, list[JaxprEqn | None]] = defaultdict(list)
+        """The equations that read each variable. None is the caller of the program."""
+        for equation in self.equations:
+            for operand in equation.invars:
+                self.readers[id(operand)].append(equation)
+        for output in program.outvars:
+            self.readers[id(output)].append(None)
+        origins: dict[int, Origin] = {id(v): e for e in self.equations for v in e.outvars}
+        origins |= zip(map(id, program.constvars), getattr(program, "consts", ()), strict=False)
+        self.origins = ChainMap(origins, *outer_origins)
+
+    def origin(self, atom: Atom) -> Origin:
         """Returns the equation or the constant behind a variable, or None for an input."""
-        return variable.val if isinstance(variable, Literal) else self.origins.get(id(variable))
+        return atom.val if isinstance(atom, Literal) else self.origins.get(id(atom))
 
-    def after(self, first: Any, follows: Callable[[Any], bool] = bool) -> Iterator[Any]:
+    def after(
+        self, first: JaxprEqn, follows: Callable[[JaxprEqn], bool] = lambda equation: True
+    ) -> Iterator[JaxprEqn]:
         """Yields the equations that depend on `first` through equations that it `follows`."""
         reached = {*map(id, first.outvars)}
-        for each in self.equations:
-            if not reached.isdisjoint(map(id, each.invars)):
-                reached.update(map(id, each.outvars if follows(each) else ()))
-                yield each
+        for equation in self.equations:
+            if not reached.isdisjoint(map(id, equation.invars)):
+                if follows(equation):
+                    reached.update(map(id, equation.outvars))
+                yield equation
 
-    def large_readers(self, matmul: Any) -> list[Any]:
+    def large_readers(self, matmul: JaxprEqn) -> list[JaxprEqn]:
         """Returns the readers of a result and of equally large ones after it, up to a matmul."""
-        size = matmul.outvars[0].aval.size
+        size = matmul.outvars[0].aval.size  # type: ignore[attr-defined]
         return [*self.after(matmul, lambda e: not is_matmul(e) and has_size(e.outvars, size))]
 
-    def replace(self, old: list[Any], new: Callable[..., Any], inputs: Any, outputs: Any) -> None:
-        """Puts `outputs = new(*inputs)` at the last `old` equation, and their readers behind it."""
-        earlier = takewhile(lambda each: each is not old[-1], self.after(old[0]) if old[1:] else ())
-        moved = [each for each in earlier if not any(each is other for other in old)]
-        if any(id(each) in self.edits or each.effects for each in (*old, *moved)):
+    def replace(
+        self,
+        old: Sequence[JaxprEqn],
+        new: Callable[..., Tree],
+        inputs: Sequence[Atom],
+        outputs: Sequence[Atom],
+    ) -> None:
+        """Replaces the `old` equations by `outputs = new(*inputs)`.
+
+        The caller has to check that no other result of the `old` equations has further `readers`.
+        """
+        # The new equations take the place of the last old one, where all inputs exist. Equations
+        # before it that read an output move behind it.
+        between = takewhile(lambda e: e is not old[-1], self.after(old[0]) if len(old) > 1 else ())
+        moved = [equation for equation in between if not any(equation is each for each in old)]
+        if any(id(equation) in self.edits or equation.effects for equation in (*old, *moved)):
             raise NearMiss("it is interleaved with another pattern or an effect")
-        traced = jax.make_jaxpr(new)(*(each.aval for each in inputs)).jaxpr
+        traced = jax.make_jaxpr(new)(*(atom.aval for atom in inputs)).jaxpr
         if traced.constvars:
             raise NearMiss("one of its functions has an array as a constant")
-        self.edits |= {id(each): [] for each in (*old, *moved)}
+        self.edits |= {id(equation): [] for equation in (*old, *moved)}
         self.edits[id(old[-1])] = [*_inlined(traced, old[-1], inputs, outputs), *moved]
 
 
-def replacing(name: str, find: Any, notes: list[Note]) -> Rewrite:
-    """Returns a rewrite. `find(graph, equation)` returns None, or a function that replaces the
-    pattern which begins there. That function says what it has done, or raises `NearMiss`."""
-    return partial(_rewrite, name, find, notes, {})
+def replacing(name: str, find: Find, notes: list[Note]) -> Rewrite:
+    """Returns the rewrite that applies `find`. Its `notes` begin with the `name` of the pattern."""
+    return _PatternRewrite(name, find, notes)
 
 
-def _rewrite(name: str, find: Any, notes: Any, graphs: Any, _: Any, nesting: Nesting) -> Any:
-    key, outer = tuple[int, ...](), dict[int, Any]()
-    for (program, _), (_, call) in zip(nesting, ((None, None), *nesting), strict=False):
-        if (key := (*key, id(call), id(program))) not in graphs:
-            origins = map(graphs[key[:-2]].origin, _fixed(call, program)) if call else ()
+class _PatternRewrite:
+    """A rewrite gets one equation at a time. So this searches a whole program when it gets the
+    first one, and then hands out the edits."""
+
+    def __init__(self, name: str, find: Find, notes: list[Note]):
+        self._name = name
+        self._find = find
+        self._notes = notes
+        self._graphs: dict[tuple[int, ...], Graph] = {}
+
+    def __call__(self, _: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+        graph = self._graph(nesting)
+        _, equation = nesting[-1]
+        parts = graph.opened[id(equation)]
+        if not any(id(part) in graph.edits for part in parts):
+            return None  # JAX's function stays closed
+        return [new for part in parts for new in graph.edits.get(id(part), [part])]
+
+    def _graph(self, nesting: Nesting) -> Graph:
+        """Returns the searched graph of the innermost program."""
+        around = nesting[:-1]
+        program, _ = nesting[-1]
+        # Two calls may share a body, and give it different masks.
+        key = (*(id(item) for level in around for item in level), id(program))
+        if key in self._graphs:
+            return self._graphs[key]
+        if around:
+            outer = self._graph(around)
+            _, call = around[-1]
+            origins = map(outer.origin, _unchanged_operands(call))
             passed = dict(zip(map(id, program.invars), origins, strict=False))
-            graphs[key] = graph = Graph(program, passed, outer)
-            for each in graph.equations:
-                if (replace := find(graph, each)) and PACKAGE + "models" not in caller_of(each):
-                    notes.append(_tried(name, replace, each, nesting[: len(key) // 2 - 1]))
-        outer = graphs[key].origins
-    parts, edits = graphs[key].parts[id(nesting[-1][1])], graphs[key].edits
-    is_touched = any(id(each) in edits for each in parts)
-    return [new for each in parts for new in edits.get(id(each), [each])] if is_touched else None
+            graph = Graph(program, passed, outer.origins)
+        else:
+            graph = Graph(program)
+        self._graphs[key] = graph
+        for equation in graph.equations:
+            replacement = self._find(graph, equation)
+            # Our own models choose their kernels themselves.
+            if replacement and PACKAGE + "models" not in caller_of(equation):
+                self._notes.append(self._tried(replacement, equation, around))
+        return graph
+
+    def _tried(self, replacement: Replacement, first: JaxprEqn, around: Nesting) -> Note:
+        mesh = jax.sharding.get_abstract_mesh()
+        # Inside of others, such as a custom derivative or a `shard_map`, the user has decided.
+        calls = {call.primitive.name for _, call in around} - {*PLAIN_CALLS, "scan", "cond"}
+        try:
+            if calls:
+                raise NearMiss(f"it is inside a {min(calls)}")
+            if mesh.explicit_axes or jax_internals.mesh_of(first) != mesh:
+                raise NearMiss("it is inside a mesh of its own")
+            return Note(f"{self._name} {replacement()}", place_of(first), is_replaced=True)
+        except NearMiss as reason:
+            text = f"{self._name} stays as it is written, because {reason}"
+            return Note(text, place_of(first), is_replaced=False)
 
 
-def _tried(name: str, replace: Callable[[], str], first: Any, outer: Nesting) -> Note:
-    mesh, calls = jax.sharding.get_abstract_mesh(), {call.primitive.name for _, call in outer}
-    try:
-        calls -= {"jit", "closed_call", "remat2", "scan", "cond"}
-        if calls or mesh.explicit_axes or jax_internals.mesh_of(first) != mesh:
-            raise NearMiss(f"it is inside a {min(calls, default='mesh of its own')}")
-        return Note(f"{name} {replace()}", place_of(first), True)
-    except NearMiss as reason:
-        return Note(f"{name} stays as it is written, because {reason}", place_of(first), False)
-
-
-def is_matmul(equation: Any) -> bool:
+def is_matmul(equation: JaxprEqn) -> bool:
     """Returns whether `equation` is a `dot_general`."""
     return equation.primitive.name == "dot_general"
 
 
-def has_size(variables: Sequence[Any], size: int) -> bool:
-    """Returns whether one of the `variables` has at least `size` values."""
-    return any(getattr(each.aval, "size", 0) >= size for each in variables)
+def has_size(atoms: Sequence[Atom], size: int) -> bool:
+    """Returns whether one of the `atoms` has at least `size` values."""
+    return any(getattr(atom.aval, "size", 0) >= size for atom in atoms)
 
 
-def is_call_of(equation: Any, *sources: str) -> bool:
+def is_call_of(equation: JaxprEqn, *sources: str) -> bool:
     """Returns whether `equation` calls a function whose `NAME at FILE` has one of the `sources`."""
     program = equation.params.get("jaxpr" if equation.primitive.name == "jit" else "call_jaxpr")
-    source = getattr(getattr(program, "jaxpr", program), "debug_info", None)
-    return any(each in (getattr(source, "func_src_info", "") or "") for each in sources)
+    debug_info = getattr(getattr(program, "jaxpr", program), "debug_info", None)
+    source = getattr(debug_info, "func_src_info", None) or ""
+    return any(text in source for text in sources)
 
 
-def _opened(call: Any) -> list[Any]:
-    usual = f"_softmax at {JAX}", f"_logsumexp_impl at {JAX}"  # their derivatives only save memory
-    if call.effects or not is_call_of(call, *([JAX] if call.primitive.name == "jit" else usual)):
+def _opened(call: JaxprEqn) -> list[JaxprEqn]:
+    """Returns the equations of one of JAX's own functions, or any other equation as it is."""
+    if call.primitive.name == "jit":
+        may_open = is_call_of(call, JAX)
+    else:  # the custom derivatives of these two only save memory
+        may_open = is_call_of(call, f"_softmax at {JAX}", f"_logsumexp_impl at {JAX}")
+    if call.effects or not may_open:
         return [call]
     program = (call.params.get("jaxpr") or call.params["call_jaxpr"]).jaxpr
-    results = {id(v) for each in program.eqns for v in each.outvars} & {*map(id, program.outvars)}
-    if program.constvars or len(results) != len(program.outvars):
+    computed = {id(result) for equation in program.eqns for result in equation.outvars}
+    computes_each_output = len(computed & {*map(id, program.outvars)}) == len(program.outvars)
+    if program.constvars or not computes_each_output:
         return [call]
-    return [x for each in _inlined(program, call, call.invars, call.outvars) for x in _opened(each)]
+    inlined = _inlined(program, call, call.invars, call.outvars)
+    return [part for equation in inlined for part in _opened(equation)]
 
 
-def _inlined(program: Any, call: Any, inputs: Any, outputs: Any) -> Iterator[Any]:
+def _inlined(
+    program: Jaxpr, call: JaxprEqn, inputs: Sequence[Atom], outputs: Sequence[Atom]
+) -> Iterator[JaxprEqn]:
     """Yields the equations of `program`, with the scopes and the source line of `call`."""
-    names = dict(
-        zip(map(id, [*program.invars, *program.outvars]), [*inputs, *outputs], strict=True)
-    )
-    for each in program.eqns:
-        operands = [names.get(id(v), v) for v in each.invars]
-        results = [names.setdefault(id(v), Var(v.aval)) for v in each.outvars]
-        yield call.replace(operands, results, each.primitive, each.params, each.effects)
+    inner = map(id, [*program.invars, *program.outvars])
+    names: dict[int, Tree] = dict(zip(inner, [*inputs, *outputs], strict=True))
+    for equation in program.eqns:
+        operands = [names.get(id(atom), atom) for atom in equation.invars]
+        results = [names.setdefault(id(result), Var(result.aval)) for result in equation.outvars]
+        yield call.replace(operands, results, equation.primitive, equation.params, equation.effects)
 
 
-def _fixed(call: Any, program: Any) -> Sequence[Any]:
-    """Returns the first operands of `call`, which `program` gets unchanged."""
-    if call.primitive.name != "scan":
-        return call.invars if call.primitive.name in ("jit", "closed_call", "remat2") else ()
-    pairs = zip([*call.invars, *call.outvars], [*program.invars, *program.outvars], strict=True)
-    whole, count = [a.aval.ndim == b.aval.ndim for a, b in pairs], len(call.invars)
-    return call.invars[: sum(whole[:count]) - sum(whole[count:])]
+def _unchanged_operands(call: JaxprEqn) -> Sequence[Atom]:
+    """Returns the first operands of `call`, which its body gets as they are."""
+    if call.primitive.name == "scan":
+        constants, _, _ = scan_inputs(call, call.invars)
+        return constants
+    return call.invars if call.primitive.name in PLAIN_CALLS else ()

@@ -1,0 +1,321 @@
+"""Recognizes `softmax(mask(scale · q·k)) · v` in a traced program, in any order of its axes.
+
+    s = einsum("bqhd,bkhd->bhqk", q, k) * 0.125          the first matmul, and a scale
+    s = where(visible, s, -1e9)                          a mask
+    e = exp(s - s.max(-1, keepdims=True))                the steps of a softmax
+    w = e / e.sum(-1, keepdims=True)
+    y = einsum("bhqk,bkhd->bqhd", w, v)                  the second matmul
+
+An axis has the same label in all arrays: its number in the result of the first matmul. Here q has
+the labels [0, 2, 1, FEATURES], k and v have [0, 3, 1, FEATURES], and the softmax runs over 3.
+
+`match_softmax` follows the scores from the first matmul to the second one. `identify_operands` then
+says which operands are the queries, keys and values, and what each label means.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
+
+from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.rewrites.masks import constant
+from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, is_matmul
+
+FEATURES = -1
+"""Label of the axis within a head, which the scores lack."""
+UNIT = -2
+"""Label of an axis of size 1, which `@` removes before a matmul and restores after it."""
+
+HIDDEN = -1e8
+"""The highest score that hides a key. A mask with a higher one, such as -1e4, is a bias."""
+DTYPES = jnp.bfloat16, jnp.float32
+"""The dtypes that the kernels take."""
+
+NO_PLAIN_FORM = "its keys and values differ in shape, or get no plain softmax"
+
+SOFTMAX_STEPS = {
+    ("reduce_max", "scores"): "max",
+    ("max", "max"): "max",  # with the initial value -∞
+    ("broadcast_in_dim", "max"): "shift",
+    ("stop_gradient", "shift"): "shift",
+    ("sub", "scores", "shift"): "shifted",
+    ("exp", "shifted"): "exp",
+    ("reduce_sum", "exp"): "sum",
+    ("broadcast_in_dim", "sum"): "divisor",
+    ("div", "exp", "divisor"): "weights",
+}
+"""The kind of a step's result, by its primitive and the kinds of its operands."""
+
+
+class Mask(NamedTuple):
+    """An array that selects scores, or that is added to them."""
+
+    array: Atom
+    labels: list[int]
+    visible: int
+    """Its value at the scores that stay."""
+    fill: float | None
+    """The score that it selects elsewhere (None: the mask is added)."""
+
+
+class Value(NamedTuple):
+    """The content of a variable between the two matmuls."""
+
+    kind: str
+    """`scores`, or one of the results in `SOFTMAX_STEPS`."""
+    labels: list[int]
+    scale: float = 1.0
+    mask: Mask | None = None
+    keys: int | None = None
+    """The label over which the softmax runs, once a reduction has shown it."""
+
+
+class Softmax(NamedTuple):
+    """The equations from the first matmul to the second one, and what they compute."""
+
+    equations: list[JaxprEqn]
+    weights: Value
+    weights_side: int
+    """Which operand of the second matmul the weights are: 0 or 1."""
+    is_one_example: bool
+    """Whether `@` has removed a batch axis of size 1, so that no label means examples."""
+
+
+class Labelled(NamedTuple):
+    """An array, with a label for each of its axes."""
+
+    array: Atom
+    labels: list[int]
+
+
+class Attention(NamedTuple):
+    """The arrays of an attention, and the meaning of their labels."""
+
+    query: Labelled
+    key: Labelled
+    value: Labelled
+    output: Labelled
+    sizes: tuple[int, ...]
+    """The size of each label. This is the shape of the first matmul's result."""
+    batch: list[int]
+    heads: list[int]
+    """The labels of the heads that queries, keys and values all have."""
+    group: list[int]
+    """Those of further heads of the queries, which share keys and values (grouped queries)."""
+    queries: int
+    keys: int
+
+    @property
+    def width(self) -> int:
+        """The number of features of a head."""
+        return shape(self.query.array)[self.query.labels.index(FEATURES)]
+
+    def size(self, labels: Sequence[int]) -> int:
+        """Returns the number of entries that these `labels` have together."""
+        return math.prod(self.sizes[label] for label in labels)
+
+
+# From the first matmul to the second one ----------------------------------------------------------
+
+
+def match_softmax(graph: Graph, first: JaxprEqn) -> Softmax:
+    """Follows the result of the `first` matmul up to the next one.
+
+    Raises NearMiss if anything but a scale, one mask and the steps of a softmax reads it.
+    """
+    scores = first.outvars[0]
+    values = {id(scores): Value("scores", labels=[*range(len(shape(scores)))])}
+    equations = [first]
+    for equation in graph.after(first):
+        equations.append(equation)
+        if is_matmul(equation):
+            break
+        result = _step(graph, equation, [values.get(id(atom)) for atom in equation.invars])
+        values[id(equation.outvars[0])] = result
+
+    last = equations[-1]
+    readers = {id(reader) for variable in values for reader in graph.readers[variable]}
+    if not (is_matmul(last) and readers <= {*map(id, equations)}):
+        raise NearMiss("something else reads its scores")
+    side = 0 if id(last.invars[0]) in values else 1
+    if id(last.invars[1 - side]) in values:
+        raise NearMiss(NO_PLAIN_FORM)
+    is_one_example = any(value.labels[:1] == [UNIT] for value in values.values())
+    return Softmax(equations, values[id(last.invars[side])], side, is_one_example)
+
+
+def _step(graph: Graph, equation: JaxprEqn, operands: list[Value | None]) -> Value:
+    """Returns the result of an equation between the matmuls. Those of its `operands` that do not
+    come from the scores are None."""
+    name = equation.primitive.name
+    known = [value for value in operands if value is not None]
+    first_known = equation.invars[operands.index(known[0])]
+    if has_size(equation.outvars, math.prod(shape(first_known)) + 1):
+        raise NearMiss("it repeats its scores")
+    kind = SOFTMAX_STEPS.get((name, *(value.kind for value in known)))
+    if kind is not None:
+        result = _softmax_step(equation, kind, known)
+    else:
+        result = _moved(equation, known[0]) or _scaled_or_masked(graph, equation, operands)
+    if result is None:
+        raise NearMiss(f"it has a cap, a bias, dropout or another operation on its scores ({name})")
+    return result
+
+
+def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value | None:
+    """Returns a result of this `kind`, if the step runs over the same keys as those before it."""
+    name = equation.primitive.name
+    left = operands[0]
+    if name.startswith("reduce"):
+        reduced = [left.labels[axis] for axis in equation.params["axes"]]
+        if len(reduced) != 1 or left.keys not in (None, reduced[0]):
+            return None
+        rest = [label for label in left.labels if label != reduced[0]]
+        return left._replace(kind=kind, labels=rest, keys=reduced[0])
+    if name == "broadcast_in_dim":  # `keepdims` puts the reduced axis back
+        assert left.keys is not None
+        return left._replace(kind=kind, labels=_broadcast(equation, left.labels, new=left.keys))
+    # Both operands must come from the same scores. The right one knows the keys.
+    right = operands[-1]
+    is_same = (left.labels, left.scale, left.mask) == (right.labels, right.scale, right.mask)
+    return right._replace(kind=kind) if is_same else None
+
+
+def _moved(equation: JaxprEqn, value: Value) -> Value | None:
+    """Returns the result of an equation that changes only the axes, the sharding or the dtype."""
+    name = equation.primitive.name
+    options = equation.params
+    if name == "transpose":
+        return value._replace(labels=[value.labels[axis] for axis in options["permutation"]])
+    if name == "broadcast_in_dim" and value.kind == "scores":
+        return value._replace(labels=_broadcast(equation, value.labels, new=UNIT))
+    if name == "squeeze" and all(value.labels[axis] == UNIT for axis in options["dimensions"]):
+        kept = [axis for axis in range(len(value.labels)) if axis not in options["dimensions"]]
+        return value._replace(labels=[value.labels[axis] for axis in kept])
+    is_conversion = "new_dtype" in options and options["new_dtype"] in DTYPES
+    return value if is_conversion or name == "sharding_constraint" else None
+
+
+def _broadcast(equation: JaxprEqn, labels: list[int], new: int) -> list[int]:
+    """Returns the labels after a `broadcast_in_dim`, whose further axes get the label `new`."""
+    kept = dict(zip(equation.params["broadcast_dimensions"], labels, strict=True))
+    return [kept.get(axis, new) for axis in range(len(equation.params["shape"]))]
+
+
+def _scaled_or_masked(
+    graph: Graph, equation: JaxprEqn, operands: list[Value | None]
+) -> Value | None:
+    """Returns the result of an equation that scales or masks the scores."""
+    name = equation.primitive.name
+    scores = next(value for value in operands if value is not None)
+    others = [atom for atom, value in zip(equation.invars, operands, strict=True) if value is None]
+    # The kernels apply one mask, and they apply it after the scale.
+    if scores.kind != "scores" or scores.mask is not None or not others:
+        return None
+    number = constant(graph, others[-1])
+    if number is not None and number > 0:
+        if name == "mul":
+            return scores._replace(scale=scores.scale * number)
+        if name == "div" and operands[0] is not None:
+            return scores._replace(scale=scores.scale * (1 / number))
+    mask = others[0]
+    if shape(mask) == ():
+        return None
+    if name == "add":
+        return scores._replace(mask=Mask(mask, scores.labels, visible=0, fill=None))
+    if name == "select_n" and len(operands) == 3 and number is not None and number <= HIDDEN:
+        visible = operands[2] is not None  # select_n(predicate, if false, if true)
+        return scores._replace(mask=Mask(mask, scores.labels, visible, fill=number))
+    return None
+
+
+# Queries, keys and values -------------------------------------------------------------------------
+
+
+def identify_operands(softmax: Softmax) -> Attention:
+    """Returns the attention around a `softmax`. Raises NearMiss if the matmuls do not form one."""
+    first = softmax.equations[0]
+    last = softmax.equations[-1]
+    weights = softmax.weights
+    keys = weights.keys
+    if weights.kind != "weights" or keys is None:
+        raise NearMiss(NO_PLAIN_FORM)
+
+    # A matmul's result has the shared axes, then the free ones of its left operand, and then those
+    # of its right one. The keys have one free axis, and the queries have all others.
+    sizes = shape(first.outvars[0])
+    labels = [*range(len(sizes))]
+    num_shared = len(_matmul_axes(first, side=0).shared)
+    shared = labels[:num_shared]
+    rows = [label for label in labels[num_shared:] if label != keys]
+    keys_are_left = keys == num_shared and len(shape(first.invars[0])) == num_shared + 2
+    key_side = 0 if keys_are_left else 1
+    query_side = 1 - key_side
+    value_side = 1 - softmax.weights_side
+    query = first.invars[query_side]
+    key = first.invars[key_side]
+    value = last.invars[value_side]
+
+    of_weights = _matmul_axes(last, softmax.weights_side)
+    paired = [weights.labels[axis] for axis in of_weights.shared]
+    sums_over_keys = [weights.labels[axis] for axis in of_weights.summed] == [keys]
+    keeps_all_axes = sorted(weights.labels) == labels and sorted(paired) == shared
+    has_one_axis_of_keys = len(shape(key)) == num_shared + 2 and (
+        keys_are_left or keys == labels[-1]
+    )
+    has_one_axis_of_features = len(shape(query)) == len(sizes)
+    values_are_like_keys = len(shape(value)) == len(shape(key)) and (
+        math.prod(shape(value)) == math.prod(shape(key))
+    )
+    fits_first = has_one_axis_of_keys and has_one_axis_of_features
+    if not (fits_first and sums_over_keys and keeps_all_axes and values_are_like_keys):
+        raise NearMiss(NO_PLAIN_FORM)
+
+    query_labels = _labels_of_operand(first, query_side, shared, FEATURES, rows)
+    key_labels = _labels_of_operand(first, key_side, shared, FEATURES, [keys])
+    value_labels = _labels_of_operand(last, value_side, paired, keys, [FEATURES])
+    output_rows = [label for label in weights.labels if label in rows]
+    free = [FEATURES, *output_rows] if value_side == 0 else [*output_rows, FEATURES]
+
+    # Any choice of these meanings gives the same results. It decides only what the mesh splits.
+    in_order = [label for label in query_labels if label in shared]
+    is_only_batch = query_labels[:1] == in_order and not softmax.is_one_example
+    batch = in_order if is_only_batch else in_order[:-1]
+    queries = max(rows, key=lambda label: sizes[label])
+    return Attention(
+        query=Labelled(query, query_labels),
+        key=Labelled(key, key_labels),
+        value=Labelled(value, value_labels),
+        output=Labelled(last.outvars[0], [*paired, *free]),
+        sizes=sizes,
+        batch=batch,
+        heads=in_order[len(batch) :],
+        group=[label for label in rows if label != queries],
+        queries=queries,
+        keys=keys,
+    )
+
+
+class _MatmulAxes(NamedTuple):
+    """The axes of one operand that a `dot_general` sums over, and its batch dimensions."""
+
+    summed: Sequence[int]
+    shared: Sequence[int]
+
+
+def _matmul_axes(matmul: JaxprEqn, side: int) -> _MatmulAxes:
+    summed, shared = matmul.params["dimension_numbers"]
+    return _MatmulAxes(summed[side], shared[side])
+
+
+def _labels_of_operand(
+    matmul: JaxprEqn, side: int, shared: list[int], summed: int, free: list[int]
+) -> list[int]:
+    """Returns the labels of a matmul's operand, given those of its three kinds of axes."""
+    axes = _matmul_axes(matmul, side)
+    known = dict(zip([*axes.summed, *axes.shared], [summed, *shared], strict=True))
+    remaining = iter(free)
+    return [known[n] if n in known else next(remaining) for n in range(len(known) + len(free))]
