@@ -9,7 +9,15 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, Var, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import (
+    ClosedJaxpr,
+    Jaxpr,
+    JaxprEqn,
+    Literal,
+    Var,
+    jaxpr_as_fun,
+    jaxprs_in_params,
+)
 from jax.interpreters.partial_eval import dce_jaxpr
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
@@ -25,9 +33,9 @@ LINEAR = {
     *("add", "add_any", "sub", "neg", "reduce_sum", "stop_gradient", "sharding_constraint"),
     *("reshape", "squeeze", "broadcast_in_dim", "transpose", "slice", "concatenate", "stack"),
 }
-Nesting = tuple[tuple[Any, Any], ...]
+Nesting = tuple[tuple[Jaxpr, JaxprEqn], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
-Rewrite = Callable[[Any, Nesting], list[Any] | None]
+Rewrite = Callable[[JaxprEqn, Nesting], list[JaxprEqn] | None]
 """`rewrite(equation, nesting)` returns the equations that replace one, or None."""
 
 

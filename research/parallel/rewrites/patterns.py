@@ -128,9 +128,9 @@ class _PatternRewrite:
         self._notes = notes
         self._graphs: dict[tuple[int, ...], Graph] = {}
 
-    def __call__(self, _: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+    def __call__(self, updated: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         graph = self._graph(nesting)
-        _, equation = nesting[-1]
+        _, equation = nesting[-1]  # as in the graph, before its bodies were `updated`
         parts = graph.opened[id(equation)]
         if not any(id(part) in graph.edits for part in parts):
             return None  # JAX's function stays closed
@@ -139,7 +139,7 @@ class _PatternRewrite:
     def _graph(self, nesting: Nesting) -> Graph:
         """Returns the searched graph of the innermost program."""
         around = nesting[:-1]
-        program, _ = nesting[-1]
+        program = nesting[-1][0]
         # Two calls may share a body, and give it different masks.
         key = (*(id(item) for level in around for item in level), id(program))
         if key in self._graphs:

@@ -21,15 +21,18 @@ these sums 32 bits in the finished program.
 """
 
 from collections.abc import Callable
-from functools import cache, partial, wraps
-from typing import Any, NamedTuple
+from functools import partial, wraps
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import JaxprEqn, Var
 
+from research.base import Tree
 from research.hosts.system.jax_internals import scopes_of
+from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.steps import variables
 from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
+from research.parallel.rewrites.roles import MATMULS, RoleFinder, Roles
 from research.parallel.rewriting import (
     Nesting,
     Note,
@@ -37,7 +40,6 @@ from research.parallel.rewriting import (
     as_call,
     call_rewritten,
     inlined,
-    is_float,
     place_of,
     shape_of,
 )
@@ -45,30 +47,17 @@ from research.parallel.rewriting import (
 _PINNED = "pinned_to_float32"
 STAYS_WIDE = "a matmul stays in float32"
 IN_FLOAT8 = "matmuls in float8"
-MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 SMALLEST_HEAD = 2**14
 """Number of outputs from which a model's last matmul counts as the head of a language model."""
 _OPEN = ("jit", "closed_call", "remat2", "scan", "while", "cond", "shard_map")
-_MOVES = {"reshape", "transpose", "squeeze", "broadcast_in_dim"}
-_MOVES |= {"slice", "dynamic_slice", "split", "unstack"}
-_SENSITIVE = ("sin", "cos", "cholesky", "solve", "inv", "slogdet", "eigh", "svd", "qr")
+"""The calls whose matmuls are rewritten. In any other one, the author has chosen the dtypes."""
 
 
-class _Roles(NamedTuple):
-    """The variables of one program, by their origins and their uses."""
-
-    learned: set[Var]  # floats that depend on a parameter
-    weights: set[Any]  # a parameter or a part of it, possibly converted or rescaled
-    widened: set[Var]  # converted from bfloat16
-    sensitive: set[Var]  # a _SENSITIVE operation follows before any matmul does
-    last: set[Var]  # a result of the whole program follows before any matmul does
-
-
-def pinned(function: Callable[..., Any]) -> Callable[..., Any]:
+def pinned(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns `function`, whose matmuls keep their types."""
 
     @wraps(function)
-    def in_scope(*arguments: Any, **options: Any) -> Any:
+    def in_scope(*arguments: Tree, **options: Tree) -> Tree:
         with jax.named_scope(_PINNED):
             return function(*arguments, **options)
 
@@ -77,39 +66,54 @@ def pinned(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def in_bfloat16(notes: list[Note], center_head: bool = False) -> Rewrite:
     """Returns the rewrite that computes the matmuls and convolutions of float32 in bfloat16."""
-    roles_in = _finder_of_roles()
+    roles_in = RoleFinder()
 
-    def rewrite(equation: Any, nesting: Nesting) -> list[Any] | None:
-        factors = equation.invars[:2] if equation.primitive.name in MATMULS else ()
-        types = {each.aval.dtype.name for each in factors}
-        if "float32" not in types or _is_outer_product(equation):
+    def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+        if equation.primitive.name not in MATMULS or _is_outer_product(equation):
             return None
-        roles, result = roles_in(nesting), equation.outvars[0]
-        is_free = result in roles.learned and result not in roles.sensitive
-        is_free &= types <= {"float32", "bfloat16"} and roles.widened.isdisjoint(_vars(factors))
-        if not is_free or _is_stated(equation, nesting):
-            if not any("loss" in scopes_of(each).split("/") for _, each in nesting):
+        if "float32" not in _dtypes_of_factors(equation):
+            return None
+        roles = roles_in(nesting)
+        if not _may_round(equation, roles) or _is_stated(equation, nesting):
+            # The loss is meant to stay in float32, so its matmuls need no note.
+            if not any("loss" in scopes_of(call).split("/") for _, call in nesting):
                 notes.append(Note(STAYS_WIDE, _place(nesting), False))
             return None
-
-        def narrow(left: jax.Array, right: jax.Array, *sizes: jax.Array) -> jax.Array:
-            options = equation.params | {"preferred_element_type": jnp.dtype(jnp.bfloat16)}
-            left, right = left.astype(jnp.bfloat16), right.astype(jnp.bfloat16)
-            return equation.primitive.bind(left, right, *sizes, **options).astype(result.aval.dtype)
-
-        def centered(x: jax.Array, head: jax.Array) -> jax.Array:
-            [of_x], [of_head] = equation.params["dimension_numbers"][0]
-            mean = mean_of_head(head, axis=1 - of_head)
-            shift = jnp.sum(jnp.moveaxis(x, of_x, -1) * mean.ravel(), axis=-1, keepdims=True)
-            return narrow(x, head - mean) + shift
-
         notes.append(Note("matmuls in bfloat16", _place(nesting), True))
+        multiply: Callable[..., jax.Array] = _rounded
         if center_head and _is_head(equation, roles):
             notes.append(Note("the head is centered before it is rounded", _place(nesting), True))
-            return inlined(equation, centered, equation.invars, equation.outvars)
-        return inlined(equation, narrow, equation.invars, equation.outvars)
+            multiply = _centered
+        return inlined(equation, partial(multiply, equation), equation.invars, equation.outvars)
 
     return rewrite
+
+
+def _dtypes_of_factors(matmul: JaxprEqn) -> set[str]:
+    return {shape_of(factor).dtype.name for factor in matmul.invars[:2]}
+
+
+def _may_round(matmul: JaxprEqn, roles: Roles) -> bool:
+    result = matmul.outvars[0]
+    if result not in roles.learned or result in roles.sensitive:
+        return False
+    was_widened = not roles.widened.isdisjoint(variables(matmul.invars[:2]))  # on purpose
+    return not was_widened and _dtypes_of_factors(matmul) <= {"float32", "bfloat16"}
+
+
+def _rounded(matmul: JaxprEqn, left: jax.Array, right: jax.Array, *sizes: jax.Array) -> jax.Array:
+    """Returns the result of a `matmul` of rounded factors. A `ragged_dot` also has `sizes`."""
+    options = matmul.params | {"preferred_element_type": jnp.dtype(jnp.bfloat16)}
+    factors = left.astype(jnp.bfloat16), right.astype(jnp.bfloat16)
+    result = matmul.primitive.bind(*factors, *sizes, **options)
+    return result.astype(shape_of(matmul.outvars[0]).dtype)
+
+
+def _centered(matmul: JaxprEqn, x: jax.Array, head: jax.Array) -> jax.Array:
+    ([width_of_x], [width_of_head]), _ = matmul.params["dimension_numbers"]
+    mean = mean_of_head(head, axis=1 - width_of_head)
+    shift = jnp.sum(jnp.moveaxis(x, width_of_x, -1) * mean.ravel(), axis=-1, keepdims=True)
+    return _rounded(matmul, x, head - mean) + shift
 
 
 def mean_of_head(head: jax.Array, axis: int) -> jax.Array:
@@ -120,7 +124,7 @@ def mean_of_head(head: jax.Array, axis: int) -> jax.Array:
     return jnp.mean(jax.lax.stop_gradient(head), axis, keepdims=True)
 
 
-def _is_head(matmul: JaxprEqn, roles: _Roles) -> bool:
+def _is_head(matmul: JaxprEqn, roles: Roles) -> bool:
     """Returns whether this is the last matmul, and has a large matrix of weights in float32."""
     if matmul.primitive.name != "dot_general" or matmul.outvars[0] not in roles.last:
         return False
@@ -137,18 +141,12 @@ def in_float8(notes: list[Note]) -> Rewrite:
     Raises UserError if the devices lack it.
     """
     check_float8()
-    roles_in = _finder_of_roles()
+    roles_in = RoleFinder()
 
-    def rewrite(equation: Any, nesting: Nesting) -> list[Any] | None:
-        arrays = *equation.invars, *equation.outvars
+    def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         if equation.primitive.name != "dot_general" or _is_stated(equation, nesting):
             return None
-        roles, (summed, mapped) = roles_in(nesting), equation.params["dimension_numbers"]
-        pairs = zip(equation.invars, summed, strict=True)
-        large = [is_large(w.aval.shape, axes) for w, axes in pairs if roles.weights & {*_vars([w])}]
-        is_free = arrays[2] not in roles.last and arrays[2] not in roles.sensitive and not mapped[0]
-        is_free &= all(each.aval.dtype == jnp.bfloat16 for each in arrays)
-        if not (is_free and large and all(large)):
+        if not _suits_float8(equation, roles_in(nesting)):
             return None
         notes.append(Note(IN_FLOAT8, _place(nesting), True))
         multiply = partial(in_8_bits, partial(equation.primitive.bind, **equation.params))
@@ -157,95 +155,68 @@ def in_float8(notes: list[Note]) -> Rewrite:
     return rewrite
 
 
-def _is_stated(equation: Any, nesting: Nesting) -> bool:
+def _suits_float8(matmul: JaxprEqn, roles: Roles) -> bool:
+    """Returns whether this is a linear layer in bfloat16 with large weights, and not the head."""
+    result = matmul.outvars[0]
+    summed, (batch_axes, _) = matmul.params["dimension_numbers"]
+    if batch_axes or result in roles.last or result in roles.sensitive:
+        return False
+    if any(shape_of(atom).dtype != jnp.bfloat16 for atom in (*matmul.invars, result)):
+        return False
+    weights = [
+        (shape(factor), axes)
+        for factor, axes in zip(matmul.invars, summed, strict=True)
+        if isinstance(factor, Var) and factor in roles.weights
+    ]
+    return bool(weights) and all(is_large(sizes, axes) for sizes, axes in weights)
+
+
+def _is_stated(equation: JaxprEqn, nesting: Nesting) -> bool:
     """Returns whether the author has chosen how a matmul is computed."""
     precision = jax.tree.leaves(equation.params["precision"])
-    return (
-        any(each != jax.lax.Precision.DEFAULT for each in precision)
-        or any(_PINNED in scopes_of(each) for _, each in nesting)
-        or any(call.primitive.name not in _OPEN for _, call in nesting[:-1])
-    )
+    has_precision = any(each != jax.lax.Precision.DEFAULT for each in precision)
+    is_pinned = any(_PINNED in scopes_of(call) for _, call in nesting)
+    is_in_kernel = any(call.primitive.name not in _OPEN for _, call in nesting[:-1])
+    return has_precision or is_pinned or is_in_kernel
 
 
 def _place(nesting: Nesting) -> str | None:
-    return next(filter(None, (place_of(each) for _, each in reversed(nesting))), None)
+    """Returns the innermost line of the user's code."""
+    return next(filter(None, (place_of(call) for _, call in reversed(nesting))), None)
 
 
-def _is_outer_product(equation: Any) -> bool:
-    shape, numbers = equation.invars[0].aval.shape, equation.params.get("dimension_numbers", ())
-    return equation.primitive.name == "dot_general" and all(shape[n] == 1 for n in numbers[0][0])
+def _is_outer_product(matmul: JaxprEqn) -> bool:
+    if matmul.primitive.name != "dot_general":
+        return False
+    (summed, _), _ = matmul.params["dimension_numbers"]
+    return all(shape(matmul.invars[0])[axis] == 1 for axis in summed)
 
 
-def _finder_of_roles() -> Callable[[Nesting], _Roles]:
-    """Returns a function that finds the roles in the innermost program, once for each call."""
-
-    @cache
-    def find(program: Any, outer: Nesting) -> _Roles:
-        inputs = program.invars
-        roles = _Roles({*inputs}, {*inputs}, set(), set(), {*_vars(program.outvars)})
-        if outer:
-            call, around = outer[-1][1], find(outer[-1][0], outer[:-1])
-            pairs = [*zip(call.invars[::-1], inputs[::-1], strict=False)]  # `cond` has one more
-            pairs += zip(call.outvars, program.outvars, strict=False)
-            pairs = [pair for pair in pairs if len(_vars(pair)) == 2]
-            learned, weights, *others = ({b for a, b in pairs if a in role} for role in around)
-            roles = _Roles(learned & {*inputs}, weights & {*inputs}, *others)
-        for each in program.eqns:
-            name, operands = each.primitive.name, _vars(each.invars)
-            if not roles.learned.isdisjoint(operands):
-                roles.learned.update(filter(is_float, each.outvars))
-            if sizes := {v.aval.size for v in roles.weights.intersection(operands)}:
-                kept = (v for v in each.outvars if name in _MOVES or v.aval.size in sizes)
-                roles.weights.update(() if name in MATMULS else kept)
-            widens = name == "convert_element_type" and each.invars[0].aval.dtype == jnp.bfloat16
-            if widens or (name in _MOVES and not roles.widened.isdisjoint(operands)):
-                roles.widened.update(each.outvars)
-        for each in reversed(program.eqns):
-            if str(each.params.get("name", each.primitive.name)).lstrip("_") in _SENSITIVE:
-                roles.sensitive.update(_vars(each.invars))
-            for role in roles.sensitive, roles.last:
-                if not role.isdisjoint(each.outvars) and not _multiplies(each):
-                    role.update(filter(is_float, _vars(each.invars)))
-        return roles
-
-    return lambda nesting: find(nesting[-1][0], nesting[:-1])
-
-
-def _vars(atoms: Any) -> list[Any]:
-    return [each for each in atoms if isinstance(each, Var)]
-
-
-def _multiplies(equation: Any) -> bool:
-    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
-    return equation.primitive.name in MATMULS or any(map(_multiplies, inner))
-
-
-def widened(leaf: Any) -> Any:
+def widened(leaf: Tree) -> Tree:
     """Returns an array of bfloat16 in float32, and anything else as it is."""
     is_narrow = isinstance(leaf, jax.Array) and leaf.dtype == jnp.bfloat16
     return leaf.astype(jnp.float32) if is_narrow else leaf
 
 
-def with_wide_sums(function: Callable[..., Any]) -> Callable[..., Any]:
+def with_wide_sums(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns `function`, whose sums of bfloat16 are computed in float32 and rounded once."""
 
     @wraps(function)
-    def rewritten(*arguments: Any) -> Any:
+    def rewritten(*arguments: Tree) -> Tree:
         return call_rewritten(partial(function, *arguments), _wide_sum)
 
     return rewritten
 
 
-def _wide_sum(equation: Any, _: Nesting) -> list[Any] | None:
-    name, options = equation.primitive.name, equation.params
+def _wide_sum(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+    name = equation.primitive.name
     is_sum = name in ("reduce_sum", "reduce_window_sum", "cumsum", "scatter-add")
-    if not is_sum or equation.outvars[0].aval.dtype != jnp.bfloat16:
+    if not is_sum or shape_of(equation.outvars[0]).dtype != jnp.bfloat16:
         return None
-    add = partial(equation.primitive.bind, **options)
+    add = partial(equation.primitive.bind, **equation.params)
     if name == "scatter-add":  # its options have a program that adds in bfloat16
-        add = partial(
-            jax.lax.scatter_add, **{n: x for n, x in options.items() if "update" not in n}
-        )
+        options = {key: value for key, value in equation.params.items() if "update" not in key}
+        add = partial(jax.lax.scatter_add, **options)
 
     def wide_sum(*operands: jax.Array) -> jax.Array:
         return add(*map(widened, operands)).astype(jnp.bfloat16)

@@ -1,0 +1,262 @@
+"""Recognizes a mixture of experts (MoE) that sorts its tokens for `ragged_dot`.
+
+    order = argsort(anything)
+    rows  = x[order // k]                        any operations on single rows may follow
+    rows  = ragged_dot(rows, weights, sizes)     once or several times, with the same sizes
+    y     = rows[argsort(order)]                 or y.at[order // k].add(rows)
+
+`match_mixture` begins at the last line, and walks back to the tokens x. It collects what lies
+between them as the program of the experts, which can then run on any rows in any order.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+
+from research.hosts.system.jax_internals import mesh_of
+from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.mesh import AXES
+from research.parallel.rewrites.by_row import is_by_row
+from research.parallel.rewriting import JAX, is_from, needed_for, shape_of
+
+Sources = Mapping[int, JaxprEqn]
+"""The equation that computes each variable, by the variable's `id`."""
+
+
+class Inputs(NamedTuple):
+    """The inputs of the experts' program. Each one maps to a variable of the user's program."""
+
+    tokens: dict[Var, Atom]
+    """Arrays [tokens, ...], whose rows travel to the experts."""
+    matrices: dict[Var, Atom]
+    """Weights [experts, inputs, outputs], which the axis `expert` splits."""
+    others: dict[Var, Atom]
+    """All other arrays, such as biases. They stay whole."""
+
+    @property
+    def all(self) -> dict[Var, Atom]:
+        return self.tokens | self.matrices | self.others
+
+
+class Mixture(NamedTuple):
+    """A matched pattern."""
+
+    last: JaxprEqn
+    """The equation that puts the rows back into the order of the tokens."""
+    adds: bool
+    """Whether that is a scatter, which also adds up the k rows of each token."""
+    order: Atom
+    sizes: Atom
+    numbers: Var
+    """A new variable for `arange(rows)`. Sorted like the tokens, it takes the place of `order`."""
+    program: Jaxpr
+    """The program of the experts, from their `inputs` to the sorted rows before `last`."""
+    inputs: Inputs
+    covered: set[Atom]
+    """The variables of the user's program that this one computes again."""
+
+    @property
+    def num_rows(self) -> int:
+        return shape(self.order)[0]
+
+
+class _NoMixture(Exception):
+    """The equations before a gather or a scatter are not those of the pattern."""
+
+
+def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture | None:
+    """Returns the mixture of a `program` that ends in its equation `last`, if there is one."""
+    if not _moves_rows(last):
+        return None
+    mesh = mesh_of(last)
+    if not mesh.empty and {*AXES} != {*mesh.auto_axes, *mesh.manual_axes}:
+        return None  # the model has a mesh of its own
+    adds = _name(last) == "scatter-add"
+    index, k = _as_quotient(sources, last.invars[1])
+    order = index if adds else _inverted(sources, index, k)
+    if order is None or not _is_argsort(sources, order) or len(shape(order)) != 1:
+        return None
+    if shape(last.invars[0])[0] * k != shape(order)[0]:
+        return None
+
+    rows = last.invars[2] if adds else last.invars[0]
+    matmuls = [equation for equation in needed_for(program.eqns, [rows]) if is_ragged(equation)]
+    if not matmuls:
+        return None
+    walk = _Walk(sources, order, sizes=matmuls[-1].invars[2])
+    try:
+        output = walk.copy(rows)
+    except _NoMixture:
+        return None
+    if not walk.inputs.matrices:
+        return None
+    of_experts = program.replace(
+        constvars=[],
+        invars=[*walk.inputs.all],
+        outvars=[output],
+        eqns=walk.equations,
+        effects=set(),
+    )
+    return Mixture(
+        last=last,
+        adds=adds,
+        order=order,
+        sizes=walk.sizes,
+        numbers=walk.numbers,
+        program=of_experts,
+        inputs=walk.inputs,
+        covered={*walk.copies},
+    )
+
+
+class _Walk:
+    """Copies the equations that compute sorted rows, back to the gathers that have sorted them."""
+
+    def __init__(self, sources: Sources, order: Atom, sizes: Atom):
+        self._sources = sources
+        self._order = order
+        self._num_rows = shape(order)[0]
+        self.sizes = sizes
+        self.numbers = Var(order.aval)
+        self.inputs = Inputs(tokens={}, matrices={}, others={})
+        self.equations: list[JaxprEqn] = []
+        self.copies: dict[Atom, Var] = {}
+
+    def copy(self, atom: Atom) -> Atom:
+        """Returns the variable that stands for `atom` in the program of the experts."""
+        if shape(atom)[:1] != (self._num_rows,):
+            return atom if isinstance(atom, Literal) else _new_input(self.inputs.others, atom)
+        if atom not in self.copies:
+            self._copy_rows(atom)
+        return self.copies[atom]
+
+    def _copy_rows(self, rows: Atom) -> None:
+        if rows is self._order:
+            self.copies[rows] = _new_input(self.inputs.tokens, self.numbers)
+            return
+        source = self._sources.get(id(rows))
+        if source is None:  # an input of the program, whose order nobody knows
+            raise _NoMixture
+        if is_ragged(source):
+            left, matrices, sizes = source.invars[:3]
+            if not _is_plain(source) or sizes is not self.sizes:
+                raise _NoMixture
+            operands = [self.copy(left), _new_input(self.inputs.matrices, matrices)]
+        elif _moves_rows(source) and _name(source) != "scatter-add":
+            table, index = source.invars[:2]
+            base, k = _as_quotient(self._sources, index)
+            if base is self._order and shape(table)[0] * k == self._num_rows:  # x[order // k]
+                self.copies[rows] = Var(rows.aval)
+                self.inputs.tokens[self.copies[rows]] = table
+                return
+            operands = [_new_input(self.inputs.others, table), self.copy(index)]  # such as a bias
+        elif is_by_row(source, self._num_rows):
+            operands = [*map(self.copy, source.invars)]
+        else:
+            raise _NoMixture
+        results = [Var(result.aval) for result in source.outvars]
+        self.equations.append(source.replace(operands, results))
+        self.copies.update(zip(source.outvars, results, strict=True))
+
+
+def _new_input(inputs: dict[Var, Atom], outer: Atom) -> Var:
+    """Returns a new variable, which `inputs` then maps to the `outer` one."""
+    inner = Var(outer.aval)
+    inputs[inner] = outer
+    return inner
+
+
+# Indexes ------------------------------------------------------------------------------------------
+
+
+def _as_quotient(sources: Sources, index: Atom) -> tuple[Atom, int]:
+    """Returns (x, k) such that `index` is x // k, provided that x is not negative."""
+    source = sources.get(id(index))
+    if source is None:
+        return index, 1
+    name = _name(source)
+    operands = source.invars
+    if name == "broadcast_in_dim" and shape(index) == (*shape(operands[0]), 1):
+        return _as_quotient(sources, operands[0])  # a gather takes indexes [n, 1]
+    if name == "select_n" and _wraps_negative_indexes(sources, source):
+        return _as_quotient(sources, operands[1])
+    if name == "floor_divide" and (divisor := _integer(operands[1]) or 0) > 0:
+        base, earlier = _as_quotient(sources, operands[0])
+        return base, earlier * divisor
+    return index, 1
+
+
+def _wraps_negative_indexes(sources: Sources, select: JaxprEqn) -> bool:
+    """Returns whether this is `where(x < 0, anything, x)`, as JAX adds it to each index."""
+    test = sources.get(id(select.invars[0]))
+    if test is None or _name(test) != "lt":
+        return False
+    return test.invars[0] is select.invars[1] and _integer(test.invars[1]) == 0
+
+
+def _inverted(sources: Sources, index: Atom, k: int) -> Atom | None:
+    """Returns the permutation that `index // k` undoes, if `index` is its ascending `argsort`."""
+    if k != 1 or not _is_argsort(sources, index):
+        return None
+    argsort = sources[id(index)]
+    is_descending = any(_name(equation) == "rev" for equation in argsort.params["jaxpr"].eqns)
+    return None if is_descending else argsort.invars[0]
+
+
+def _is_argsort(sources: Sources, atom: Atom) -> bool:
+    return id(atom) in sources and _name(sources[id(atom)]) == "argsort"
+
+
+def _integer(atom: Atom) -> int | None:
+    is_integer = isinstance(atom, Literal) and shape_of(atom).dtype.kind == "i"
+    return int(atom.val) if is_integer else None  # type: ignore[union-attr]
+
+
+# Equations ----------------------------------------------------------------------------------------
+
+
+def _name(equation: JaxprEqn) -> str:
+    """Returns the name of the primitive, or of the function of JAX that `equation` calls."""
+    is_of_jax = equation.primitive.name == "jit" and is_from(equation.params["jaxpr"], JAX)
+    return equation.params["name"] if is_of_jax else equation.primitive.name
+
+
+def is_ragged(equation: JaxprEqn) -> bool:
+    """Returns whether `equation` is a `ragged_dot`."""
+    return equation.primitive.name == "ragged_dot_general"
+
+
+def _is_plain(ragged: JaxprEqn) -> bool:
+    """Returns whether a `ragged_dot` is one that our grouped matmul computes:
+    [rows, inputs] · [experts, inputs, outputs] in one dtype, with the default precision."""
+    rows, weights = ragged.invars[:2]
+    numbers = ragged.params["ragged_dot_dimension_numbers"]
+    (summed_left, summed_right), (batch_axes, _) = numbers.dot_dimension_numbers
+    has_usual_ranks = len(shape(rows)) == 2 and len(shape(weights)) == 3
+    sums_inputs = [*summed_left, *summed_right] == [1, 1] and not batch_axes
+    groups_rows = [*numbers.lhs_ragged_dimensions, *numbers.rhs_group_dimensions] == [0, 0]
+    if not (has_usual_ranks and sums_inputs and groups_rows):
+        return False
+    if ragged.params["precision"] is not None or ragged.params["group_offset"] is not None:
+        return False
+    if rows.aval.manual_axis_type.varying:  # type: ignore[attr-defined]
+        return False  # it is in a `shard_map` with `check_vma`
+    return len({shape_of(atom).dtype for atom in (rows, weights, *ragged.outvars)}) == 1
+
+
+def _moves_rows(equation: JaxprEqn) -> bool:
+    """Returns whether `equation` is `x[index]` or `x.at[index].add(rows)`, for an index [n]."""
+    name = _name(equation)
+    if name == "_take":  # `jnp.take` ends in a gather of its first operand
+        [body] = jaxprs_in_params(equation.params)
+        is_direct = bool(body.eqns) and body.eqns[-1].invars[0] is body.invars[0]
+        return is_direct and len(shape(equation.invars[1])) == 1 and _moves_rows(body.eqns[-1])
+    if name not in ("gather", "scatter-add") or equation.params["indices_are_sorted"]:
+        return False
+    table, index = map(shape, equation.invars[:2])
+    rows = shape(equation.outvars[0] if name == "gather" else equation.invars[2])
+    # The index selects along axis 0, all other axes are taken whole, and nothing is batched.
+    whole_rows = tuple(range(1, len(table))), (0,), (0,), (), ()
+    takes_whole_rows = tuple(equation.params["dimension_numbers"]) == whole_rows
+    return takes_whole_rows and rows == (*index[:-1], *table[1:])
