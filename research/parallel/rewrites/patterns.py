@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from itertools import takewhile
 
 import jax
+import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from research.base import Tree
@@ -24,6 +25,7 @@ from research.parallel.rewriting import (
     caller_of,
     place_of,
     scan_inputs,
+    shape_of,
 )
 
 ELEMENTWISE = {"add", "sub", "mul", "div", "neg", "abs", "sign", "max", "exp", "log", "tanh"}
@@ -85,7 +87,8 @@ class Graph:
                 yield equation
 
     def large_readers(self, matmul: JaxprEqn) -> list[JaxprEqn]:
-        """Returns the readers of a result and of equally large ones after it, up to a matmul."""
+        """Returns all equations that read the result of a `matmul`, directly or through results
+        that are as large. The search ends at the next matmul."""
         size = matmul.outvars[0].aval.size  # type: ignore[attr-defined]
         return [*self.after(matmul, lambda e: not is_matmul(e) and has_size(e.outvars, size))]
 
@@ -96,21 +99,46 @@ class Graph:
         inputs: Sequence[Atom],
         outputs: Sequence[Atom],
     ) -> None:
-        """Replaces the `old` equations by `outputs = new(*inputs)`.
+        """Replaces the `old` equations, in the order of the program, by `outputs = new(*inputs)`.
 
-        The caller has to check that no other result of the `old` equations has further `readers`.
+        Raises NearMiss if anything else reads another of their results, and TypeError if `new`
+        returns other shapes or dtypes.
         """
+        replaced = {*map(id, old)}
+        inner = {id(result) for equation in old for result in equation.outvars}
+        inner -= {*map(id, outputs)}
+        if any(id(reader) not in replaced for key in inner for reader in self.readers[key]):
+            raise NearMiss("something else reads one of its intermediate results")
         # The new equations take the place of the last old one, where all inputs exist. Equations
         # before it that read an output move behind it.
         between = takewhile(lambda e: e is not old[-1], self.after(old[0]) if len(old) > 1 else ())
-        moved = [equation for equation in between if not any(equation is each for each in old)]
+        moved = [equation for equation in between if id(equation) not in replaced]
         if any(id(equation) in self.edits or equation.effects for equation in (*old, *moved)):
             raise NearMiss("it is interleaved with another pattern or an effect")
-        traced = jax.make_jaxpr(new)(*(atom.aval for atom in inputs)).jaxpr
+        traced = jax.make_jaxpr(_with_new_results(new))(*(atom.aval for atom in inputs)).jaxpr
+        found, expected = ([*map(_shape_and_dtype, atoms)] for atoms in (traced.outvars, outputs))
+        if found != expected:
+            raise TypeError(f"the replacement returns {found}, but the pattern has {expected}")
         if traced.constvars:
             raise NearMiss("one of its functions has an array as a constant")
         self.edits |= {id(equation): [] for equation in (*old, *moved)}
         self.edits[id(old[-1])] = [*_inlined(traced, old[-1], inputs, outputs), *moved]
+
+
+def _with_new_results(function: Callable[..., Tree]) -> Callable[..., list[jax.Array]]:
+    """Returns `function`, which copies a result that is one of its inputs. Each output of a
+    pattern needs an equation that defines it."""
+
+    def copying(*inputs: jax.Array) -> list[jax.Array]:
+        results = jax.tree.leaves(function(*inputs))
+        return [jnp.copy(x) if any(x is each for each in inputs) else x for x in results]
+
+    return copying
+
+
+def _shape_and_dtype(atom: Atom) -> str:
+    array = shape_of(atom)
+    return f"{array.dtype}{[*array.shape]}"
 
 
 def replacing(name: str, find: Find, notes: list[Note]) -> Rewrite:
