@@ -32,6 +32,7 @@ from research.algorithms.replicated.engine.rule import unchanged, with_dtypes_of
 from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
+from research.base.spelling import spelled_as_arguments
 from research.communication import Replicas, StepContext, sent
 from research.communication.collective import DEVICE, leaves_by_name
 from research.errors import UserError
@@ -43,7 +44,7 @@ from research.optimizers import Optimizer
 from research.parallel.checked_programs import is_traced
 from research.parallel.layout import axes_of_spec
 from research.parallel.library.meshes import OtherMesh, on_mesh, with_axes
-from research.parallel.mesh import AXES, MeshConfig
+from research.parallel.mesh import AXES, MeshConfig, describe
 from research.parallel.optimizer_sharding import placed_state
 from research.parallel.pipelines.schedules import PipelineConfig
 
@@ -107,7 +108,8 @@ class ReplicatedLoop:
                 f"the mesh has the axes {', '.join(mesh.axis_names)}, but the replicas need one "
                 "named `replica`: add it, with the size 1 if every device has all replicas"
             )
-        check_divides(count, mesh, "replicas", "replicas=")
+        with spelled_as_arguments():
+            check_divides(count, mesh, "replicas", "replicas=")
         self._init, self._step, self._algorithm, self._mesh = init, step, algorithm, mesh
         self._stacks = [stacks] if isinstance(stacks, str) else stacks
         self._depths: dict[str, int] = {}
@@ -121,10 +123,9 @@ class ReplicatedLoop:
                 f"{type(algorithm).__name__} averages gradients, which only your step knows: use "
                 "an algorithm that averages parameters, such as DiLoCo or LocalSGD"
             )
-        whole: Any = NamedSharding(mesh, P())
-        self._whole = whole
-        self._shardings: Any = LoopState(whole, NamedSharding(mesh, P(DEVICE)))
-        self._of_mean: Any = self._whole  # `init` replaces both
+        self._whole = NamedSharding(mesh, P())
+        self._of_replica: Tree = None
+        """The shardings of one replica's state, once `init` has seen placed parameters."""
         self.step = Compiler().jit(self._next, donate_argnums=0)
         """`step(state, batch)` returns the next state, and the metrics averaged over replicas. Each
         replica gets a part of the rows of every array in `batch`."""
@@ -152,6 +153,7 @@ class ReplicatedLoop:
                 return LoopState(jnp.int32(0), stack_copies(start(parameters), self.replicas.count))
 
         self._find_layers(parameters)
+        self._check_devices(parameters)
         own = placed_state(self._init, jax.tree.map(placed, parameters), self._mesh)
         if not isinstance(own, tuple | list) or not own:
             raise UserError(
@@ -160,9 +162,32 @@ class ReplicatedLoop:
             )
         self._find_optimizer(own)
         of_one = shardings_of((own, placed_state(self._rule.init, own[0], self._mesh)))
-        self._shardings = LoopState(self._whole, jax.tree.map(stacked_sharding, of_one))
-        self._of_mean = of_one[0][0]
-        return jax.jit(of_all, out_shardings=self._shardings)(parameters)
+        if not is_traced(parameters):  # traced arrays do not show their shardings
+            self._of_replica = of_one
+        shardings = LoopState(self._whole, jax.tree.map(stacked_sharding, of_one))
+        return jax.jit(of_all, out_shardings=shardings)(parameters)
+
+    def _check_devices(self, parameters: Tree) -> None:
+        for name, leaf in leaves_by_name(parameters):
+            is_placed = isinstance(leaf, jax.Array) and not is_traced(leaf) and leaf.committed
+            if is_placed and leaf.sharding.device_set != self._whole.device_set:
+                raise UserError(
+                    f"the parameter {name} is on {len(leaf.sharding.device_set)} devices, which "
+                    f"are not those of the loop's mesh, {describe(self._mesh)}: give the loop the "
+                    "mesh of your arrays, such as `sharded.mesh`"
+                )
+
+    def _sharded(self, replicas: Tree) -> Tree:
+        """Returns the states of the replicas with the shardings of `init`. A loop that continues
+        from a checkpoint may have seen no `init`, and lets XLA follow its input."""
+        if self._of_replica is not None:
+            shardings = jax.tree.map(stacked_sharding, self._of_replica)
+        else:
+            free = [P.UNCONSTRAINED]
+            shardings = jax.tree.map(
+                lambda x: NamedSharding(self._mesh, P(DEVICE, *free * (x.ndim - 1))), replicas
+            )
+        return jax.lax.with_sharding_constraint(replicas, shardings)
 
     def bytes_sent(self, parameters: Tree, step: int) -> int:
         """Returns the bytes that a device sends to others in `step` (from 0)."""
@@ -236,8 +261,8 @@ class ReplicatedLoop:
             results = self._on_mesh(complete, *inputs)
             replicas, metrics = on_mesh(results, self._mesh)
         replicas = jax.tree.unflatten(jax.tree.structure(state.replicas), jax.tree.leaves(replicas))
-        results = LoopState(state.step + 1, replicas), metrics
-        return jax.lax.with_sharding_constraint(results, (self._shardings, self._whole))
+        step, metrics = jax.lax.with_sharding_constraint((state.step + 1, metrics), self._whole)
+        return LoopState(step, self._sharded(replicas)), metrics
 
     def _on_mesh(self, mesh: Mesh, state: LoopState, batch: Tree) -> tuple[Tree, Tree]:
         with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):
@@ -276,7 +301,10 @@ class ReplicatedLoop:
     def _mean(self, state: LoopState) -> Tree:
         parameters = state.replicas[0][0]
         mean = jax.tree.map(lambda leaf: jnp.mean(leaf, axis=0).astype(leaf.dtype), parameters)
-        return jax.lax.with_sharding_constraint(mean, self._of_mean)
+        if self._of_replica is None:
+            return mean
+        own_state, _ = self._of_replica
+        return jax.lax.with_sharding_constraint(mean, own_state[0])
 
 
 def _depths_by_name(parameters: Tree) -> dict[str, int]:

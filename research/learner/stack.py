@@ -10,6 +10,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from research.base import Tree
 from research.base.configuration import multiples_near
+from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.side_by_side import side_by_side
 
@@ -75,6 +76,6 @@ def check_divides(count: int, mesh: Mesh, what: str, flag: str) -> None:
     devices = mesh.shape["replica"]
     if count % devices:
         raise UserError(
-            f"{count} {what} do not divide over --mesh.replica {devices}: use "
-            f"{flag} {multiples_near(count, devices)}, or a --mesh.replica that divides {count}"
+            f"{count} {what} do not divide over {setting('mesh.replica', devices)}: use {flag} "
+            f"{multiples_near(count, devices)}, or a {setting('mesh.replica')} that divides {count}"
         )

@@ -126,6 +126,23 @@ def test_a_loop_with_another_mesh_is_refused():
     loop = loop_of(sharded.value_and_grad, DiLoCo(replicas=2, period=2))
     with pytest.raises(UserError, match=r"mesh replica 2, but .* fsdp 2: .* `sharded.mesh`"):
         trained(loop, WEIGHTS)
+    sharded = research.shard(loss, WEIGHTS, BATCHES[0], mesh={"replica": 2, "fsdp": 2})
+    with pytest.raises(UserError, match=r"is on 4 devices, .* such as `sharded.mesh`"):
+        loop.init(sharded.place(WEIGHTS))
+    with pytest.raises(UserError, match=r'3 replicas do not divide over mesh\["replica"\] = 2'):
+        loop_of(sharded.value_and_grad, DiLoCo(replicas=3), sharded.mesh)
+
+
+def test_a_loop_that_continues_without_init_keeps_its_state_sharded():
+    sharded = research.shard(loss, WEIGHTS, BATCHES[0], mesh={"replica": 2, "fsdp": 4})
+    first, second = (loop_of(sharded.value_and_grad, STREAMING, sharded.mesh) for _ in range(2))
+    state = first.init(sharded.place(WEIGHTS))
+    before = share_of_a_device(state)
+    jax.eval_shape(second.init, WEIGHTS)  # as for the target of a checkpoint
+    state, _ = second.step(state, BATCHES[0])
+    assert share_of_a_device(state.replicas[0]) == 1 / 8
+    assert share_of_a_device(state) <= before  # XLA also shards the residuals of int8
+    assert share_of_a_device(second.parameters(state)) == 1 / 4
 
 
 @pytest.mark.parametrize(
