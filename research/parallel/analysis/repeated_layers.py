@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from jax.extend.core import Jaxpr, Var, jaxprs_in_params
 
 from research.base.configuration import divisors
+from research.base.plain_text import listed
 from research.errors import UserError
 from research.parallel.layout import path_text
 from research.parallel.rewriting import CALLS, scan_inputs
@@ -61,7 +62,7 @@ def find_layers(
         paths = _with_first_numbers(paths)
     wanted = None if name is None else BlocksName.parse(name)
     if wanted is not None and wanted.part is not None:
-        return _slice_of_list(wanted.path, wanted.part, paths, shapes)
+        return _slice_of_list(wanted.path, wanted.part, paths, shapes)._replace(name=str(name))
 
     lists = [*_lists(paths, shapes)]
     if has_flat_names:
@@ -92,10 +93,9 @@ def _slice_of_list(name: str, part: slice, paths: list[Path], shapes: list[Any])
     """Returns a `part` of the list with this `name`. Raises UserError unless all of it repeats."""
     lists = {path_text(path): members for path, members in _lists_of_leaves(paths).items()}
     if name not in lists:
-        raise UserError(
-            f"{name} is no list of blocks, so `blocks` cannot take a slice of it: name a list or "
-            "numbered entries, or leave out the slice"
-        )
+        choices = listed([each for each in lists if len(lists[each]) > 1], 4)
+        fix = f"take a slice of {choices}" if choices else "leave out the slice"
+        raise UserError(f"{name} is no list of blocks in the parameters: {fix}")
     members = lists[name][part]
     layers = _repeated(name, members, paths, shapes) if members else None
     leaves = {number for member in members for number in _leaves_below(member, paths)}

@@ -1,4 +1,4 @@
-"""The transformations of a user's loss, in their order. A `Learner` applies the same ones.
+"""The transformations of a user's loss, in their order. `learner/` applies them for runs.
 
 divide     before the microbatches | in them | after them              microbatches/
 gather     stages 1 and 2 of ZeRO get whole parameters                 fsdp.py
@@ -18,7 +18,8 @@ compile    XLA's options, and the check for deadlocks                  checked_p
     loss  = total / count                                      after them
 
 The gradient of the loss is then that of Σ total of a part · ∂loss/∂total. The last factor is the
-cotangent. `_Sum` computes such a sum and its gradient, with all the other transformations.
+cotangent. `_Sum` computes such a sum and its gradient, with the steps from "gather" to "add up".
+`sharded.py` puts the last two steps around it.
 """
 
 from collections.abc import Callable
@@ -52,6 +53,7 @@ from research.parallel.rewriting import Note, Rewrite, call_rewritten, place_of,
 from research.parallel.side_effects import manual_callbacks
 
 ALONE = "each microbatch computes what may mix examples as if it were the batch"
+"""The note of a loss whose layers mix examples, as BatchNorm does."""
 
 OfPart = Callable[[list[jax.Array], Batch], tuple[Tree, Tree]]
 """`of_part(weights, part)` returns the terms to differentiate, and a report. Both are summed over
@@ -78,8 +80,11 @@ class ShardedLoss:
     stored: list[jax.ShapeDtypeStruct]
     """The shapes and shardings of the weights."""
     stacks: Stacks
+    """Which weights belong to the repeated layers."""
     division: Division
+    """The number of microbatches, the stage of ZeRO, and the shardings of the gradients."""
     scan: LayerScan
+    """What the layers save for the backward pass."""
     stages: Stages | None
     rewrites: RewriteSettings
     notes: list[Note]
@@ -100,7 +105,8 @@ class ShardedLoss:
         if isinstance(plan, Plan):
             return self._in_parts(request, plan, arguments, backward)
 
-        # No proof allows any parts. That costs memory, but never changes a result.
+        # `plan_for` has found no proof that any matmul may run in parts. That costs memory, but
+        # never changes a result. There is no cause if the loss has no network at all.
         if plan.cause is not None:
             warn_once(
                 f"{_place(plan.cause)}: microbatches cannot divide the network from here on, so "
@@ -118,7 +124,7 @@ class ShardedLoss:
             return loss, (loss, aux)
 
         num_rows = len(jax.tree.leaves(arguments.batch)[0])
-        whole = _Sum(self, of_batch, is_separable=False)
+        whole = _Sum(self, of_batch, is_separable=False)  # without a proof, examples may mix
         return whole(arguments.weights, arguments.batch, num_rows, backward)
 
     def _request(self, arguments: Arguments) -> Request:
@@ -140,7 +146,7 @@ class ShardedLoss:
             self._tell_of_mixing(plan.alone_from)
         sums = BatchSums(request, plan)
         self.add_notes(sums.notes())
-        given = sums.given(*arguments)  # all that comes before the parts
+        given = sums.given(*arguments)  # what the parts read of all that runs before them
 
         def over_parts(cotangents: ForParts, backward: bool) -> Outcome:
             """Returns the totals of the parts, and the gradient of totals · `cotangents`."""
@@ -148,7 +154,7 @@ class ShardedLoss:
             def of_part(weights: list[jax.Array], part: Batch) -> tuple[Tree, Tree]:
                 examples: Tree = part["examples"]
                 given_rows, cotangent_rows = examples
-                with jax.named_scope(OWN_MODULE):
+                with jax.named_scope(OWN_MODULE):  # `whole_tables` looks for the user's lookups
                     return sums.of_part(
                         weights,
                         jax.tree.map(on_current_mesh, arguments.others),
@@ -157,14 +163,15 @@ class ShardedLoss:
                         part["rows"],
                     )
 
-            # Each part gets its own rows of these arrays, as if they were the batch.
+            # Each part gets its own rows of the arrays `by_row`, such as the mask, and all of the
+            # others, such as the count.
             by_row = jax.tree.map(_as_batch, (given.by_row, cotangents.by_row))
             total = _Sum(self, of_part, is_separable=plan.alone_from is None)
             return total(arguments.weights, by_row, plan.count, backward)
 
         if backward and sums.is_linear():
             totals = sums.zeros()  # the cotangents are the same for any totals
-        else:
+        else:  # as for a contrastive loss, whose gradient then costs this second forward pass
             totals = over_parts(sums.no_cotangents(), backward=False).result
         if not backward:
             return Outcome(sums.finish(*arguments, totals), [])
@@ -181,7 +188,7 @@ class ShardedLoss:
                 "network, so each microbatch computes the layers from here on as if it were the "
                 "batch: independent_examples=True keeps these results without this warning"
             )
-        self.add_notes([Note(ALONE, _place(equation), False)])
+        self.add_notes([Note(ALONE, _place(equation), is_replaced=False)])
 
     def add_notes(self, notes: list[Note]) -> None:
         """Keeps the new ones of the `notes`. A step is traced several times."""
@@ -238,12 +245,13 @@ class _Sum:
     def _objective(self, parameters: Stacked, buffers: Tree, part: Batch) -> tuple[jax.Array, Tree]:
         """Returns the scalar to differentiate for one microbatch, and (report, buffers)."""
         layers = parameters.layers, NO_FROZEN_LAYERS
-        others = parameters.shared, part, buffers
+        rest = parameters.shared, part, buffers
         if self.passes.stacks.layers is None:
-            (terms, report), _ = self._rewritten(layers, others)
+            (terms, report), _ = self._rewritten(layers, rest)
         else:
+            # The scan gathers the shared weights, and scatters their gradients into these shards.
             shared = self.passes.division.shards.shared
-            (terms, report), _ = in_a_scan(self._layered(), layers, others, stored=shared)
+            (terms, report), _ = in_a_scan(self._layered(), layers, rest, stored=shared)
         return sum(jax.tree.leaves(terms), jnp.zeros(())), (report, buffers)
 
     def _on_stages(
@@ -255,9 +263,9 @@ class _Sum:
         shards = self.passes.division.shards.layers
         # [layers, ...] -> [rounds, layers per round, ...], since a stage may have several chunks
         layers = [*map(stages.in_rounds, parameters.layers, shards)], NO_FROZEN_LAYERS
-        others = parameters.shared, batch, buffers
+        rest = parameters.shared, batch, buffers
         (of_layers, of_shared), report, _ = stages.run(
-            self._layered(), layers, others, self.is_separable, backward
+            self._layered(), layers, rest, self.is_separable, backward
         )
         return Stacked([*map(stages.in_order, of_layers, shards)], of_shared), (report, buffers)
 
@@ -276,10 +284,10 @@ class _Sum:
             further_lists=stacks.further_lists,
         )
 
-    def _rewritten(self, layers: Tree, others: tuple[Tree, Batch, Tree]) -> tuple[Tree, Tree]:
+    def _rewritten(self, layers: Tree, rest: tuple[Tree, Batch, Tree]) -> tuple[Tree, Tree]:
         """Returns the result of `of_part`, with kernels and mixed precision, and the buffers."""
-        shared, part, buffers = others
-        if self.passes.stacks.is_listed:  # a pair for each layer
+        shared, part, buffers = rest
+        if self.passes.stacks.is_listed:  # [layer][array] -> [array][layer]
             columns = [*zip(*(arrays for arrays, _ in layers), strict=True)]
         else:  # one pair of stacks
             columns, _ = layers
@@ -308,7 +316,7 @@ def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callab
         rewrites: list[Rewrite] = []
         if may_map:
             rewrites.append(manual_callbacks)
-        if num_axes >= 3:
+        if num_axes >= 3:  # XLA fails at a split table beside one manual and two automatic axes
             rewrites.append(whole_tables)
         if platform() == "gpu":
             rewrites.append(local_attention)

@@ -83,9 +83,10 @@ class Kernel(NamedTuple):
         length = key.shape[1]
 
         def visible(rows: jax.Array, mask: jax.Array | None) -> jax.Array:
+            if mask is not None:  # it comes only without a band
+                return mask[:, :, rows]
             distance = (rows[:, None] - jnp.arange(length))[None, None]
-            in_band = (distance >= 0) & (distance < (window or length)) | (not is_causal)
-            return in_band if mask is None else mask[:, :, rows]
+            return ((distance >= 0) & (distance < (window or length))) | (not is_causal)
 
         return blockwise_attention(query, key, value, visible, mask, self.scale)
 
@@ -127,7 +128,8 @@ def find_attention(graph: Graph, first: JaxprEqn) -> Replacement | None:
 def _longest_plain_sequence() -> int:
     """Returns the number of tokens up to which no kernel is worth it."""
     if is_split("sequence"):
-        return 1
+        return 1  # only a kernel exchanges tokens for heads
+    # cuDNN gains from one block of tokens on, and the blockwise kernel only from several.
     return BLOCK - 1 if platform() == "gpu" else LONGEST_WHOLE
 
 
@@ -178,7 +180,8 @@ def _causal_band(graph: Graph, attention: Attention, mask: Mask) -> Band | None:
     found = diagonals(graph, mask.array, axes, length)
     if found is None:
         return None
-    distances = np.flatnonzero(found.values == mask.visible) + 1 - length  # of the visible keys
+    # The first of the values belongs to the distance 1 - length.
+    distances = np.flatnonzero(found.values == mask.value_if_visible) + 1 - length
     if len(distances) == 0 or not np.array_equal(distances, np.arange(len(distances))):
         return None
     is_bias = mask.fill is None and not ((found.values == 0) | (found.values <= HIDDEN)).all()
@@ -203,7 +206,7 @@ def _copies_of_heads(graph: Graph, attention: Attention) -> int:
         for label in attention.heads
         for operand in (attention.key, attention.value)
     ]
-    return math.gcd(*counts) or 1
+    return math.gcd(*counts) if counts else 1
 
 
 # The kernel ---------------------------------------------------------------------------------------
@@ -230,7 +233,9 @@ def _choose_kernel(
 
     obstacle = None
     if suits_cudnn:
-        parts = num_parts("sequence")  # each of these devices gets a share of the heads
+        parts = num_parts("sequence")
+        # Each of these devices gets a share of the heads. Those of the keys are repeated until
+        # the devices divide them.
         call = Call(
             batch=attention.size(attention.batch),
             heads=num_heads // parts,
@@ -252,7 +257,7 @@ def _suits_cudnn(attention: Attention, has_mask: bool, by_heads: bool) -> bool:
         return False
     if is_split("sequence") and not by_heads:  # cuDNN needs whole sequences
         return False
-    if has_mask and is_side_by_side():
+    if has_mask and is_side_by_side():  # cuDNN's mask does not work under `vmap`
         return False
     has_width = attention.width % 8 == 0 and attention.width <= widest_head(compute_capability())
     lengths = attention.sizes[attention.queries], attention.sizes[attention.keys]
@@ -286,6 +291,7 @@ def _in_terms_of_kernel(
         q = _grouped(q, attention.query.labels, query_axes)  # [batch, queries, heads, features]
         k = _grouped(k, attention.key.labels, key_axes)
         v = _grouped(v, attention.value.labels, key_axes)
+        # Keep one copy of each head.
         k, v = (x.reshape(*x.shape[:2], -1, copies, attention.width)[..., 0, :] for x in (k, v))
         q, k, v = (x.astype(_dtype(attention)) for x in (q, k, v))
         if mask is None:
@@ -310,7 +316,7 @@ def _visible(graph: Graph, attention: Attention, mask: Mask, array: jax.Array) -
     repeated = all_heads + attention.batch if is_same_for_examples else all_heads
     once = array[tuple(slice(1 if label in repeated else None) for label in mask.labels)]
     axes = attention.batch, all_heads, [attention.queries], [attention.keys]
-    return _grouped(once == mask.visible, mask.labels, axes)
+    return _grouped(once == mask.value_if_visible, mask.labels, axes)
 
 
 def _with_mask(

@@ -38,7 +38,7 @@ NO_PLAIN_FORM = "its keys and values differ in shape, or get no plain softmax"
 
 SOFTMAX_STEPS = {
     ("reduce_max", "scores"): "max",
-    ("max", "max"): "max",  # with the initial value -∞
+    ("max", "max"): "max",  # with an initial value; a softmax is the same for any shift
     ("broadcast_in_dim", "max"): "shift",
     ("stop_gradient", "shift"): "shift",
     ("sub", "scores", "shift"): "shifted",
@@ -55,8 +55,7 @@ class Mask(NamedTuple):
 
     array: Atom
     labels: list[int]
-    visible: int
-    """Its value at the scores that stay."""
+    value_if_visible: int
     fill: float | None
     """The score that it selects elsewhere (None: the mask is added)."""
 
@@ -153,7 +152,8 @@ def _step(graph: Graph, equation: JaxprEqn, operands: list[Value | None]) -> Val
     name = equation.primitive.name
     known = [value for value in operands if value is not None]
     first_known = equation.invars[operands.index(known[0])]
-    if has_size(equation.outvars, math.prod(shape(first_known)) + 1):
+    is_larger = has_size(equation.outvars, math.prod(shape(first_known)) + 1)
+    if is_larger:
         raise NearMiss("it repeats its scores")
     kind = SOFTMAX_STEPS.get((name, *(value.kind for value in known)))
     if kind is not None:
@@ -215,17 +215,17 @@ def _scaled_or_masked(
     # The kernels apply one mask, and they apply it after the scale.
     if scores.kind != "scores" or scores.mask is not None or not others:
         return None
-    number = constant(graph, others[-1])
+    number = constant(graph, others[-1])  # the factor of `mul` or `div`, or the fill of `select_n`
     if number is not None and number > 0:
         if name == "mul":
             return scores._replace(scale=scores.scale * number)
         if name == "div" and operands[0] is not None:
             return scores._replace(scale=scores.scale * (1 / number))
-    mask = others[0]
+    mask = others[0]  # the term of `add`, or the predicate of `select_n`
     if shape(mask) == ():
         return None
     if name == "add":
-        return scores._replace(mask=Mask(mask, scores.labels, visible=0, fill=None))
+        return scores._replace(mask=Mask(mask, scores.labels, value_if_visible=0, fill=None))
     if name == "select_n" and len(operands) == 3 and number is not None and number <= HIDDEN:
         visible = operands[2] is not None  # select_n(predicate, if false, if true)
         return scores._replace(mask=Mask(mask, scores.labels, visible, fill=number))
@@ -250,7 +250,7 @@ def identify_operands(softmax: Softmax) -> Attention:
     labels = [*range(len(sizes))]
     num_shared = len(_matmul_axes(first, side=0).shared)
     shared = labels[:num_shared]
-    rows = [label for label in labels[num_shared:] if label != keys]
+    rows = [label for label in labels[num_shared:] if label != keys]  # the queries' free axes
     keys_are_left = keys == num_shared and len(shape(first.invars[0])) == num_shared + 2
     key_side = 0 if keys_are_left else 1
     query_side = 1 - key_side
@@ -262,10 +262,13 @@ def identify_operands(softmax: Softmax) -> Attention:
     of_weights = _matmul_axes(last, softmax.weights_side)
     paired = [weights.labels[axis] for axis in of_weights.shared]
     sums_over_keys = [weights.labels[axis] for axis in of_weights.summed] == [keys]
+    # The second matmul must share the axes that the first one shares, unlike "bhqk,bkd".
     keeps_all_axes = sorted(weights.labels) == labels and sorted(paired) == shared
+    # In "bqd,bxyd->bqxy", the keys would be a grid.
     has_one_axis_of_keys = len(shape(key)) == num_shared + 2 and (
         keys_are_left or keys == labels[-1]
     )
+    # In "bqde,bkde->bqk", the features would be one.
     has_one_axis_of_features = len(shape(query)) == len(sizes)
     values_are_like_keys = len(shape(value)) == len(shape(key)) and (
         math.prod(shape(value)) == math.prod(shape(key))
@@ -280,7 +283,9 @@ def identify_operands(softmax: Softmax) -> Attention:
     output_rows = [label for label in weights.labels if label in rows]
     free = [FEATURES, *output_rows] if value_side == 0 else [*output_rows, FEATURES]
 
-    # Any choice of these meanings gives the same results. It decides only what the mesh splits.
+    # Which shared labels are examples, and which are heads? The last one counts as heads, as in
+    # "bqhd" and "bhqd". A single one at the front, as in "bqd", counts as examples. A wrong guess
+    # changes no result, but the mesh may then split other axes, or a mask may be a near miss.
     in_order = [label for label in query_labels if label in shared]
     is_only_batch = query_labels[:1] == in_order and not softmax.is_one_example
     batch = in_order if is_only_batch else in_order[:-1]
