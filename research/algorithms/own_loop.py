@@ -164,7 +164,8 @@ class ReplicatedLoop:
         of_one = shardings_of((own, placed_state(self._rule.init, own[0], self._mesh)))
         if not is_traced(parameters):  # traced arrays do not show their shardings
             self._of_replica = of_one
-        shardings = LoopState(self._whole, jax.tree.map(stacked_sharding, of_one))
+        whole: Tree = self._whole
+        shardings = LoopState(whole, jax.tree.map(stacked_sharding, of_one))
         return jax.jit(of_all, out_shardings=shardings)(parameters)
 
     def _check_devices(self, parameters: Tree) -> None:
