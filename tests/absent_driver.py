@@ -27,6 +27,7 @@ from research.parallel.kernels.cudnn_attention import (
     cudnn_attention,
     deterministic_workspace,
     obstacle_to_cudnn,
+    pads_with_mask,
 )
 from research.parallel.mesh import MeshConfig
 
@@ -86,10 +87,12 @@ def plan_of(
     is_causal=True,
     has_window=False,
     has_mask=False,
+    has_bias=False,
 ):
     """Returns whether we choose cuDNN for this attention, the workspace that we assume, the bytes
     of the queries in float32, and the workspace of cuDNN's backward pass or else its error."""
-    call = Call(2, 4, key_heads, length, length, width, is_causal, has_window, has_mask)
+    is_masked = has_mask or (not has_bias and pads_with_mask(length, is_causal))
+    call = Call(2, 4, key_heads, length, length, width, is_causal, has_window, is_masked, has_bias)
     window = 100 if has_window else None
 
     def loss(*arrays):
@@ -106,14 +109,17 @@ def plan_of(
     ):
         arrays = [shape(length, heads, width) for heads in (4, key_heads, key_heads)]
         mask = shape(1, length, length, dtype=bool) if has_mask else None
+        bias = jax.ShapeDtypeStruct((1, 4, length, length), jnp.bfloat16, sharding=jax.P())
         workspace = deterministic_workspace(2 * 4 * length**2, compute_capability())
         plan = {
             "call": call,
             "is_chosen": obstacle_to_cudnn(call) is None,
-            "assumed": workspace if is_deterministic else 0,
+            "assumed": 2 * 2 * 4 * length**2 if has_bias else workspace * is_deterministic,
             "queries": 4 * arrays[0].size,
         }
-        lowered = jax.jit(jax.grad(loss, (0, 1, 2))).lower(*arrays, mask)
+        lowered = jax.jit(jax.grad(loss, (0, 1, 2, 4))).lower(
+            *arrays, mask, bias if has_bias else None
+        )
         try:
             text = compile_program(lowered, is_deterministic).as_text()
         except UserError as error:

@@ -24,6 +24,8 @@ def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
         attention=compute.fused_attention,
         experts=compute.local_experts,
         max_logits=compute.max_logits,
+        general_patterns=compute.general_patterns,
+        bfloat16_attention=compute.bfloat16_attention,
     )
     return rewrites_for(settings, notes)
 

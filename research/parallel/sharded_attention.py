@@ -70,16 +70,18 @@ def attend_locally(
     key: jax.Array,
     value: jax.Array,
     *mask_inputs: jax.Array | None,
+    bias: jax.Array | None = None,
 ) -> jax.Array:
     """Returns `attend(query, key, value, *mask_inputs)`, with a device's part of the arrays.
 
     The arrays are [batch, sequence, heads, head_dim]. `mask_inputs` are scalars or [batch or 1,
-    ...].
+    ...]. `attend` gets its heads of a `bias` [1, heads, queries, keys] after them.
     """
     mesh = jax.sharding.get_abstract_mesh()
+    biases = () if bias is None else (bias.astype(jnp.float32),)  # devices add up its gradient
     axes = {*mesh.axis_names} - {*mesh.manual_axes}
     if not axes or mesh.size == 1:
-        return attend(query, key, value, *mask_inputs)
+        return attend(query, key, value, *mask_inputs, *biases)
     spec = partition_spec(AXES, query.shape, mesh, strict=False)
     mask_specs = jax.tree.map(
         lambda f: jax.P(spec[0]) if f.ndim and len(f) > 1 else jax.P(), mask_inputs
@@ -87,11 +89,11 @@ def attend_locally(
     key, value = (heads_for_all_devices(x) if spec[2] else x for x in (key, value))
     return jax.shard_map(
         attend,
-        in_specs=(spec, spec, spec, *mask_specs),
+        in_specs=(spec, spec, spec, *mask_specs, *(jax.P(None, spec[2]) for _ in biases)),
         out_specs=spec,
         axis_names=axes,
         check_vma=False,
-    )(query, key, value, *mask_inputs)
+    )(query, key, value, *mask_inputs, *biases)
 
 
 def attend_by_heads(attend: Callable[..., jax.Array], *arguments: Any) -> jax.Array:

@@ -205,6 +205,15 @@ def run_block(self, x, carry):
         window, shared = (None, (2, 0))[n % 2], heads[:, :, :2]
         attend = partial(jax.nn.dot_product_attention, is_causal=True, local_window_size=window)
         h = h + attend(heads, shared, jnp.tanh(shared), bias).reshape(h.shape)
+    if "long" in has:  # it counts as long here, so it runs in blocks, as it is written
+        heads = h.reshape(len(h), LENGTH, 2, -1)
+        positions = jnp.arange(LENGTH)
+        apart = positions[:, None] - positions
+        scores = jnp.einsum("bqhd,bkhd->bhqk", heads, jnp.tanh(heads))
+        scores = 2 * jnp.tanh(scores / 2) if n % 2 else scores - 0.1 * apart
+        is_visible = (apart >= 0) & (h[:, None, None, :, 0] > -0.5)  # some rows see no key
+        weights = jax.nn.softmax(scores + jnp.where(is_visible, 0, -1e30))
+        h = h + jnp.einsum("bhqk,bkhd->bqhd", weights, heads).reshape(h.shape)
     if "convolution" in has:
         h = self.convolution(h)
     if "recurrence" in has:

@@ -18,9 +18,10 @@ import sys
 import time
 import traceback
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
 from operator import itemgetter
 from typing import NamedTuple
+from unittest import mock
 
 import jax
 import numpy as np
@@ -30,6 +31,7 @@ from flax import nnx
 import research
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.parallel.rewrites import attention
 from tests.laws import random_models as models
 from tests.laws.random_models import depth_of
 
@@ -139,7 +141,9 @@ def draw(seed, index):
     layers = rng.choice([6, 7] if "three" in layout else [4, 4, 5])
     optimizer, pattern = rng.choice([*OPTIMIZERS]), rng.choice(["", "", "", *models.PATTERNS])
     idioms += [pattern]
-    if pattern == "attention":  # only a split sequence gets a kernel at this length
+    if pattern == "attention" and rng.random() < 0.5:
+        idioms += ["long"]
+    elif pattern == "attention":  # else only a split sequence gets a kernel at this length
         layout = [word for word in layout if word != "three"] + ["context"]
     return Program(tuple(filter(None, idioms)), tuple(filter(None, layout)), optimizer, layers)
 
@@ -212,6 +216,20 @@ def largest_error(first, found, expected):
     return max(error(*each, got, right) for each, got, right in pairs)
 
 
+def with_its_lengths(judge):
+    """Returns `judge`, in which a program with the idiom `long` gets blocks of three queries."""
+
+    @wraps(judge)
+    def patched(program):
+        is_long = "long" in program.idioms
+        lengths = mock.patch.multiple(attention, LONGEST_WHOLE=models.LENGTH - 1, BLOCK=3)
+        with lengths if is_long else contextlib.nullcontext():
+            return judge(program)
+
+    return patched
+
+
+@with_its_lengths
 def judge(program):
     """Returns `right`, `refused`, `crash` or `wrong`, and the details."""
     has, optimizer = program.idioms, program.optimizer
@@ -257,6 +275,7 @@ def judge(program):
     return "right" if is_right else "wrong", detail
 
 
+@with_its_lengths
 def judge_library(program):
     """Returns the same for one gradient of `research.shard`, beside that of the whole batch. A loss
     that mixes examples is `refused` if the library warns."""

@@ -27,6 +27,7 @@ DRAWS_IN_A_TEST = 20
                 "inject+detached scan sgd 4",
                 "attention+window+convolution+recurrence+associative remat+context sgd 4",
                 "linen+attention+checkpoint+experts micro+context+zero2 sgd 3",
+                "long+attention+linen zb-v+zero3 sgd 4",
                 "inject_first+clipped+x0 gpipe+lockstep sgd 4",
                 "capacity+balance micro+zero2 sgd 2",
             )
@@ -50,6 +51,11 @@ def test_idioms_that_were_rewritten_wrongly_are_right(program):
 def test_the_idioms_of_patterns_get_their_kernels(program):
     verdict, detail = judge(Program.parse(program))
     assert verdict == "right" and all(words in detail for words in PATTERNS.values()), detail
+
+
+def test_attention_as_it_is_written_runs_in_blocks_on_stages():
+    verdict, detail = judge(Program.parse("long 1f1b sgd 2"))
+    assert verdict == "right" and "runs in blocks, as it is written" in detail, detail
 
 
 @pytest.mark.parametrize(

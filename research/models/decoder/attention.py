@@ -36,18 +36,18 @@ from research.models.kernels.elementwise import apply_layer
 from research.models.model import positions_in
 from research.parallel.compilation import compute_capability, lacks_bfloat16
 from research.parallel.fused_attention import widest_head
-from research.parallel.kernels.attention_trials import AttentionTrial
+from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
     SMALLEST_BLOCK,
+    WIDEST_SPLASH_HEAD,
     blockwise_attention,
+    obstacle_to_splash,
     splash_attention,
-    splash_in_trial,
     xla_attention,
 )
-from research.parallel.kernels.choices import FAILED, has_fault
+from research.parallel.kernels.choices import FAILED
 from research.parallel.kernels.cudnn_attention import (
-    Call,
     cudnn_attention,
     missing_kernel,
     obstacle_to_cudnn,
@@ -148,7 +148,7 @@ def _of_setting(kernel: str, platform: str, dtype: Any) -> Obstacle | None:
 def _of_splash(config: TransformerSettings, has_mask: bool) -> Obstacle | None:
     if has_mask:
         return Obstacle("takes no array as its mask", "causal=True or a window instead")
-    if config.size_of_head > 256:
+    if config.size_of_head > WIDEST_SPLASH_HEAD:
         return Obstacle("needs heads of width 256 or less", "--model.head-dim 256")
     return None
 
@@ -177,19 +177,7 @@ def _of_model(config: TransformerSettings, has_mask: bool) -> Obstacle | None:
 
 def _of_devices(kernel: str, call: Call) -> Obstacle | None:
     """Returns what the kernel's trial or the devices' memory says against an automatic choice."""
-    if kernel == "cudnn":
-        reason = obstacle_to_cudnn(call)
-    else:
-        trial = AttentionTrial(
-            NAMES[kernel],
-            splash_in_trial,
-            width=call.width,
-            is_causal=call.is_causal,
-            has_window=call.has_window,
-            has_mask=call.has_mask,
-            shares_keys=call.key_heads < call.heads,
-        )
-        reason = FAILED if has_fault(trial) else None
+    reason = obstacle_to_cudnn(call) if kernel == "cudnn" else obstacle_to_splash(call)
     if reason is None:
         return None
     if reason == FAILED:

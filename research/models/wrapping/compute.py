@@ -76,6 +76,15 @@ class ComputeConfig:
     fused_attention: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
     """Give attention a kernel that stores no scores. --mesh.context needs this."""
 
+    bfloat16_attention: bool = field(default=False, kw_only=True)
+    """Round the queries, keys and values of attention in float32 to bfloat16 on GPUs and TPUs, so
+    that it gets a fused kernel. Scores and softmax keep 32 bits. Use it for a model that widens
+    its queries and keys."""
+
+    general_patterns: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
+    """Whether kernels also take attention with added masks, biases, caps, dropout or reshapes,
+    attention on TPUs, experts with a scale each, and a head whose logits are sliced."""
+
     max_logits: PositiveInt | None = field(
         default=MAX_LOGITS, kw_only=True, metadata={IF_ABSENT: None}
     )

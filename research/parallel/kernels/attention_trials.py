@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +16,20 @@ BATCH, LENGTH, HEADS = 2, 256, 4
 WINDOW, DOCUMENT = 100, 150
 """Tokens in a window and in a document. Both end inside of a kernel's tiles."""
 
-Attend = Callable[["AttentionTrial", jax.Array, jax.Array, jax.Array], jax.Array]
+
+class Call(NamedTuple):
+    """The sizes and settings of attention, before the current mesh splits its batch and heads."""
+
+    batch: int
+    heads: int
+    key_heads: int
+    queries: int
+    keys: int
+    width: int
+    is_causal: bool
+    has_window: bool
+    has_mask: bool
+    has_bias: bool = False
 
 
 @dataclass(frozen=True)
@@ -23,8 +37,8 @@ class AttentionTrial:
     """A `Trial` with all the settings by which a library chooses its kernel for attention."""
 
     kernel: str
-    attend: Attend
-    """`attend(trial, query, key, value)` calls the kernel."""
+    attend: Callable[..., jax.Array]
+    """`attend(trial, query, key, value)` calls the kernel. It may get a bias after these."""
     width: int
     """Features of a head."""
     is_causal: bool
@@ -34,6 +48,7 @@ class AttentionTrial:
     shares_keys: bool
     """Whether several heads of queries share one head of keys and values."""
     is_deterministic: bool = False
+    has_bias: bool = False
 
     @property
     def name(self) -> str:
@@ -41,6 +56,7 @@ class AttentionTrial:
             "causal": self.is_causal,
             "window": self.has_window,
             "mask": self.has_mask,
+            "bias": self.has_bias,
             "grouped queries": self.shares_keys,
             "deterministic": self.is_deterministic,
         }
@@ -67,10 +83,12 @@ class AttentionTrial:
 
     @property
     def shapes(self) -> list[jax.ShapeDtypeStruct]:
-        """Queries, keys, values and the output's gradient."""
-        key_heads = HEADS // 2 if self.shares_keys else HEADS
-        heads = HEADS, key_heads, key_heads, HEADS
-        return [jax.ShapeDtypeStruct((BATCH, LENGTH, n, self.width), jnp.bfloat16) for n in heads]
+        """Queries, keys, values, any bias, and the output's gradient."""
+        queries = BATCH, LENGTH, HEADS, self.width
+        keys = BATCH, LENGTH, HEADS // 2 if self.shares_keys else HEADS, self.width
+        bias = [(1, HEADS, LENGTH, LENGTH)] if self.has_bias else []
+        sizes = queries, keys, keys, *bias, queries
+        return [jax.ShapeDtypeStruct(each, jnp.bfloat16) for each in sizes]
 
     def program(self) -> Callable[..., tuple[jax.Array, ...]]:
         """Returns the function from arrays with these `shapes` to the output and its gradients."""
@@ -88,11 +106,14 @@ class AttentionTrial:
             expected = run_alone(partial(_with_gradients, self._plain), *widened)
         return difference(results, expected)
 
-    def _plain(self, query: jax.Array, key: jax.Array, value: jax.Array) -> jax.Array:
+    def _plain(
+        self, query: jax.Array, key: jax.Array, value: jax.Array, bias: jax.Array | None = None
+    ) -> jax.Array:
         return jax.nn.dot_product_attention(
             query,
             key,
             value,
+            bias,
             mask=self.mask,
             is_causal=self.is_causal,
             local_window_size=(WINDOW - 1, 0) if self.has_window else None,
@@ -100,5 +121,5 @@ class AttentionTrial:
 
 
 def _with_gradients(attend: Callable[..., jax.Array], *arrays: jax.Array) -> tuple[jax.Array, ...]:
-    output, backward = jax.vjp(attend, *arrays[:3])
-    return output, *backward(arrays[3])
+    output, backward = jax.vjp(attend, *arrays[:-1])
+    return output, *backward(arrays[-1])

@@ -20,7 +20,8 @@ import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
 from research.parallel.compilation import lacks_bfloat16
-from research.parallel.kernels.attention_trials import AttentionTrial
+from research.parallel.kernels.attention_trials import AttentionTrial, Call
+from research.parallel.kernels.choices import FAILED, has_fault
 from research.parallel.kernels.custom_kernels import stating_work
 from research.parallel.layout import is_split, partition_spec
 from research.parallel.mesh import summable
@@ -123,6 +124,7 @@ def _attend(
 
 SMALLEST_BLOCK, LARGEST_BLOCK = 128, 512
 """Queries and keys in a block of scores."""
+WIDEST_SPLASH_HEAD = 256
 
 
 def splash_attention(
@@ -133,6 +135,7 @@ def splash_attention(
     *,
     is_causal: bool = True,
     window: int | None = None,
+    scale: float | None = None,
     interpret: bool = False,
 ) -> jax.Array:
     """Returns the attention of `query` [batch, sequence, heads, head_dim] on one device.
@@ -163,7 +166,8 @@ def splash_attention(
     if documents is not None:
         numbers = jnp.pad(documents.astype(jnp.int32), ((0, 0), (0, padding)), constant_values=-1)
         segments = splash.SegmentIds(numbers, numbers)
-    scaled = (query.astype(jnp.float32) / math.sqrt(size)).astype(query.dtype)
+    divisor = math.sqrt(size) if scale is None else 1 / scale
+    scaled = (query.astype(jnp.float32) / divisor).astype(query.dtype)
     # -> [batch, heads, sequence, head_dim]
     widths = ((0, 0), (0, padding), (0, 0), (0, 0))
     arrays = [jnp.pad(x, widths).swapaxes(1, 2) for x in (scaled, key, value)]
@@ -171,6 +175,20 @@ def splash_attention(
     with stating_work(2 * batch * heads * scores * size):
         attended: Any = jax.vmap(kernel)(*arrays, segments)
     return attended.swapaxes(1, 2)[:, :length]
+
+
+def obstacle_to_splash(call: Call) -> str | None:
+    """Returns why splash attention must not compute this `call`, in words that follow its name."""
+    trial = AttentionTrial(
+        "splash attention",
+        splash_in_trial,
+        width=call.width,
+        is_causal=call.is_causal,
+        has_window=call.has_window,
+        has_mask=call.has_mask,
+        shares_keys=call.key_heads < call.heads,
+    )
+    return FAILED if has_fault(trial) else None
 
 
 def splash_in_trial(

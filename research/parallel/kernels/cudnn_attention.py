@@ -4,14 +4,13 @@ The facts about deterministic gradients come from the plans that cuDNN 9.20 buil
 """
 
 import math
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.typing import ArrayLike
 
 from research.parallel.compilation import BLACKWELL, compute_capability, is_deterministic
-from research.parallel.kernels.attention_trials import AttentionTrial
+from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.kernels.choices import FAILED, TARGET, has_fault, max_workspace
 from research.parallel.layout import num_parts
@@ -19,6 +18,8 @@ from research.parallel.side_by_side import num_side_by_side
 
 TILE = 128
 """Keys that the backward pass reads at once."""
+HIDDEN_BIAS = -(2.0**41)
+"""The bias of an added key. JAX turns a mask into the same one."""
 
 
 def cudnn_attention(
@@ -26,6 +27,7 @@ def cudnn_attention(
     key: jax.Array,
     value: jax.Array,
     mask: ArrayLike | None = None,
+    bias: jax.Array | None = None,
     *,
     is_causal: bool,
     window: int | None = None,
@@ -34,51 +36,69 @@ def cudnn_attention(
     """Returns the attention of `query` [batch, sequence, heads, head_dim] on one device.
 
     `mask` [batch or 1, 1, queries, keys] is false for further keys that a query must not see.
+    `bias` [1, heads, queries, keys] is added to the scores.
     """
-    if mask is not None and key.shape[1] % TILE == TILE // 2:
-        # With a mask, the H100's kernel gives the missing half of the last tile a score of 0. Its
-        # weight overflows if all real scores are very low, and the gradient is NaN (pytorch/pytorch
-        # issue 196678). So we fill the tile with hidden keys.
-        added = TILE // 2
-        mask = jnp.pad(mask, ((0, 0), (0, 0), (0, 0), (0, added)))
-        key = jnp.pad(key, ((0, 0), (0, added), (0, 0), (0, 0)))
+    num_queries = query.shape[1]
+    num_keys = key.shape[1]
+    if mask is None and bias is None and pads_with_mask(num_keys, is_causal):
+        mask = jnp.ones((1, 1, num_queries, num_keys), bool)
+    added_queries = num_queries % 2  # JAX refuses the gradient at odd lengths
+    added_keys = _added_keys(num_keys, has_array=mask is not None or bias is not None)
+    if added_queries:
+        query = jnp.pad(query, ((0, 0), (0, added_queries), (0, 0), (0, 0)))
+    if added_keys:
+        key = jnp.pad(key, ((0, 0), (0, added_keys), (0, 0), (0, 0)))
         # A wholly masked row gets the mean of all values, which must stay the same.
         mean = value.mean(axis=1, keepdims=True)
-        value = jnp.concatenate([value, jnp.repeat(mean, added, axis=1)], axis=1)
-    return jax.nn.dot_product_attention(
+        value = jnp.concatenate([value, jnp.repeat(mean, added_keys, axis=1)], axis=1)
+
+    def padded(array: ArrayLike, visible: ArrayLike, hidden: ArrayLike) -> jax.Array:
+        """An added query sees all real keys, so that its unused result is finite."""
+        rows = jnp.pad(array, ((0, 0), (0, 0), (0, added_queries), (0, 0)), constant_values=visible)
+        return jnp.pad(rows, ((0, 0), (0, 0), (0, 0), (0, added_keys)), constant_values=hidden)
+
+    if added_queries or added_keys:
+        mask = None if mask is None else padded(mask, True, False)
+        bias = None if bias is None else padded(bias, 0, HIDDEN_BIAS)
+    attended = jax.nn.dot_product_attention(
         query,
         key,
         value,
+        bias=None if bias is None else bias.astype(query.dtype),
         mask=mask,
         scale=scale,
         is_causal=is_causal,
         local_window_size=(window - 1, 0) if window else None,
         implementation="cudnn",
     )
+    return attended[:, :num_queries]
 
 
-class Call(NamedTuple):
-    """The sizes and settings of attention, before the current mesh splits its batch and heads."""
+def pads_with_mask(num_keys: int, is_causal: bool) -> bool:
+    """Returns whether `cudnn_attention` needs a mask to hide the key that it adds."""
+    return num_keys % 2 == 1 and not is_causal
 
-    batch: int
-    heads: int
-    key_heads: int
-    queries: int
-    keys: int
-    width: int
-    is_causal: bool
-    has_window: bool
-    has_mask: bool
+
+def _added_keys(count: int, has_array: bool) -> int:
+    """Returns the number of hidden keys after `count` ones, with or without a mask or a bias."""
+    even = count + count % 2
+    # With a mask, the H100's kernel gives the missing half of the last tile a score of 0. Its
+    # weight overflows if all real scores are very low, and the gradient is NaN (pytorch/pytorch
+    # issue 196678). So we fill the tile with hidden keys.
+    return even - count + (TILE // 2 if has_array and even % TILE == TILE // 2 else 0)
 
 
 def obstacle_to_cudnn(call: Call) -> str | None:
     """Returns why cuDNN must not compute this `call`, in words that follow "cuDNN", or None."""
-    if reason := missing_kernel(call.has_mask):
+    if reason := missing_kernel(call.has_mask or call.has_bias):
         return reason
+    is_long = min(call.queries, call.keys) > LONGEST_WHOLE
+    if call.has_bias and is_long:  # its workspace has 2 bytes for each score, on all GPUs
+        return "would store the gradients of all scores for a bias"
     if has_fault(trial_of(call)):
         return FAILED
     # A short sequence would store all its scores instead, which takes more memory.
-    if _is_deterministic() and min(call.queries, call.keys) > LONGEST_WHOLE:
+    if _is_deterministic() and is_long:
         sizes = _on_device(call.batch, "batch"), _on_device(call.heads, "heads")
         scores = num_side_by_side() * math.prod(sizes) * call.queries * call.keys
         if deterministic_workspace(scores, compute_capability()) > (limit := max_workspace()):
@@ -107,16 +127,17 @@ def trial_of(call: Call) -> AttentionTrial:
         is_causal=call.is_causal,
         has_window=call.has_window,
         has_mask=call.has_mask,
+        has_bias=call.has_bias,
         shares_keys=call.key_heads < call.heads,
         is_deterministic=_is_deterministic(),
     )
 
 
 def _attend_in_trial(
-    trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array
+    trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array, *bias: jax.Array
 ) -> jax.Array:
     return cudnn_attention(
-        query, key, value, trial.mask, is_causal=trial.is_causal, window=trial.window
+        query, key, value, trial.mask, *bias, is_causal=trial.is_causal, window=trial.window
     )
 
 

@@ -1,89 +1,131 @@
-"""Gives attention in a traced program a kernel that stores no scores: cuDNN, or a blockwise one.
+"""Gives attention in a traced program a kernel that stores no scores: cuDNN, splash or blockwise.
 
     s = where(causal, einsum("bqhd,bkhd->bhqk", q, k) * 0.125, -1e9)     as written
     y = einsum("bhqk,bkhd->bqhd", softmax(s), v)
 
     y = kernel(q, k, v, is_causal=True, scale=0.125)                     afterwards
 
-`_replace` has the steps. `attention_pattern.py` does the first two, and explains the labels.
+`_replace_by_kernel` has the steps. `attention_pattern.py` does the first two, and explains the
+labels. Attention that no kernel computes runs as written, in blocks (`attention_blocks.py`).
 """
 
 import math
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import NamedTuple
+from dataclasses import dataclass
+from functools import partial, reduce
+from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
-from jax.extend.core import JaxprEqn
+from jax.extend.core import JaxprEqn, jaxprs_in_params
 
 from research.parallel.compilation import compute_capability
-from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.fused_attention import widest_head
-from research.parallel.kernels.blockwise_attention import BLOCK, LONGEST_WHOLE, blockwise_attention
-from research.parallel.kernels.cudnn_attention import Call, cudnn_attention, obstacle_to_cudnn
+from research.parallel.kernels.attention_trials import Call
+from research.parallel.kernels.blockwise_attention import (
+    BLOCK,
+    LONGEST_WHOLE,
+    WIDEST_SPLASH_HEAD,
+    blockwise_attention,
+    obstacle_to_splash,
+    splash_attention,
+)
+from research.parallel.kernels.cudnn_attention import (
+    cudnn_attention,
+    obstacle_to_cudnn,
+    pads_with_mask,
+)
 from research.parallel.layout import is_split, num_parts
 from research.parallel.mesh import platform
+from research.parallel.rewrites.attention_blocks import replace_by_blocks
+from research.parallel.rewrites.attention_masks import Band, Masking, is_repeated, read_terms
 from research.parallel.rewrites.attention_pattern import (
     DTYPES,
     FEATURES,
-    HIDDEN,
-    UNIT,
     Attention,
-    Mask,
+    Labelled,
     Softmax,
     identify_operands,
     match_softmax,
 )
-from research.parallel.rewrites.masks import diagonals, repeats
-from research.parallel.rewrites.patterns import Graph, NearMiss, Replacement, is_call_of, is_matmul
-from research.parallel.rewriting import JAX, shape_of
+from research.parallel.rewrites.hidden_rows import with_hidden_rows, with_zeros_in_hidden_rows
+from research.parallel.rewrites.masks import MOVES, repeats
+from research.parallel.rewrites.patterns import (
+    Costly,
+    Graph,
+    NearMiss,
+    Replacement,
+    is_call_of,
+    sums_products,
+)
+from research.parallel.rewrites.tiling import Region
+from research.parallel.rewriting import JAX, equations_of, shape_of
 from research.parallel.sharded_attention import attend_by_heads, attend_locally
 from research.parallel.side_by_side import is_side_by_side
 
 PRECISIONS = None, (jax.lax.Precision.DEFAULT,) * 2, jax.lax.DotAlgorithmPreset.BF16_BF16_F32
 """The precisions of a matmul that the kernels keep."""
 
-
-class Band(NamedTuple):
-    """A mask that depends only on the distance from a key to its query. It needs no array."""
-
-    is_causal: bool = False
-    window: int | None = None
-    """Number of keys that a query sees, with its own (None: all earlier ones)."""
+Library = Literal["cuDNN", "splash attention", "blocks"]
 
 
-class Kernel(NamedTuple):
+class AttentionOptions(NamedTuple):
+    """The settings of the rewrite. `ComputeConfig` documents them."""
+
+    general_patterns: bool = True
+    bfloat16_attention: bool = False
+
+
+DEFAULTS = AttentionOptions()
+
+
+@dataclass(frozen=True)
+class Kernel:
     """A kernel with its settings. Its arrays are [batch, tokens, heads, features]."""
 
+    library: Library
     scale: float
     band: Band
-    is_cudnn: bool
     by_heads: bool
     """Whether the devices along `context` exchange their tokens for heads around it."""
 
     def __call__(
-        self, query: jax.Array, key: jax.Array, value: jax.Array, mask: jax.Array | None = None
+        self,
+        query: jax.Array,
+        key: jax.Array,
+        value: jax.Array,
+        mask: jax.Array | None = None,
+        bias: jax.Array | None = None,
     ) -> jax.Array:
         if self.by_heads:
             return attend_by_heads(self._on_device, query, key, value, mask)
-        if self.is_cudnn:  # XLA cannot partition it
-            return attend_locally(self._on_device, query, key, value, mask)
-        return self._on_device(query, key, value, mask)
+        if self.library == "blocks":
+            return self._on_device(query, key, value, mask)
+        # XLA cannot partition a fused kernel.
+        return attend_locally(self._on_device, query, key, value, mask, bias=bias)
 
     def _on_device(
-        self, query: jax.Array, key: jax.Array, value: jax.Array, mask: jax.Array | None
+        self,
+        query: jax.Array,
+        key: jax.Array,
+        value: jax.Array,
+        mask: jax.Array | None,
+        bias: jax.Array | None = None,
     ) -> jax.Array:
         is_causal, window = self.band
-        if self.is_cudnn:
+        if self.library == "cuDNN":
             return cudnn_attention(
-                query, key, value, mask, is_causal=is_causal, window=window, scale=self.scale
+                query, key, value, mask, bias, is_causal=is_causal, window=window, scale=self.scale
+            )
+        if self.library == "splash attention":
+            return splash_attention(
+                query, key, value, is_causal=is_causal, window=window, scale=self.scale
             )
         length = key.shape[1]
 
         def visible(rows: jax.Array, mask: jax.Array | None) -> jax.Array:
-            if mask is not None:  # it comes only without a band
+            if mask is not None:  # it includes the band
                 return mask[:, :, rows]
             distance = (rows[:, None] - jnp.arange(length))[None, None]
             return ((distance >= 0) & (distance < (window or length))) | (not is_causal)
@@ -92,7 +134,7 @@ class Kernel(NamedTuple):
 
     def describe(self) -> str:
         """Returns the words that follow "attention" in a note."""
-        parts = ["runs in cuDNN" if self.is_cudnn else "runs in blocks"]
+        parts = [f"runs in {self.library}"]
         if self.band.is_causal:
             parts.append("causal")
         if self.band.window:
@@ -102,14 +144,16 @@ class Kernel(NamedTuple):
         return ", ".join(parts)
 
 
-def find_attention(graph: Graph, first: JaxprEqn) -> Replacement | None:
+def find_attention(
+    graph: Graph, first: JaxprEqn, options: AttentionOptions = DEFAULTS
+) -> Replacement | None:
     """Returns a replacement if attention over a long sequence may begin at the `first` equation.
 
     This test is cheap, and keeps other matmuls from getting a note.
     """
     if is_split("sequence") and is_call_of(first, f"_dot_product_attention at {JAX}"):
         return partial(_split_cudnn, graph, first)
-    if not is_matmul(first):
+    if not sums_products(first):
         return None
     _, (batch_axes, _) = first.params["dimension_numbers"]
     origins = [graph.origin(operand) for operand in first.invars]
@@ -117,156 +161,234 @@ def find_attention(graph: Graph, first: JaxprEqn) -> Replacement | None:
     is_squeezed = all(isinstance(e, JaxprEqn) and e.primitive.name == "squeeze" for e in origins)
     if not (batch_axes or is_squeezed):
         return None
-    free_sizes = shape(first.outvars[0])[len(batch_axes) :]
-    if sum(size > _longest_plain_sequence() for size in free_sizes) < 2:  # queries and keys
+    if not _has_more_tokens(first, _longest_plain_sequence()):
         return None
-    readers = {reader.primitive.name for reader in graph.large_readers(first)}
-    has_softmax = {"exp", "reduce_sum"} <= readers
-    return partial(_replace, graph, first) if has_softmax else None
+    readers = graph.large_readers(first)
+    if any(id(reader) in graph.edits for reader in readers):
+        return None  # a second matmul into the same scores, as for relative positions
+    bodies = [body for reader in readers for body in jaxprs_in_params(reader.params)]
+    inner = [equation for body in bodies for equation in equations_of(body)]
+    if not {"exp", "reduce_sum"} <= {each.primitive.name for each in readers + inner}:
+        return None
+    region = Region.after(graph, first)
+    devices = math.prod(map(num_parts, ("batch", "heads", "sequence")))
+    replace = partial(_replace, graph, region, options)
+    return Costly(replace, "scores", region.gigabytes(devices))
+
+
+def _has_more_tokens(first: JaxprEqn, count: int) -> bool:
+    """Returns whether the `first` matmul has more than `count` queries, and as many keys."""
+    _, (batch_axes, _) = first.params["dimension_numbers"]
+    return sum(size > count for size in shape(first.outvars[0])[len(batch_axes) :]) >= 2
 
 
 def _longest_plain_sequence() -> int:
     """Returns the number of tokens up to which no kernel is worth it."""
     if is_split("sequence"):
         return 1  # only a kernel exchanges tokens for heads
-    # cuDNN gains from one block of tokens on, and the blockwise kernel only from several.
-    return BLOCK - 1 if platform() == "gpu" else LONGEST_WHOLE
+    # A fused kernel gains from one block of tokens on, and the blockwise one only from several.
+    return LONGEST_WHOLE if platform() == "cpu" else BLOCK - 1
 
 
-def _replace(graph: Graph, first: JaxprEqn) -> str:
-    """Replaces the attention that begins at the `first` matmul. Returns the text of its note."""
+def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
+    """Replaces the attention in a `region`. Returns the text of its note."""
+    first = region.equations[0]
+    try:
+        return _replace_by_kernel(graph, first, options)
+    except NearMiss as reason:
+        if not (options.general_patterns and _has_more_tokens(first, LONGEST_WHOLE)):
+            raise
+        cause = "" if platform() == "cpu" else f", without a fused kernel, because {reason}"
+    replace_by_blocks(graph, region, BLOCK)
+    return f"runs in blocks, as it is written{cause}"
+
+
+def _replace_by_kernel(graph: Graph, first: JaxprEqn, options: AttentionOptions) -> str:
     softmax = match_softmax(graph, first)
     attention = identify_operands(softmax)
-    band, mask = _band_or_array(graph, attention, softmax.weights.mask)
-    copies = _copies_of_heads(graph, attention)
-    kernel, obstacle = _choose_kernel(attention, softmax, band, mask is not None, copies)
+    masking = read_terms(graph, attention, softmax.weights.terms, options.general_patterns)
+    if not options.general_patterns:
+        masking = _of_basic_pattern(softmax, masking)
+    match = _Match(
+        attention,
+        softmax,
+        masking,
+        copies=_copies_of_heads(graph, attention),
+        dtype=_dtype(graph, attention, options),
+    )
+    kernel, obstacle = _choose_kernel(graph, match, options)
 
-    inputs = [attention.query.array, attention.key.array, attention.value.array]
+    operands = [attention.query, attention.key, attention.value]
+    operands += [mask.operand for mask in masking.masks]
     text = kernel.describe()
-    if mask is not None:
-        inputs.append(mask.array)
+    if masking.masks:
         text += ", with a mask"
+    if masking.bias is not None:
+        operands.append(masking.bias)
+        text += ", with a bias"
     if obstacle is not None:
-        text += f", because cuDNN {obstacle}"
-    attend = _in_terms_of_kernel(graph, attention, mask, kernel, copies)
+        text += f", because {obstacle}"
+    inputs = [operand.array for operand in operands]
+    attend = _in_terms_of_kernel(graph, match, kernel)
     graph.replace(softmax.equations, attend, inputs, [attention.output.array])
     return text
 
 
-# The mask and the heads ---------------------------------------------------------------------------
+class _Match(NamedTuple):
+    """All that a kernel has to know about an attention."""
+
+    attention: Attention
+    softmax: Softmax
+    masking: Masking
+    copies: int
+    """How often `jnp.repeat` has copied each head of the keys and the values. The kernel gets each
+    one only once, as in grouped-query attention."""
+    dtype: jnp.dtype
 
 
-def _band_or_array(
-    graph: Graph, attention: Attention, mask: Mask | None
-) -> tuple[Band, Mask | None]:
-    """Returns what the kernel gets in the place of a `mask`: a band, or else the mask itself."""
-    if mask is None:
-        return Band(), None
-    if (band := _causal_band(graph, attention, mask)) is not None:
-        return band, None
-    if mask.fill is None:
-        raise NearMiss("it adds a bias to its scores, or a mask that is not causal")
-    if not _is_constant_along(graph, attention, mask, attention.heads + attention.group):
-        raise NearMiss("its heads may have different masks")
-    return Band(), mask
-
-
-def _causal_band(graph: Graph, attention: Attention, mask: Mask) -> Band | None:
-    """Returns the band of a `mask` that the trace proves to be causal, and else None."""
-    length = attention.sizes[attention.queries]
-    if length != attention.sizes[attention.keys]:
-        return None
-    axes = mask.labels.index(attention.queries), mask.labels.index(attention.keys)
-    found = diagonals(graph, mask.array, axes, length)
-    if found is None:
-        return None
-    # The first of the values belongs to the distance 1 - length.
-    distances = np.flatnonzero(found.values == mask.value_if_visible) + 1 - length
-    if len(distances) == 0 or not np.array_equal(distances, np.arange(len(distances))):
-        return None
-    is_bias = mask.fill is None and not ((found.values == 0) | (found.values <= HIDDEN)).all()
-    if is_bias:
-        return None
-    return Band(is_causal=True, window=len(distances) if len(distances) < length else None)
-
-
-def _is_constant_along(graph: Graph, attention: Attention, mask: Mask, labels: list[int]) -> bool:
-    """Returns whether the program has only broadcast a `mask` along the axes with these labels."""
-    return all(
-        repeats(graph, mask.array, mask.labels.index(label)) == attention.sizes[label]
-        for label in labels
-    )
+def _of_basic_pattern(softmax: Softmax, masking: Masking) -> Masking:
+    """Returns the `masking` of a run without `general_patterns`, or raises NearMiss."""
+    terms = softmax.weights.terms
+    is_causal = masking.band.is_causal and not masking.masks
+    adds_no_band = any(term.fill is None for term in terms) and not is_causal
+    between = {equation.primitive.name for equation in softmax.equations[1:-1]}
+    has_new_step = softmax.weights.is_masked_again or between & {"copy", "dot_general", "reshape"}
+    if terms[1:] or adds_no_band or has_new_step:
+        raise NearMiss("its form needs --compute.general-patterns True")
+    return masking._replace(band=Band()) if masking.masks else masking
 
 
 def _copies_of_heads(graph: Graph, attention: Attention) -> int:
-    """Returns how often `jnp.repeat` has copied each head of the keys and the values. The kernel
-    gets each one only once, as in grouped-query attention."""
     counts = [
-        repeats(graph, operand.array, operand.labels.index(label))
+        repeats(graph, operand.array, operand.axes.index((label,)))
+        if (label,) in operand.axes
+        else 1
         for label in attention.heads
         for operand in (attention.key, attention.value)
     ]
     return math.gcd(*counts) if counts else 1
 
 
+def _dtype(graph: Graph, attention: Attention, options: AttentionOptions) -> jnp.dtype:
+    """Returns the dtype in which a kernel gets its arrays."""
+    operands = attention.query.array, attention.key.array, attention.value.array
+    dtype = jnp.result_type(*(shape_of(operand).dtype for operand in operands))
+    if dtype != jnp.float32 or platform() == "cpu":
+        return dtype
+    # The fused kernels compute the scores in float32, so a mere conversion changes nothing.
+    is_lossless = shape_of(attention.value.array).dtype == jnp.bfloat16 and all(
+        _was_bfloat16(graph, operand) for operand in operands
+    )
+    rounds = options.bfloat16_attention or (is_lossless and options.general_patterns)
+    return jnp.dtype(jnp.bfloat16) if rounds else dtype
+
+
+def _was_bfloat16(graph: Graph, atom: Atom) -> bool:
+    """Returns whether all entries of an array are numbers of bfloat16."""
+    if shape_of(atom).dtype == jnp.bfloat16:
+        return True
+    origin = graph.origin(atom)
+    if not isinstance(origin, JaxprEqn) or shape_of(atom).dtype != jnp.float32:
+        return False
+    is_moved = origin.primitive.name in (*MOVES, "convert_element_type")
+    return is_moved and _was_bfloat16(graph, origin.invars[0])
+
+
 # The kernel ---------------------------------------------------------------------------------------
 
 
 def _choose_kernel(
-    attention: Attention, softmax: Softmax, band: Band, has_mask: bool, copies: int
+    graph: Graph, match: _Match, options: AttentionOptions
 ) -> tuple[Kernel, str | None]:
-    """Returns the best kernel, and the reason if cuDNN has refused a form that suits it.
+    """Returns the best kernel, and the reason if a fused one has refused a form that suits it.
 
     Raises NearMiss if the attention is best as it is written.
     """
+    attention = match.attention
+    masking = match.masking
+    matmuls = match.softmax.equations[0], match.softmax.equations[-1]
+    if not all(matmul.params["precision"] in PRECISIONS for matmul in matmuls):
+        raise NearMiss("it states a precision of its own")
+    if match.dtype not in DTYPES:
+        raise NearMiss(f"no kernel computes in {match.dtype}")
     num_queries = attention.sizes[attention.queries]
     num_keys = attention.sizes[attention.keys]
     num_heads = attention.size(attention.heads + attention.group)
     by_heads = _exchanges_heads(num_heads, num_queries, num_keys)
-    suits_cudnn = _suits_cudnn(attention, has_mask, by_heads)
-    is_long = min(num_queries, num_keys) > LONGEST_WHOLE
-    matmuls = softmax.equations[0], softmax.equations[-1]
-    has_usual_precision = all(matmul.params["precision"] in PRECISIONS for matmul in matmuls)
-    keeps_results = has_usual_precision and _dtype(attention) in DTYPES
-    if not (keeps_results and (suits_cudnn or by_heads or is_long)):
-        raise NearMiss("no kernel gains with its shape, type and precision")
+    scale = match.softmax.weights.scale
 
+    library: Library = "splash attention" if platform() == "tpu" else "cuDNN"
     obstacle = None
-    if suits_cudnn:
-        parts = num_parts("sequence")
-        # Each of these devices gets a share of the heads. Those of the keys are repeated until
-        # the devices divide them.
-        call = Call(
-            batch=attention.size(attention.batch),
-            heads=num_heads // parts,
-            key_heads=math.lcm(attention.size(attention.heads) // copies, parts) // parts,
-            queries=num_queries,
-            keys=num_keys,
-            width=attention.width,
-            is_causal=band.is_causal,
-            has_window=band.window is not None,
-            has_mask=has_mask,
-        )
-        obstacle = obstacle_to_cudnn(call)
-    is_cudnn = suits_cudnn and obstacle is None
-    return Kernel(softmax.weights.scale, band, is_cudnn, by_heads), obstacle
+    misfit = _misfit(graph, match, by_heads, options)
+    if misfit is None:
+        call = _call(match)
+        reason = obstacle_to_cudnn(call) if library == "cuDNN" else obstacle_to_splash(call)
+        if reason is None:
+            return Kernel(library, scale, masking.band, by_heads), None
+        obstacle = f"{library} {reason}"
+
+    is_long = min(num_queries, num_keys) > LONGEST_WHOLE
+    # Blocks of the user's own equations compute their rows of a mask, and need no array of it.
+    is_smaller_as_written = (
+        options.general_patterns and is_long and bool(masking.masks) and not is_split("sequence")
+    )
+    gains = obstacle is not None or by_heads or is_long
+    if masking.bias is not None or is_smaller_as_written or not gains:
+        raise NearMiss(obstacle or misfit)
+    band = Band() if masking.masks else masking.band
+    return Kernel("blocks", scale, band, by_heads), obstacle
 
 
-def _suits_cudnn(attention: Attention, has_mask: bool, by_heads: bool) -> bool:
-    if platform() != "gpu" or _dtype(attention) != jnp.bfloat16:
-        return False
-    if is_split("sequence") and not by_heads:  # cuDNN needs whole sequences
-        return False
-    if has_mask and is_side_by_side():  # cuDNN's mask does not work under `vmap`
-        return False
-    has_width = attention.width % 8 == 0 and attention.width <= widest_head(compute_capability())
+def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptions) -> str | None:
+    """Returns why the fused kernel of these devices does not take an attention, or None."""
+    attention = match.attention
+    masking = match.masking
     lengths = attention.sizes[attention.queries], attention.sizes[attention.keys]
-    return has_width and all(length % 2 == 0 for length in lengths)  # JAX refuses odd ones
+    has_array = bool(masking.masks) or masking.bias is not None
+    if platform() == "cpu" or (platform() == "tpu" and not options.general_patterns):
+        return "no kernel gains with so few tokens"
+    if match.dtype != jnp.bfloat16:
+        return "it computes in float32, which the option `bfloat16_attention` would round"
+    if is_split("sequence") and not by_heads:  # a fused kernel needs whole sequences
+        return "`context` cannot divide its heads"
+    if platform() == "tpu":
+        if has_array or lengths[0] != lengths[1]:
+            return "splash attention takes no mask as an array, no bias and no second length"
+        return "its heads are too wide" if attention.width > WIDEST_SPLASH_HEAD else None
+
+    if attention.width % 8 or attention.width > widest_head(compute_capability()):
+        return f"cuDNN takes no heads of width {attention.width} on these GPUs"
+    if (has_array or _call(match).has_mask) and is_side_by_side():
+        return "cuDNN's masks and biases do not work under `vmap`"
+    if not options.general_patterns and any(length % 2 for length in lengths):
+        return "its odd length needs --compute.general-patterns True"
+    if masking.bias is not None and (
+        masking.masks or by_heads or not is_repeated(graph, masking.bias, attention.batch)
+    ):
+        return "cuDNN would need a bias as large as the scores"
+    return None
 
 
-def _dtype(attention: Attention) -> jnp.dtype:
-    operands = attention.query, attention.key, attention.value
-    return jnp.result_type(*(shape_of(operand.array).dtype for operand in operands))
+def _call(match: _Match) -> Call:
+    """Returns the sizes of a fused kernel. Each device along `context` gets a share of the heads,
+    and those of the keys are repeated until the devices divide them."""
+    attention = match.attention
+    masking = match.masking
+    parts = num_parts("sequence")
+    num_keys = attention.sizes[attention.keys]
+    is_padded = masking.bias is None and pads_with_mask(num_keys, masking.band.is_causal)
+    return Call(
+        batch=attention.size(attention.batch),
+        heads=attention.size(attention.heads + attention.group) // parts,
+        key_heads=math.lcm(attention.size(attention.heads) // match.copies, parts) // parts,
+        queries=attention.sizes[attention.queries],
+        keys=num_keys,
+        width=attention.width,
+        is_causal=masking.band.is_causal,
+        has_window=masking.band.window is not None,
+        has_mask=bool(masking.masks) or is_padded,
+        has_bias=masking.bias is not None,
+    )
 
 
 def _exchanges_heads(num_heads: int, num_queries: int, num_keys: int) -> bool:
@@ -279,66 +401,84 @@ def _exchanges_heads(num_heads: int, num_queries: int, num_keys: int) -> bool:
 # The new program ----------------------------------------------------------------------------------
 
 
-def _in_terms_of_kernel(
-    graph: Graph, attention: Attention, mask: Mask | None, kernel: Kernel, copies: int
-) -> Callable[..., jax.Array]:
+def _in_terms_of_kernel(graph: Graph, match: _Match, kernel: Kernel) -> Callable[..., jax.Array]:
     """Returns the function from the user's arrays to the user's output, in their own axes."""
+    attention = match.attention
+    masking = match.masking
     all_heads = attention.heads + attention.group
-    query_axes = attention.batch, [attention.queries], all_heads, [FEATURES]
-    key_axes = attention.batch, [attention.keys], attention.heads, [FEATURES]
+    query_groups = attention.batch, [attention.queries], all_heads, [FEATURES]
+    key_groups = attention.batch, [attention.keys], attention.heads, [FEATURES]
 
-    def attend(q: jax.Array, k: jax.Array, v: jax.Array, *mask_array: jax.Array) -> jax.Array:
-        q = _grouped(q, attention.query.labels, query_axes)  # [batch, queries, heads, features]
-        k = _grouped(k, attention.key.labels, key_axes)
-        v = _grouped(v, attention.value.labels, key_axes)
+    def attend(q: jax.Array, k: jax.Array, v: jax.Array, *terms: jax.Array) -> jax.Array:
+        # -> [batch, tokens, heads, features]
+        q = _grouped(attention, q, attention.query, query_groups)
+        k = _grouped(attention, k, attention.key, key_groups)
+        v = _grouped(attention, v, attention.value, key_groups)
         # Keep one copy of each head.
-        k, v = (x.reshape(*x.shape[:2], -1, copies, attention.width)[..., 0, :] for x in (k, v))
-        q, k, v = (x.astype(_dtype(attention)) for x in (q, k, v))
-        if mask is None:
+        by_copy = *k.shape[:2], -1, match.copies, attention.width
+        k, v = (x.reshape(by_copy)[..., 0, :] for x in (k, v))
+        q, k, v = (x.astype(match.dtype) for x in (q, k, v))
+        if masking.bias is not None:
+            y = kernel(q, k, v, bias=_by_pairs(attention, terms[0], masking.bias, attention.batch))
+        elif not masking.masks:
             y = kernel(q, k, v)
+        elif masking.fill is None:
+            y = kernel(q, k, v, _visible(graph, match, terms))
+        elif match.softmax.weights.is_masked_again:
+            y = with_zeros_in_hidden_rows(kernel, q, k, v, _visible(graph, match, terms))
         else:
-            assert mask.fill is not None
-            y = _with_mask(
-                kernel, q, k, v, _visible(graph, attention, mask, *mask_array), mask.fill
-            )
-        labels = [label for group in query_axes for label in group]
-        y = y.reshape([attention.width if n == FEATURES else attention.sizes[n] for n in labels])
-        y = y.transpose([labels.index(label) for label in attention.output.labels])
+            visible = _visible(graph, match, terms)
+            slope = kernel.scale if masking.is_added else 0
+            y = with_hidden_rows(kernel, q, k, v, visible, masking.fill, slope)
+
+        labels = [label for group in query_groups for label in group if _size(attention, label) > 1]
+        order = [label for axis in attention.output.axes for label in axis if label in labels]
+        y = y.reshape([_size(attention, label) for label in labels])
+        y = y.transpose([*map(labels.index, order)]).reshape(shape(attention.output.array))
         return y.astype(shape_of(attention.output.array).dtype)
 
     return attend
 
 
-def _visible(graph: Graph, attention: Attention, mask: Mask, array: jax.Array) -> jax.Array:
+def _visible(graph: Graph, match: _Match, arrays: Sequence[jax.Array]) -> jax.Array:
     """Returns which keys each query sees: bool [batch or 1, 1, queries, keys]."""
-    all_heads = attention.heads + attention.group
-    is_same_for_examples = _is_constant_along(graph, attention, mask, attention.batch)
-    repeated = all_heads + attention.batch if is_same_for_examples else all_heads
-    once = array[tuple(slice(1 if label in repeated else None) for label in mask.labels)]
-    axes = attention.batch, all_heads, [attention.queries], [attention.keys]
-    return _grouped(once == mask.value_if_visible, mask.labels, axes)
+    attention = match.attention
+    visible = []
+    for mask, array in zip(match.masking.masks, arrays, strict=True):
+        repeated = attention.heads + attention.group
+        if is_repeated(graph, mask.operand, attention.batch):
+            repeated += attention.batch
+        visible.append(_by_pairs(attention, array, mask.operand, repeated) == mask.value_if_visible)
+    return reduce(jnp.logical_and, visible)
 
 
-def _with_mask(
-    kernel: Kernel, q: jax.Array, k: jax.Array, v: jax.Array, visible: jax.Array, fill: float
+def _by_pairs(
+    attention: Attention, array: jax.Array, term: Labelled, repeated: list[int]
 ) -> jax.Array:
-    """Returns the result of the `kernel`, and the plain one for a query that sees no key.
+    """Returns the `array` of a `term` as [batch, heads, queries, keys]. It has size 1 for the
+    `repeated` labels, along which the program has only broadcast it."""
+    is_repeated_axis = [not {*axis}.isdisjoint(repeated) for axis in term.axes]
+    once = array[tuple(slice(1 if flag else None) for flag in is_repeated_axis)]
+    axes = [tuple(label for label in axis if label not in repeated) for axis in term.axes]
+    full = jnp.broadcast_to(once, [attention.size(axis) for axis in axes])
+    all_heads = attention.heads + attention.group
+    groups = attention.batch, all_heads, [attention.queries], [attention.keys]
+    return _grouped(attention, full, term._replace(axes=axes), groups)
 
-    All scores of such a query equal the `fill`. It gets the mean of all values, or NaN from -∞.
-    """
-    sees_any = visible.any(-1, keepdims=True)
-    mean = v.mean(1, keepdims=True) + 0 * fill  # 0 · -∞ is NaN
-    mean = jnp.repeat(mean, q.shape[2] // v.shape[2], axis=2)
-    # Such a query sees all keys in the kernel, whose unused result then has finite gradients.
-    return jnp.where(sees_any.swapaxes(1, 2), kernel(q, k, v, visible | ~sees_any), mean)
+
+def _grouped(
+    attention: Attention, x: jax.Array, operand: Labelled, groups: Sequence[list[int]]
+) -> jax.Array:
+    """Returns the array `x` of an `operand` with one axis for each of some `groups` of labels."""
+    labels = [label for axis in operand.axes for label in axis]
+    present = [[label for label in group if label in labels] for group in groups]
+    x = x.reshape([_size(attention, label) for label in labels])
+    x = x.transpose([labels.index(label) for group in present for label in group])
+    return x.reshape([math.prod(_size(attention, label) for label in group) for group in present])
 
 
-def _grouped(x: jax.Array, labels: list[int], groups: Sequence[list[int]]) -> jax.Array:
-    """Returns `x` with one axis for each of the `groups` of its `labels`."""
-    x = x.squeeze([axis for axis, label in enumerate(labels) if label == UNIT])
-    labels = [label for label in labels if label != UNIT]
-    sizes = [math.prod(x.shape[labels.index(label)] for label in group) for group in groups]
-    return x.transpose([labels.index(label) for group in groups for label in group]).reshape(sizes)
+def _size(attention: Attention, label: int) -> int:
+    return attention.width if label == FEATURES else attention.sizes[label]
 
 
 # A model that calls cuDNN itself ------------------------------------------------------------------
@@ -355,6 +495,6 @@ def _split_cudnn(graph: Graph, call: JaxprEqn) -> str:
     if not (is_plain and _exchanges_heads(num_heads, num_queries, shape(key)[1])):
         raise NearMiss("`context` cannot divide its heads, or it has a mask, a bias or dropout")
     band = Band(options["mask_type"].name == "CAUSAL", options["sliding_window_length"])
-    kernel = Kernel(options["scale"], band, is_cudnn=True, by_heads=True)
+    kernel = Kernel("cuDNN", options["scale"], band, by_heads=True)
     graph.replace([call], lambda *arrays: kernel(*arrays), [query, key, value], call.outvars)
     return kernel.describe()

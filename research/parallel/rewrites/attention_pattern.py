@@ -6,8 +6,9 @@
     w = e / e.sum(-1, keepdims=True)
     y = einsum("bhqk,bkhd->bqhd", w, v)                  the second matmul
 
-An axis has the same label in all arrays: its number in the result of the first matmul. Here q has
-the labels [0, 2, 1, FEATURES], k and v have [0, 3, 1, FEATURES], and the softmax runs over 3.
+A factor has the same label in all arrays: its axis in the result of the first matmul. Here q has
+the labels [0, 2, 1, FEATURES], k and v have [0, 3, 1, FEATURES], and the softmax runs over 3. A
+reshape may join several labels in one axis, such as groups and their heads. Size 1 has no label.
 
 `match_softmax` follows the scores from the first matmul to the second one. `identify_operands` then
 says which operands are the queries, keys and values, and what each label means.
@@ -15,19 +16,20 @@ says which operands are the queries, keys and values, and what each label means.
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, shape
-from research.parallel.rewrites.masks import constant
-from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, is_matmul
+from research.parallel.rewrites.masks import constant, is_same_array
+from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
 
+Axis = tuple[int, ...]
+"""The labels of an axis, the major one first."""
+Name = TypeVar("Name", int, Axis)
 FEATURES = -1
 """Label of the axis within a head, which the scores lack."""
-UNIT = -2
-"""Label of an axis of size 1, which `@` removes before a matmul and restores after it."""
 
 HIDDEN = -1e8
 """The highest score that hides a key. A mask with a higher one, such as -1e4, is a bias."""
@@ -50,14 +52,20 @@ SOFTMAX_STEPS = {
 """The kind of a step's result, by its primitive and the kinds of its operands."""
 
 
-class Mask(NamedTuple):
-    """An array that selects scores, or that is added to them."""
+class Labelled(NamedTuple):
+    """An array, with the labels of its axes. It may have size 1 where it is broadcast."""
 
     array: Atom
-    labels: list[int]
+    axes: list[Axis]
+
+
+class Term(NamedTuple):
+    """An array that selects scores, or that is added to them as a mask or a bias."""
+
+    operand: Labelled
     value_if_visible: int
     fill: float | None
-    """The score that it selects elsewhere (None: the mask is added)."""
+    """The score that it selects elsewhere (None: the term is added)."""
 
 
 class Value(NamedTuple):
@@ -65,11 +73,13 @@ class Value(NamedTuple):
 
     kind: str
     """`scores`, or one of the results in `SOFTMAX_STEPS`."""
-    labels: list[int]
+    axes: list[Axis]
     scale: float = 1.0
-    mask: Mask | None = None
+    terms: tuple[Term, ...] = ()
     keys: int | None = None
     """The label over which the softmax runs, once a reduction has shown it."""
+    is_masked_again: bool = False
+    """Whether the one mask also sets weights to 0, which changes only wholly hidden rows."""
 
 
 class Softmax(NamedTuple):
@@ -81,13 +91,6 @@ class Softmax(NamedTuple):
     """Which operand of the second matmul the weights are: 0 or 1."""
     is_one_example: bool
     """Whether `@` has removed a batch axis of size 1, so that no label means examples."""
-
-
-class Labelled(NamedTuple):
-    """An array, with a label for each of its axes."""
-
-    array: Atom
-    labels: list[int]
 
 
 class Attention(NamedTuple):
@@ -110,7 +113,7 @@ class Attention(NamedTuple):
     @property
     def width(self) -> int:
         """The number of features of a head."""
-        return shape(self.query.array)[self.query.labels.index(FEATURES)]
+        return shape(self.query.array)[self.query.axes.index((FEATURES,))]
 
     def size(self, labels: Sequence[int]) -> int:
         """Returns the number of entries that these `labels` have together."""
@@ -123,30 +126,41 @@ class Attention(NamedTuple):
 def match_softmax(graph: Graph, first: JaxprEqn) -> Softmax:
     """Follows the result of the `first` matmul up to the next one.
 
-    Raises NearMiss if anything but a scale, one mask and the steps of a softmax reads it.
+    Raises NearMiss if anything but a scale, masks, biases and the steps of a softmax reads it.
     """
     scores = first.outvars[0]
-    values = {id(scores): Value("scores", labels=[*range(len(shape(scores)))])}
+    sizes = shape(scores)
+    values = {id(scores): Value("scores", _axes_of(range(len(sizes)), sizes))}
     equations = [first]
     for equation in graph.after(first):
         equations.append(equation)
-        if is_matmul(equation):
+        if sums_products(equation):
             break
-        result = _step(graph, equation, [values.get(id(atom)) for atom in equation.invars])
+        operands = [values.get(id(atom)) for atom in equation.invars]
+        if not any(operands):  # it reads a further result of an earlier equation
+            raise NearMiss("something else reads its scores")
+        result = _step(graph, equation, operands, sizes)
         values[id(equation.outvars[0])] = result
 
     last = equations[-1]
     readers = {id(reader) for variable in values for reader in graph.readers[variable]}
-    if not (is_matmul(last) and readers <= {*map(id, equations)}):
+    if not (sums_products(last) and readers <= {*map(id, equations)}):
         raise NearMiss("something else reads its scores")
     side = 0 if id(last.invars[0]) in values else 1
     if id(last.invars[1 - side]) in values:
         raise NearMiss(NO_PLAIN_FORM)
-    is_one_example = any(value.labels[:1] == [UNIT] for value in values.values())
+    is_one_example = any(value.axes[:1] == [()] for value in values.values())
     return Softmax(equations, values[id(last.invars[side])], side, is_one_example)
 
 
-def _step(graph: Graph, equation: JaxprEqn, operands: list[Value | None]) -> Value:
+def _axes_of(labels: Sequence[int], sizes: Sequence[int]) -> list[Axis]:
+    """Returns an axis for each label. `sizes` are those of all labels."""
+    return [(label,) if label == FEATURES or sizes[label] > 1 else () for label in labels]
+
+
+def _step(
+    graph: Graph, equation: JaxprEqn, operands: list[Value | None], sizes: Sequence[int]
+) -> Value:
     """Returns the result of an equation between the matmuls. Those of its `operands` that do not
     come from the scores are None."""
     name = equation.primitive.name
@@ -158,10 +172,14 @@ def _step(graph: Graph, equation: JaxprEqn, operands: list[Value | None]) -> Val
     kind = SOFTMAX_STEPS.get((name, *(value.kind for value in known)))
     if kind is not None:
         result = _softmax_step(equation, kind, known)
+    elif (moved := _moved(equation, known[0], sizes)) is not None:
+        result = moved
+    elif known[0].kind == "weights":
+        result = _after_softmax(graph, equation, operands)
     else:
-        result = _moved(equation, known[0]) or _scaled_or_masked(graph, equation, operands)
+        result = _scaled_or_masked(graph, equation, operands)
     if result is None:
-        raise NearMiss(f"it has a cap, a bias, dropout or another operation on its scores ({name})")
+        raise NearMiss(f"it has a cap, dropout or another operation on its scores ({name})")
     return result
 
 
@@ -170,38 +188,58 @@ def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value
     name = equation.primitive.name
     left = operands[0]
     if name.startswith("reduce"):
-        reduced = [left.labels[axis] for axis in equation.params["axes"]]
-        if len(reduced) != 1 or left.keys not in (None, reduced[0]):
+        axes = equation.params["axes"]
+        reduced = [label for axis in axes for label in left.axes[axis]]
+        if len(axes) != 1 or len(reduced) != 1 or left.keys not in (None, reduced[0]):
             return None
-        rest = [label for label in left.labels if label != reduced[0]]
-        return left._replace(kind=kind, labels=rest, keys=reduced[0])
+        rest = [axis for number, axis in enumerate(left.axes) if number not in axes]
+        return left._replace(kind=kind, axes=rest, keys=reduced[0])
     if name == "broadcast_in_dim":  # `keepdims` puts the reduced axis back
         assert left.keys is not None
-        return left._replace(kind=kind, labels=_broadcast(equation, left.labels, new=left.keys))
+        return left._replace(kind=kind, axes=_broadcast(equation, left.axes, new=(left.keys,)))
     # Both operands must come from the same scores. The right one knows the keys.
     right = operands[-1]
-    is_same = (left.labels, left.scale, left.mask) == (right.labels, right.scale, right.mask)
+    is_same = (left.axes, left.scale, left.terms) == (right.axes, right.scale, right.terms)
     return right._replace(kind=kind) if is_same else None
 
 
-def _moved(equation: JaxprEqn, value: Value) -> Value | None:
+def _moved(equation: JaxprEqn, value: Value, sizes: Sequence[int]) -> Value | None:
     """Returns the result of an equation that changes only the axes, the sharding or the dtype."""
     name = equation.primitive.name
     options = equation.params
     if name == "transpose":
-        return value._replace(labels=[value.labels[axis] for axis in options["permutation"]])
-    if name == "broadcast_in_dim" and value.kind == "scores":
-        return value._replace(labels=_broadcast(equation, value.labels, new=UNIT))
-    if name == "squeeze" and all(value.labels[axis] == UNIT for axis in options["dimensions"]):
-        kept = [axis for axis in range(len(value.labels)) if axis not in options["dimensions"]]
-        return value._replace(labels=[value.labels[axis] for axis in kept])
+        return value._replace(axes=[value.axes[axis] for axis in options["permutation"]])
+    has_all_labels = value.kind in ("scores", "shifted", "exp", "weights")
+    is_reshape = name == "reshape" and options["dimensions"] is None
+    if has_all_labels and name == "broadcast_in_dim":  # it adds only axes of size 1
+        return value._replace(axes=_broadcast(equation, value.axes, new=()))
+    if has_all_labels and (is_reshape or name == "squeeze"):
+        axes = _regrouped(value.axes, shape(equation.outvars[0]), sizes)
+        return None if axes is None else value._replace(axes=axes)
     is_conversion = "new_dtype" in options and options["new_dtype"] in DTYPES
-    return value if is_conversion or name == "sharding_constraint" else None
+    is_same = name in ("sharding_constraint", "copy")
+    return value if is_same or (is_conversion and name == "convert_element_type") else None
 
 
-def _broadcast(equation: JaxprEqn, labels: list[int], new: int) -> list[int]:
-    """Returns the labels after a `broadcast_in_dim`, whose further axes get the label `new`."""
-    kept = dict(zip(equation.params["broadcast_dimensions"], labels, strict=True))
+def _regrouped(
+    axes: list[Axis], new_shape: Sequence[int], sizes: Sequence[int]
+) -> list[Axis] | None:
+    """Returns the axes of the same entries in a `new_shape`, or None if that cuts a label."""
+    remaining = (label for axis in axes for label in axis)
+    regrouped = []
+    for size in new_shape:
+        axis: Axis = ()
+        while math.prod(sizes[label] for label in axis) < size:
+            axis += (next(remaining),)
+        if math.prod(sizes[label] for label in axis) != size:
+            return None
+        regrouped.append(axis)
+    return regrouped
+
+
+def _broadcast(equation: JaxprEqn, axes: list[Axis], new: Axis) -> list[Axis]:
+    """Returns the axes after a `broadcast_in_dim`, whose further ones get the `new` labels."""
+    kept = dict(zip(equation.params["broadcast_dimensions"], axes, strict=True))
     return [kept.get(axis, new) for axis in range(len(equation.params["shape"]))]
 
 
@@ -212,23 +250,48 @@ def _scaled_or_masked(
     name = equation.primitive.name
     scores = next(value for value in operands if value is not None)
     others = [atom for atom, value in zip(equation.invars, operands, strict=True) if value is None]
-    # The kernels apply one mask, and they apply it after the scale.
-    if scores.kind != "scores" or scores.mask is not None or not others:
+    if scores.kind != "scores" or len(others) != len(operands) - 1 or not others:
         return None
     number = constant(graph, others[-1])  # the factor of `mul` or `div`, or the fill of `select_n`
-    if number is not None and number > 0:
+    if number is not None and number > 0 and not scores.terms:  # the kernels scale first
         if name == "mul":
             return scores._replace(scale=scores.scale * number)
         if name == "div" and operands[0] is not None:
             return scores._replace(scale=scores.scale * (1 / number))
-    mask = others[0]  # the term of `add`, or the predicate of `select_n`
-    if shape(mask) == ():
+    operand = Labelled(others[0], scores.axes)  # the term of `add`, or the predicate of `select_n`
+    if shape(operand.array) == ():
         return None
     if name == "add":
-        return scores._replace(mask=Mask(mask, scores.labels, value_if_visible=0, fill=None))
-    if name == "select_n" and len(operands) == 3 and number is not None and number <= HIDDEN:
+        term = Term(operand, value_if_visible=0, fill=None)
+    elif name == "select_n" and len(operands) == 3 and number is not None and number <= HIDDEN:
         visible = operands[2] is not None  # select_n(predicate, if false, if true)
-        return scores._replace(mask=Mask(mask, scores.labels, visible, fill=number))
+        term = Term(operand, visible, fill=number)
+    else:
+        return None
+    return scores._replace(terms=(*scores.terms, term))
+
+
+def _after_softmax(graph: Graph, equation: JaxprEqn, operands: list[Value | None]) -> Value | None:
+    """Returns the result of an equation that leaves the weights of visible keys as they are."""
+    name = equation.primitive.name
+    weights = next(value for value in operands if value is not None)
+    others = [atom for atom, value in zip(equation.invars, operands, strict=True) if value is None]
+    if not others or len(others) != len(operands) - 1:
+        return None
+    number = constant(graph, others[-1])
+    if name == "dot_general" and number == 1:  # the mask of heads in BERT
+        side = operands.index(weights)
+        paired = _matmul_axes(equation, side).shared
+        if len(paired) != len(shape(others[0])):
+            return None
+        rest = [axis for position, axis in enumerate(weights.axes) if position not in paired]
+        return weights._replace(axes=[*(weights.axes[position] for position in paired), *rest])
+    if name == "select_n" and len(operands) == 3 and number == 0 and len(weights.terms) == 1:
+        [(mask, value_if_visible, fill)] = weights.terms
+        is_same = mask.axes == weights.axes and is_same_array(graph, mask.array, others[0])
+        keeps_visible = value_if_visible == (operands[2] is not None)
+        if is_same and keeps_visible and fill is not None and math.isfinite(fill):
+            return weights._replace(is_masked_again=True)
     return None
 
 
@@ -260,28 +323,31 @@ def identify_operands(softmax: Softmax) -> Attention:
     value = last.invars[value_side]
 
     of_weights = _matmul_axes(last, softmax.weights_side)
-    paired = [weights.labels[axis] for axis in of_weights.shared]
-    sums_over_keys = [weights.labels[axis] for axis in of_weights.summed] == [keys]
+    paired = [weights.axes[axis] for axis in of_weights.shared]
+    sums_over_keys = [weights.axes[axis] for axis in of_weights.summed] == [(keys,)]
     # The second matmul must share the axes that the first one shares, unlike "bhqk,bkd".
-    keeps_all_axes = sorted(weights.labels) == labels and sorted(paired) == shared
+    paired_labels = sorted(label for axis in paired for label in axis)
+    keeps_all_axes = paired_labels == [label for label in shared if sizes[label] > 1]
     # In "bqd,bxyd->bqxy", the keys would be a grid.
     has_one_axis_of_keys = len(shape(key)) == num_shared + 2 and (
         keys_are_left or keys == labels[-1]
     )
     # In "bqde,bkde->bqk", the features would be one.
     has_one_axis_of_features = len(shape(query)) == len(sizes)
-    values_are_like_keys = len(shape(value)) == len(shape(key)) and (
+    values_are_like_keys = len(shape(value)) == len(paired) + 2 and (
         math.prod(shape(value)) == math.prod(shape(key))
     )
     fits_first = has_one_axis_of_keys and has_one_axis_of_features
     if not (fits_first and sums_over_keys and keeps_all_axes and values_are_like_keys):
         raise NearMiss(NO_PLAIN_FORM)
 
-    query_labels = _labels_of_operand(first, query_side, shared, FEATURES, rows)
-    key_labels = _labels_of_operand(first, key_side, shared, FEATURES, [keys])
-    value_labels = _labels_of_operand(last, value_side, paired, keys, [FEATURES])
-    output_rows = [label for label in weights.labels if label in rows]
-    free = [FEATURES, *output_rows] if value_side == 0 else [*output_rows, FEATURES]
+    query_labels = _in_order_of_operand(first, query_side, shared, FEATURES, rows)
+    key_labels = _in_order_of_operand(first, key_side, shared, FEATURES, [keys])
+    features: Axis = (FEATURES,)
+    value_axes = _in_order_of_operand(last, value_side, paired, (keys,), [features])
+    not_free = {*of_weights.shared, *of_weights.summed}
+    output_rows = [axis for number, axis in enumerate(weights.axes) if number not in not_free]
+    free = [features, *output_rows] if value_side == 0 else [*output_rows, features]
 
     # Which shared labels are examples, and which are heads? The last one counts as heads, as in
     # "bqhd" and "bhqd". A single one at the front, as in "bqd", counts as examples. A wrong guess
@@ -291,9 +357,9 @@ def identify_operands(softmax: Softmax) -> Attention:
     batch = in_order if is_only_batch else in_order[:-1]
     queries = max(rows, key=lambda label: sizes[label])
     return Attention(
-        query=Labelled(query, query_labels),
-        key=Labelled(key, key_labels),
-        value=Labelled(value, value_labels),
+        query=Labelled(query, _axes_of(query_labels, sizes)),
+        key=Labelled(key, _axes_of(key_labels, sizes)),
+        value=Labelled(value, value_axes),
         output=Labelled(last.outvars[0], [*paired, *free]),
         sizes=sizes,
         batch=batch,
@@ -316,11 +382,12 @@ def _matmul_axes(matmul: JaxprEqn, side: int) -> _MatmulAxes:
     return _MatmulAxes(summed[side], shared[side])
 
 
-def _labels_of_operand(
-    matmul: JaxprEqn, side: int, shared: list[int], summed: int, free: list[int]
-) -> list[int]:
+def _in_order_of_operand(
+    matmul: JaxprEqn, side: int, shared: list[Name], summed: Name, free: list[Name]
+) -> list[Name]:
     """Returns the labels of a matmul's operand, given those of its three kinds of axes."""
-    axes = _matmul_axes(matmul, side)
-    known = dict(zip([*axes.summed, *axes.shared], [summed, *shared], strict=True))
+    axes: _MatmulAxes = _matmul_axes(matmul, side)
+    names: list[Name] = [summed, *shared]
+    known = dict(zip([*axes.summed, *axes.shared], names, strict=True))
     remaining = iter(free)
     return [known[n] if n in known else next(remaining) for n in range(len(known) + len(free))]

@@ -50,9 +50,9 @@ class _Replacement(NamedTuple):
     equations: list[JaxprEqn]
 
 
-def with_local_experts(notes: list[Note]) -> Rewrite:
+def with_local_experts(notes: list[Note], is_general: bool = True) -> Rewrite:
     """Returns the rewrite. It leaves a mixture whose sorted rows have any other use."""
-    replacements_in = cache(_replacements)
+    replacements_in = cache(partial(_replacements, is_general))
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         program, _ = nesting[-1]
@@ -68,7 +68,7 @@ def with_local_experts(notes: list[Note]) -> Rewrite:
     return rewrite
 
 
-def _replacements(program: Jaxpr) -> dict[Var, _Replacement]:
+def _replacements(is_general: bool, program: Jaxpr) -> dict[Var, _Replacement]:
     """Returns the replacements in a `program`, by the results of their last equations."""
     if not any(map(is_ragged, program.eqns)):
         return {}
@@ -76,7 +76,7 @@ def _replacements(program: Jaxpr) -> dict[Var, _Replacement]:
     found: dict[Var, _Replacement] = {}
     rewritten: list[JaxprEqn] = []
     for equation in program.eqns:
-        mixture = match_mixture(program, sources, equation)
+        mixture = match_mixture(program, sources, equation, is_general)
         if mixture is None:
             rewritten.append(equation)
             continue
@@ -97,6 +97,8 @@ def _new_equations(mixture: Mixture) -> list[JaxprEqn]:
     last = mixture.last
     experts = Var(mixture.order.aval)
     equations = inlined(last, _unsorted, [mixture.order, mixture.sizes], [mixture.numbers, experts])
+    for new, vector in mixture.unsorted.items():
+        equations += inlined(last, _in_order_of_tokens, [mixture.order, vector], [new])
     inputs = [experts, *mixture.inputs.all.values()]
     if not mixture.adds:
         return equations + inlined(last, partial(_mix, mixture), inputs, last.outvars)
@@ -111,6 +113,10 @@ def _unsorted(order: jax.Array, sizes: jax.Array) -> tuple[jax.Array, jax.Array]
     the expert `len(sizes)`."""
     experts = jnp.sum(jnp.argsort(order)[:, None] >= jnp.cumsum(sizes), axis=-1)
     return jnp.arange(len(order), dtype=order.dtype), experts.astype(order.dtype)
+
+
+def _in_order_of_tokens(order: jax.Array, vector: jax.Array) -> jax.Array:
+    return vector[jnp.argsort(order)]
 
 
 def _add_to_tokens(rows: jax.Array, y: jax.Array) -> jax.Array:

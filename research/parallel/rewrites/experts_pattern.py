@@ -50,6 +50,8 @@ class Mixture(NamedTuple):
     sizes: Atom
     numbers: Var
     """A new variable for `arange(rows)`. Sorted like the tokens, it takes the place of `order`."""
+    unsorted: dict[Var, Atom]
+    """New variables among the `inputs`, for vectors that the program has only in sorted order."""
     program: Jaxpr
     """The program of the experts, from their `inputs` to the sorted rows before `last`."""
     inputs: Inputs
@@ -65,8 +67,13 @@ class _NoMixture(Exception):
     """The equations before a gather or a scatter are not those of the pattern."""
 
 
-def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture | None:
-    """Returns the mixture of a `program` that ends in its equation `last`, if there is one."""
+def match_mixture(
+    program: Jaxpr, sources: Sources, last: JaxprEqn, is_general: bool
+) -> Mixture | None:
+    """Returns the mixture of a `program` that ends in its equation `last`, if there is one.
+
+    `is_general` is the setting `general_patterns`.
+    """
     if not _moves_rows(last):
         return None
     mesh = mesh_of(last)
@@ -84,7 +91,7 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
     matmuls = [equation for equation in needed_for(program.eqns, [rows]) if is_ragged(equation)]
     if not matmuls:
         return None
-    walk = _Walk(sources, order, sizes=matmuls[-1].invars[2])
+    walk = _Walk(sources, order, sizes=matmuls[-1].invars[2], is_general=is_general)
     try:
         output = walk.copy(rows)
     except _NoMixture:
@@ -104,6 +111,7 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
         order=order,
         sizes=walk.sizes,
         numbers=walk.numbers,
+        unsorted=walk.unsorted,
         program=of_experts,
         inputs=walk.inputs,
         covered={*walk.copies},
@@ -113,12 +121,14 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
 class _Walk:
     """Copies the equations that compute sorted rows, back to the gathers that have sorted them."""
 
-    def __init__(self, sources: Sources, order: Atom, sizes: Atom):
+    def __init__(self, sources: Sources, order: Atom, sizes: Atom, is_general: bool):
+        self._is_general = is_general
         self._sources = sources
         self._order = order
         self._num_rows = shape(order)[0]
         self.sizes = sizes
         self.numbers = Var(order.aval)
+        self.unsorted: dict[Var, Atom] = {}
         self.inputs = Inputs(tokens={}, matrices={}, others={})
         self.equations: list[JaxprEqn] = []
         self.copies: dict[Atom, Var] = {}
@@ -146,6 +156,8 @@ class _Walk:
         elif _moves_rows(source) and _name(source) != "scatter-add":
             table, index = source.invars[:2]
             base, k = _as_quotient(self._sources, index)
+            if self._is_general and k == 1:
+                base, k = _as_repeated_range(self._sources, base)
             if base is self._order and shape(table)[0] * k == self._num_rows:  # x[order // k]
                 self.copies[rows] = Var(rows.aval)
                 self.inputs.tokens[self.copies[rows]] = table
@@ -153,6 +165,12 @@ class _Walk:
             operands = [_new_input(self.inputs.others, table), self.copy(index)]  # such as a bias
         elif is_by_row(source, self._num_rows):
             operands = [*map(self.copy, source.invars)]
+        elif self._is_general and shape_of(rows).dtype.kind in "iu" and len(shape(rows)) == 1:
+            # Such as `repeat(arange(experts), sizes)`, the index of a scale for each expert.
+            in_order_of_tokens = Var(rows.aval)
+            self.unsorted[in_order_of_tokens] = rows
+            self.copies[rows] = _new_input(self.inputs.tokens, in_order_of_tokens)
+            return
         else:
             raise _NoMixture
         results = [Var(result.aval) for result in source.outvars]
@@ -185,6 +203,28 @@ def _as_quotient(sources: Sources, index: Atom) -> tuple[Atom, int]:
         base, earlier = _as_quotient(sources, operands[0])
         return base, earlier * divisor
     return index, 1
+
+
+def _as_repeated_range(sources: Sources, index: Atom) -> tuple[Atom, int]:
+    """Returns (x, k) if `index` is `repeat(arange(n), k)[x]`, which is x // k. Else k is 1."""
+    chain = []
+    atom = index
+    for name in "gather", "reshape", "broadcast_in_dim", "iota":
+        source = sources.get(id(atom))
+        if source is None or _name(source) != name:
+            return index, 1
+        chain.append(source)
+        atom = next(iter(source.invars), atom)
+    gather, reshape, broadcast, _ = chain
+    is_repeat = (
+        broadcast.params["broadcast_dimensions"] == (0,) and not reshape.params["dimensions"]
+    )
+    sizes = shape(broadcast.outvars[0])
+    is_of_range = len(sizes) == 2 and shape(broadcast.invars[0]) == sizes[:1]
+    if not (is_repeat and is_of_range and _moves_rows(gather) and len(shape(index)) == 1):
+        return index, 1
+    base, k = _as_quotient(sources, gather.invars[1])
+    return base, k * sizes[1]
 
 
 def _wraps_negative_indexes(sources: Sources, select: JaxprEqn) -> bool:

@@ -1,32 +1,41 @@
 """Computes a linear head, and all that reads its logits, on one chunk of tokens at a time.
 
-The program's own operations run on each chunk where the table of dimensions proves that they may,
-so a loss keeps its formula.
+The program's own operations run on each chunk (`tiling.py`), so a loss keeps its formula. Most
+losses drop the last position first. `find_sliced_head` moves that slice before the head:
+
+    z = cap(x @ w + b)[:, :-1]      ->      z = cap(x[:, :-1] @ w + b)
 """
 
 import math
 from dataclasses import replace
 from functools import partial
-from itertools import compress
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
-from research.parallel.dimensions.rules import ELEMENTWISE, Reduction, shape
+from research.parallel.dimensions.rules import ELEMENTWISE, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place, shape_of_part
-from research.parallel.dimensions.steps import Part, Program, Step, Value
+from research.parallel.dimensions.steps import Part, Step, Value
 from research.parallel.layout import constrain, num_parts
 from research.parallel.mesh import platform
 from research.parallel.rewrites.patterns import (
+    Costly,
     Graph,
     NearMiss,
     Replacement,
     has_size,
     is_call_of,
     is_matmul,
+    sums_products,
+)
+from research.parallel.rewrites.tiling import (
+    Region,
+    Tiles,
+    program_of_tile,
+    replace_by_tiles,
 )
 from research.parallel.rewriting import PACKAGE, needed_for
 
@@ -39,99 +48,69 @@ CHEAP = {*ELEMENTWISE, "broadcast_in_dim", "reshape"}
 
 def find_head(max_logits: int, graph: Graph, head: JaxprEqn) -> Replacement | None:
     """Returns a replacement for a `head` of which a device would hold more than `max_logits`."""
+    fewest = _fewest_chunks(max_logits, head)
+    if fewest == 1 or not _ends_in_softmax(graph, head):
+        return None
+    region = Region.after(graph, head)
+    in_chunks = partial(_replace, graph, region, fewest)
+    return Costly(in_chunks, "logits", region.gigabytes(_num_devices()))
+
+
+def _fewest_chunks(max_logits: int, head: JaxprEqn) -> int:
+    """Returns the number of chunks that fit, or 1 unless `head` is [..., tokens, width] @ [width,
+    vocabulary]."""
     if platform() == "cpu":
         max_logits = min(max_logits, MAX_ON_CPUS)
     if not is_matmul(head) or not has_size(head.outvars, max_logits + 1):
-        return None
-
-    # A head is [..., tokens, width] @ [width, vocabulary], and only a softmax reads its result.
+        return 1
     sizes = shape(head.outvars[0])
     (summed, _), (batch_axes, _) = head.params["dimension_numbers"]
     is_linear = not batch_axes and len(shape(head.invars[1])) == 2 and summed == (len(sizes) - 1,)
-    readers = graph.large_readers(head)
-    is_loss = any(e.primitive.name == "exp" or is_call_of(e, NORMALIZER) for e in readers)
-    if not (is_linear and is_loss) or any(map(is_matmul, readers)):
-        return None
-
-    # The fewest chunks that fit, and that divide the tokens.
-    on_device = math.prod(sizes) / math.prod(map(num_parts, ("batch", "sequence", "vocab")))
-    length = sizes[-2]
-    fitting = range(math.ceil(on_device / max_logits), length)
-    count = next((number for number in fitting if length % number == 0), length)
-    return partial(_replace, graph, head, readers, count) if count > 1 else None
+    if not is_linear or len(sizes) < 2:
+        return 1
+    return min(math.ceil(math.prod(sizes) / _num_devices() / max_logits), sizes[-2])
 
 
-def _replace(graph: Graph, head: JaxprEqn, readers: list[JaxprEqn], count: int) -> str:
-    later = [*graph.after(head)]
-    inside = {*map(id, readers + needed_for(later, [v for each in readers for v in each.invars]))}
-    old = [head, *(each for each in later if id(each) in inside)]
-    outputs = [v for e in old for v in e.outvars if not {*map(id, graph.readers[id(v)])} <= inside]
-    program = _program_of_chunk(graph, old, outputs, count)
-    is_by_token = [isinstance(value.form, Split) for value in program.inputs]
-
-    def in_chunks(*arrays: jax.Array) -> list[jax.Array]:
-        inputs = [
-            rows_first(array, form, count) if isinstance(form, Split) else _widened(array)
-            for array, (_, form) in zip(arrays, program.inputs, strict=True)
-        ]
-
-        @jax.checkpoint
-        def of_chunk(chunk: tuple[jax.Array, list[jax.Array]]) -> list[jax.Array]:
-            number, parts = chunk
-            remaining = iter(parts)
-            values = [
-                rows_in_place(next(remaining)[None], form, shape(atom), count)
-                if isinstance(form, Split)
-                else whole.astype(array.dtype)
-                for array, whole, (atom, form) in zip(arrays, inputs, program.inputs, strict=True)
-            ]
-            results = run(program, values, Part(size=1, count=count, rows=number[None]))
-            return [
-                rows_first(result, form, 1)[0] if isinstance(form, Split) else result
-                for result, (_, form) in zip(results, program.outputs, strict=True)
-            ]
-
-        stacks = jax.lax.map(of_chunk, (jnp.arange(count), [*compress(inputs, is_by_token)]))
-        return [
-            rows_in_place(stack, form, shape(atom), count)
-            if isinstance(form, Split)
-            else stack.sum(0)
-            for stack, (atom, form) in zip(stacks, program.outputs, strict=True)
-        ]
-
-    graph.replace(old, in_chunks, [value.atom for value in program.inputs], outputs)
-    # The chunks may read values from inside of JAX's functions, so these are opened.
-    graph.edits = {id(step.equation): [step.equation] for step in program.steps} | graph.edits
-    return f"runs in {count} chunks of tokens"
+def _num_devices() -> int:
+    return math.prod(map(num_parts, ("batch", "sequence", "vocab")))
 
 
-def _program_of_chunk(graph: Graph, old: list[JaxprEqn], outputs: list[Var], count: int) -> Program:
-    """Returns the program of the `old` equations for every `count`-th token. So each chunk has
-    tokens of all devices. Raises NearMiss unless the `outputs` are small, and are proven."""
-    head = old[0]
-    size = math.prod(shape(head.outvars[0]))
-    tokens = Split(len(shape(head.outvars[0])) - 2)
-    proof = Proof(Options(count, allows_extremes=False))
-    replaced = {*map(id, old)}
-    large = set()
-    for equation in graph.equations:
-        if equation is head:
-            proof.add([Step(head, (tokens, None), (tokens,), function=partial(_logits, head))])
-        elif id(equation) in replaced:
-            steps = proof.prove(equation, [*map(proof.fact, equation.invars)])
-            proof.add([*map(_for_split_vocabulary, steps)])
-        elif equation.primitive.name in CHEAP and has_size(equation.outvars, size):
-            is_input_of_head = any(operand is equation.outvars[0] for operand in head.invars)
-            if not is_input_of_head:
-                proof.add([Step.whole(equation)])
-                large.update(equation.outvars)
-    values = [Value(variable, proof.fact(variable)) for variable in outputs]
-    is_proven = all(type(form) is Split or form is Reduction.SUM for _, form in values)
-    if not is_proven or has_size(outputs, size):
+def _ends_in_softmax(graph: Graph, equation: JaxprEqn) -> bool:
+    """Returns whether a softmax reads the result of an `equation`, and no matmul does."""
+    readers = graph.large_readers(equation)
+    has_softmax = any(e.primitive.name == "exp" or is_call_of(e, NORMALIZER) for e in readers)
+    return has_softmax and not any(map(sums_products, readers))
+
+
+def _replace(graph: Graph, region: Region, fewest: int) -> str:
+    head = region.equations[0]
+    sizes = shape(head.outvars[0])
+    recomputed = [
+        equation
+        for equation in graph.equations
+        if equation.primitive.name in CHEAP
+        and has_size(equation.outvars, region.size)
+        and not any(operand is equation.outvars[0] for operand in head.invars)
+    ]
+
+    def adapt(step: Step) -> Step:
+        if step.equation is head:
+            return replace(step, function=partial(_logits, head))
+        return _for_split_vocabulary(step)
+
+    # A head may take the tokens of all examples in one axis, which a reshape divides again.
+    arrays = [shape(result) for equation in region.equations for result in equation.outvars]
+    lengths = [
+        own[-2] for own in arrays if own[-1:] == sizes[-1:] and math.prod(own) == region.size
+    ]
+    tiles = Tiles.of(math.gcd(*lengths), fewest)
+    program = program_of_tile(graph, region, len(sizes) - 2, tiles, recomputed, adapt)
+    if program is None:
         raise NearMiss(
             "the logits are also read as a whole, or by an operation that may mix tokens"
         )
-    return proof.program(values, early=large, of_batch=large)
+    replace_by_tiles(graph, region, program, tiles)
+    return f"runs in {tiles.count} chunks of tokens"
 
 
 def _logits(head: JaxprEqn, operands: list[jax.Array], _: Part) -> list[jax.Array]:
@@ -139,12 +118,6 @@ def _logits(head: JaxprEqn, operands: list[jax.Array], _: Part) -> list[jax.Arra
     if logits.ndim == 2:
         return [constrain(logits, ("batch", "sequence"), "vocab")]
     return [constrain(logits, "batch", *[None] * (logits.ndim - 3), "sequence", "vocab")]
-
-
-def _widened(array: jax.Array) -> jax.Array:
-    """The loop sums the gradients of what all chunks read, which needs 32 bits."""
-    is_narrow = jnp.issubdtype(array.dtype, jnp.floating) and array.dtype.itemsize < 4
-    return array.astype(jnp.float32) if is_narrow else array
 
 
 def _for_split_vocabulary(step: Step) -> Step:
@@ -180,3 +153,60 @@ def _entries(gather: Step, operands: list[jax.Array], part: Part) -> list[jax.Ar
         entries = jnp.where(index == nearest, entries, options["fill_value"])
     [(result, form)] = gather.writes
     return [entries.reshape(shape_of_part(shape(result), form, part.size, part.count))]
+
+
+# A slice of the tokens ----------------------------------------------------------------------------
+
+
+def find_sliced_head(max_logits: int, graph: Graph, head: JaxprEqn) -> Replacement | None:
+    """Returns a replacement for a large `head` if the loss reads only some of its tokens."""
+    if _fewest_chunks(max_logits, head) == 1:
+        return None
+    slices = [each for each in graph.large_readers(head) if _sliced_axis(each) is not None]
+    if not any(_ends_in_softmax(graph, each) for each in slices):
+        return None
+    gigabytes = Region.after(graph, head).gigabytes(_num_devices())
+    return Costly(partial(_slice_first, graph, head, slices), "logits", gigabytes)
+
+
+def _sliced_axis(equation: JaxprEqn) -> int | None:
+    """Returns the one axis from which a `slice` takes a range, if that is not the vocabulary."""
+    if equation.primitive.name != "slice" or {*(equation.params["strides"] or ())} - {1}:
+        return None
+    before = shape(equation.invars[0])
+    axes = [axis for axis, size in enumerate(shape(equation.outvars[0])) if size != before[axis]]
+    return axes[0] if len(axes) == 1 and axes[0] < len(before) - 1 else None
+
+
+def _slice_first(graph: Graph, head: JaxprEqn, slices: list[JaxprEqn]) -> str:
+    """Computes only the tokens of some equal `slices`. They are one part in the table's sense."""
+    first = slices[0]
+    if any(each.invars[0] is not first.invars[0] or each.params != first.params for each in slices):
+        raise NearMiss("the loss takes different slices of the logits")
+    axis = _sliced_axis(first)
+    assert axis is not None
+    count = shape(first.invars[0])[axis]
+    start = first.params["start_indices"][axis]
+    stop = first.params["limit_indices"][axis]
+
+    chain = [head, *needed_for([*graph.after(head)], first.invars)]
+    proof = Proof(Options(count))
+    proof.add([*map(Step.whole, chain)])
+    computed = {result for equation in chain for result in equation.outvars}
+    program = proof.program([Value(first.invars[0], Split(axis))], early=computed)
+    if any(atom in computed for atom, _ in program.inputs):
+        raise NearMiss("an operation before the slice may mix tokens")
+
+    def sliced(*arrays: jax.Array) -> list[jax.Array]:
+        inputs = [
+            rows_in_place(rows_first(array, form, count)[start:stop], form, array.shape, count)
+            if isinstance(form, Split)
+            else array
+            for array, (_, form) in zip(arrays, program.inputs, strict=True)
+        ]
+        [logits] = run(program, inputs, Part(stop - start, count, jnp.arange(start, stop)))
+        return [logits, *(jnp.copy(logits) for _ in slices[1:])]
+
+    outputs = [each.outvars[0] for each in slices]
+    graph.replace([*chain, *slices], sliced, [atom for atom, _ in program.inputs], outputs)
+    return f"computes only the {stop - start} of {count} positions that the loss reads"

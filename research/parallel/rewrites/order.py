@@ -10,9 +10,9 @@ from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from research.base import Tree
 from research.parallel.checked_programs import Compilation
 from research.parallel.mesh import platform
-from research.parallel.rewrites.attention import find_attention
+from research.parallel.rewrites.attention import AttentionOptions, find_attention
 from research.parallel.rewrites.experts import with_local_experts
-from research.parallel.rewrites.logits import find_head
+from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.one_hot_experts import with_sent_tokens
 from research.parallel.rewrites.patterns import replacing
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
@@ -33,6 +33,10 @@ class RewriteSettings(NamedTuple):
     """Number of logits on a device above which the LM head runs in chunks (None: never)."""
     center_head: bool = False
     """Whether the mean of a large head's rows is subtracted before they are rounded."""
+    general_patterns: bool = True
+    """Whether the kernels take more than the basic forms. See `ComputeConfig`."""
+    bfloat16_attention: bool = False
+    """Whether attention in float32 is rounded for a fused kernel."""
 
 
 def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
@@ -46,14 +50,17 @@ def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
     if settings.float8:
         rewrites.append(in_float8(notes))
     if settings.attention:
-        rewrites.append(replacing("attention", find_attention, notes))
+        options = AttentionOptions(settings.general_patterns, settings.bfloat16_attention)
+        rewrites.append(replacing("attention", partial(find_attention, options=options), notes))
     if settings.experts:
-        rewrites.append(with_local_experts(notes))
+        rewrites.append(with_local_experts(notes, settings.general_patterns))
     if settings.experts and mesh.get("expert", 1) > 1:
         rewrites.append(with_sent_tokens(notes))
     if settings.max_logits:
         # Stages share the head by tokens, which they cannot do with chunks.
         limit = settings.max_logits * mesh.get("stage", 1)
+        if settings.general_patterns:
+            rewrites.append(replacing("the head", partial(find_sliced_head, limit), notes))
         rewrites.append(replacing("the head", partial(find_head, limit), notes))
     return rewrites
 

@@ -7,6 +7,7 @@ user gets a note in both cases. CONTRIBUTING.md has an example.
 
 from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from dataclasses import dataclass
 from itertools import takewhile
 
 import jax
@@ -48,6 +49,22 @@ class NearMiss(Exception):
     """The reason why a pattern stays as it is. It follows "because" in a note."""
 
 
+@dataclass(frozen=True)
+class Costly:
+    """A `Replacement` whose note also tells what the pattern costs if it stays."""
+
+    replace: Replacement
+    arrays: str
+    """The name of the large arrays, such as "scores"."""
+    gigabytes: float
+
+    def __call__(self) -> str:
+        return self.replace()
+
+    def __str__(self) -> str:
+        return f"one copy of its {self.arrays} takes about {self.gigabytes:.2g} GB on a device"
+
+
 class Graph:
     """The equations of one program, with JAX's functions, such as `softmax`, opened.
 
@@ -60,6 +77,8 @@ class Graph:
         self.equations = [equation for parts in self.opened.values() for equation in parts]
         self.edits: dict[int, list[JaxprEqn]] = {}
         """The equations that replace one of these."""
+        self.exposed: set[int] = set()
+        """The variables that replacements read."""
         self.readers: dict[int, list[JaxprEqn | None]] = defaultdict(list)
         """The equations that read each variable. None is the caller of the program."""
         for equation in self.equations:
@@ -90,7 +109,7 @@ class Graph:
         """Returns all equations that read the result of a `matmul`, directly or through results
         that are as large. The search ends at the next matmul."""
         size = matmul.outvars[0].aval.size  # type: ignore[attr-defined]
-        return [*self.after(matmul, lambda e: not is_matmul(e) and has_size(e.outvars, size))]
+        return [*self.after(matmul, lambda e: not sums_products(e) and has_size(e.outvars, size))]
 
     def replace(
         self,
@@ -115,12 +134,16 @@ class Graph:
         moved = [equation for equation in between if id(equation) not in replaced]
         if any(id(equation) in self.edits or equation.effects for equation in (*old, *moved)):
             raise NearMiss("it is interleaved with another pattern or an effect")
-        traced = jax.make_jaxpr(_with_new_results(new))(*(atom.aval for atom in inputs)).jaxpr
+        avals = [atom.aval for atom in inputs]
+        traced = jax.make_jaxpr(_with_new_results(new))(*avals).jaxpr
+        if traced.constvars:  # such as the tables of a kernel. A call keeps them in its body.
+            traced = jax.make_jaxpr(jax.jit(_with_new_results(new)))(*avals).jaxpr
         found, expected = ([*map(_shape_and_dtype, atoms)] for atoms in (traced.outvars, outputs))
         if found != expected:
             raise TypeError(f"the replacement returns {found}, but the pattern has {expected}")
         if traced.constvars:
             raise NearMiss("one of its functions has an array as a constant")
+        self.exposed.update(map(id, inputs))
         self.edits |= {id(equation): [] for equation in (*old, *moved)}
         self.edits[id(old[-1])] = [*_inlined(traced, old[-1], inputs, outputs), *moved]
 
@@ -160,7 +183,9 @@ class _PatternRewrite:
         graph = self._graph(nesting)
         _, equation = nesting[-1]  # as in the graph, before its bodies were `updated`
         parts = graph.opened[id(equation)]
-        if not any(id(part) in graph.edits for part in parts):
+        inner = {id(result) for part in parts for result in part.outvars}
+        inner -= {*map(id, equation.outvars)}
+        if inner.isdisjoint(graph.exposed) and not any(id(part) in graph.edits for part in parts):
             return None  # JAX's function stays closed
         return [new for part in parts for new in graph.edits.get(id(part), [part])]
 
@@ -200,12 +225,19 @@ class _PatternRewrite:
             return Note(f"{self._name} {replacement()}", place_of(first), is_replaced=True)
         except NearMiss as reason:
             text = f"{self._name} stays as it is written, because {reason}"
+            if isinstance(replacement, Costly):
+                text += f"; {replacement}"
             return Note(text, place_of(first), is_replaced=False)
 
 
 def is_matmul(equation: JaxprEqn) -> bool:
     """Returns whether `equation` is a `dot_general`."""
     return equation.primitive.name == "dot_general"
+
+
+def sums_products(equation: JaxprEqn) -> bool:
+    """Returns whether `equation` is a matmul with a sum. `einsum` also makes one of a product."""
+    return is_matmul(equation) and bool(equation.params["dimension_numbers"][0][0])
 
 
 def has_size(atoms: Sequence[Atom], size: int) -> bool:

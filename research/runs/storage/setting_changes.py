@@ -129,7 +129,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
             context_parallelism expert_kernel sequence_parallel
             size crop interpolation mean deviation data_mean data_deviation new_head
         """,
-        "compute": "scan remat dtype",
+        "compute": "scan remat dtype bfloat16_attention",
         "loss": "*",
         "objective": "*",
         "optimizer": "*",
@@ -143,7 +143,9 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     COUNTER: {"run": "consumed"},
     KERNEL: {
         "pipeline": "joins_layers stores_in_order",
-        "compute": "fused_attention local_experts own_matmuls max_logits bucket_gradients",
+        "compute": """
+            fused_attention general_patterns local_experts own_matmuls max_logits bucket_gradients
+        """,
     },
     OBSERVER: {"": "on_evaluation"},
     CALLBACK: {"": "callbacks"},

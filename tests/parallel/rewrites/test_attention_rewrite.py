@@ -17,11 +17,15 @@ from tests.absent_gpus import on_absent_gpu
 LENGTH, HEADS, WIDTH = 16, 4, 8
 CAUSAL = "runs in blocks, causal"
 MASKED = "runs in blocks, with a mask"
+AS_WRITTEN = "runs in blocks, as it is written"
+BASIC = attention.AttentionOptions(general_patterns=False)
+"""The options of runs from earlier releases."""
 
 
 @pytest.fixture(autouse=True)
 def short_sequences_count_as_long(monkeypatch):
     monkeypatch.setattr(attention, "LONGEST_WHOLE", 8)
+    monkeypatch.setattr(attention, "BLOCK", 4)
 
 
 def distances(dtype=int):
@@ -172,20 +176,20 @@ def inputs(batch=2, heads=HEADS, dtype=np.float32):
     return *arrays, np.arange(LENGTH) < np.arange(11, 11 + batch)[:, None]
 
 
-def rewritten(function, notes):
-    return lambda *x: call_rewritten(
-        partial(function, *x), replacing("attention", attention.find_attention, notes)
-    )
+def rewritten(function, notes, options=attention.DEFAULTS):
+    find = partial(attention.find_attention, options=options)
+    return lambda *x: call_rewritten(partial(function, *x), replacing("attention", find, notes))
 
 
-def assert_same_results(function, notes, arrays):
+def assert_same_results(function, notes, arrays, options=attention.DEFAULTS):
     def results(function):
         def loss(*x):
             return jnp.sin(y := function(*x)).sum(), y
 
         return jax.tree.leaves(jax.jit(jax.grad(loss, (0, 1, 2), has_aux=True))(*arrays))
 
-    for found, expected in zip(results(rewritten(function, notes)), results(function), strict=True):
+    new = rewritten(function, notes, options)
+    for found, expected in zip(results(new), results(function), strict=True):
         np.testing.assert_allclose(found, expected, atol=2e-5)  # sums of float32 in another order
 
 
@@ -193,15 +197,23 @@ def assert_same_results(function, notes, arrays):
 def test_a_kernel_has_the_values_and_gradients_of_the_plain_program(name):
     (function, text), notes = REPLACED[name], []
     assert_same_results(function, notes, inputs())
-    assert notes[-1].text.endswith(text) and all(note.is_replaced for note in notes)
+    assert notes[-1].text.endswith(AS_WRITTEN if text == MASKED else text)
+    assert all(note.is_replaced for note in notes)
     assert __file__.rpartition("/")[2] in notes[-1].place
 
 
+@pytest.mark.parametrize("name", REPLACED)
+def test_a_stored_run_keeps_its_kernel(name):
+    function, text = REPLACED[name]
+    jax.eval_shape(rewritten(function, notes := [], BASIC), *inputs())
+    assert notes[-1].text.endswith(text)
+
+
 @pytest.mark.parametrize("name", LEFT)
-def test_a_near_miss_keeps_its_program_and_is_named(name):
+def test_a_near_miss_of_a_stored_run_keeps_its_program_and_is_named(name):
     (function, reason), notes = LEFT[name], []
     found, plain = (
-        jax.jit(f).lower(*inputs()).as_text() for f in (rewritten(function, notes), function)
+        jax.jit(f).lower(*inputs()).as_text() for f in (rewritten(function, notes, BASIC), function)
     )
     assert found.count("stablehlo.") == plain.count("stablehlo.")
     assert [(reason in note.text, note.is_replaced) for note in notes] == [(True, False)]
@@ -209,7 +221,7 @@ def test_a_near_miss_keeps_its_program_and_is_named(name):
 
 def test_a_softmax_with_its_own_derivative_keeps_it():
     assert_same_results(partial(by_einsum, softmax=halving_softmax), notes := [], inputs())
-    assert not notes
+    assert notes[0].text.endswith(AS_WRITTEN)
 
 
 def test_rows_without_keys_stay_undefined_if_hidden_scores_are_infinite():
@@ -252,8 +264,7 @@ def settings_of_cudnn(jaxpr):
         ("padding", ("NO_MASK", None, 0.354, 2, (2, 1, LENGTH, LENGTH))),
     ],
 )
-def test_cudnn_gets_the_mask_the_scale_and_the_shared_heads(name, settings, monkeypatch):
-    monkeypatch.setattr(attention, "BLOCK", 8)
+def test_cudnn_gets_the_mask_the_scale_and_the_shared_heads(name, settings):
     with on_absent_gpu("h100"):
         traced = jax.make_jaxpr(rewritten(REPLACED[name][0], []))(*inputs(dtype=jnp.bfloat16))
     assert [*settings_of_cudnn(traced.jaxpr)] == [settings]

@@ -37,6 +37,7 @@ def mixture(w, x, form=""):
     multiply = partial(jax.lax.ragged_dot, precision="highest" if form == "precision" else None)
     rows = jnp.take(jnp.repeat(x, K, 0), order, 0) if form == "take" else x[order // K]
     rows = x[order % len(x)] if form == "tokens of other devices" else rows
+    rows = x[jnp.repeat(jnp.arange(len(x)), K)[order], :] if form == "scale" else rows
     gate, value = jnp.split(multiply(rows, w["up"], sizes), 2, axis=1)
     hidden = (
         jax.nn.relu(gate - jax.lax.stop_gradient(gate) if form == "relu at 0" else gate) * value
@@ -49,6 +50,9 @@ def mixture(w, x, form=""):
         "positions": lambda: jax.jit(lambda h: h * jnp.arange(len(h))[:, None])(hidden),
     }.get(form, lambda: hidden)()
     rows = multiply(hidden, w["down"], sizes[::-1] if form == "other sizes" else sizes)
+    if form == "scale":  # as in Gemma
+        of_rows = jnp.repeat(jnp.arange(EXPERTS), sizes, total_repeat_length=len(rows))
+        rows *= w["router"][0][of_rows, None]
     if form == "scatter":
         return x.at[order // K].add(rows * shares.ravel()[order, None])
     back = order if form == "no inverse" else jnp.argsort(order, descending=form == "descending")
@@ -84,6 +88,7 @@ def with_gradients(function, arguments):
         ("scatter", 6, {"data": 4}),  # the devices do not divide the tokens
         ("take", 16, {"data": 1}),
         ("bias", 16, {"data": 2}),
+        ("scale", 16, {"data": 2, "expert": 2}),
         ("sizes that leave out rows", 16, {"data": 2}),
         ("tokens of other devices", 16, {"data": 2}),
         ("relu at 0", 16, {"data": 1}),  # its custom derivative is 0, and that of `max` is 0.5

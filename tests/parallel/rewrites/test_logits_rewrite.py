@@ -11,7 +11,7 @@ from flax import nnx
 
 from research import ComputeConfig, MeshConfig
 from research.losses import CrossEntropy
-from research.parallel.rewrites.logits import find_head
+from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.patterns import replacing
 from research.parallel.rewriting import call_rewritten
 from tests.own_models.axes import (
@@ -72,17 +72,30 @@ LEFT = {
     "over tokens": of_logits(lambda z, t: by_optax(z, t, axis=1)),
     "shifted": of_logits(lambda z, t: by_optax(z[:, 1:], t[:, 1:]) + jnp.exp(z).sum()),
 }
+SLICED = {
+    "next token": of_logits(lambda z, t: by_optax(z[:, :-1], t[:, 1:])),
+    "capped": of_logits(lambda z, t: picked((2 * jnp.tanh(z / 2))[..., 2:, :], t[:, 2:]).mean()),
+    "by position": lambda x, w, b, t: by_optax((x @ w * b[:, None])[:, 1:], t[:, 1:]),
+    "flat features": lambda x, w, b, t: by_optax(
+        (x.reshape(-1, len(w)) @ w).reshape(2, SIZE, SIZE)[:, :-1], t[:, 1:]
+    ),
+    "accuracy": of_logits(lambda z, t: by_optax(z[:, 1:], t[:, 1:]) + z[:, 1:].argmax(-1)),
+}
+SLICED_AND_LEFT = {
+    "two slices": of_logits(lambda z, t: by_optax(z[:, 1:], t[:, 1:]) + z[:, :-1].sum(-1)),
+    "summed over tokens": of_logits(lambda z, t: by_optax(z.cumsum(1)[:, 1:], t[:, 1:])),
+}
 
 
-def compare(function, max_logits=50):
-    rng, notes = np.random.default_rng(0), []
+def compare(function, max_logits=50, finders=(find_head,), notes=None):
+    rng = np.random.default_rng(0)
+    notes = [] if notes is None else notes
     arrays = [rng.standard_normal(s, np.float32) / 2 for s in ((2, SIZE, 4), (4, SIZE), (SIZE,))]
     arrays.append(rng.integers(0, SIZE, (2, SIZE)))
 
     def in_chunks(*x):
-        return call_rewritten(
-            partial(function, *x), replacing("head", partial(find_head, max_logits), notes)
-        )
+        rewrites = [replacing("head", partial(find, max_logits), notes) for find in finders]
+        return call_rewritten(partial(function, *x), *rewrites)
 
     def results(function):
         def loss(*x):
@@ -103,6 +116,19 @@ def test_chunks_have_the_values_and_gradients_of_all_logits(name):
 @pytest.mark.parametrize("name", LEFT)
 def test_a_near_miss_is_left_and_named(name):
     assert compare(LEFT[name]) == [False]
+
+
+@pytest.mark.parametrize("name", SLICED)
+def test_a_slice_of_the_logits_moves_before_the_head(name):
+    """Tiles of 5, 5 and 1 tokens divide the prime 11."""
+    assert compare(SLICED[name], 140, (find_sliced_head, find_head)) == [True, True]
+
+
+@pytest.mark.parametrize("name", SLICED_AND_LEFT)
+def test_sliced_logits_that_stay_whole_get_a_note_with_their_size(name):
+    notes = []
+    assert compare(SLICED_AND_LEFT[name], 140, (find_sliced_head, find_head), notes) == [False]
+    assert f"about {2 * SIZE * SIZE * 4 / 1e9:.2g} GB" in notes[0].text
 
 
 def test_only_the_logits_of_one_device_count():

@@ -1,0 +1,57 @@
+"""Makes any attention blockwise: its own equations run on one block of queries at a time.
+
+Whatever lies between the two matmuls stays as it is written: soft caps, biases, ALiBi, sinks and
+dropout. Each block also computes its own rows of the masks and the random numbers.
+"""
+
+import math
+
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import JaxprEqn
+
+from research.parallel.dimensions.rules import rule_of, shape
+from research.parallel.remat import ATTENDED
+from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
+from research.parallel.rewrites.tiling import Region, Tiles, program_of_tile, replace_by_tiles
+
+
+def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
+    """Replaces the `region` of an attention by a loop over blocks of at most `block` queries.
+
+    Raises NearMiss if the table does not prove that.
+    """
+    first = region.equations[0]
+    sizes = shape(first.outvars[0])
+    _, (batch_axes, _) = first.params["dimension_numbers"]
+    free_axes = range(len(batch_axes), len(sizes))
+    # The two longest axes are the queries and the keys. The softmax fails the proof for the keys.
+    axes = sorted(free_axes, key=lambda axis: -sizes[axis])[:2]
+    recomputed = _masks_and_biases(graph, region, math.prod(sizes[axis] for axis in axes))
+    for axis in axes:
+        tiles = Tiles.of(sizes[axis], fewest=math.ceil(sizes[axis] / block))
+        program = program_of_tile(graph, region, axis, tiles, recomputed)
+        if program is not None:
+            replace_by_tiles(graph, region, program, tiles, lambda y: checkpoint_name(y, ATTENDED))
+            return
+    raise NearMiss("something else reads its scores, or an operation on them may mix queries")
+
+
+def _masks_and_biases(graph: Graph, region: Region, pairs: int) -> list[JaxprEqn]:
+    """Returns the equations that compute the further operands of the scores, as long as they have
+    a value for all `pairs` of a query and a key."""
+    inside = {*map(id, region.equations)}
+    needed = {
+        id(atom) for each in region.equations if not sums_products(each) for atom in each.invars
+    }
+    found = []
+    for equation in reversed(graph.equations):
+        if id(equation) in inside or needed.isdisjoint(map(id, equation.outvars)):
+            continue
+        has_rule = rule_of(equation) is not None or equation.primitive.name == "jit"
+        if not has_rule or equation.effects or id(equation) in graph.edits:
+            continue
+        # A matmul belongs to the scores only if it is as large, as for relative positions.
+        if has_size(equation.outvars, region.size if sums_products(equation) else pairs):
+            found.append(equation)
+            needed.update(() if sums_products(equation) else map(id, equation.invars))
+    return found

@@ -1,0 +1,156 @@
+"""Says what the terms on the scores of an attention mean to a kernel: a band, an array, a bias.
+
+    where(i >= j, s, -1e9)                       the causal band
+    s + where((i >= j) & padding, 0, min)        the causal band, and an array that hides more
+    s + table[i - j]                             a learned bias
+
+A kernel skips the scores outside of the band. `masks.py` proves which these are.
+"""
+
+from typing import NamedTuple
+
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import JaxprEqn
+
+from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.rewrites.attention_pattern import HIDDEN, Attention, Labelled, Term
+from research.parallel.rewrites.masks import MOVES, NO_AXES, MaskReader, repeats
+from research.parallel.rewrites.patterns import Graph, NearMiss
+from research.parallel.rewriting import shape_of
+
+LARGEST_SCORE = 2.0**12
+"""Bound of the scores that an added mask must absorb in a row that it hides wholly."""
+
+
+class Band(NamedTuple):
+    """A mask that depends only on the distance from a key to its query. It needs no array."""
+
+    is_causal: bool = False
+    window: int | None = None
+    """Number of keys that a query sees, with its own (None: all earlier ones)."""
+
+
+class Masking(NamedTuple):
+    """The keys that each query sees, and the bias of their scores."""
+
+    band: Band = Band()
+    masks: tuple[Term, ...] = ()
+    """The arrays that hide more keys than the band. They hide those outside of it too."""
+    fill: float | None = None
+    """All scores of a query that sees no key (None: every query sees one)."""
+    bias: Labelled | None = None
+
+    @property
+    def is_added(self) -> bool:
+        """Whether hidden scores still have a gradient."""
+        return any(mask.fill is None for mask in self.masks)
+
+
+class _Mask(NamedTuple):
+    """A term that hides keys. Its arrays have an entry for each distance, from 1 - length on."""
+
+    term: Term
+    fill: float | None
+    """What it selects or adds at hidden keys (None: not always the same)."""
+    may_see: np.ndarray
+    must_see: np.ndarray
+
+
+def read_terms(
+    graph: Graph, attention: Attention, terms: tuple[Term, ...], is_general: bool
+) -> Masking:
+    """Returns the meaning of some `terms`. Raises NearMiss if no kernel computes the same."""
+    is_square = attention.sizes[attention.queries] == attention.sizes[attention.keys]
+    reader = MaskReader(graph, attention.sizes[attention.keys] if is_square else 1, is_general)
+    found = [_as_mask(reader, attention, term) for term in terms]
+    masks = [mask for mask in found if mask is not None]
+    biases = [term.operand for term, mask in zip(terms, found, strict=True) if mask is None]
+    if biases[1:] or not all(_is_learned(graph, bias.array) for bias in biases):
+        # The kernel would round it to bfloat16, which ALiBi's large distances do not survive.
+        raise NearMiss("it adds a bias to its scores that is no learned table")
+    bias = biases[0] if biases else None
+    if not masks:
+        return Masking(bias=bias)
+
+    may_see = np.all([mask.may_see for mask in masks], axis=0)
+    must_see = np.all([mask.must_see for mask in masks], axis=0)
+    distances = np.arange(1 - reader.length, reader.length)
+    band = _band_around(distances[may_see], reader.length) if is_square else Band()
+    in_band = (distances >= 0) & (distances < (band.window or reader.length))
+    if np.array_equal(must_see, in_band | (not band.is_causal)):
+        return Masking(band, bias=bias)
+
+    for mask in masks:
+        if not is_repeated(graph, mask.term.operand, attention.heads + attention.group):
+            raise NearMiss("its heads may have different masks")
+    sees_itself = bool(must_see[reader.length - 1])
+    fill = None if sees_itself and is_general else _fill_of_hidden_rows(masks)
+    return Masking(band, tuple(mask.term for mask in masks), fill, bias)
+
+
+def _as_mask(reader: MaskReader, attention: Attention, term: Term) -> _Mask | None:
+    """Returns what a `term` hides, or None if it is added and may have other values than 0 and
+    those that hide a key."""
+    array, axes = term.operand
+    whole = {axis: number for number, axis in enumerate(axes) if shape(array)[number] > 1}
+    positions = whole.get((attention.queries,)), whole.get((attention.keys,))
+    cases = reader.cases(array, positions if reader.length > 1 else NO_AXES)
+    if cases is None or any(case.slope for case in cases):
+        return None if term.fill is None else _unknown(term, term.fill, reader.length)
+    values = np.array([case.values for case in cases])  # [cases, distances]
+    is_visible = values == term.value_if_visible
+    fill = term.fill
+    if fill is None:
+        fills = np.unique(values[~is_visible].astype(np.float64))
+        if not (fills <= HIDDEN).all():
+            return None
+        fill = float(fills[0]) if len(fills) == 1 else None
+    return _Mask(term, fill, may_see=is_visible.any(0), must_see=is_visible.all(0))
+
+
+def _unknown(term: Term, fill: float, length: int) -> _Mask:
+    everywhere = np.ones(2 * length - 1, bool)
+    return _Mask(term, fill, may_see=everywhere, must_see=~everywhere)
+
+
+def _band_around(distances: np.ndarray, length: int) -> Band:
+    """Returns the narrowest band that has these `distances`."""
+    if len(distances) == 0 or distances.min() < 0:
+        return Band()
+    window = int(distances.max()) + 1
+    return Band(is_causal=True, window=window if window < length else None)
+
+
+def _fill_of_hidden_rows(masks: list[_Mask]) -> float:
+    """Returns the one value that all scores have if the `masks` hide all keys from a query."""
+    first = masks[0]
+    if first.fill is not None and all(mask.term.fill == first.fill for mask in masks):
+        return first.fill
+    if first.fill is None or masks[1:]:
+        raise NearMiss("its masks hide keys by different scores")
+    # s + fill is the fill only if the score is below half of its rounding step.
+    precision = float(jnp.finfo(shape_of(first.term.operand.array).dtype).eps)
+    if -first.fill * precision / 4 < LARGEST_SCORE:
+        raise NearMiss(f"it adds only {first.fill:.3g} to the scores of a query that sees no key")
+    return first.fill
+
+
+def is_repeated(graph: Graph, operand: Labelled, labels: list[int]) -> bool:
+    """Returns whether the program has only broadcast an `operand` along these `labels`."""
+    return all(
+        repeats(graph, operand.array, number) == size
+        for number, (axis, size) in enumerate(zip(operand.axes, shape(operand.array), strict=True))
+        if not {*axis}.isdisjoint(labels)
+    )
+
+
+def _is_learned(graph: Graph, atom: Atom) -> bool:
+    """Returns whether the entries of an array are looked up in a table, as those of T5 and Swin."""
+    origin = graph.origin(atom)
+    if not isinstance(origin, JaxprEqn):
+        return False
+    if origin.primitive.name == "gather":
+        return True
+    is_moved = origin.primitive.name in (*MOVES, "convert_element_type")
+    return is_moved and _is_learned(graph, origin.invars[0])

@@ -1,0 +1,76 @@
+"""Gives a query that sees no key its plain result, which a fused kernel leaves undefined.
+
+All scores of such a query equal the mask's fill, so it gets the mean of all values, or NaN from -∞.
+A mask that selects the fill stops the gradient. An added one absorbs the scores only by rounding,
+so they keep the gradient of a uniform softmax:
+
+    dy = mean over keys of  ds · (v - mean(v))            ds = scale · d(q·k)
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+
+Attend = Callable[[jax.Array, jax.Array, jax.Array, jax.Array], jax.Array]
+Arrays = tuple[jax.Array, jax.Array, jax.Array]
+
+
+def with_hidden_rows(
+    attend: Attend,
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    visible: jax.Array,
+    fill: float,
+    slope: float,
+) -> jax.Array:
+    """Returns `attend(query, key, value, visible)`, and the plain result in wholly hidden rows.
+
+    The arrays are [batch, tokens, heads, features], and `visible` is [batch or 1, 1, queries,
+    keys]. `slope` is the derivative of a hidden score by q·k.
+    """
+    mean = value.mean(1, keepdims=True) + 0 * fill  # 0 · -∞ is NaN
+    mean = jnp.repeat(mean, query.shape[2] // value.shape[2], axis=2)
+    if slope:
+        mean = mean + _zero_with_gradient(slope, query, key, value)
+    return _or_else(partial(attend, query, key, value), visible, mean)
+
+
+def with_zeros_in_hidden_rows(
+    attend: Attend, query: jax.Array, key: jax.Array, value: jax.Array, visible: jax.Array
+) -> jax.Array:
+    """Returns `with_hidden_rows` for a program that also masks the weights, as Keras does."""
+    return _or_else(partial(attend, query, key, value), visible, jnp.zeros((), query.dtype))
+
+
+def _or_else(
+    attend: Callable[[jax.Array], jax.Array], visible: jax.Array, of_hidden_rows: jax.Array
+) -> jax.Array:
+    sees_any = visible.any(-1, keepdims=True)
+    # Such a query sees all keys in the kernel, whose unused result then has finite gradients.
+    return jnp.where(sees_any.swapaxes(1, 2), attend(visible | ~sees_any), of_hidden_rows)
+
+
+@partial(jax.custom_jvp, nondiff_argnums=(0,))
+def _zero_with_gradient(
+    slope: float, query: jax.Array, key: jax.Array, value: jax.Array
+) -> jax.Array:
+    return jnp.zeros_like(query)
+
+
+@_zero_with_gradient.defjvp
+def _through_scores(slope: float, primals: Arrays, tangents: Arrays) -> tuple[jax.Array, jax.Array]:
+    """Sums over the keys first, so it needs no array of scores."""
+    query, _, value = primals
+    batch, length, groups, width = value.shape
+    centered = value - value.mean(1, keepdims=True)
+
+    def change(query: jax.Array, key: jax.Array) -> jax.Array:
+        covariance = jnp.einsum("bkhd,bkhe->bhde", key, centered) * (slope / length)
+        by_group = query.reshape(batch, query.shape[1], groups, -1, width)
+        return jnp.einsum("bqhgd,bhde->bqhge", by_group, covariance).reshape(query.shape)
+
+    _, tangent = jax.jvp(change, primals[:2], tangents[:2])
+    return jnp.zeros_like(query), tangent
