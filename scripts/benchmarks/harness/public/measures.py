@@ -1,0 +1,132 @@
+"""The measures of a public model. Each returns what the result file stores for it."""
+
+import contextlib
+import io
+import re
+import statistics
+import time
+from collections.abc import Callable
+
+import jax
+import numpy as np
+import optax
+from jax.sharding import Mesh
+
+import research
+from harness.public.problem import LONG, REALISTIC, TINY, problem_of, shapes_of
+from harness.public.programs import kernels_of
+from research import Tree
+from research.cost.topology import compiling_for
+from research.errors import RunError, UserError
+
+THREE_AXES = {"fsdp": 2, "tensor": 2, "stage": 2}
+ROUNDS = 3
+"""Number of timed steps of each side on the CPU."""
+
+
+def kernels(model: str) -> dict[str, Tree]:
+    """Traces a step for an absent H100. Returns its kernels, and the notes of the rewrites."""
+    problem = problem_of(model, REALISTIC)
+    shapes = shapes_of(problem)
+    with compiling_for("h100:1") as devices:
+        mesh = Mesh(np.array(devices), ("data",))
+        sharded = research.shard(problem.loss, *shapes, mesh=mesh, dtype="bfloat16")
+        step = jax.make_jaxpr(sharded.value_and_grad)(*shapes)
+    notes = list(dict.fromkeys(note.text for note in sharded.notes))
+    return kernels_of(step.jaxpr, problem, REALISTIC)._asdict() | {"notes": notes}
+
+
+def right(model: str) -> dict[str, Tree]:
+    """Compares the loss and its gradients on three axes with those of plain JAX on one device."""
+    problem = problem_of(model, TINY)
+    parameters = _random_parameters(problem.init)
+
+    def check(blocks: str | None) -> None:
+        sharded = research.shard(
+            problem.loss, parameters, problem.batch, mesh=THREE_AXES, blocks=blocks
+        )
+        sharded.check(sharded.place(parameters), problem.batch)
+
+    blocks = None
+    printed = io.StringIO()
+    try:
+        with contextlib.redirect_stderr(printed):
+            try:
+                check(blocks=None)
+            except UserError as error:  # do what the message advises, as a user would
+                if not (advice := re.search(r"""blocks=["']?([\w./:\[\]-]+)""", str(error))):
+                    raise
+                blocks = advice[1]
+                check(blocks)
+    except UserError as error:
+        return {"verdict": "refused", "blocks": blocks, "message": str(error)}
+    except RunError as error:
+        return {"verdict": "wrong", "blocks": blocks, "message": str(error)}
+    lines = printed.getvalue().splitlines()
+    warnings = [line for line in lines if line.startswith("warning")]
+    return {"verdict": "right", "blocks": blocks, "warnings": warnings}
+
+
+def cost(model: str) -> dict[str, Tree]:
+    """Compiles the loss and its gradients for an absent H100, with and without our kernels."""
+    problem = problem_of(model, REALISTIC)
+    shapes = shapes_of(problem)
+    sides = {}
+    with compiling_for("h100:1") as devices:
+        mesh = Mesh(np.array(devices), ("data",))
+        for side, has_kernels in {"with": True, "without": False}.items():
+            sharded = research.shard(
+                problem.loss, *shapes, mesh=mesh, dtype="bfloat16", kernels=has_kernels
+            )
+            report = research.inspect(sharded.jit(sharded.value_and_grad), *shapes)
+            sides[side] = {"GB": report.memory.total / 1e9, "seconds": report.time.total}
+    return sides
+
+
+def cpu(model: str) -> dict[str, Tree]:
+    """Times the loss and its gradients for a long sequence on the CPU, in turns with plain JAX."""
+    problem = problem_of(model, LONG)
+    arguments = _random_parameters(problem.init), problem.batch
+    mesh = Mesh(np.array(jax.devices()[:1]), ("data",))
+    sharded = research.shard(problem.loss, *arguments, mesh=mesh)
+    steps = {
+        "with": sharded.jit(sharded.value_and_grad).lower(*arguments).compile(),
+        "without": jax.jit(jax.value_and_grad(problem.loss)).lower(*arguments).compile(),
+    }
+    (_, ours), (_, plain) = jax.device_get([step(*arguments) for step in steps.values()])
+    difference = optax.tree.norm(optax.tree.sub(ours, plain)) / optax.tree.norm(plain)
+
+    seconds: dict[str, list[float]] = {side: [] for side in steps}
+    for _ in range(ROUNDS):
+        for side, step in steps.items():
+            start = time.perf_counter()
+            jax.block_until_ready(step(*arguments))
+            seconds[side].append(time.perf_counter() - start)
+    sides = {
+        side: {"GB": _allocated(step) / 1e9, "seconds": statistics.median(seconds[side])}
+        for side, step in steps.items()
+    }
+    return sides | {"difference": float(difference)}
+
+
+def _allocated(step: jax.stages.Compiled) -> int:
+    """Returns the bytes that XLA allocates for a `step`."""
+    memory = step.memory_analysis()
+    return memory.argument_size_in_bytes + memory.output_size_in_bytes + memory.temp_size_in_bytes
+
+
+def _random_parameters(init: Callable[[], Tree]) -> Tree:
+    """Returns parameters of which none is zero, since a zero would hide the gradients before it.
+
+    NumPy draws them, since compiling a model's initializers takes as long as a measure.
+    """
+    random = np.random.default_rng(0)
+
+    def draw(shape: jax.ShapeDtypeStruct) -> np.ndarray:
+        deviation = 0.5 if shape.ndim < 2 else max(shape.shape) ** -0.5
+        return np.asarray(random.normal(0, deviation, shape.shape), shape.dtype)
+
+    return jax.tree.map(draw, jax.eval_shape(init))
+
+
+MEASURES = {"kernels": kernels, "right": right, "cost": cost, "cpu": cpu}

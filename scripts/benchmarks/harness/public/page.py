@@ -1,0 +1,144 @@
+"""Writes the page of the public models from their results."""
+
+from collections.abc import Callable
+from pathlib import Path
+from string import Template
+
+from harness.public.installation import PINS
+from harness.public.models import COLLECTIONS, DEVELOPMENT, HELD_OUT, MODELS
+from research import Tree
+
+TEMPLATE = Path(__file__).with_name("page.txt")
+COLUMNS = {
+    "right": ["on three axes"],
+    "kernels": ["scores", "cuDNN", "large head"],
+    "cost": ["GB, without → with", "estimated ms, without → with"],
+    "cpu": ["GB, plain → ours", "ms, plain → ours", "relative difference of gradients"],
+}
+NOT_MEASURED = "not measured"
+
+Results = dict[str, dict[str, Tree]]
+"""For each model, the result of each measure."""
+
+
+def page_of(stored: dict[str, Tree]) -> str:
+    """Returns the Markdown for the content of a result file."""
+    results = stored["models"]
+    sections = []
+    for collection in COLLECTIONS:
+        models = [model for model in MODELS if model.startswith(f"{collection}/")]
+        title = PINS[collection].split()[0].replace("==", " ")
+        sections.append(f"### {title}\n\n{_rows(results, models, ['right', 'kernels', 'cost'])}")
+    on_cpu = [model for model in MODELS if "cpu" in results.get(model, {})]
+    return Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
+        totals=_table(totals(results)),
+        models="\n\n".join(sections),
+        cpu=_rows(results, on_cpu, ["cpu"]) if on_cpu else "This was not measured.",
+        failures=_failures(results),
+        commits=_commits(results),
+        processor=stored["provenance"]["cpu"],
+        jax=stored["provenance"]["versions"]["jax"],
+    )
+
+
+def totals(results: Results) -> list[list[str]]:
+    """Returns a table with a header: how many of the measured models meet each aim."""
+    aims: list[tuple[str, str, Callable[[Tree], bool]]] = [
+        ("right on three axes", "right", lambda result: result["verdict"] == "right"),
+        ("attention stores no scores", "kernels", lambda result: not result["stores_scores"]),
+        ("all attention runs in cuDNN", "kernels", _is_in_cudnn),
+        ("a large head runs in chunks", "kernels", lambda result: not result["stores_logits"]),
+    ]
+    table = [["", "development", "held out", "all"]]
+    for title, measure, is_met in aims:
+        row = [title]
+        for models in DEVELOPMENT, HELD_OUT, MODELS:
+            measured = [results[m][measure] for m in models if measure in results.get(m, {})]
+            missing = len(models) - len(measured)
+            if "head" in title:  # after an error, we cannot tell that a model has no large head
+                measured = [r for r in measured if "error" in r or r["stores_logits"] is not None]
+            count = sum("error" not in result and is_met(result) for result in measured)
+            cell = f"{count} of {len(measured)}" + (
+                f" ({missing} {NOT_MEASURED})" if missing else ""
+            )
+            row.append(NOT_MEASURED if missing == len(models) else cell)
+        table.append(row)
+    return table
+
+
+def cells_as_text(measure: str, result: Tree) -> str:
+    """Returns a `result` as a line for the terminal."""
+    pairs = zip(COLUMNS[measure], _cells(measure, result), strict=True)
+    text = "; ".join(f"{column}: {cell}" for column, cell in pairs)
+    cause = _cause(result)
+    return f"{text} ({cause})" if cause else text
+
+
+def _is_in_cudnn(result: Tree) -> bool:
+    return result["in_cudnn"] >= result["attentions"]
+
+
+def _cause(result: Tree) -> str | None:
+    return result.get("error", result.get("message"))
+
+
+def _cells(measure: str, result: Tree | None) -> list[str]:
+    if result is None:
+        return [NOT_MEASURED] * len(COLUMNS[measure])
+    if "error" in result:
+        return ["fails"] * len(COLUMNS[measure])
+    if measure == "right":
+        return [result["verdict"] + (" with `blocks=`" if result["blocks"] else "")]
+    if measure == "kernels":
+        in_cudnn = f"{result['in_cudnn']} of {result['attentions']}" if result["in_cudnn"] else "no"
+        return [
+            "stored" if result["stores_scores"] else "not stored",
+            "yes" if _is_in_cudnn(result) else in_cudnn,
+            {None: "none", True: "whole", False: "in chunks"}[result["stores_logits"]],
+        ]
+    before = result["without"]
+    after = result["with"]
+    cells = [
+        f"{before['GB']:.1f} → {after['GB']:.1f}",
+        f"{1000 * before['seconds']:,.0f} → {1000 * after['seconds']:,.0f}",
+    ]
+    if measure == "cpu":
+        cells.append(f"{result['difference']:.0e}")
+    return cells
+
+
+def _rows(results: Results, models: list[str], measures: list[str]) -> str:
+    rows = [["model", *(column for measure in measures for column in COLUMNS[measure])]]
+    for model in models:
+        row = [f"`{model}`" + (" (held out)" if model in HELD_OUT else "")]
+        for measure in measures:
+            row += _cells(measure, results.get(model, {}).get(measure))
+        rows.append(row)
+    return _table(rows)
+
+
+def _failures(results: Results) -> str:
+    lines = [
+        f"- `{model}`, {measure}: `` {' '.join(cause.split())} ``"
+        for model, measures in results.items()
+        for measure, result in measures.items()
+        if (cause := _cause(result))
+    ]
+    return "\n".join(lines) or "No measured model has failed."
+
+
+def _commits(results: Results) -> str:
+    """Returns a table of the commits at which each measure ran. A + marks uncommitted changes."""
+    rows = [["measure", "commits"]]
+    for measure in COLUMNS:
+        commits = {
+            each[measure]["commit"] or "unknown" for each in results.values() if measure in each
+        }
+        short = [commit[:8] + ("+" if commit.endswith("+") else "") for commit in sorted(commits)]
+        rows.append([f"`{measure}`", ", ".join(short) or NOT_MEASURED])
+    return _table(rows)
+
+
+def _table(rows: list[list[str]]) -> str:
+    lines = [f"| {' | '.join(row)} |" for row in rows]
+    return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
