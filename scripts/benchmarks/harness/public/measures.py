@@ -5,7 +5,8 @@ import io
 import re
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import jax
 import numpy as np
@@ -14,10 +15,11 @@ from jax.sharding import Mesh
 
 import research
 from harness.public.problem import LONG, REALISTIC, TINY, problem_of, shapes_of
-from harness.public.programs import kernels_of
+from harness.public.programs import has_pipeline, kernels_of
 from research import Tree
 from research.cost.topology import compiling_for
 from research.errors import RunError, UserError
+from research.hosts.group.log import warn_once
 
 THREE_AXES = {"fsdp": 2, "tensor": 2, "stage": 2}
 ROUNDS = 3
@@ -40,31 +42,44 @@ def right(model: str) -> dict[str, Tree]:
     """Compares the loss and its gradients on three axes with those of plain JAX on one device."""
     problem = problem_of(model, TINY)
     parameters = _random_parameters(problem.init)
-
-    def check(blocks: str | None) -> None:
-        sharded = research.shard(
-            problem.loss, parameters, problem.batch, mesh=THREE_AXES, blocks=blocks
-        )
-        sharded.check(sharded.place(parameters), problem.batch)
-
+    shard = partial(research.shard, problem.loss, parameters, problem.batch, mesh=THREE_AXES)
     blocks = None
     printed = io.StringIO()
+    warn_once.cache_clear()  # an earlier model may have got the same warning
     try:
-        with contextlib.redirect_stderr(printed):
+        with contextlib.redirect_stderr(printed), _compiling_fast():
             try:
-                check(blocks=None)
+                sharded = shard()
             except UserError as error:  # do what the message advises, as a user would
-                if not (advice := re.search(r"""blocks=["']?([\w./:\[\]-]+)""", str(error))):
+                if not (advice := re.search("blocks='([^']*)'", str(error))):
                     raise
                 blocks = advice[1]
-                check(blocks)
+                sharded = shard(blocks=blocks)
+            placed = sharded.place(parameters)
+            sharded.check(placed, problem.batch)
+            _, gradients = jax.device_get(sharded.value_and_grad(placed, problem.batch))
+            step = jax.make_jaxpr(sharded.value_and_grad)(placed, problem.batch)
     except UserError as error:
         return {"verdict": "refused", "blocks": blocks, "message": str(error)}
     except RunError as error:
         return {"verdict": "wrong", "blocks": blocks, "message": str(error)}
-    lines = printed.getvalue().splitlines()
-    warnings = [line for line in lines if line.startswith("warning")]
-    return {"verdict": "right", "blocks": blocks, "warnings": warnings}
+    if not 0 < optax.tree.norm(gradients) < np.inf:
+        raise ValueError("the gradients are zero or not finite, so their agreement shows nothing")
+    # A loss that cannot be divided runs as a whole, which is right but is no pipeline.
+    verdict = "right" if has_pipeline(step.jaxpr) else "no pipeline"
+    warnings = [line for line in printed.getvalue().splitlines() if line.startswith("warning")]
+    return {"verdict": verdict, "blocks": blocks, "warnings": warnings}
+
+
+@contextlib.contextmanager
+def _compiling_fast() -> Iterator[None]:
+    """Switches off XLA's optimizations for CPUs. Its partitioner works as usual."""
+    before = jax.config.read("jax_disable_most_optimizations")
+    jax.config.update("jax_disable_most_optimizations", True)
+    try:
+        yield
+    finally:
+        jax.config.update("jax_disable_most_optimizations", before)
 
 
 def cost(model: str) -> dict[str, Tree]:

@@ -46,6 +46,12 @@ def kernels_of(step: Jaxpr, problem: Problem, sizes: Sizes) -> Kernels:
     )
 
 
+def has_pipeline(step: Jaxpr) -> bool:
+    """Returns whether a `step` sends arrays from stage to stage."""
+    permutes = (each for each in equations_of(step) if each.primitive.name == "ppermute")
+    return any("stage" in permute.params["axis_name"] for permute in permutes)
+
+
 def _shapes_in_memory(step: Jaxpr) -> Iterator[tuple[int, ...]]:
     for equation in equations_of(step):
         if equation.primitive.name.startswith(UNFUSED):
