@@ -29,6 +29,7 @@ from harness.public.models import COLLECTIONS, DEVELOPMENT, HELD_OUT, MODELS
 
 import research
 from research import Tree
+from research.cost.topology import devices_of
 from research.errors import UserError
 
 RESULT = results.RESULTS / "public_models.json"
@@ -50,8 +51,10 @@ def select(words: list[str]) -> list[str]:
     return list(dict.fromkeys(model for word in words for model in groups.get(word, [word])))
 
 
-def start_worker() -> None:
-    """Prepares a process for measures."""
+def start_worker(collections: set[str]) -> None:
+    """Prepares a process for the models of these `collections`."""
+    for collection in collections:  # before one of them imports our version of another's package
+        installation.activate(collection)
     research.create_virtual_devices(8)
     warnings.simplefilter("ignore")  # the collections warn of their own deprecations
 
@@ -67,10 +70,13 @@ def measure_one(measure: str, model: str) -> dict[str, Tree]:
 
 def measure_all(tasks: list[tuple[str, str]]) -> Iterator[tuple[str, str, dict[str, Tree]]]:
     """Yields each measure and model with its result. A worker runs them, since XLA may abort."""
+    collections = {model.partition("/")[0] for _, model in tasks}
+    for collection in collections:
+        installation.install(collection)
     remaining = list(tasks)
     while remaining:
         context = multiprocessing.get_context("spawn")
-        with ProcessPoolExecutor(1, context, start_worker) as worker:
+        with ProcessPoolExecutor(1, context, start_worker, (collections,)) as worker:
             try:
                 while remaining:
                     task = remaining.pop(0)
@@ -122,8 +128,8 @@ def run(options: argparse.Namespace) -> None:
         if options.resume:
             models = [model for model in models if measure not in stored.get(model, {})]
         tasks += [(measure, model) for model in models]
-    for collection in {model.partition("/")[0] for _, model in tasks}:
-        installation.install(collection)
+    if any(measure in ("kernels", "cost") for measure, _ in tasks):
+        devices_of("h100:1")  # without the compiler, every model would be stored as a failure
 
     provenance = results.provenance()
     start = time.monotonic()

@@ -30,8 +30,8 @@ ENVIRONMENT = {
 }
 
 
-def activate(collection: str) -> Path:
-    """Installs a `collection` if needed, and puts it before our own packages. Returns its folder.
+def activate(collection: str) -> None:
+    """Installs a `collection` if needed, and puts it before our own packages.
 
     Call it before anything imports `transformers`, since version 5 has no Flax models.
     """
@@ -39,7 +39,6 @@ def activate(collection: str) -> Path:
     os.environ.update(ENVIRONMENT)
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))
-    return folder
 
 
 def install(collection: str) -> Path:

@@ -39,7 +39,7 @@ def problem(name: str, sizes: Sizes) -> Problem:
     changes = {key: value for key, value in _changes(sizes).items() if key in known}
     changes = {key: value for key, value in changes.items() if getattr(config, key) is not None}
     attentions = sizes.layers
-    # Two layers have to show both kinds of attention, so the kinds alternate.
+    # Two layers have to show both kinds of attention, so they alternate where a field allows it.
     pairs = sizes.layers // 2
     if folder == "gemma":
         changes["attention_types"] = tuple(config.attention_types)[: sizes.layers]
