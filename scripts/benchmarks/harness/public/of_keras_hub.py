@@ -72,7 +72,7 @@ def problem(name: str, sizes: Sizes) -> Problem:
 
     keras.utils.clear_session(free_memory=False)  # the names of layers count from 0 again
     keras.utils.set_random_seed(0)
-    with keras.StatelessScope(initialize_variables=False):  # so that no weight is allocated
+    with _without_allocation():
         backbone = kind.backbone_cls(**_arguments(name, sizes, length))
         task = kind(backbone=backbone, preprocessor=None, compile=False, **options)
     paths = [variable.path for variable in task.trainable_variables]
@@ -81,23 +81,26 @@ def problem(name: str, sizes: Sizes) -> Problem:
     batch = _batch(task, sizes, length)
     cross_entropy = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
 
+    constants = [variable.value for variable in task.non_trainable_variables]
+
     def init() -> Tree:
-        return dict(zip(paths, map(_initial_value, task.trainable_variables), strict=True))
+        values = [variable.value for variable in task.trainable_variables]
+        return dict(zip(paths, values, strict=True))
 
     def loss(parameters: Tree, batch: Tree) -> jax.Array:
         inputs = batch["images"] if "images" in batch else {key: batch[key] for key in task.input}
         weights = [parameters[path] for path in paths]
-        constants = [_initial_value(variable) for variable in task.non_trainable_variables]
-        logits, _, further = task.stateless_call(weights, constants, inputs, return_losses=True)
+        with _without_allocation():  # or the call would initialize all variables with tracers
+            logits, _, further = task.stateless_call(weights, constants, inputs, return_losses=True)
         return cross_entropy(batch["labels"], logits, batch.get("weights")) + sum(further)
 
     predictions = batch["labels"].shape[1] if batch["labels"].ndim == 2 else 0
     return Problem(loss, init, batch, length, attentions, predictions)
 
 
-def _initial_value(variable: keras.Variable) -> jax.Array:
-    with keras.StatelessScope(initialize_variables=False):
-        return variable.value
+def _without_allocation() -> keras.StatelessScope:
+    """Returns a scope whose variables store nothing. Reading one calls its initializer."""
+    return keras.StatelessScope(initialize_variables=False)
 
 
 def _arguments(name: str, sizes: Sizes, length: int) -> dict[str, object]:
