@@ -54,6 +54,7 @@ def figures(result, path=""):
     [
         pytest.param(name, marks=[pytest.mark.downloads] * (name == "pretrained"))
         for name in sorted({path.stem for path in BENCHMARKS.glob("*.py")} - set(PRINTED))
+        if name != "public_models"  # test_public_models.py runs it
     ],
 )
 def test_the_quick_form_measures_what_the_result_file_has(name, tmp_path):
