@@ -12,6 +12,7 @@ machine is a cache and a folder for snapshots, and an elastic launch is one work
 import argparse
 import contextlib
 import functools
+import gc
 import io
 import itertools
 import platform
@@ -46,6 +47,8 @@ import research
 from research.data import ByteTokenizer, load_data, tokenize_documents
 from research.errors import UserError
 from research.hosts.system.private_folders import Trust
+from research.models.wrapping import concrete_values
+from research.parallel import hooks
 from research.runs import opening
 from research.runs.preparation import initial_weights
 from research.runs.preparation.saved_experiment import config_at
@@ -179,6 +182,10 @@ class World:
         }.items():
             patch.setenv(name, value)
         patch.setattr(Trust, "is_given", True)  # of the code in the bucket
+        # Each trace searches the user's modules, and in a checkout ours would count among them.
+        installed = (*hooks.INSTALLED, str(Path(research.__file__).parent))
+        patch.setattr(hooks, "INSTALLED", installed)
+        patch.setattr(concrete_values, "INSTALLED", installed)
         letters = np.random.default_rng(0).integers(97, 123, 4000).tolist()
         tokenize_documents([bytes(letters).decode()], home / "tokens", ByteTokenizer())
         self.experiment = research.Experiment(
@@ -617,6 +624,7 @@ def main() -> None:
     parser.add_argument("--plant", choices=FAULTS, help="a fault that the law has to find")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as home, new_world(Path(home)) as world:
+        gc.freeze()  # or each search for garbage would go through all imported libraries
         try:
             check_sequences(world, arguments.seed, arguments.sequences, arguments.plant)
         finally:
