@@ -28,12 +28,35 @@ ENDINGS = (OUTCOME, "not_finite.json", "evaluation.json", "tasks.json", "sample.
 
 
 def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
-    """Takes a stopped run back to a kept `step`, or "best" (None: the newest), without training.
+    """Takes a stopped run back to an earlier checkpoint, from which its next resume continues.
 
-    Its next resume leaves out `skip_batches` batches there, in place of any earlier skip. Later
-    checkpoints and a copy of the logs move into `checkpoints/abandoned-TIME`.
+    It does not train. Later checkpoints and a copy of the logs move into
+    `checkpoints/abandoned-TIME`.
 
-    Raises UserError if the run is training or private, or has no such intact checkpoint.
+    Args:
+        path: the run, or its folder.
+        step: a step that the run has kept, or "best" (None: the newest).
+        skip_batches: number of batches to leave out after `step`, such as those of a spike. It
+            replaces any earlier skip at that step.
+
+    Returns:
+        The `Run`. Its metrics and checkpoints end at `step`.
+
+    Raises:
+        UserError: the run is training or private, or has no such intact checkpoint.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(
+        ...     model=research.LinearConfig(),
+        ...     data=research.ImagesConfig(name="digits"),
+        ...     run=research.RunConfig(steps=20, keep_every=10),
+        ... )
+        >>> run = research.rewind(research.train(experiment), step=10, skip_batches=2)
+        >>> run.model.step
+        10
+        >>> research.resume(run).model.step
+        20
     """
     check_type(NonNegativeInt, skip_batches := normalized(int, skip_batches), "skip_batches")
     check_range(NonNegativeInt, skip_batches, "rewind.skip_batches")
