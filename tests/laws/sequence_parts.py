@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-WIDTH, LAYERS = 4, 4
+WIDTH = 4
+LAYERS = 4
 
 
 class Frozen(nnx.Variable):
@@ -27,7 +28,7 @@ class Layer(nnx.Module):
 
 
 class Prior(nnx.Module):
-    """Has `prior.layers.w`, whose name ends like that of the trained stack."""
+    """A frozen stack, `prior.layers.w`, whose name ends like that of the trained stack."""
 
     def __init__(self, key):
         self.layers = Layer(Frozen, key, LAYERS)

@@ -57,13 +57,14 @@ RUN = research.RunConfig(
 )
 SGD = research.SGD(learning_rate=0.5, schedule="constant", warmup_steps=0)
 TRANSFORMER = research.TransformerConfig(layers=1, width=8, heads=2, positions="rotary")
-"""Its shapes do not depend on the context."""
+"""A model whose shapes do not depend on the context."""
 
 
 def first_experiment(name, home):
     """Returns the experiment of a run that is changed after two steps."""
     random = np.random.default_rng(0)
-    x, model = random.normal(size=(60, 2)).astype(np.float32), research.LinearConfig()
+    x = random.normal(size=(60, 2)).astype(np.float32)
+    model = research.LinearConfig()
     text = bytes(random.integers(97, 105, 600).tolist()).decode()
     if name == "arrays":
         y = (x[:, 0] > 0.5).astype(np.int32)
@@ -221,7 +222,8 @@ def test_a_change_does_what_is_declared(name, path, command, runs, tmp_path):
     kind = meaning.at_resume if command == "resume" else meaning.at_branch
     before = value_of(first.experiment, path)
     assert value != before
-    folder, changes = tmp_path / "run", {path: value, "run.steps": 4}
+    folder = tmp_path / "run"
+    changes = {path: value, "run.steps": 4}
     try:
         if command == "resume":
             run = research.resume(shutil.copytree(first, folder), changes)

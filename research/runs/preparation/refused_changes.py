@@ -1,4 +1,4 @@
-"""Refuses the changes of data that `setting_changes` declares so, if they have an effect.
+"""Refuses a change of data that `setting_changes` declares as refused, if it has an effect.
 
 The reader of checkpoints refuses other shapes.
 """
@@ -54,10 +54,14 @@ def check_held_out(saved: DataConfig, changed: DataConfig, data: Dataset, run: R
     gets a warning if it has some of the run's files.
     """
     for name in names_with(HELD_OUT, "data"):
-        before, after = getattr(saved, name, None), getattr(changed, name, None)
+        before = getattr(saved, name, None)
+        after = getattr(changed, name, None)
         if not (isinstance(before, int | float) and isinstance(after, int | float)):
             continue
-        if before == after or (stored := run.read("data")).get("examples") == data.sizes():
+        if before == after:
+            continue
+        stored = run.read("data")
+        if stored.get("examples") == data.sizes():
             continue  # files with the names of splits leave a share without effect
         option = f"--data.{name.replace('_', '-')}"
         raw = data.raw_digest

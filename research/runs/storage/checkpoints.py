@@ -95,7 +95,7 @@ class StoredArrays:
 
 
 class Skip(Enum):
-    """Why a restore has left a checkpoint out. Only a damaged one is deleted."""
+    """The reason why a restore has left a checkpoint out. Only a damaged checkpoint is deleted."""
 
     DAMAGED = "damaged"
     UNREADABLE = "unreadable"
@@ -323,8 +323,11 @@ class Checkpoints:
         )
 
     def _is_on_line(self, step: int, report: Callable[[str], None], is_chosen: bool) -> bool:
-        """Returns whether a checkpoint is on the run's present line. Raises UserError if it
-        `is_chosen` and is not. Process 0 decides, because the others may have older files."""
+        """Returns whether a checkpoint is on the run's present line.
+
+        Raises UserError if the user has chosen a checkpoint of another line. Process 0 decides,
+        because the other processes may have older files.
+        """
         checkpoint = self.folder / str(step)
 
         def examine() -> tuple[str, bool]:
@@ -363,9 +366,11 @@ class Checkpoints:
         needed: Collection[str] | None,
     ) -> Tree:
         """Returns the state of `step`. Raises UserError if its arrays differ from `abstract`."""
-        stored, rename = StoredArrays(self.folder / str(step) / digests.COVERED), None
-        if not (shapes := stored.shapes):
+        stored = StoredArrays(self.folder / str(step) / digests.COVERED)
+        shapes = stored.shapes
+        if not shapes:
             raise ValueError("its metadata lists no arrays")
+        rename = None
         if digests.origin(self.folder / str(step)).step is None:  # format 1 has no origin
             from research.compatibility.upgrade import as_stored
 

@@ -1,4 +1,4 @@
-"""What a change of each setting means, at a resume and at a branch.
+"""Declares the meaning of a change of each setting, at a resume and at a branch.
 
     free       The run learns the same. All its steps have the present value.
     recorded   The new value holds from that step on. Earlier checkpoints keep the old one.
@@ -20,7 +20,7 @@ from research.base.configuration import Json
 
 
 class Kind(Enum):
-    """What a run does with a changed setting."""
+    """The response of a run to a changed setting."""
 
     FREE = auto()
     RECORDED = auto()
@@ -28,7 +28,7 @@ class Kind(Enum):
 
 
 class Repeat(Enum):
-    """What the command that began a run does with another value, if it is repeated."""
+    """The response to a changed setting if the command that began a run is repeated."""
 
     APPLIES = auto()
     IGNORES = auto()
@@ -49,19 +49,19 @@ class Meaning:
 
 
 OPERATION = Meaning(Kind.FREE, Kind.FREE, Repeat.APPLIES, is_in_identity=False, is_in_history=False)
-"""What a run logs, evaluates and saves, and how fast it reads."""
+"""Logging, evaluation, checkpointing and the speed of the input pipeline."""
 
 START = Meaning(Kind.FREE, Kind.FREE)
 """The first weights. A checkpoint replaces them, and a digest guards those below an adapter."""
 
 LOCATION = Meaning(Kind.FREE, Kind.RECORDED)
-"""Where the data are. A resume needs the same examples there, and a branch may get new ones."""
+"""The location of the data. A resume needs the same examples, and a branch may get new ones."""
 
 TRAINING = Meaning(Kind.RECORDED, Kind.RECORDED)
-"""What the next steps compute."""
+"""The computation of the next steps."""
 
 LENGTH = replace(TRAINING, at_repeat=Repeat.APPLIES)
-"""Where a run ends. A schedule of the learning rate depends on it."""
+"""The length of a run. A schedule of the learning rate depends on it."""
 
 BUDGET = replace(LENGTH, is_in_history=False)
 """A length in other units, from which `run.steps` follows."""
@@ -70,13 +70,13 @@ MESH = replace(TRAINING, at_repeat=Repeat.APPLIES, is_in_history=False)
 """The devices. A job that is started again may have others."""
 
 PLACEMENT = replace(TRAINING, is_in_history=False)
-"""How the devices divide the work. It changes only rounding."""
+"""The division of the work between devices. It changes only rounding."""
 
 KERNEL = replace(PLACEMENT, at_repeat=Repeat.IGNORES)
 """Forms of a computation in which runs of earlier versions differ. They make no other run."""
 
 COUNTER = replace(KERNEL, is_in_identity=False)
-"""What a run writes into its own settings, to count its budget."""
+"""The counts that a run writes into its own settings, to track its budget."""
 
 OBSERVER = replace(TRAINING, is_in_identity=False, is_in_history=False)
 """Functions of the user that only look at a model, and may need that of their own steps."""
@@ -85,20 +85,20 @@ CALLBACK = replace(OBSERVER, at_repeat=Repeat.APPLIES)
 """Functions of the user that only look at the metrics."""
 
 EXAMPLES = Meaning(Kind.REFUSED, Kind.RECORDED)
-"""Which examples the data have. A branch may get new ones."""
+"""The choice of examples. A branch may get new ones."""
 
 SCHEMA = replace(EXAMPLES, is_in_history=False)
 """The encoding that the user states, as a run writes it into its own settings."""
 
 ENCODING = Meaning(Kind.REFUSED, Kind.REFUSED)
-"""What the model's inputs and outputs mean. A branch keeps that, also for new examples."""
+"""The meaning of the model's inputs and outputs. A branch keeps it, also for new examples."""
 
 HELD_OUT = Meaning(Kind.REFUSED, Kind.REFUSED)
-"""Which of the same examples are held out. A run must not be evaluated on trained ones. If a
+"""The held-out share of the examples. A run must not be evaluated on trained examples. If a
 smaller share gives the data another digest, they are new examples for a branch."""
 
 SHAPES = Meaning(Kind.REFUSED, Kind.REFUSED)
-"""Which parameters a model has."""
+"""The names and shapes of a model's parameters."""
 
 SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     OPERATION: {
@@ -196,7 +196,8 @@ def meaning_of(path: str, record: str = "") -> Meaning:
     `record` is the name of the class that has the setting. A field that only a user's class has
     gets the meaning of its part.
     """
-    part, name, *_ = *path.split("."), "*"
+    part, _, inside = path.partition(".")
+    name = inside.partition(".")[0] or "*"
     for key in (f"{record}.{name}", f"{part}.{name}", f"{part}.*", part):
         if key in DECLARED:
             return DECLARED[key]
@@ -210,7 +211,7 @@ def is_applied_again(path: str) -> bool:
 
 
 def learning_settings(run: Json) -> Json:
-    """Returns those of the settings in `config["run"]` that decide what a run learns."""
+    """Returns the settings in `config["run"]` that decide what a run learns."""
     declared = (name for name in run if f"run.{name}" in DECLARED)
     return {name: run[name] for name in declared if meaning_of(f"run.{name}").is_in_identity}
 
@@ -236,7 +237,8 @@ def _with_recorded(part: str, present: Json, past: Json) -> Json:
         return present | {name: past[name] for name in OF_OWN_DATA if name in past}
 
     def is_recorded(name: str) -> bool:
-        if isinstance(value := past.get(name), dict) and value.get("type") == "InMemory":
+        value = past.get(name)
+        if isinstance(value, dict) and value.get("type") == "InMemory":
             return False  # such as a lambda, which only the program of that time had
         meaning = DECLARED.get(f"{part}.{name}")
         return meaning is not None and meaning.at_resume is Kind.RECORDED
