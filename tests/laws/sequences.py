@@ -59,7 +59,8 @@ from tests.laws.sequence_parts import LAYERS, Model, kill
 from tests.laws.storage import Bucket
 
 OPERATIONS = 8
-MOMENTUM, CHECKPOINT_EVERY = 0.5, 3
+MOMENTUM = 0.5
+CHECKPOINT_EVERY = 3
 
 TOLERANCE = 1e-4
 """Another mesh sums in another order. A wrong batch, rate or layer changes 100 times as much."""
@@ -109,11 +110,11 @@ class State:
 
 @dataclass
 class Line:
-    """What should remain of a run."""
+    """The expected history of a run."""
 
     place: str
     settings: Settings
-    """Those with which it continues."""
+    """The settings with which the run continues."""
     states: list[State]
     """The present line, by step."""
     saved: frozenset[int] = frozenset()
@@ -126,7 +127,7 @@ class Line:
     rewound: dict[int, Path] = field(default_factory=dict)
     """Copies of the checkpoints that a rewind has set aside."""
     abandoned: dict[int, Path] = field(default_factory=dict)
-    """The same, once the run has continued without them."""
+    """Copies of such checkpoints, once the run has continued without them."""
     original: str | None = None
     """The place of the run of which this one is a copy."""
 
@@ -168,11 +169,13 @@ def assert_weights(found: Arrays, expected: Arrays) -> None:
 
 
 class World:
-    """What all sequences share: the data, a bucket, and the batches of an uninterrupted run."""
+    """The data, the bucket and the batches of an uninterrupted run, which all sequences share."""
 
     def __init__(self, home: Path, patch: pytest.MonkeyPatch):
-        self.home, self.bucket = home, Bucket(kill=None)
-        self.numbers, self.counts = itertools.count(), Counter[str]()
+        self.home = home
+        self.bucket = Bucket(kill=None)
+        self.numbers = itertools.count()
+        self.counts = Counter[str]()
         for name, value in {
             "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.bucket.server.port}",
             "AWS_ACCESS_KEY_ID": "key",
@@ -202,7 +205,8 @@ class World:
             ),
             callbacks=(kill,),
         )
-        stepper, batches = research.Stepper(self.experiment, callbacks=()), []
+        stepper = research.Stepper(self.experiment, callbacks=())
+        batches = []
         for _ in range(16 * OPERATIONS):  # up to 8 batches of 8 examples in an operation
             batches.append(jax.device_get(dict(stepper.next_batch())))
             stepper.step()
@@ -240,11 +244,13 @@ PLACES = st.sampled_from([*NAMES, "s3://", "s3://"])
 class Sequence(RuleBasedStateMachine):
     def __init__(self, world: World):
         super().__init__()
-        self.world, self.patch = world, pytest.MonkeyPatch()
+        self.world = world
+        self.patch = pytest.MonkeyPatch()
         self.home = world.home / f"sequence-{next(world.numbers)}"
         self.lines: list[Line] = []
         self.snapshots: dict[tuple[int, str], list[State]] = {}  # by machine and place
         self.was_refused = False
+        self.has_just_read = False
         self._use_machine(0)
 
     def teardown(self) -> None:
@@ -285,7 +291,8 @@ class Sequence(RuleBasedStateMachine):
     @precondition(lambda self: len(self.line.states) > min(self.line.saved) + 1)
     @rule(choice=CHOICES, skip=st.integers(0, 1))
     def rewind(self, choice: int, skip: int) -> None:
-        line, step = self.line, self._saved_step(choice)
+        line = self.line
+        step = self._saved_step(choice)
         for later in (later for later in line.saved if later > step and line.is_local):
             line.rewound = line.rewound | {later: self.copy_checkpoint(later)}
         with self._operation("rewind"):
@@ -295,19 +302,22 @@ class Sequence(RuleBasedStateMachine):
         line.skips[step] = skip * size
         line.states = line.states[: step + 1]
         line.saved = frozenset(saved for saved in line.saved if saved <= step)
-        line.unusable = frozenset()
+        line.unusable = frozenset(earlier for earlier in line.unusable if earlier < step)
         self._check()
 
     @rule(choice=st.none() | CHOICES, change=CHANGES, skip=st.integers(0, 1), name=PLACES)
     def branch(self, choice: int | None, change: dict, skip: int, name: str) -> None:
         """A branch at an address is an upload."""
-        parent, chosen = self.line, None if choice is None else self._saved_step(choice)
-        step, settings = chosen or max(parent.saved), parent.settings
+        parent = self.line
+        chosen = None if choice is None else self._saved_step(choice)
+        step = chosen or max(parent.saved)
+        settings = parent.settings
         if chosen is not None and chosen + 1 < len(parent.states):
             settings = parent.states[chosen + 1].settings  # without changes, it repeats its parent
         changed = settings._replace(**change)
         line = Line(self._place(name), changed, parent.states, frozenset({step}))
-        line.sizes, line.skips = parent.sizes, dict(parent.skips)
+        line.sizes = parent.sizes
+        line.skips = dict(parent.skips)
         line.skips[step] = line.skips.get(step, 0) + skip * changed.batch
         options = self._changes(settings, changed) | self._saving(step + 2, CHECKPOINT_EVERY)
         with self._operation("branch" if line.is_local else "upload"):
@@ -319,7 +329,8 @@ class Sequence(RuleBasedStateMachine):
     @precondition(lambda self: self.line.is_local)
     @rule(name=st.sampled_from(NAMES), is_move=st.booleans(), follows=st.booleans())
     def copy_or_move(self, name: str, is_move: bool, follows: bool) -> None:
-        line, place = self.line, self._place(name)
+        line = self.line
+        place = self._place(name)
         with self._operation("move" if is_move else "copy"):
             (shutil.move if is_move else shutil.copytree)(line.place, place)
         if is_move:
@@ -337,7 +348,8 @@ class Sequence(RuleBasedStateMachine):
         with self._operation("restore from a copy"):
             shutil.rmtree(lost.place)
             shutil.move(copy.place, lost.place)
-        copy.place, copy.original = lost.place, None
+        copy.place = lost.place
+        copy.original = None
         self._choose(copy)
         self._resume("resume", change, 1)
 
@@ -357,16 +369,19 @@ class Sequence(RuleBasedStateMachine):
     @precondition(lambda self: self.line.is_local and len(self.line.saved) > 1)
     @rule()
     def damage_the_newest_checkpoint(self) -> None:
-        line, step = self.line, max(self.line.saved)
+        line = self.line
+        step = max(line.saved)
         with self._operation("damage"):
             Path(line.place, f"checkpoints/{step}/default/_METADATA").write_text("{}")
-        line.saved, line.unusable = line.saved - {step}, line.unusable | {step}
+        line.saved -= {step}
+        line.unusable |= {step}
         self._check()
 
     @precondition(lambda self: max(self.line.abandoned, default=0) > self.line.newest())
     @rule()
     def bring_back_an_abandoned_checkpoint(self) -> None:
-        line, step = self.line, max(self.line.abandoned)
+        line = self.line
+        step = max(line.abandoned)
         with self._operation("bring back"):
             shutil.copytree(line.abandoned[step], Path(line.place, "checkpoints", str(step)))
         line.unusable |= {step}
@@ -378,7 +393,8 @@ class Sequence(RuleBasedStateMachine):
         layout=st.sampled_from([*LAYOUTS]),
     )
     def initialize_from(self, choice: int, source: str, layout: str) -> None:
-        line, step = self.line, self._saved_step(choice)
+        line = self.line
+        step = self._saved_step(choice)
         start = f"{line.place}@{step}"
         if source == "export":
             start = str(self._export(step))
@@ -386,6 +402,7 @@ class Sequence(RuleBasedStateMachine):
             start = str(self.copy_checkpoint(step))
         self._begin("run", line.states[step].weights, layout, 1, initialize_from=start)
 
+    @precondition(lambda self: not self.has_just_read)
     @rule(choice=CHOICES, exports=st.booleans())
     def evaluate_or_export(self, choice: int, exports: bool) -> None:
         step = self._saved_step(choice)
@@ -395,16 +412,15 @@ class Sequence(RuleBasedStateMachine):
             self._export(step)
         else:
             self.evaluate(step)
+        self.has_just_read = True  # reading again would check little, and take an operation
 
     def evaluate(self, step: int) -> None:
         with self._operation("evaluate"):
             found = research.evaluate(self.line.place, step=step)
         examples = self.world.held_out
         expected = loss_of(self.line.states[step].weights, examples["inputs"], examples["targets"])
-        assert (found["step"], found["loss"]) == (
-            step,
-            pytest.approx(float(expected), abs=TOLERANCE),
-        )
+        assert found["step"] == step
+        assert found["loss"] == pytest.approx(float(expected), abs=TOLERANCE)
 
     @precondition(lambda self: not self.was_refused)
     @rule()
@@ -414,7 +430,7 @@ class Sequence(RuleBasedStateMachine):
             research.resume(self.line.place, validation_fraction=0.5, steps=99)
         self._check(reads_weights=False)
 
-    # What the operations share --------------------------------------------------------------------
+    # Parts of several operations ------------------------------------------------------------------
 
     def _begin(self, name: str, weights: Arrays, layout: str, steps: int, **options: str) -> None:
         settings = Settings(layout=layout)
@@ -430,14 +446,16 @@ class Sequence(RuleBasedStateMachine):
         self, name: str, change: dict, steps: int, is_killed: bool = False, host: str = ""
     ) -> None:
         """Resumes for so many `steps`. The supervisor of a `host` offers no snapshot."""
-        line, settings = self.line, self.line.settings._replace(**change)
+        line = self.line
+        settings = line.settings._replace(**change)
         start = max(line.saved)
         for state in [] if host else self.snapshots.get((self.machine, line.place), []):
             if state in line.states and state.step > line.newest():
                 start = max(start, state.step)
         if start not in line.saved and not self._fits(line.states[start].settings, settings):
             start = max(line.saved)
-        end, every = start + steps, 0 if host else CHECKPOINT_EVERY
+        end = start + steps
+        every = 0 if host else CHECKPOINT_EVERY
         options = self._changes(line.settings, settings) | self._saving(end + is_killed, every)
         variables = {"KILLED_AT": str(end)} if is_killed else {}
         if host:
@@ -472,14 +490,17 @@ class Sequence(RuleBasedStateMachine):
         saved = {step for step in range(start + 1, end) if every and step % every == 0}
         saved |= set() if is_killed else {end}
         if saved and start == max(line.saved, default=0):
-            line.unusable = frozenset()  # the first save removes those that the resume has skipped
+            # The first save removes the checkpoints that the resume has skipped.
+            line.unusable = frozenset(step for step in line.unusable if step < start)
         line.saved |= saved
         self._check(reads_weights=bool(saved))
 
     def _check(self, reads_weights: bool = True) -> None:
         line = self.line
+        self.has_just_read = False
         with self._operation(""):
-            run, folder = research.load(line.place), RunFolder.existing(line.place)
+            run = research.load(line.place)
+            folder = RunFolder.existing(line.place)
             kept = steps_at_address(folder.path) or complete_steps(folder.checkpoints)
             assert {*kept} == line.saved | line.unusable
             states = line.states[1:]
@@ -530,7 +551,8 @@ class Sequence(RuleBasedStateMachine):
         return Path(shutil.copytree(checkpoint, self._place("archived")))
 
     def _use_machine(self, number: int) -> None:
-        self.machine, machine = number, self.home / f"machine-{number}"
+        self.machine = number
+        machine = self.home / f"machine-{number}"
         (machine / "memory").mkdir(parents=True, exist_ok=True)
         self.patch.setenv("RESEARCH_CACHE", str(machine / "cache"))
         self.patch.setattr(snapshot_files, "memory_folder", lambda: machine / "memory")
@@ -567,7 +589,8 @@ class Sequence(RuleBasedStateMachine):
 
 
 def match_names_by_their_end(patch: pytest.MonkeyPatch) -> None:
-    layers, divided = translation._layers, translation._divided
+    layers = translation._layers
+    divided = translation._divided
 
     def divide_buffers_too(names, paths):
         found = divided([f"_{name}" if "prior" in name else name for name in names], paths)

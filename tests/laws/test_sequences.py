@@ -52,6 +52,17 @@ def test_a_checkpoint_of_an_abandoned_line_is_left_out(sequence):
     sequence.resume({}, steps=1)
 
 
+@pytest.mark.exhaustive
+def test_a_damaged_checkpoint_stays_if_a_snapshot_has_passed_it(sequence):
+    sequence.train("run", is_list=False, layout="one", steps=3)
+    sequence.damage_the_newest_checkpoint()
+    sequence.take_snapshots_and_kill({}, steps=4, then=None)
+    sequence.resume({}, steps=1)
+    sequence.resume({}, steps=1)
+    sequence.rewind(choice=1, skip=0)
+    assert sequence.line.unusable == {4}
+
+
 def test_a_damaged_copy_of_a_checkpoint_is_refused(sequence, world):
     sequence.train("run", is_list=False, layout="one", steps=1)
     copy = sequence.copy_checkpoint(2)
