@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import tensorstore
 
 from tests.laws.disk_states import state_of
-from tests.laws.failing_disk import Ending, Fault, Machine
+from tests.laws.failing_disk import Ending, Fault, Machine, TwoHosts
 
 CONFIG = """
 import os, signal
@@ -58,16 +58,21 @@ class Scenario(NamedTuple):
     command: str
     results: tuple[str, ...]
     before: tuple[str, ...] = ()
-    """Commands that have run before. A signal stops them after step 3."""
+    """Commands that have run before. A signal stops them after step 3 (two hosts: step 4)."""
     is_warned: bool = False
     """Whether a signal also stops `command`."""
     then: str = ""
     """A command that follows `command`."""
     takes_snapshots: bool = False
     """Whether `command` is the worker of an elastic launch. It is repeated without a supervisor."""
+    has_two_hosts: bool = False
+    """Whether two hosts run all commands together."""
 
 
 STOPPED, UPLOADED = (TRAIN + "{disk}/run",), (TRAIN + ADDRESS,)
+SHARDED = "train {config} --mesh.data 1 --mesh.fsdp 2 --resume --trust --run.directory "
+"""A command for two hosts, each of which has to save its own shards."""
+
 SCENARIOS = {
     "train": Scenario(STOPPED[0], ("run",), is_warned=True),
     "resume": Scenario("resume {disk}/run", ("run",), STOPPED),
@@ -90,6 +95,13 @@ SCENARIOS = {
     "sweep": Scenario("sweep {config} {disk}/sweep", ("sweep/run,seed-0", "sweep/run,seed-1")),
     "bucket": Scenario(UPLOADED[0], (ADDRESS,), is_warned=True),
     "bucket-resume": Scenario(UPLOADED[0], (ADDRESS,), UPLOADED),
+    "hosts": Scenario(SHARDED + "{disk}/run", ("run",), is_warned=True, has_two_hosts=True),
+    "hosts-resume": Scenario(
+        "resume {disk}/run", ("run",), (SHARDED + "{disk}/run",), has_two_hosts=True
+    ),
+    "hosts-bucket": Scenario(
+        SHARDED + ADDRESS, (ADDRESS,), (SHARDED + ADDRESS,), has_two_hosts=True
+    ),
 }
 
 NEEDS_SPACE = ("create", "write", "mkdir", "link", "PUT")
@@ -162,18 +174,25 @@ def laboratory(scratch: Path) -> Iterator["Laboratory"]:
 
 
 class Laboratory:
-    """A machine, its disk, and a bucket."""
+    """One machine or two, their disk, and a bucket."""
 
     def __init__(self, scratch: Path, stack: contextlib.ExitStack):
         self.scratch, self.disk, self._stack = scratch, scratch / "disk", stack
-        self.machine = stack.enter_context(contextlib.closing(Machine(scratch, self.disk)))
+        self._machines: dict[type, Machine | TwoHosts] = {}
         self.bucket: Bucket | None = None
         self.config = scratch / "tiny.py"
         self.config.write_text(CONFIG)
         self._environment = {"RESEARCH_CACHE": str(self.disk / "cache"), "GIT_DIR": str(scratch)}
 
+    def use(self, kind: type[Machine | TwoHosts]) -> None:
+        """Chooses what runs the next commands."""
+        if kind not in self._machines:
+            machine = contextlib.closing(kind(self.scratch, self.disk))
+            self._machines[kind] = self._stack.enter_context(machine)
+        self.machine = self._machines[kind]
+
     def start_bucket(self) -> None:
-        self.bucket = Bucket(self.machine.kill)
+        self.bucket = Bucket(lambda: self.machine.kill())
         self._stack.callback(self.bucket.server.shutdown)
         self._environment |= {
             "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.bucket.server.port}",
@@ -345,7 +364,7 @@ class Trials:
     def state(self) -> Hashable:
         """Returns all that the next command can find."""
         lab = self.lab
-        folders = [*map(lab.folder, self.scenario.results), *lab.disk.glob("cache/runs/*/")]
+        folders = [*map(lab.folder, self.scenario.results), *lab.disk.glob("cache/**/runs/*/")]
         arrays = frozenset(
             (folder, step, frozenset(own.items()))
             for folder in folders
@@ -362,6 +381,7 @@ class Trials:
         return ending
 
     def reset(self) -> None:
+        self.lab.use(TwoHosts if self.scenario.has_two_hosts else Machine)
         shutil.rmtree(self.lab.disk, ignore_errors=True)
         shutil.copytree(self._start, self.lab.disk)
         self.lab.change_machine()

@@ -7,14 +7,17 @@ import zlib
 
 import pytest
 
-from tests.laws.failing_disk import Fault
+from tests.laws.failing_disk import ON_SECOND_HOST, Fault
 from tests.laws.storage import CONFIG, SCENARIOS, Trials, laboratory
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the failing disk needs Linux")
 
 UNNAMED = "checkpoints/5.orbax-checkpoint-tmp"
 
-PARTS = dict.fromkeys(SCENARIOS, 64) | {"rewind": 8, "export": 8}
+ON_TWO_HOSTS = [name for name in SCENARIOS if SCENARIOS[name].has_two_hosts]
+ON_ONE_HOST = [name for name in SCENARIOS if name not in ON_TWO_HOSTS]
+
+PARTS = dict.fromkeys(ON_ONE_HOST, 64) | {"rewind": 8, "export": 8}
 """Number of tests between which the faults of a scenario are divided, so that each ends in time."""
 
 
@@ -32,7 +35,7 @@ def trials_of(tmp_path_factory):
         yield trials_of
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize("scenario", ON_ONE_HOST)
 def test_a_sample_of_faults_costs_nothing(scenario, trials_of):
     trials = trials_of(scenario)
     assert sum(map(trials.check, trials.sample(seed=0, count=3))) > 0
@@ -40,7 +43,7 @@ def test_a_sample_of_faults_costs_nothing(scenario, trials_of):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    ("scenario", "part"), [(name, part) for name in SCENARIOS for part in range(PARTS[name])]
+    ("scenario", "part"), [(name, part) for name in ON_ONE_HOST for part in range(PARTS[name])]
 )
 def test_no_fault_costs_anything(scenario, part, trials_of):
     def is_own(fault):  # not by its position, since the operations of threads differ between runs
@@ -48,6 +51,25 @@ def test_no_fault_costs_anything(scenario, part, trials_of):
 
     trials = trials_of(scenario)
     assert sum(map(trials.check, filter(is_own, trials.faults()))) > 0
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("scenario", ON_TWO_HOSTS)
+def test_a_fault_of_one_of_two_hosts_costs_nothing(scenario, seed, trials_of):
+    """Each command starts two processes, so all faults would take many hours."""
+    trials = trials_of(scenario)
+    faults = trials.sample(seed, count=len(trials.faults()))
+    of_second_host = [fault for fault in faults if fault.operation.endswith(ON_SECOND_HOST)]
+    others = [fault for fault in faults if not fault.operation.endswith(ON_SECOND_HOST)]
+    assert sum(map(trials.check, others[:6])) > 0
+    assert sum(map(trials.check, of_second_host[:6])) > 0
+
+
+@pytest.mark.exhaustive
+def test_the_disk_meets_the_shards_of_the_second_host(trials_of):
+    operations = [each for each in trials_of("hosts").operations if each.endswith(ON_SECOND_HOST)]
+    assert {each.split()[0] for each in operations if "/ocdbt." in each} >= {"create", "write"}
 
 
 @pytest.mark.parametrize(
