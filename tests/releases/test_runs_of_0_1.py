@@ -88,6 +88,18 @@ def test_a_run_evaluates_and_continues_as_it_did(copy_of, name):
         assert_same(actual, expected)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ["transformer", "diloco"])
+def test_a_branch_repeats_the_steps_of_a_run(copy_of, name, tmp_path):
+    run = copy_of(name)
+    before = contents(run)
+    new = research.branch(run, step=3, directory=str(tmp_path / "branch"))
+    logged = read(run / "metrics.jsonl")
+    for actual, expected in zip(read(new.path / "metrics.jsonl"), logged, strict=True):
+        assert_same(actual, expected)
+    assert contents(run) == before
+
+
 def test_dirichlet_clients_stay_those_of_the_numpy_that_drew_them(copy_of):
     run = copy_of("fedavg")  # drawn by NumPy 2.4
     assert_same(research.evaluate(run), json.loads((run / "evaluation.json").read_text()))

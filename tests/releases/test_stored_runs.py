@@ -20,7 +20,7 @@ from research.deployment.federation.receipt import verify
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn_once
-from research.runs.train import resume
+from research.runs.train import branch, resume
 from tests.releases.stored import contents, unpack, use_one_device, with_run
 
 FAMILIES = ("diloco", "async-sgd", "deep-ensemble", "fedavg", "dp-sgd")
@@ -93,6 +93,38 @@ def test_a_run_evaluates_and_resumes(release, name, tmp_path, monkeypatch, capsy
     if is_private:
         assert records[2]["epsilon"] > evaluation["epsilon"]
     assert saved_experiment(RunFolder.existing(run)).run.steps == 5
+
+
+FORMATS = {
+    "3275e07": 2,
+    "3891d6e": 2,
+    "30fb2d6": 3,
+    "2c258d5": 4,
+    "df62713a": 5,
+    "ad0cfcf8": 6,
+    "e7c29854": 7,
+    "4a31950c": 8,
+}
+"""The format of each release's runs. Format 1 has its own tests."""
+
+
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(release, marks=() if release == "3891d6e" else pytest.mark.exhaustive)
+        for release in FORMATS
+    ],
+)
+def test_a_branch_continues_a_run_of_each_format(release, tmp_path, monkeypatch):
+    use_one_device(monkeypatch)
+    expected = unpack(release, tmp_path)["text"]
+    run = tmp_path / "runs" / "text"
+    assert RunFolder(run).format == FORMATS[release]
+    stored = contents(run)
+    new = branch(run, step=2, steps=5, directory=str(tmp_path / "branch"))
+    assert new.metrics["loss"].tolist() == pytest.approx(expected["losses"], **CLOSE)
+    assert evaluate(new, step=5)["step"] == 5
+    assert stored.items() <= contents(run).items()
 
 
 @pytest.mark.parametrize("name", STAGED)
