@@ -23,7 +23,7 @@ from research.base import Tree
 from research.base.configuration import to_json
 from research.base.durable_files import sync
 from research.base.paths import shown_path
-from research.data import load_data
+from research.data import Dataset, load_data
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
@@ -294,9 +294,9 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     if _has_other_state(run_setup, folder, saved, step) or (is_new_data and data.num_clients):
         check_trainable(training)
         state = _translated(loaded_beside(experiment, folder, step), run_setup, is_new_data)
-    barrier("consumed")  # all have read the file
+    has_same_clients = saved.algorithm == experiment.algorithm or _has_clients_of(folder, data)
+    barrier("consumed")  # all have read the files
     on_process_0(lambda: consumed.skipping(step, parent.skip_batches).write(folder))
-    has_same_clients = not data.num_clients or saved.algorithm == experiment.algorithm
     if state is None and has_same_clients and folder.read("data")["digest"] in known[1:]:
         return saved
 
@@ -336,6 +336,14 @@ def adopt(run_setup: RunSetup, folder: RunFolder, saved: Experiment) -> Experime
     if state is not None:
         gather_checkpoints(folder)
     return experiment
+
+
+def _has_clients_of(folder: RunFolder, data: Dataset) -> bool:
+    """Returns whether `data` have no clients, or exactly the clients that a run has stored."""
+    if not data.num_clients:
+        return True
+    as_stored = json.loads(json.dumps(data.files().get("clients")))
+    return bool(as_stored == folder.read("clients", missing_ok=True))
 
 
 # Another state ------------------------------------------------------------------------------------
