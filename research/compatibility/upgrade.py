@@ -27,6 +27,7 @@ from research.hosts.group.log import log
 from research.hosts.group.processes import barrier, on_process_0
 from research.hosts.system.private_folders import sync, write_private
 from research.runs.preparation.setup import RunSetup
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import RunFolder, write_atomically
 from research.runs.storage.translation import by_path
 
@@ -61,7 +62,7 @@ def upgrade(folder: RunFolder, draws: bytes = b"") -> None:
     if draws:
         write_private(path / privacy.DRAWS, draws)
     _rename_keys(folder.metrics, METRICS)
-    for file in path.glob("server/*.json"):
+    for file in matching(path / "server", "*.json"):
         _rename_keys(file, SERVER)
     _write_config(path, config)
     log(f"upgraded this run of version 0.1; its original is in {original}, which you can delete")

@@ -88,7 +88,12 @@ def is_leased(folder: Path, wait: bool) -> bool:
 
 
 def _highest(folder: Path) -> int:
-    return max((int(file.name) for file in folder.glob("*") if file.name.isdecimal()), default=0)
+    """Returns the number of the newest lease. `glob` would take a failing disk for no lease."""
+    try:
+        names = os.listdir(folder)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return 0
+    return max((int(name) for name in names if name.isdecimal()), default=0)
 
 
 def _is_held(file: Path, wait: bool) -> bool:

@@ -103,3 +103,9 @@ def test_an_unknown_method_is_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("RESEARCH_LOCKS", "none")
     with pytest.raises(UserError, match="RESEARCH_LOCKS must be auto or lease"):
         try_lock(tmp_path / "lock")
+
+
+def test_a_folder_of_leases_that_cannot_be_listed_does_not_count_as_free(tmp_path):
+    (tmp_path / "leases").symlink_to("leases")  # fails with another error than a missing folder
+    with pytest.raises(OSError, match="symbolic links"):
+        locks.is_leased(tmp_path / "leases", wait=False)
