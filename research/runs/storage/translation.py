@@ -9,6 +9,7 @@ layer by layer, and freed. So a device holds little more than its share.
 """
 
 import math
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sized
 from functools import partial
@@ -86,9 +87,12 @@ class Translation:
         skipped: Container[str] = (),
     ):
         """The layers whose paths are `skipped` count as not stored."""
+        shapes = shapes_of(wanted)
+        stored = _in_chain_of(stored, shapes)
+        self.stored_shapes = stored.shapes
+        """Shapes of the stored arrays, by the names that `misfits` has for them."""
         self._stored, self._tree, self._wanted = stored, wanted, by_path(wanted)
         self.moves: dict[str, list[Move]] = defaultdict(list)
-        shapes = shapes_of(wanted)
         is_same = shapes == stored.shapes and not (stored.orders or _has_stages(wanted))
         described = {} if is_same else model()
         orders = {name: each.order for name, each in described.items()}
@@ -183,6 +187,48 @@ class Translation:
             )
             layer = moved(layer, abstract_layer(like, move))
             return write(target, layer, move.after, move.axis).block_until_ready()
+
+
+_IN_CHAIN = re.compile(
+    r"(?!parameters\.|buffers\.)(?P<chain>(?:\w+\.)*?optimizer\.(?:inner\w*\.|trained\.)*)"
+    r"(?P<position>(?:\d+\.)+)(?P<field>\w+)"
+)
+"""The start of a name in the state of an `optax.chain`, such as `optimizer.1.0.mu`."""
+
+
+def _in_chain_of(stored: Weights, wanted: Collection[str]) -> Weights:
+    """Returns the `stored` arrays with the positions that the `wanted` optimizer has for them.
+
+    Clipping and weight decay have no state, but they move the other parts of a chain: with
+    clipping, `optimizer.0.mu` becomes `optimizer.1.0.mu`. The names change only if both chains
+    have the same fields in the same order.
+    """
+
+    def fields_in(names: Collection[str]) -> list[re.Match[str]]:
+        matches = {match[0]: match for match in map(_IN_CHAIN.match, names) if match}
+        return sorted(matches.values(), key=order)
+
+    def order(match: re.Match[str]) -> tuple[str, list[int], str]:
+        return match["chain"], [int(n) for n in match["position"].split(".")[:-1]], match["field"]
+
+    old_fields = fields_in(stored.shapes)
+    new_fields = fields_in(wanted)
+    old_kinds = [match.group("chain", "field") for match in old_fields]
+    new_kinds = [match.group("chain", "field") for match in new_fields]
+    if stored.is_module or old_kinds != new_kinds:
+        return stored
+    starts = {old[0]: new[0] for old, new in zip(old_fields, new_fields, strict=True)}
+    stored_names = {}  # by the new name
+    for name in stored.shapes:
+        match = _IN_CHAIN.match(name)
+        stored_names[starts[match[0]] + name[match.end() :] if match else name] = name
+
+    def read(arrays: dict[str, Any]) -> dict[str, Any]:
+        found = stored.read({stored_names[name]: like for name, like in arrays.items()})
+        return {name: found[stored_names[name]] for name in arrays}
+
+    shapes = {name: stored.shapes[old_name] for name, old_name in stored_names.items()}
+    return stored._replace(shapes=shapes, read=read)
 
 
 def abstract_layer(target: Any, move: Move) -> jax.ShapeDtypeStruct:
