@@ -62,7 +62,11 @@ from research.runs.preparation.private_schema import (
     has_private_preparation,
     without_private_preparation,
 )
-from research.runs.preparation.refused_changes import check_held_out, check_same_examples
+from research.runs.preparation.refused_changes import (
+    check_changed_types,
+    check_held_out,
+    check_same_examples,
+)
 from research.runs.preparation.saved_experiment import (
     check_data,
     lost_fields,
@@ -400,6 +404,7 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
             step = fork.step if isinstance(fork.step, int) else None
             saved = saved_experiment(folder, None if step is None else step + 1)
             changed = change(in_directory(saved, None))
+            check_changed_types(saved, changed)
             if only_reads:
                 report_changes(folder)
                 if step is None:
@@ -435,6 +440,7 @@ def _apply(
     """Returns a run's experiment before and after `change`, and its new directory, if any."""
     saved, here = saved_experiment(folder), str(folder.path.absolute())
     changed = change(in_directory(saved, here))  # the folder may have been moved
+    check_changed_types(saved, changed)
     place = changed.run.directory
     if place and working_folder(place).resolve() != folder.path.resolve():
         # A program may pass the whole experiment of a run to a copy of that run.

@@ -44,6 +44,7 @@ from research.runs.preparation.initial_state import initial_state, shared_segmen
 from research.runs.preparation.prepare import check_devices, check_disk_space
 from research.runs.preparation.privacy_faults import note_faults_of_model
 from research.runs.preparation.privacy_guarantee import report_guarantee
+from research.runs.preparation.refused_changes import naming_changed_state
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import (
     describe_data,
@@ -79,7 +80,8 @@ def running(
         if restoring:
             note_faults_of_model(setup, folder)
         report_guarantee(setup.training.account, folder, setup.experiment)
-        _restore(run, restoring)
+        with naming_changed_state(opening.saved, setup.experiment):
+            _restore(run, restoring)
         # A run that cannot be restored changes nothing at its address.
         kept = run.config.keep_every, run.config.keep_checkpoints, run.criterion
         address_lacks, start = copying.enter_context(copied(folder, *kept)), run.step

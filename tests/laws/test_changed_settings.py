@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import operator
 import shutil
 import typing
 from collections.abc import Iterator
@@ -19,30 +20,31 @@ from research.runs.storage.setting_changes import DECLARED, SETTINGS, Kind, mean
 from tests.laws.test_sensitivity_from_files import tokenizer
 
 
-def records_of(part: str) -> list[type]:
-    """Returns the shipped classes that a part of an experiment can have."""
-    annotation = field_types(Experiment)[part]
+def records_in(annotation: object) -> list[type]:
+    """Returns the shipped classes that a setting with this type can have."""
     kinds = [*choices_of(annotation).values(), annotation, *members_of(annotation)]
     kinds += [inner for kind in kinds for inner in typing.get_args(kind)]
     return [kind for kind in kinds if isinstance(kind, type) and dataclasses.is_dataclass(kind)]
 
 
-def all_paths() -> Iterator[str]:
-    for part in field_types(Experiment):
-        if not (records := records_of(part)):
-            yield part
-        for record in records:
-            if record is not research.HuggingFace:  # an experiment replaces it by its parts
-                yield from (f"{part}.{field.name}" for field in dataclasses.fields(record))
+def all_settings(record: type = Experiment, part: str = "") -> Iterator[tuple[str, type]]:
+    """Yields the path of each setting at any depth, with the class that has it."""
+    for field in dataclasses.fields(record):
+        path = f"{part}.{field.name}".lstrip(".")
+        inner_records = records_in(field_types(record)[field.name])
+        if part or not inner_records:
+            yield path, record
+        for inner in inner_records:
+            if inner is not research.HuggingFace:  # an experiment replaces it by its parts
+                yield from all_settings(inner, "optimizer" if path.endswith("optimizer") else path)
 
 
 def test_every_setting_has_one_meaning():
-    paths = {*all_paths()}
-    missing = {p for p in paths if p not in DECLARED and f"{p.split('.')[0]}.*" not in DECLARED}
-    assert not missing, "add them to SETTINGS in research/runs/storage/setting_changes.py"
-    for record in records_of("data"):
-        paths |= {f"{record.__name__}.{field.name}" for field in dataclasses.fields(record)}
-    assert not {path for path in DECLARED if "." in path and "*" not in path} - paths
+    settings = {*all_settings()}
+    paths = {path for path, _ in settings}
+    assert not paths - DECLARED.keys(), "add them to research/runs/storage/setting_changes.py"
+    paths |= {f"{record.__name__}.{path.rpartition('.')[2]}" for path, record in settings}
+    assert not DECLARED.keys() - paths - field_types(Experiment).keys()
     listed = [names.split() for parts in SETTINGS.values() for names in parts.values()]
     assert sum(map(len, listed)) == len(DECLARED)
 
@@ -59,6 +61,20 @@ SGD = research.SGD(learning_rate=0.5, schedule="constant", warmup_steps=0)
 TRANSFORMER = research.TransformerConfig(layers=1, width=8, heads=2, positions="rotary")
 """A model whose shapes do not depend on the context."""
 
+METHODS = {
+    "momentum": {"optimizer.momentum": 0.5, "optimizer.clip": None},
+    "adamw": {"optimizer": "adamw", "optimizer.schedule": "constant"},
+    "diloco": {"algorithm": "diloco", "algorithm.replicas": 2, "algorithm.period": 2},
+    "async": {"algorithm": "async-sgd"},
+    "ensemble": {"algorithm": "deep-ensemble", "algorithm.members": 2},
+    "fedavg": {
+        "algorithm": "fedavg",
+        "algorithm.partition.num_clients": 4,
+        "algorithm.clients_per_round": 2,
+    },
+}
+"""Optimizers and algorithms, which train on the arrays."""
+
 
 def first_experiment(name, home):
     """Returns the experiment of a run that is changed after two steps."""
@@ -66,7 +82,7 @@ def first_experiment(name, home):
     x = random.normal(size=(60, 2)).astype(np.float32)
     model = research.LinearConfig()
     text = bytes(random.integers(97, 105, 600).tolist()).decode()
-    if name == "arrays":
+    if name in ("arrays", *METHODS):
         y = (x[:, 0] > 0.5).astype(np.int32)
         data = research.ArraysConfig(train=(x[:40], y[:40]), validation=(x[40:], y[40:]), batch=4)
     elif name == "table":
@@ -92,7 +108,8 @@ def first_experiment(name, home):
         data = research.TokensConfig(
             (str(home / "tokens"),), context=4, batch=4, validation_fraction=0.1
         )
-    return Experiment(model, data, optimizer=SGD, run=RUN, mesh=research.MeshConfig(data=1))
+    experiment = Experiment(model, data, optimizer=SGD, run=RUN, mesh=research.MeshConfig(data=1))
+    return experiment.replace(METHODS.get(name, {}))
 
 
 CHANGES = {
@@ -140,6 +157,17 @@ CHANGES = {
         "data.time": "a",
         "data.separator": ",",
     },
+    "momentum": {"optimizer.momentum": 0.9, "optimizer.clip": 0.1, "optimizer.weight_decay": 0.1},
+    "adamw": {"optimizer.beta2": 0.9, "optimizer.clip": None, "optimizer.skip_non_finite": True},
+    "diloco": {"algorithm.replicas": 4, "algorithm.period": 1, "algorithm.outer_momentum": 0.5},
+    "async": {"algorithm.workers": 2, "algorithm.durations.seconds": 2.0},
+    "ensemble": {"algorithm.members": 3},
+    "fedavg": {
+        "algorithm.clients_per_round": 3,
+        "algorithm.partition.seed": 1,
+        "algorithm.partition.num_clients": 5,
+        "algorithm.server_optimizer.learning_rate": 0.5,
+    },
     "images": {"data.hold_out": True},
     "chat": {"data.context": 8, "data.pack": False, "data.validation_fraction": 0.3},
     "text": {
@@ -181,6 +209,7 @@ IN_CI = {
     ("arrays", "data.transform", "resume"),
     ("table", "data.target", "resume"),
     ("table", "data.validation", "branch"),
+    ("fedavg", "algorithm.server_optimizer.learning_rate", "branch"),
 }
 
 
@@ -210,8 +239,7 @@ def runs(tmp_path_factory):
 
 
 def value_of(experiment, path):
-    part, _, name = path.partition(".")
-    return getattr(getattr(experiment, part), name) if name else getattr(experiment, part)
+    return operator.attrgetter(path)(experiment)
 
 
 @pytest.mark.parametrize(("name", "path", "command"), [*cases()])
@@ -255,6 +283,49 @@ def test_a_refusal_names_the_setting(runs, tmp_path):
     run = shutil.copytree(runs("table")[0], tmp_path / "run")
     with pytest.raises(UserError, match=r"--data.target is z, so .*: keep y, or use `research br"):
         research.resume(run, target="z", steps=4)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"optimizer.clip": 1e9},
+        pytest.param({"optimizer.weight_decay": 1e-12}, marks=pytest.mark.exhaustive),
+    ],
+)
+@pytest.mark.parametrize(
+    "command", ["resume", pytest.param("branch", marks=pytest.mark.exhaustive)]
+)
+def test_the_momentum_stays_if_a_part_without_state_joins_the_optimizer(
+    change, command, runs, tmp_path
+):
+    """The new values have no effect, so any other loss comes from a lost momentum."""
+    first, unchanged = runs("momentum")
+    if command == "resume":
+        run = research.resume(shutil.copytree(first, tmp_path / "run"), change, steps=4)
+    else:
+        run = research.branch(first, change, steps=4, directory=str(tmp_path / "run"))
+    # Another program may round differently.
+    np.testing.assert_allclose(run.metrics["loss"], unchanged.metrics["loss"], rtol=1e-6)
+
+
+@pytest.mark.parametrize("change", [{"optimizer.momentum": 0.0}, {"optimizer": "adamw"}])
+def test_the_refusal_of_another_state_names_the_setting(change, runs, tmp_path):
+    run = shutil.copytree(runs("momentum")[0], tmp_path / "run")
+    [(path, value)] = change.items()
+    with pytest.raises(UserError, match=f"^--{path} {value} needs another state.*research branch"):
+        research.resume(run, change, steps=4)
+
+
+@pytest.mark.parametrize("command", [research.resume, research.branch])
+def test_a_setting_of_a_wrong_type_gets_a_sentence(command, runs, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run = shutil.copytree(runs("momentum")[0], tmp_path / "run")
+    inner = ("run.steps", "run.directory", "run.tokens", "data.batch", "optimizer.clip")
+    for path in (*field_types(Experiment), *inner):
+        with pytest.raises(UserError, match=f"^experiment.{path} is (1j|a complex)"):
+            command(run, {path: 1j})
+    with pytest.raises(UserError, match="must be a Run or the path of its folder"):
+        command(None)
 
 
 def test_moved_data_are_found_for_earlier_steps_too(runs, tmp_path):

@@ -63,9 +63,11 @@ def test_a_damaged_checkpoint_stays_if_a_snapshot_has_passed_it(sequence):
     assert sequence.line.unusable == {4}
 
 
-def test_a_damaged_copy_of_a_checkpoint_is_refused(sequence, world):
+def test_a_copy_of_a_checkpoint_is_no_run_and_is_refused_if_damaged(sequence, world):
     sequence.train("run", is_list=False, layout="one", steps=1)
     copy = sequence.copy_checkpoint(2)
+    with pytest.raises(UserError, match="is a checkpoint, not a run"):
+        research.evaluate(copy)
     (copy / "default" / "_sharding").write_text("{}")
     with pytest.raises(UserError, match=r"is damaged \(default/_sharding has changed"):
         research.Stepper(world.experiment, initialize_from=copy, callbacks=())

@@ -1,17 +1,23 @@
-"""Refuses a change of data that `setting_changes` declares as refused, if it has an effect.
+"""Refuses a change that `setting_changes` declares as refused, if it has an effect.
 
-The reader of checkpoints refuses other shapes.
+The reader of checkpoints finds other shapes, and this file names the setting that causes them.
 """
 
+import contextlib
+from collections.abc import Iterator
+from dataclasses import fields, is_dataclass
 from pathlib import Path
 
-from research.base.configuration import Json, to_json
+from research.base.configuration import Json, check, check_type, field_types, to_json
+from research.base.plain_text import listed
 from research.data import DataConfig, Dataset, TokensConfig
 from research.data.files.file_digests import PARTIAL
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn
 from research.runs.pages.run_page import changed_options
+from research.runs.preparation.saved_experiment import lost_fields
+from research.runs.storage.checkpoints import OtherState
 from research.runs.storage.folder import RunFolder
 from research.runs.storage.setting_changes import (
     ENCODING,
@@ -22,6 +28,41 @@ from research.runs.storage.setting_changes import (
     meaning_of,
     names_with,
 )
+
+
+def check_changed_types(saved: Experiment, changed: Experiment) -> None:
+    """Raises UserError if a changed setting has a wrong type. A run reads some settings before it
+    checks the whole experiment, which may still lack the data that its folder does not keep."""
+    annotations = field_types(Experiment)
+    for name in (field.name for field in fields(Experiment)):
+        part = getattr(changed, name)
+        if part is getattr(saved, name):
+            continue
+        check_type(annotations[name], part, f"experiment.{name}")
+        if is_dataclass(part) and not (name == "data" and lost_fields(changed)):
+            check(part, f"experiment.{name}")
+
+
+@contextlib.contextmanager
+def naming_changed_state(saved: Experiment | None, changed: Experiment) -> Iterator[None]:
+    """Names the changed settings of the optimizer or the algorithm, if the checkpoint of the
+    `saved` experiment does not fit them."""
+    try:
+        yield
+    except OtherState:
+        if saved is None or (saved.model, saved.adapter) != (changed.model, changed.adapter):
+            raise
+        parts = ("--optimizer", "--algorithm")
+        options = [c for c in changed_options(changed, saved) if c.option.startswith(parts)]
+        if not options:
+            raise
+        # Another optimizer or algorithm also brings its own settings, which explain nothing.
+        causes = [change for change in options if change.option in parts] or options
+        given = listed([f"{change.option} {change.value}" for change in causes], 4)
+        raise UserError(
+            f"{given} needs another state of the optimizer or algorithm than the checkpoint has: "
+            "leave that out, or use `research branch`, which keeps the weights"
+        ) from None
 
 
 def check_same_examples(

@@ -94,6 +94,10 @@ class StoredArrays:
             return by_path(tree_handler().restore(arrays, args=arguments))
 
 
+class OtherState(UserError):
+    """A checkpoint whose arrays have other names or shapes than the config needs."""
+
+
 class Skip(Enum):
     """The reason why a restore has left a checkpoint out. Only a damaged checkpoint is deleted."""
 
@@ -382,9 +386,12 @@ class Checkpoints:
             return stored.read(wanted)
 
         translation = Translation(Weights(shapes, read, stored.orders), abstract, model)
-        for name in (name for name in translation.misfits if name not in translation.regrouped):
-            saved, expected = (describe(each.get(name)) for each in (shapes, shapes_of(abstract)))
-            raise UserError(
+        misfits = [name for name in translation.misfits if name not in translation.regrouped]
+        if misfits:
+            name = next((name for name in misfits if name.startswith("parameters.")), misfits[0])
+            saved = describe(translation.stored_shapes.get(name))
+            expected = describe(shapes_of(abstract).get(name))
+            raise OtherState(
                 f"checkpoint {step} in {self.folder} belongs to another model: {name} {saved} in "
                 f"the checkpoint and {expected} in this config: resume with the config that "
                 "started the run"

@@ -229,11 +229,18 @@ class RunFolder:
 
         Raises UserError if `path` is no run folder, or has a newer format.
         """
+        if not isinstance(path, str | os.PathLike):
+            raise UserError(f"the run is {path!r:.60}, but must be a Run or the path of its folder")
         folder = cls(working_folder(path))
         if is_address(path):
             fetch_run(path, folder.path)
         path = folder.path
         if not (path / "config.json").is_file():
+            if (path / digests.NAME).is_file():
+                raise UserError(
+                    f"{path} is a checkpoint, not a run: give the folder of its run, or start a "
+                    "new run from its weights with --run.initialize-from"
+                )
             problem = "is no run folder (no config.json)" if path.is_dir() else "does not exist"
             raise UserError(f"{path} {problem}: give the folder that `research train` printed")
         _ = folder.format

@@ -7,9 +7,9 @@
 A refusal compares effects, because many values mean the same: `auto` and what it stands for, or a
 share of files that name their splits. The effects are the digest of the data, the held-out
 examples, and the shapes of the state. So a free or recorded setting is refused too if it changes
-one of these, as a path to other files does.
+one of these, as a path to other files does, or a momentum that was 0.
 
-A new setting needs its name in `SETTINGS`. This file imports no JAX.
+Every setting of the package needs its name in `SETTINGS`. This file imports no JAX.
 """
 
 from collections.abc import Mapping
@@ -97,6 +97,10 @@ HELD_OUT = Meaning(Kind.REFUSED, Kind.REFUSED)
 """The held-out share of the examples. A run must not be evaluated on trained examples. If a
 smaller share gives the data another digest, they are new examples for a branch."""
 
+STATE = Meaning(Kind.REFUSED, Kind.RECORDED)
+"""The shapes of an algorithm's state, or the examples of its clients. A branch keeps the weights,
+and begins the other state anew."""
+
 SHAPES = Meaning(Kind.REFUSED, Kind.REFUSED)
 """The names and shapes of a model's parameters."""
 
@@ -130,16 +134,64 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
             size crop interpolation mean deviation data_mean data_deviation new_head
         """,
         "compute": "scan remat dtype bfloat16_attention",
-        "loss": "*",
-        "objective": "*",
-        "optimizer": "*",
-        "algorithm": "*",
-        "adapter": "*",
+        "loss": "ignore temperature",
+        "objective": "objective parameters optimizer steps",
+        "adapter": "alpha base_dtype base_digest",
+        "optimizer": """
+            learning_rate schedule warmup_steps decay_steps decay_share decay_at decay_factor
+            final_learning_rate rate_factors clip weight_decay microbatches skip_non_finite
+            momentum nesterov beta1 beta2 epsilon period norms initial_accumulator average_decay
+            matrices find_matrices joins_adapters joins_layers name arguments function
+        """,
+        "algorithm": """
+            schedule width not_finite find_layers exchange attack combines clipping
+            worker_momentum sparsity_warmup_steps period first_local_step groups graph alpha
+            outer_learning_rate outer_momentum slow_learning_rate slow_momentum optimizer_momentum
+            attraction share memory_decay mean_over tiles momentum signs per_tile
+            fragments overlap mixing
+
+            durations bandwidth latency maximum_staleness compensation compensation_decay
+            buffer_size quorum grace backup
+
+            clients_per_round sampling weighting server_optimizer failure_rate min_clients
+            fine_tuning_steps local_statistics client_storage aggregate client_momentum
+            local_epochs local_steps stragglers partial_work mu proximal_weight
+            search_steps step_share search_from q mixture_learning_rate
+
+            privacy epsilon delta noise_multiplier clip_norm sampling_probability seed exact_noise
+            examples_per_unit norm_method microbatch adaptive_clip min_survivors colluding
+            expected_batch
+
+            combination ood_data member_data learning_rates weight_decays dropouts
+        """,
+        "algorithm.exchange": """
+            groups bits ratio momentum_correction whole_vectors byzantine mix_neighbors radius
+        """,
+        "algorithm.attack": "share count strength warmup target",
+        "algorithm.durations": "seconds slow_factor spread",
+        "algorithm.privacy": "epsilon delta clip noise_multiplier exact_noise seed",
+        "algorithm.adaptive_clip": "quantile rate noise",
+    },
+    STATE: {
+        "algorithm": """
+            replicas mixes workers members widths clusters concurrent_clients personal_parameters
+            partition canaries bands clip_by_layer private_preparation
+        """,
+        "algorithm.exchange": "rank",
+        "algorithm.privacy": "private_preparation",
+        "algorithm.partition": """
+            num_clients seed shards_per_client similarity alpha sampler min_examples shift column
+        """,
+        "algorithm.partition.shift": "rotation blur darkness",
     },
     LENGTH: {"run": "steps pad_streams"},
     BUDGET: {"run": "tokens examples"},
-    MESH: {"mesh": "*"},
-    PLACEMENT: {"pipeline": "schedule rounds blocks recompute skip_idle", "sharding": "*"},
+    MESH: {"": "mesh", "mesh": "replica stage data fsdp expert context tensor"},
+    PLACEMENT: {
+        "": "sharding",
+        "pipeline": "schedule rounds blocks recompute skip_idle",
+        "sharding": "rules axes zero",
+    },
     COUNTER: {"run": "consumed"},
     KERNEL: {
         "pipeline": "joins_layers stores_in_order",
@@ -151,7 +203,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     CALLBACK: {"": "callbacks"},
     EXAMPLES: {
         "": "data distillation",
-        "distillation": "*",
+        "distillation": "teacher noise",
         "data": """
             name train target missing missing_values date_order separator decimal encoding header
             client clients files_are_clients folders_are_clients person persons unit time group
@@ -172,11 +224,12 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
             heads key_value_heads head_dim experts vocabulary_size positions segments patch grid
             query_key_norm output_norms tied_head bias query_key_value_bias
         """,
+        "adapter": "rank matrices trained",
     },
 }
 """The names of the settings with each meaning, by their part of the experiment. The empty part is
-the experiment itself, and `*` stands for all settings of a part. A class stands for its part where
-a name means something else in it."""
+the experiment itself. A class stands for its part where a name means something else in it. The
+optimizer of a server or of a turn has the meanings of `optimizer`."""
 
 DECLARED = {
     f"{part}.{name}".lstrip("."): meaning
@@ -184,7 +237,7 @@ DECLARED = {
     for part, names in parts.items()
     for name in names.split()
 }
-"""The meanings by path, such as `run.steps` or `optimizer.*`."""
+"""The meanings by path, such as `run.steps` or `algorithm.exchange.rank`."""
 
 OF_OWN_DATA = ("batch", "context")
 """The settings that mean the same in a user's class of data as in ours."""
@@ -193,12 +246,13 @@ OF_OWN_DATA = ("batch", "context")
 def meaning_of(path: str, record: str = "") -> Meaning:
     """Returns the meaning of a setting such as `run.steps`, or of anything inside of it.
 
-    `record` is the name of the class that has the setting. A field that only a user's class has
+    `record` is the name of the class of the setting's part. A field that only a user's class has
     gets the meaning of its part.
     """
-    part, _, inside = path.partition(".")
-    name = inside.partition(".")[0] or "*"
-    for key in (f"{record}.{name}", f"{part}.{name}", f"{part}.*", part):
+    names = path.split(".")
+    in_record = ".".join([record, *names[1:2]])
+    enclosing = [".".join(names[:length]) for length in range(len(names), 0, -1)]
+    for key in (in_record, *enclosing):
         if key in DECLARED:
             return DECLARED[key]
     return TRAINING
