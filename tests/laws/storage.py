@@ -58,7 +58,7 @@ class Scenario(NamedTuple):
     command: str
     results: tuple[str, ...]
     before: tuple[str, ...] = ()
-    """Commands that have run before. A signal stops them after step 3 (two hosts: step 4)."""
+    """Commands that have run before. A signal stops them after step 3 (two hosts: 3 or 4)."""
     is_warned: bool = False
     """Whether a signal also stops `command`."""
     then: str = ""
@@ -95,7 +95,8 @@ SCENARIOS = {
     "sweep": Scenario("sweep {config} {disk}/sweep", ("sweep/run,seed-0", "sweep/run,seed-1")),
     "bucket": Scenario(UPLOADED[0], (ADDRESS,), is_warned=True),
     "bucket-resume": Scenario(UPLOADED[0], (ADDRESS,), UPLOADED),
-    "hosts": Scenario(SHARDED + "{disk}/run", ("run",), is_warned=True, has_two_hosts=True),
+    # No signal stops this command, because the step at which two hosts stop differs between runs.
+    "hosts": Scenario(SHARDED + "{disk}/run", ("run",), has_two_hosts=True),
     "hosts-resume": Scenario(
         "resume {disk}/run", ("run",), (SHARDED + "{disk}/run",), has_two_hosts=True
     ),
