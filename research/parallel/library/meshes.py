@@ -1,6 +1,6 @@
 """The mesh of `research.shard`: built from a user's sizes, and entered from any context."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 
@@ -24,8 +24,9 @@ class OtherMesh(UserError):
     """A sharded loss was called inside a loop over replicas whose mesh lacks its axes."""
 
 
-def as_mesh(mesh: Mapping[str, int] | Mesh) -> Mesh:
-    """Returns a mesh with all our axes. That of a user keeps the order of its devices."""
+def as_mesh(mesh: Mapping[str, int] | Mesh, devices: Sequence[jax.Device] | None = None) -> Mesh:
+    """Returns a mesh with all our axes. That of a user keeps the order of its devices, unless it
+    gets other `devices`."""
     given = mesh.shape if isinstance(mesh, Mesh) else mesh
     if not isinstance(given, Mapping):
         raise UserError(
@@ -39,9 +40,9 @@ def as_mesh(mesh: Mapping[str, int] | Mesh) -> Mesh:
             f"mesh has the axes {', '.join(map(str, given))}: name each one of "
             f"{', '.join(AXES)} at most once, and no others"
         )
-    if isinstance(mesh, Mesh):
+    if isinstance(mesh, Mesh) and devices is None:
         return with_axes(Mesh(mesh.devices, tuple(sizes)), AXES)
-    return MeshConfig(**{"data": 1} | sizes).build()
+    return MeshConfig(**{"data": 1} | sizes).build(devices)
 
 
 def with_axes(mesh: Mesh, names: Iterable[str]) -> Mesh:

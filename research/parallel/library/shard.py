@@ -2,7 +2,7 @@
 
 import inspect
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
 import jax
@@ -16,6 +16,7 @@ from research.parallel.layout import Axes
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings, check_choice
 from research.parallel.library.sharded import Sharded
+from research.parallel.library.trees import ARRAYS, shapes_of
 from research.parallel.library.user_loss import UserLoss
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
@@ -96,23 +97,36 @@ def shard(
     if isinstance(remat, bool):
         remat = "full" if remat else None
     check_choice("zero", zero, [1, 2, 3])
-    with spelled_as_arguments():
-        mesh = as_mesh(mesh)
-        if microbatches is None:
-            microbatches = 2 * mesh.shape["stage"] if mesh.shape["stage"] > 1 else 1
-        settings = Settings(
-            mesh=mesh,
-            rules=ShardingConfig(rules or {}).parsed_rules(),  # type: ignore[arg-type]
-            zero=zero if mesh.shape["fsdp"] > 1 else 3,  # the stages differ only over `fsdp`
-            microbatches=microbatches,
-            remat=remat,
-            dtype="bfloat16" if dtype is jnp.bfloat16 else dtype,  # type: ignore[arg-type]
-            kernels=kernels,
-            pipeline=PipelineConfig(schedule, rounds, blocks, recompute, skip_idle),  # type: ignore[arg-type]
-            independent_examples=independent_examples,
-        )
-        others = others or _key_for(loss)
-        return Sharded(UserLoss(loss, has_aux, parameters), settings, parameters, batch, others)
+    others = others or _key_for(loss)
+    # Shapes suffice, and keep no array alive.
+    shapes = jax.tree.map(_as_shape, (parameters, batch, others))
+
+    def on_devices(devices: Sequence[jax.Device] | None) -> Sharded:
+        with spelled_as_arguments():
+            built = as_mesh(mesh, devices)
+            usual = 2 * built.shape["stage"] if built.shape["stage"] > 1 else 1
+            settings = Settings(
+                mesh=built,
+                rules=ShardingConfig(rules or {}).parsed_rules(),  # type: ignore[arg-type]
+                zero=zero if built.shape["fsdp"] > 1 else 3,  # the stages differ only over `fsdp`
+                microbatches=usual if microbatches is None else microbatches,
+                remat=remat,
+                dtype="bfloat16" if dtype is jnp.bfloat16 else dtype,  # type: ignore[arg-type]
+                kernels=kernels,
+                pipeline=PipelineConfig(schedule, rounds, blocks, recompute, skip_idle),  # type: ignore[arg-type]
+                independent_examples=independent_examples,
+            )
+            sharded = Sharded(UserLoss(loss, has_aux, shapes[0]), settings, *shapes)
+        sharded._on_devices = on_devices
+        sharded._takes_all_devices = isinstance(mesh, Mapping) and -1 in mesh.values()
+        sharded._batch_shapes = shapes[1]
+        return sharded
+
+    return on_devices(None)
+
+
+def _as_shape(leaf: Tree) -> Tree:
+    return shapes_of(leaf) if isinstance(leaf, ARRAYS) else leaf
 
 
 def _key_for(loss: Callable[..., Tree]) -> tuple[jax.ShapeDtypeStruct, ...]:

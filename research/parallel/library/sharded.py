@@ -1,6 +1,6 @@
 """The object that `research.shard` returns. It plans once, and traces a step at each new call."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial, wraps
 from typing import NoReturn
 
@@ -61,6 +61,11 @@ from research.parallel.rewriting import Note, equations_of
 
 class Sharded:
     """A loss on a mesh, as `research.shard` returns it."""
+
+    # `research.shard` sets these, so that `research.inspect` can compile for absent GPUs.
+    _on_devices: Callable[[Sequence[jax.Device]], "Sharded"]
+    _takes_all_devices: bool
+    _batch_shapes: Tree
 
     def __init__(
         self,
@@ -283,7 +288,9 @@ class Sharded:
         """
         if function is None:
             return partial(self.jit, **options)
-        program = CheckedProgram(self._compilation, self._with_sharded_results(function), options)
+        program = CheckedProgram(
+            self._compilation, self._with_sharded_results(function), {**options}
+        )
 
         def on_mesh(method: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:
             call = self._loss.hide_static(arguments), self._loss.hide_static(named)
@@ -297,6 +304,7 @@ class Sharded:
 
         step.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
         step.sharded = self  # type: ignore[attr-defined]
+        step.options = options  # type: ignore[attr-defined]
         return step
 
     def _with_sharded_results(self, function: Callable[..., Tree]) -> Callable[..., Tree]:
