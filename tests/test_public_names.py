@@ -115,11 +115,12 @@ def test_an_editor_completes_every_name():
 
 FIRST = " ".join(FIRST_NAMES.values()).split()
 NOT_ON_THE_PAGE = ["create_virtual_devices", "secure_aggregation.simulate"]
+NOT_ON_THE_PAGE += ["export", "prepare", "step_table", "with_modes", "algorithms.side_by_side"]
 
-SLOW_EXAMPLES = {"sweep", "compare_runs", "harness_model", "layers.collect_extras"}
+SLOW_EXAMPLES = {"sweep", "compare_runs", "harness_model", "layers.collect_extras", "export"}
 """Each one compiles for seconds. Other tests of CI call the same functions."""
 
-INCOMPLETE = {"export", "prepare", "rewind", "step_table", "with_modes", "algorithms.side_by_side"}
+INCOMPLETE = {"rewind"}
 """Functions of the guides whose docstrings still lack an argument or an example."""
 
 

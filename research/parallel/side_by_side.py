@@ -17,6 +17,18 @@ def side_by_side(function: Callable[..., Any]) -> Callable[..., Any]:
     """Returns `jax.vmap(function)`, for a function that may call a model.
 
     If JAX cannot map one of its operations, such as `ragged_dot`, a loop computes the same results.
+
+    Args:
+        function: a function of positional arguments, which are arrays or pytrees.
+
+    Returns:
+        A function whose arguments and results have a further first dimension.
+
+    Example:
+        >>> import jax.numpy as jnp
+        >>> from research.algorithms import side_by_side
+        >>> side_by_side(jnp.dot)(jnp.ones((2, 3)), jnp.ones((2, 3))).tolist()
+        [3.0, 3.0]
     """
 
     def mapped(*arguments: Any) -> Any:

@@ -61,10 +61,26 @@ def with_modes(
 ) -> Any:
     """Returns `module`, whose `__call__` then gets these arguments in training and in evaluation.
 
-        return with_modes(Net(rngs), training={"phase": "fit"}, evaluation={"phase": "test"})
-
     They replace the arguments that the names of its parameters would give. A run does not warn of
     the modes of such a module, so `with_modes(module)` confirms that they are intended.
+
+    Args:
+        module: a module of NNX or Linen, which your config's `build` has created.
+        training: the keyword arguments of a call in training (None: none).
+        evaluation: those of a call in evaluation (None: none).
+
+    Returns:
+        The module that `build` has to return. A module of Linen gets a wrapper.
+
+    Example:
+        >>> import research
+        >>> from flax import nnx
+        >>> class Net(nnx.Module):
+        ...     def __call__(self, x, phase):
+        ...         return 2 * x if phase == "fit" else x
+        >>> net = Net()
+        >>> research.with_modes(net, training={"phase": "fit"}, evaluation={"phase": "test"}) is net
+        True
     """
     modes = Modes(tuple((training or {}).items()), tuple((evaluation or {}).items()))
     if isinstance(module, linen.Module):

@@ -43,10 +43,29 @@ def prepare(
 ) -> RunSetup:
     """Returns the setup of `experiment`, with its data, on its own mesh or on another `mesh`.
 
-    The paths in its settings become absolute.
-    Noise, private samples and noisy labels depend on the `secret` (None: a new one).
+    It creates no run folder. The paths in the settings become absolute.
 
-    Raises UserError if the experiment is invalid, or does not fit the devices or the data.
+    Args:
+        experiment: what to train.
+        mesh: a mesh with all axes of a run, as `MeshConfig.build` returns it (None: the
+            experiment's own).
+        secret: the key from which noise, private samples and noisy labels come (None: a new one).
+
+    Returns:
+        The `experiment`, its `mesh`, its `data`, and in `training` the step and the batches.
+
+    Raises:
+        UserError: if the experiment is invalid, or does not fit the devices or the data.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(
+        ...     model=research.LinearConfig(),
+        ...     data=research.ImagesConfig(name="digits"),
+        ...     run=research.RunConfig(steps=2),
+        ... )
+        >>> research.prepare(experiment).data.specification.outputs
+        10
     """
     experiment.check()
     _check_pairs(experiment)

@@ -80,19 +80,38 @@ def export(
 ) -> Path:
     """Writes the model of a run and its schema into the folder `destination`.
 
-    The `format` huggingface is a folder for `transformers`, and jax has safetensors and a
-    serialized function. auto chooses the first one for transformers and pretrained models. With
-    `only_adapter`, it writes a LoRA adapter for `peft`, without the pretrained model. With several
-    processes, all must call this, and process 0 writes.
+    With several processes, all must call this, and process 0 writes one layer at a time.
 
-    `step` chooses a checkpoint: its step, or "best" (None: the newest). The weights are read onto
-    `mesh`, as in `load`, and written one layer at a time.
+    Args:
+        path: a `Run`, or its folder.
+        destination: a new or empty folder.
+        only_adapter: whether to write a LoRA adapter for `peft`, without the pretrained model.
+        format: huggingface is a folder for `transformers`, and jax has safetensors and a serialized
+            function. auto chooses the first one for transformers and pretrained models.
+        step: the step of a checkpoint, or "best" (None: the newest).
+        function: what the format jax serializes: the name of a method, or `function(module,
+            inputs)` or its place `FILE.py:NAME` (None: the module's call).
+        inputs: examples [batch, ...] of that function's inputs: an array, a tuple, a dict, or their
+            place (None: those of the data).
+        mesh: the devices onto which the weights are read, as in `load`.
 
-    `function` is what the format jax serializes: the name of a method, or `function(module,
-    inputs)` or its place `FILE.py:NAME` (None: the module's call). `inputs` are examples [batch,
-    ...] of its inputs: an array, a tuple, a dict, or their place (None: those of the data). If the
-    function fails, the weights are still written. That is a UserError if you gave one of these two
-    arguments, and otherwise a warning.
+    Returns:
+        The folder `destination`.
+
+    Raises:
+        UserError: if the folder or the format does not fit. Also if the function fails and you gave
+            `function` or `inputs`; without them, that is a warning. The weights are still written.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(
+        ...     model=research.LinearConfig(),
+        ...     data=research.ImagesConfig(name="digits"),
+        ...     run=research.RunConfig(steps=2),
+        ... )
+        >>> folder = research.export(research.train(experiment), "model")
+        >>> (folder / "model.safetensors").exists()
+        True
     """
     is_named, problem = function is not None or inputs is not None, None
     if is_named and (only_adapter or format == "huggingface"):

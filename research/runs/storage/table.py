@@ -91,6 +91,17 @@ def step_table(runs: Runs = "runs") -> "pandas.DataFrame":
 
     Raises:
         UserError: as `run_table` does.
+
+    Example:
+        >>> import research
+        >>> experiment = research.Experiment(
+        ...     model=research.LinearConfig(),
+        ...     data=research.ImagesConfig(name="digits"),
+        ...     run=research.RunConfig(steps=2),
+        ... )
+        >>> run = research.train(experiment, log_every=1)
+        >>> research.step_table([run]).dropna(subset="loss")["step"].tolist()
+        [1, 2]
     """
     import pandas
 
