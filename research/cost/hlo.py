@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 BITS = {"pred": 8, "token": 0, "opaque": 0}
 """Bits of the types whose names do not end in their number of bits."""
@@ -116,12 +116,21 @@ class Visit:
         return self.unknown == 0
 
 
+class Frame(NamedTuple):
+    """A stack frame of Python that has traced instructions."""
+
+    file: str
+    line: int
+    caller: int  # the number of the frame that has called it, or 0
+
+
 @dataclass(frozen=True)
 class Program:
     """The computations of a compiled program."""
 
     computations: dict[str, Computation]
     entry: str
+    frames: tuple[Frame, ...] = ()  # `stack_frame_id` counts them from 1
 
     @cached_property
     def fusions(self) -> dict[str, tuple[Computation, Instruction]]:
@@ -239,7 +248,17 @@ def parse(text: str) -> Program:
                 current.instructions[instruction.name] = instruction
     if not entry:
         raise ValueError("no ENTRY computation: this is not the text of a compiled program")
-    return Program(computations, entry)
+    return Program(computations, entry, _frames(text))
+
+
+def _frames(text: str) -> tuple[Frame, ...]:
+    """Returns the stack frames from the tables at the beginning of a program."""
+    files = dict(re.findall(r'^(\d+) "(.*)"$', text.partition("\nFunctionNames")[0], re.M))
+    places = re.findall(r"^(\d+) \{file_name_id=(\d+) .*? line=(\d+)", text, re.M)
+    lines = {number: (files[file], int(line)) for number, file, line in places}
+    frames = re.findall(r"^\d+ \{file_location_id=(\d+) parent_frame_id=(\d+)", text, re.M)
+    # XLA prints the number of the parent plus 1.
+    return tuple(Frame(*lines[place], int(parent) - 1) for place, parent in frames)
 
 
 # Names and shapes. Layouts may contain brackets: {1,0:T(8,128)S(1)}.

@@ -11,7 +11,6 @@ the operations tell the two passes apart. `--model.remat full` saves less, and c
 A pipeline stage saves these results in slots, one for each microbatch that waits for its gradient.
 """
 
-import linecache
 import math
 import re
 from collections import defaultdict
@@ -29,9 +28,9 @@ from research.cost.expected_communication import Traffic, expected, traffic
 from research.cost.flops import flops_by_pass, is_attention, matrix_flops, scores_of
 from research.cost.hardware import Hardware, hardware_of
 from research.cost.hlo import Array, Computation, Instruction, Program, parse, pass_of
+from research.cost.origins import Origins
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
-from research.errors import user_place
 from research.models import TransformerConfig
 from research.parallel.compilation import compute_capability, is_deterministic, lacks_bfloat16
 from research.parallel.fsdp import without_fsdp
@@ -44,8 +43,6 @@ UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", 
 """Instructions that do not compute what they return."""
 _STORE = r"pass_(forward|loss)/(alone/)?(runs_\w+/while/body/)?(jit\(\w+\)/)?dynamic_update_slice$"
 """Name of an operation with which a pass of a pipeline fills a slot, outside of the model."""
-_ENTRY = re.compile(r"research/(parallel/(shard|checked_programs)|runs/inspect)\.py$")
-"""Files that trace a step. The lines that call them cause no particular message."""
 
 
 @dataclass(frozen=True)
@@ -228,6 +225,19 @@ class Pipeline:
     bubble_by_flops: float = 0.0  # with the compiled passes, the embedding and the head
 
 
+@dataclass(frozen=True)
+class Choices:
+    """The settings of a step that a suggested change may set, with their present values."""
+
+    section: str  # that has `dtype` and `remat`: `model` or `compute`
+    rows: int | None  # of a batch; None if the mesh and the microbatches must stay
+    microbatches: int
+    zero: int
+    remat: str | None
+    has_blocks: bool  # whether `remat` can be set
+    may_narrow: bool  # whether `dtype` can be set, and is not yet
+
+
 @dataclass(frozen=True, repr=False)
 class Inspection:
     """All results of an inspection."""
@@ -242,7 +252,7 @@ class Inspection:
     traffic: tuple[Traffic, ...]
     pipeline: Pipeline | None
     messages: tuple[dict[str, Any], ...]  # the collectives by the user's lines, largest first
-    unit: str  # tokens or examples; steps in a user's own loop
+    unit: str  # tokens or examples; steps if a user's own step takes no batch
     flops: float  # per unit, of the program's matmuls on all devices
     time: StepTime | None  # None if the speed of the device is unknown
     warnings: tuple[str, ...]
@@ -255,10 +265,13 @@ class Inspection:
     remat_option: str = "--model.remat"
     passes: dict[str, str] = field(default_factory=dict)  # the lines of a run's summary
     schedule: Schedule | None = field(default=None, compare=False)
+    choices: Choices | None = None  # what a suggested change may set
+    settings: dict[str, str] = field(default_factory=dict)  # as Python code, for comparisons
 
     def to_json(self) -> dict[str, Any]:
         """Returns the content for the json module, with the ratio of every message."""
-        content = {name: value for name, value in asdict(self).items() if name != "schedule"}
+        internal = "schedule", "choices", "settings"
+        content = {name: value for name, value in asdict(self).items() if name not in internal}
         if self.time is not None:
             # Scripts know the matmuls as "products".
             content["time"] |= {"total": self.time.total, "products": self.time.matmuls}
@@ -341,7 +354,7 @@ def read_step(
         placed=placed,
         traffic=tuple(traffic(found, [])),
         pipeline=stages and _pipeline(program, found, stages.schedule, recomputes, bubble),
-        messages=_by_line(found, text),
+        messages=_by_origin(found, program),
         unit="steps",
         flops=matrix_flops(program) * mesh.size,
         time=hardware and step_time(program, sizes, hardware, bubble),
@@ -471,28 +484,28 @@ def _float32_gathers(found: list[Collective], step: Step) -> Iterator[str]:
         yield f"{size / 1e6:,.0f} MB of parameters are gathered in float32, twice what is needed"
 
 
-def _by_line(found: list[Collective], text: str) -> tuple[dict[str, Any], ...]:
-    """Returns the collectives with the user's lines, from the tables in a program's `text`."""
-    files = dict(re.findall(r'^(\d+) "(.*)"$', text.partition("\nFunctionNames")[0], re.M))
-    places = re.findall(r"^(\d+) \{file_name_id=(\d+) .*? line=(\d+)", text, re.M)
-    lines = {number: (files[file], int(line)) for number, file, line in places}
-    frames = re.findall(r"^\d+ \{file_location_id=(\d+) parent_frame_id=(\d+)", text, re.M)
-
-    def callers(frame: int) -> Iterator[tuple[str, int]]:
-        while 0 < frame <= len(frames) and not _ENTRY.search(lines[frames[frame - 1][0]][0]):
-            yield lines[frames[frame - 1][0]]
-            frame = min(int(frames[frame - 1][1]), frame) - 1  # XLA prints the parent's number + 1
-
-    rows: dict[tuple[Any, ...], dict[str, Any]] = {}
-    for each in found:
-        key = {"collective": each.kind, "axes": " × ".join(each.axes)}
-        place = user_place(line for frame in each.frames for line in callers(frame)) or ""
-        file, _, number = place.rpartition(":")
-        operation = "backward " * ("transpose(" in each.source) + each.source.split("/")[-1]
-        key["operation"] = "several, merged by XLA" if ":" in each.source else operation
-        key |= {"code": linecache.getline(file, int(number or 0)).strip(), "line": place}
+def _by_origin(found: list[Collective], program: Program) -> tuple[dict[str, Any], ...]:
+    """Returns the collectives by the user's lines and parameters, largest first."""
+    origins = Origins(program)
+    rows: dict[tuple[str, ...], dict[str, Any]] = {}
+    for collective in found:
+        computation = program.computations[collective.computation]
+        origin = origins.of_collective(
+            computation, computation.instructions[collective.instruction]
+        )
+        source = collective.source
+        operation = "backward " * ("transpose(" in source) + source.split("/")[-1]
+        key = {
+            "collective": collective.kind,
+            "axes": " × ".join(collective.axes),
+            "operation": "several, merged by XLA" if ":" in source else operation,
+            "parameter": origin.parameter,
+            "code": origin.code,
+            "line": origin.line,
+        }
         row = rows.setdefault((*key.values(),), {**key, "calls": 0, "sent": 0.0})
-        row |= {"calls": row["calls"] + each.calls, "sent": row["sent"] + each.total}
+        row["calls"] += collective.calls
+        row["sent"] += collective.total
     return tuple(sorted(rows.values(), key=lambda row: -row["sent"]))
 
 

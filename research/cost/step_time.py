@@ -15,7 +15,7 @@ XLA's `xplane_schema.cc` and `cupti_collector.cc`, and of XProf's `xplane_to_ste
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -34,6 +34,7 @@ from research.cost.hlo import (
     pass_of,
     stated_runs,
 )
+from research.cost.origins import Origin, Origins
 
 NO_KERNEL = {
     *("parameter", "constant", "tuple", "get-tuple-element", "bitcast", "after-all"),
@@ -132,13 +133,30 @@ LISTED = 10
 
 @dataclass(frozen=True)
 class KernelTime:
-    """All kernels that come from the same operation in JAX."""
+    """All kernels that do the same for one line of the user, or for one parameter."""
 
-    source: str
+    source: str  # the operation in JAX of the first one
     calls: int
     bytes: int
     seconds: float
     limit: str  # "memory", or "products" for matmuls: the values that scripts know from --json
+    operation: str = ""  # such as `backward matmul`
+    line: str = ""  # `file:number`
+    code: str = ""
+    parameter: str = ""  # if there is no line
+    scope: str = ""  # the named scopes, such as `mlp`, if there is neither
+
+
+@dataclass
+class Causes:
+    """The parts of a step's time that a setting can change, in seconds. They overlap."""
+
+    float32: float = 0.0  # what the model's kernels in float32 would save with half the bits
+    float32_matmuls: float = 0.0
+    recomputation: float = 0.0
+    recomputed_bytes: int = 0  # of the results that the backward pass computes again
+    copies_in_loops: float = 0.0  # slices and stacks of a scan
+    waiting: dict[str, float] = field(default_factory=dict)  # by mesh axes, such as `data × fsdp`
 
 
 @dataclass(frozen=True)
@@ -151,6 +169,7 @@ class StepTime:
     kernels: tuple[KernelTime, ...]  # those that take longest
     bytes: int = 0  # that all kernels read and write
     lower_bound: float = 0.0  # of the total, with the best rates
+    causes: Causes = field(default_factory=Causes)
 
     @property
     def total(self) -> float:
@@ -170,9 +189,9 @@ def step_time(
     program: Program, mesh: Mapping[str, int], hardware: Hardware, bubble: Bubble | None = None
 ) -> StepTime:
     """Returns the estimated time of a compiled step on the GPUs of `mesh`, and its lower bound."""
-    bound = time_at(best_case(hardware), program, mesh, hardware, bubble)
+    bound = _timeline(best_case(hardware), program, mesh, hardware, bubble)
     time = time_at(calibrated(hardware), program, mesh, hardware, bubble)
-    return replace(time, lower_bound=bound.total)
+    return replace(time, lower_bound=sum(bound.seconds.values()))
 
 
 def time_at(
@@ -183,12 +202,22 @@ def time_at(
     bubble: Bubble | None = None,
 ) -> StepTime:
     """Returns the time of a compiled step at these `rates`."""
+    return _timeline(rates, program, mesh, hardware, bubble).result()
+
+
+def _timeline(
+    rates: Rates,
+    program: Program,
+    mesh: Mapping[str, int],
+    hardware: Hardware,
+    bubble: Bubble | None,
+) -> "_Timeline":
     timeline = _Timeline(rates, program, mesh, hardware)
     timeline.run(program.entry, 1)
     passes = {name: seconds for name, seconds in timeline.passes.items() if name}
     if bubble is not None and passes:  # an idle stage waits for a message
         timeline.seconds["communication"] += sum(passes.values()) * (1 / (1 - bubble(passes)) - 1)
-    return timeline.result()
+    return timeline
 
 
 class _Travel(NamedTuple):
@@ -196,6 +225,16 @@ class _Travel(NamedTuple):
 
     seconds: float  # until it has arrived
     slowdown: float  # seconds that it takes from the kernels beside it
+    axes: str
+
+
+class _KernelRun(NamedTuple):
+    """A kernel at one place of a step, with the seconds of one call."""
+
+    visit: Visit
+    kernel: Kernel
+    matmuls: float
+    memory: float
 
 
 class _Timeline:
@@ -204,22 +243,25 @@ class _Timeline:
     def __init__(self, rates: Rates, program: Program, mesh: Mapping[str, int], hardware: Hardware):
         self.rates, self.program, self.mesh, self.hardware = rates, program, mesh, hardware
         self.seconds = {"matmuls": 0.0, "memory": 0.0, "communication": 0.0}
-        self.kernels: dict[tuple[str, str], list[float]] = defaultdict(lambda: [0, 0, 0.0])
+        self.kernels: list[_KernelRun] = []
+        self.waiting: dict[str, float] = defaultdict(float)  # by mesh axes
         self.passes: dict[str, float] = defaultdict(float)  # seconds of those that stages skip
 
     def result(self) -> StepTime:
-        kernels = [
-            KernelTime(source, int(calls), int(size), seconds, limit)
-            for (source, limit), (calls, size, seconds) in self.kernels.items()
-        ]
-        kernels.sort(key=lambda kernel: -kernel.seconds)
-        size = sum(kernel.bytes for kernel in kernels)
-        return StepTime(**self.seconds, kernels=tuple(kernels[:LISTED]), bytes=size)
+        origins = Origins(self.program)
+        kernels = _by_origin(self.kernels, origins, self.rates)
+        return StepTime(
+            **self.seconds,
+            kernels=tuple(kernels[:LISTED]),
+            bytes=sum(kernel.bytes for kernel in kernels),
+            causes=replace(_causes(self.kernels, origins), waiting=dict(self.waiting)),
+        )
 
     def run(self, name: str, times: int) -> float:
         """Returns the seconds of one run of a computation, which the program runs `times` times."""
         now = free = 0.0  # free: when the last message has arrived
         arrival: dict[str, float] = {}
+        axes: dict[str, str] = {}
         computation = self.program.computations[name]
         for instruction in computation.instructions.values():
             opcode = instruction.opcode
@@ -235,7 +277,8 @@ class _Timeline:
             elif opcode == "call":
                 now += self.run(str(instruction.attribute("to_apply")), times)
             elif opcode.endswith("-done"):
-                now += self._wait(arrival.get(instruction.operands[0], 0.0) - now, times)
+                if (start := instruction.operands[0]) in arrival:
+                    now += self._wait(arrival[start] - now, times, axes[start])
             elif opcode not in NO_KERNEL:
                 visit = Visit(instruction, computation, times, 0, ())
                 travel = self._travel(visit)
@@ -243,10 +286,11 @@ class _Timeline:
                     now += self._compute(visit)
                 else:
                     free = arrival[instruction.name] = max(now, free) + travel.seconds
+                    axes[instruction.name] = travel.axes
                     # If the device waits for the message anyway, this only shortens the wait.
-                    now += self._wait(travel.slowdown, times)
+                    now += self._wait(travel.slowdown, times, travel.axes)
                     if not opcode.endswith("-start"):
-                        now += self._wait(free - now, times)
+                        now += self._wait(free - now, times, travel.axes)
         return now
 
     def _seconds_of(self, name: str) -> float:
@@ -262,7 +306,8 @@ class _Timeline:
         latency = max(SHORTEST, rates.hop * found[0].devices)
         sending = sum(each.wire / self._bandwidth(each) for each in found) / rates.network
         inside = sum(each.wire for each in found) / self.hardware.link / rates.network
-        return _Travel(latency + sending, rates.slowdown * (latency + inside))
+        axes = " × ".join(found[0].axes)
+        return _Travel(latency + sending, rates.slowdown * (latency + inside), axes)
 
     def _bandwidth(self, message: Collective) -> float:
         """Returns the bytes per second with which a device sends a message."""
@@ -271,9 +316,10 @@ class _Timeline:
         neighbors = int(np.sum(group < self.hardware.devices_per_host))
         return self.hardware.across_hosts(group.size, neighbors, "all-to-all" in message.kind)
 
-    def _wait(self, seconds: float, times: int) -> float:
+    def _wait(self, seconds: float, times: int, axes: str) -> float:
         waited = max(seconds, 0.0)
         self.seconds["communication"] += waited * times
+        self.waiting[axes] += waited * times
         return waited
 
     def _compute(self, visit: Visit) -> float:
@@ -281,12 +327,95 @@ class _Timeline:
         matmuls, memory = kernel.seconds(self.rates)
         self.seconds["matmuls"] += matmuls * visit.times
         self.seconds["memory"] += memory * visit.times
-        limit = "products" if matmuls > kernel.bytes / self.rates.memory else "memory"
-        row = self.kernels[_operation(visit.instruction), limit]
-        row[0] += visit.times
-        row[1] += visit.times * kernel.bytes
-        row[2] += visit.times * (matmuls + memory)
+        self.kernels.append(_KernelRun(visit, kernel, matmuls, memory))
         return matmuls + memory
+
+
+def _by_origin(runs: list[_KernelRun], origins: Origins, rates: Rates) -> list[KernelTime]:
+    """Returns the kernels by the user's lines and parameters, slowest first."""
+    rows: dict[tuple[str, Origin, str, str], KernelTime] = {}
+    for run in runs:
+        instruction, times = run.visit.instruction, run.visit.times
+        named = _named_part(instruction, origins)
+        origin = origins.of_kernel(run.visit.computation, instruction)
+        scope = "" if origin != Origin() else "/".join(_user_scopes(named))
+        operation = _described(run, named, origins)
+        limit = "products" if run.matmuls > run.kernel.bytes / rates.memory else "memory"
+        key = operation, origin, scope, limit
+        row = rows.get(key) or KernelTime(
+            source=_operation(instruction),
+            calls=0,
+            bytes=0,
+            seconds=0.0,
+            limit=limit,
+            operation=operation,
+            line=origin.line,
+            code=origin.code,
+            parameter=origin.parameter,
+            scope=scope,
+        )
+        rows[key] = replace(
+            row,
+            calls=row.calls + times,
+            bytes=row.bytes + times * run.kernel.bytes,
+            seconds=row.seconds + times * (run.matmuls + run.memory),
+        )
+    return sorted(rows.values(), key=lambda row: -row.seconds)
+
+
+def _named_part(kernel: Instruction, origins: Origins) -> Instruction:
+    """Returns `kernel`, or if XLA has dropped its operation in JAX, a part that has one."""
+    parts = kernel, *origins.parts_of(kernel)
+    return next((part for part in parts if part.source), kernel)
+
+
+def _user_scopes(instruction: Instruction) -> list[str]:
+    """Returns the named scopes of an instruction, without the marks of our passes."""
+    ours = r"forward|backward|other|optimizer|own_module|pipeline_layer_\d+|pass_\w+"
+    return [scope for scope in scope_of(instruction).split("/") if not re.fullmatch(ours, scope)]
+
+
+def _described(run: _KernelRun, named: Instruction, origins: Origins) -> str:
+    """Returns the pass and the work of a kernel, such as `backward matmul`."""
+    source = named.source.partition(";")[0]
+    if "/optimizer/" in source and not run.kernel.matmuls:
+        return "optimizer update"
+    work = source.rpartition("/")[2] or "elementwise"
+    if run.kernel.attention:
+        work = "attention"
+    elif run.kernel.matmuls:
+        work = "convolution" if "conv" in work else "matmul"
+    elif origins.only_moves(run.visit.instruction):
+        work = "copy"
+    passes = {
+        "rematted_computation": "recomputed",
+        "transpose(": "backward",
+        "pass_backward": "backward",
+        "jvp(": "forward",
+        "pass_forward": "forward",
+        "/optimizer/": "optimizer",
+    }
+    return next((f"{name} {work}" for mark, name in passes.items() if mark in source), work)
+
+
+def _causes(runs: list[_KernelRun], origins: Origins) -> Causes:
+    causes = Causes()
+    for run in runs:
+        instruction, times = run.visit.instruction, run.visit.times
+        source = _named_part(instruction, origins).source
+        seconds = run.matmuls + run.memory
+        is_copy = origins.only_moves(instruction)
+        arrays = *run.visit.computation.operands(instruction), *instruction.arrays[:1]
+        dtypes = {array.dtype for array in arrays}
+        if "jvp(" in source and "f32" in dtypes and not dtypes & {"bf16", "f16"}:
+            causes.float32 += times * (seconds - max(seconds / 2, min(seconds, SHORTEST)))
+            causes.float32_matmuls += times * run.matmuls
+        if "rematted_computation" in source:
+            causes.recomputation += times * seconds
+            causes.recomputed_bytes += 0 if is_copy else times * _bytes(instruction.arrays[:1])
+        if is_copy and times > 1 and re.search(r"dynamic_(update_)?slice$", source):
+            causes.copies_in_loops += times * seconds
+    return causes
 
 
 def _operation(instruction: Instruction) -> str:

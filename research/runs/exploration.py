@@ -1,31 +1,26 @@
 """`research.inspect` and `research.plan`: the commands' results, for scripts and notebooks."""
 
-import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import jax
-from rich.console import Group
 
 from research.base.configuration import is_shipped, normalized
 from research.cost.hardware import GPUS
-from research.cost.inspect_program import read_step
 from research.cost.planner.search import Plan, Planning
 from research.cost.topology import devices_of
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
-from research.parallel.compilation import compile_program
-from research.parallel.fsdp import without_fsdp
-from research.parallel.layout import abstract, bytes_per_device, describe_sharding
-from research.parallel.library.trees import restore_static
 from research.parallel.mesh import AXES
-from research.runs.inspect import inspect_experiment, traced_run
+from research.runs.inspect import inspect_experiment, setting_texts, traced_run
+from research.runs.inspect_shard import inspect_step
 from research.runs.plan import hardware_named, plan_experiment, with_options
 from research.runs.plots.console import ProgressBar, as_html
-from research.runs.plots.inspection import InspectionView, MeshComparison
+from research.runs.plots.inspection import InspectionView
+from research.runs.plots.inspection_comparison import Compared, MeshComparison
 from research.runs.plots.placement import mesh_text
-from research.runs.plots.planning import report, time_over_memory
+from research.runs.plots.planning import report
 
 LINES_IN_KEY = "jax_compilation_cache_include_metadata_in_key"
 FAILURES = 50_677.0
@@ -39,13 +34,15 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
         target: an `Experiment`, a `Run`, or a function from the `jit` of `research.shard`. A list
             of experiments, runs or results of `inspect` returns a comparison.
         *arguments: those of this function, as arrays or shapes.
-        topology: GPUs or TPUs such as h100:8 or v5e:2x4, which need not exist.
+        topology: GPUs or TPUs such as h100:8 or v5e:2x4, which need not exist. It also applies
+            to a function of `research.shard`.
         **changes: other settings, as in `train`. A list of whole meshes for `mesh` returns a
             comparison too.
 
     Returns:
         The step's memory, FLOPs, collectives and shardings, which a notebook displays. On GPUs, it
-        also has an estimated time. A comparison has a `table`, and an index selects one result.
+        also has an estimated time, and a `suggestion` for other settings. A comparison has a
+        `table`, and an index selects one result.
 
     Raises:
         UserError: if the step cannot be compiled, or does not fit on the devices.
@@ -67,34 +64,45 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
         has_mesh = any(name.split(".")[0] in {"mesh", *AXES} - {"data"} for name in changes)
         with traced_run(target, bool(topology) or has_mesh, warns=False) as (experiment, _):
             return inspect(experiment, topology=topology, **changes)
-    is_step = hasattr(target, "sharded") and not (topology or changes)
+    is_step = hasattr(target, "sharded") and not changes
     if not is_step and (arguments or not isinstance(target, Experiment)):
         raise UserError(
             "inspect takes an Experiment or a Run with settings by name, or a function from "
-            "`sharded.jit` with only its arguments: for another mesh, call `research.shard` again"
+            "`sharded.jit` with only its arguments and a topology: for other settings, call "
+            "`research.shard` again"
         )
     before = jax.config.values[LINES_IN_KEY]
     jax.config.update(LINES_IN_KEY, True)  # a cached program would have the lines of an older file
     try:
-        return _of_step(target, arguments) if is_step else _of_meshes(target, topology, changes)
+        if is_step:
+            return inspect_step(target, arguments, topology)
+        return _of_meshes(target, topology, changes)
     finally:
         jax.config.update(LINES_IN_KEY, before)
 
 
-def _row(target: Any, topology: str | None, changes: dict[str, Any]) -> tuple[str, Any]:
-    """Returns the mesh of `target` as a text, and its inspection or the reason why it has none."""
+def _compared(inspection: InspectionView) -> Compared:
+    settings = inspection.settings | {"device": inspection.device}
+    return Compared(mesh_text(inspection.mesh), settings, inspection)
+
+
+def _row(target: Any, topology: str | None, changes: dict[str, Any]) -> Compared:
+    """Returns the inspection of `target`, or the reason why it has none."""
     if isinstance(target, InspectionView) and not (topology or changes):
-        return mesh_text(target.mesh), target
+        return _compared(target)
     if not isinstance(target, Experiment | Path) or isinstance(changes.get("mesh"), list | tuple):
         raise UserError(
             "a comparison takes experiments or runs with one mesh each, or inspections without "
             "further settings: call `inspect` on each item, and pass a list of the results"
         )
     try:
-        found = inspect(target, topology=topology, **changes)
+        return _compared(inspect(target, topology=topology, **changes))
     except UserError as error:
-        return str(target) if isinstance(target, Path) else mesh_text(vars(target.mesh)), error
-    return mesh_text(found.mesh), found
+        if isinstance(target, Path):
+            return Compared(str(target), {}, error)
+        return Compared(
+            mesh_text(vars(target.mesh)), {} if changes else setting_texts(target), error
+        )
 
 
 def _of_meshes(experiment: Experiment, topology: str | None, changes: dict[str, Any]) -> Any:
@@ -107,47 +115,16 @@ def _of_meshes(experiment: Experiment, topology: str | None, changes: dict[str, 
 
     if not (isinstance(changes.get("mesh"), list | tuple) and changes["mesh"]):
         return one(experiment.replace(**changes))
-    meshes, results = changes.pop("mesh"), list[tuple[str, Any]]()
+    meshes, results = changes.pop("mesh"), list[Compared]()
     experiment = replace(experiment.replace(**changes), mesh=MeshConfig())
     for mesh in meshes:
         try:
-            results.append((mesh_text((found := one(experiment.replace(mesh=mesh))).mesh), found))
+            results.append(_compared(one(experiment.replace(mesh=mesh))))
         except UserError as error:
             sizes = vars(mesh) if isinstance(mesh, MeshConfig) else mesh
-            results.append((mesh_text(sizes) if isinstance(sizes, dict) else repr(mesh), error))
+            text = mesh_text(sizes) if isinstance(sizes, dict) else repr(mesh)
+            results.append(Compared(text, {}, error))
     return MeshComparison(results)
-
-
-def _of_step(step: Any, arguments: tuple[Any, ...]) -> InspectionView:
-    sharded, like_weights = step.sharded, []
-    free, passes = sharded._trees.unknown, sharded._passes
-
-    def placed(leaf: Any, sharding: Any) -> Any:
-        """Shapes and arrays that lie on no mesh get the place that they have after a step."""
-        if sharding is not free and not isinstance(getattr(leaf, "sharding", 0), jax.NamedSharding):
-            leaf = abstract(jax.eval_shape(lambda x: x, leaf), sharding)
-        like_weights.extend([leaf] * (sharding is not free))
-        return leaf
-
-    arguments, began = sharded._loss.hide_static(arguments), time.perf_counter()
-    arguments = jax.tree.map(placed, arguments, sharded.shardings(arguments))
-    lowered, remat = step.lower(*restore_static(arguments)), passes.scan.remat
-    ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
-    with jax.set_mesh(sharded.mesh):
-        compiled = compile_program(lowered)
-    seconds, division = (ended - began, time.perf_counter() - ended), passes.division
-    weights = dict(zip(map("/".join, passes.loss.weight_paths), passes.stored, strict=True))
-    stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
-    gathered = (bytes_per_device(without_fsdp(passes.stored)) - stored) * (division.zero < 3)
-    held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
-    parts = passes.stages, division.zero, remat == "full", held, seconds
-    found = read_step(compiled, sharded.mesh, weights, *parts)[0]
-    lines = {"sharding": describe_sharding(weights), "precision": sharded._settings.dtype}
-    if layers := passes.stacks.layers:
-        lines["blocks"] = f"{layers.length} of `{layers.name}` run in a scan, with remat {remat}"
-    lines["rewritten"] = "; ".join(f"{each.text} at {each.place}" for each in sharded.notes)
-    known = {name: line for name, line in lines.items() if line}
-    return replace(InspectionView(**vars(found)), passes=known, remat_option="remat")
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -191,7 +168,7 @@ class Ranking(Planning):
         return f"<Ranking of {len(self)} on {self.devices} {self.hardware}, first {self[0]}>"
 
     def _repr_html_(self) -> str:
-        return as_html(Group(report(self, 10), time_over_memory(self, 10)))
+        return as_html(report(self, 10, in_notebook=True))
 
 
 def plan(

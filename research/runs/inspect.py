@@ -5,21 +5,31 @@ A run measures it: `Tracer` traces the steps of `--run.profile`, and `log_utiliz
 
 import gzip
 import json
+import math
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import jax
 
-from research.base.configuration import is_shipped
+from research.algorithms import Synchronous
+from research.base.configuration import is_shipped, short_repr
+from research.cost.advice import has_repeated_blocks
 from research.cost.flops import matrix_flops
 from research.cost.hardware import Hardware, hardware_of, peak_flops
 from research.cost.hlo import Program, parse
-from research.cost.inspect_program import Load, formula_flops, inspect, slow_types
+from research.cost.inspect_program import (
+    Choices,
+    Inspection,
+    Load,
+    formula_flops,
+    inspect,
+    slow_types,
+)
 from research.cost.step import Step
 from research.cost.step_time import TRACED, instructions_of, measured_time, scope_of, step_time
 from research.cost.topology import compiling_for
@@ -114,7 +124,50 @@ def inspect_on(
             passes = inferred(run)
             warnings += (*unsplit_weights(run), *doubts_about_modes(step.single))
     found: Any = {"warnings": warnings, "derived": run.derived, "passes": passes}
+    found["choices"] = _choices(experiment, step, inspection)
+    found["settings"] = setting_texts(experiment)
     return InspectionView(**vars(inspection) | found)
+
+
+def _choices(experiment: Experiment, step: Step, inspection: Inspection) -> Choices:
+    """Returns the settings of `experiment` that a suggestion may change."""
+    if is_shipped(type(model := experiment.model)):
+        section = "model"
+        remat = getattr(model, "remat", None)
+        has_blocks = remat is not None
+        may_narrow = getattr(model, "dtype", None) == "float32"
+    else:
+        section = "compute"
+        remat = experiment.compute.remat
+        is_stacked = experiment.compute.runs_blocks or inspection.pipeline is not None
+        has_blocks = is_stacked or has_repeated_blocks(inspection)
+        may_narrow = experiment.compute.dtype is None
+    is_synchronous = isinstance(experiment.algorithm, Synchronous)
+    return Choices(
+        section=section,
+        rows=math.gcd(*experiment.batch_sizes.parts.values()) if is_synchronous else None,
+        microbatches=step.microbatches,
+        zero=step.single.zero,
+        remat=remat,
+        has_blocks=has_blocks,
+        may_narrow=may_narrow,
+    )
+
+
+def setting_texts(value: object, path: str = "") -> dict[str, str]:
+    """Returns all settings in a record or a dict as Python code, by their paths."""
+    if isinstance(value, Mapping):
+        texts = {}
+        entries = {f"{path}[{key!r}]" if path else key: item for key, item in value.items()}
+    elif is_dataclass(value) and not isinstance(value, type):
+        texts = {path: type(value).__name__}
+        names = (field.name for field in fields(value) if field.repr)
+        entries = {f"{path}.{name}".lstrip("."): getattr(value, name) for name in names}
+    else:
+        return {path: short_repr(value)}
+    for name, entry in entries.items():
+        texts |= setting_texts(entry, name)
+    return texts
 
 
 def largest_batch(experiment: Experiment) -> tuple[int, int]:

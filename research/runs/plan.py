@@ -22,6 +22,7 @@ from research.cost.hardware import GPUS, HARDWARE, Hardware, reported_hardware
 from research.cost.inspect_program import Inspection
 from research.cost.planner.own_time import Counts
 from research.cost.planner.search import (
+    MAX_TOO_LARGE,
     Budget,
     Plan,
     Planning,
@@ -31,6 +32,7 @@ from research.cost.planner.search import (
     estimate,
     is_possible,
     length_of,
+    meshes_too_large,
     ranked,
     ranked_schedules,
     remaining,
@@ -122,6 +124,7 @@ def plan_experiment(
     if isinstance(experiment.model, TransformerConfig) and is_known:
         setting = replace(setting_of(experiment, hardware), program=program)
         plans = search_stages_of_zero(setting, devices)
+        found["too_large"] = tuple(meshes_too_large(setting, devices, plans))
         step, parameters = setting.workload.tokens, setting.workload.parameters
         if setting.workload.model.attention == "auto" and not setting.has_flash:
             assumptions += (NO_FLASH,)
@@ -141,6 +144,8 @@ def plan_experiment(
         with suppress(Exception):  # a user's optimizer may need the model's own parameters
             state_bytes = state_bytes if adapter else 4 + _optimizer_bytes(experiment)
         plans = search.run(devices, state_bytes)
+        too_large = [plan for plan in search.compiled if plan not in plans]
+        found["too_large"] = tuple(too_large[:MAX_TOO_LARGE])
         step, parameters = search.units, search.parameters
         warnings = search.compiled[plans[0]].warnings + (NO_REPLICAS,) * with_replicas
         warnings += (ROUNDING,) * ("bfloat16" in plans[0].options)
@@ -162,6 +167,7 @@ def plan_experiment(
         seconds=time.perf_counter() - began,
         is_compiled=num_compiled > 0,
         assumptions=assumptions,
+        usable_memory=hardware.usable_memory,
         **found,
     )
 

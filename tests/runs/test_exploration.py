@@ -83,7 +83,7 @@ def test_a_mesh_that_does_not_fit_is_a_row_of_a_comparison():
     assert table["parameters"][0] == 4 * comparison[0].parameters
     assert table["parameters"][2] == pytest.approx(table["parameters"][0] / 2, rel=0.01)  # biases
     html = comparison._repr_html_()
-    assert html.count("<img") == 1 and "&lt;img src=x" in html
+    assert html.count("<img") == 2 and "&lt;img src=x" in html  # one for each mesh that fits
     with pytest.raises(UserError, match="16 devices, but 8 are available"):
         comparison[3]
 

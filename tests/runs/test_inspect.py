@@ -34,7 +34,7 @@ from research.experiment import (
     TransformerConfig,
 )
 from research.runs.inspect import inspect_experiment
-from research.runs.plots.inspection import size_text
+from research.runs.plots.console import size_text
 from tests.own_models import gru
 
 ROOT = Path(__file__).parents[2]

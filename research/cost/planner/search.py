@@ -34,6 +34,8 @@ from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import IN_LOCKSTEP, PipelineConfig
 
 REMATS: tuple[Saved, ...] = get_args(Saved)
+MAX_TOO_LARGE = 3
+"""Number of meshes that a report lists although they do not fit."""
 Program = Literal["research", "megatron"]
 """The program of a step: that of this project, or one that communicates like Megatron-LM. That one
 always sends activations during its matmuls."""
@@ -238,6 +240,17 @@ def search_stages_of_zero(setting: Setting, devices: int) -> list[Plan]:
         if key not in plans or 1.01 * plan.time.total < plans[key].time.total:
             plans[key] = plan
     return ranked(plans.values())
+
+
+def meshes_too_large(setting: Setting, devices: int, plans: Iterable[Plan]) -> list[Plan]:
+    """Returns the simplest meshes that have none of the `plans` because they do not fit, each with
+    the most microbatches and full remat."""
+    fitting = {tuple(plan.division.mesh.values()) for plan in plans}
+    # Each mesh keeps its last division, which has the most microbatches.
+    last = {tuple(mesh.mesh.values()): mesh for mesh in divisions(setting, devices)}
+    meshes = [mesh for sizes, mesh in last.items() if sizes not in fitting]
+    meshes.sort(key=lambda mesh: (sum(size > 1 for size in mesh.mesh.values()), -mesh.data))
+    return [estimate(setting, mesh, "full") for mesh in meshes[:MAX_TOO_LARGE]]
 
 
 def ranked_schedules(setting: Setting, plan: Plan) -> dict[str, Plan]:
@@ -469,6 +482,8 @@ class Planning:
     left_out: Mapping[str, str] | None = None  # reasons by options; None in a search by formulas
     warnings: tuple[str, ...] = ()  # about the fastest plan
     unit: str = "tokens"  # or examples, which all numbers of tokens then count
+    too_large: tuple[Plan, ...] = ()  # some candidates that do not fit
+    usable_memory: float = math.inf  # bytes of a device
 
     def to_json(self) -> dict[str, Any]:
         """Returns the content for the json module."""
@@ -478,6 +493,7 @@ class Planning:
             "parameters": self.parameters,
             "configured": self.configured and self.configured.to_json(),
             "plans": [plan.to_json() for plan in self.plans],
+            "too_large": [plan.to_json() for plan in self.too_large],
             "replicated": [plan.to_json() for plan in self.replicated],
             "schedules": [plan.to_json() for plan in self.schedules.values()],
             "goodput": dict(self.goodput),

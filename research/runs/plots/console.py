@@ -2,11 +2,12 @@
 
 import base64
 import sys
+from dataclasses import dataclass
 from html import escape
 from itertools import repeat
 from typing import IO, Any
 
-from rich.console import Console, Group
+from rich.console import Console, Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
@@ -15,6 +16,8 @@ from research.errors import is_interactive
 
 WIDTH = 140
 """Width of the output in characters, if it is not a terminal."""
+BREAKS = "overflow-wrap:anywhere"
+"""Style that lets a long path wrap in a narrow window."""
 
 
 class PlainConsole(Console):
@@ -34,6 +37,52 @@ def report_console(file: IO[str] | None = None) -> Console:
     return console if console.is_terminal else PlainConsole(width=WIDTH)
 
 
+def size_text(size: float) -> str:
+    """Returns a number of bytes with a unit: 512 B, 1.5 KB, 3.2 GB (powers of 1000)."""
+    for unit in ("B", "KB", "MB", "GB"):
+        if abs(size) < 1000:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1000
+    return f"{size:.1f} TB"
+
+
+def time_text(seconds: float) -> str:
+    """Returns a duration with its unit: 0.3 ms, 685 ms, 1.55 s."""
+    if seconds < 1:
+        return f"{1e3 * seconds:.{0 if seconds >= 0.01 else 1}f} ms"
+    return f"{seconds:.2f} s"
+
+
+@dataclass(frozen=True)
+class Fold:
+    """Parts of a report that a notebook shows after a click on their `title`. A terminal prints
+    only the parts."""
+
+    title: str
+    parts: Group
+
+    def __rich__(self) -> RenderableType:
+        return self.parts
+
+
+@dataclass(frozen=True)
+class Answer:
+    """The beginning of a report: a sentence for each of a few questions."""
+
+    sentences: dict[str, str]
+
+    def __str__(self) -> str:
+        return "\n".join(f"{name}: {printable(text)}" for name, text in self.sentences.items())
+
+    def __rich__(self) -> RenderableType:
+        table = Table.grid(padding=(0, 2))
+        table.add_column(style="bold", no_wrap=True)
+        table.add_column(overflow="fold")
+        for name, sentence in self.sentences.items():
+            table.add_row(Text(name), Text(printable(sentence)))
+        return table
+
+
 def as_html(part: Any) -> str:
     """Returns a report of texts, tables and pictures in the colors of the page around it."""
 
@@ -43,13 +92,24 @@ def as_html(part: Any) -> str:
     if isinstance(part, Group):  # the classes keep MathJax from reading $ in a name
         inner = "".join(map(as_html, part.renderables))
         return f'<div class="tex2jax_ignore mathjax_ignore" style="overflow-x:auto">{inner}</div>'
+    if isinstance(part, Fold):
+        title = tag("summary", part.title, "cursor:pointer; padding:3px 0")
+        return f"<details>{title}{as_html(part.parts)}</details>"
+    if isinstance(part, Answer):  # in a narrow window, a sentence moves below its question
+        lines = (
+            tag("b", name, "flex:0 0 6.5em") + tag("span", text, f"flex:1 1 18em; {BREAKS}")
+            for name, text in part.sentences.items()
+        )
+        row = '<div style="display:flex; flex-wrap:wrap; margin:4px 0">'
+        return "".join(f"{row}{line}</div>" for line in lines)
     if isinstance(part, Text):
         mark = "; border-left:4px solid #c4683c; padding-left:8px" * (part.style == "yellow")
-        return tag("p", part, f"white-space:pre-wrap; margin:8px 0{mark}")
+        return tag("p", part, f"white-space:pre-wrap; {BREAKS}; margin:8px 0{mark}")
     if not isinstance(part, Table):
         title = escape(part.axes[0].get_title("left"))
         source = f"data:image/png;base64,{base64.b64encode(part.small_png()).decode()}"
-        style = f"display:block; margin:12px 0; width:{110 * part.get_figwidth():.0f}px"
+        width = f"width:{110 * part.get_figwidth():.0f}px"
+        style = f"display:inline-block; vertical-align:top; margin:8px 8px 8px 0; {width}"
         return f'<img alt="{title}" src="{source}" style="{style}; max-width:100%">'
     wraps = {"left": "left", "right": "right; white-space:nowrap"}
     styles = [f"padding:2px 8px; text-align:{wraps[each.justify]}" for each in part.columns]
@@ -58,7 +118,7 @@ def as_html(part: Any) -> str:
     table = "".join(f"<tr>{''.join(row)}</tr>" for row in cells)
     title = tag("p", part.title or "", "font-weight:bold; margin:14px 0 2px")
     caption = tag("small", part.caption or "", "white-space:pre-wrap")
-    return f'{title}<table style="margin:0">{table}</table>{caption}'
+    return f'{title}<table style="margin:0; table-layout:auto">{table}</table>{caption}'
 
 
 class ProgressBar:

@@ -1,9 +1,8 @@
-"""Shows inspections: memory, communication, shardings and the pipeline."""
+"""Shows an inspection: first its answer, and then time, memory, collectives and shardings."""
 
 import math
-import re
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from rich import box
 from rich.console import Console, Group, RenderableType
@@ -11,10 +10,19 @@ from rich.table import Table
 from rich.text import Text
 
 from research.base.plain_text import printable
+from research.cost.advice import best_change
 from research.cost.hardware import hardware_of
 from research.cost.inspect_program import Inspection
-from research.errors import UserError
-from research.runs.plots.console import WIDTH, as_html, report_console
+from research.runs.plots.answer import (
+    FrontEnd,
+    answer,
+    arguments_of,
+    kernel_place,
+    line_text,
+    spelled,
+    without_cell_files,
+)
+from research.runs.plots.console import WIDTH, Fold, as_html, report_console, size_text, time_text
 from research.runs.plots.placement import alike, mesh_text, model_placement, sharding_text
 from research.runs.plots.timeline import timeline
 
@@ -43,7 +51,16 @@ ATTENTION = {
 
 
 class InspectionView(Inspection):
-    """An inspection that a notebook displays."""
+    """An inspection that a notebook displays. `print` shows its answer."""
+
+    front_end: ClassVar[FrontEnd] = "python"
+
+    @property
+    def suggestion(self) -> dict[str, Any]:
+        """The change that should help most, as keyword arguments. It is empty if there is none."""
+        gpu = hardware_of(self.device)
+        change = gpu and best_change(self, gpu)
+        return arguments_of(change.settings, self, self.front_end) if change else {}
 
     @property
     def tables(self) -> dict[str, Any]:
@@ -64,60 +81,21 @@ class InspectionView(Inspection):
         memory, sent = size_text(self.memory.total), size_text(_sent(self))
         return f"<Inspection of {mesh_text(self.mesh)}: a device holds {memory} and sends {sent}>"
 
-    def _repr_html_(self) -> str:
-        return as_html(report(self, has_pictures=True))
-
-
-class MeshComparison:
-    """Inspections of several meshes. `comparison[0]` is that of the first one."""
-
-    def __init__(self, results: list[tuple[str, Inspection | UserError]]):
-        self._results = results
-
-    def __getitem__(self, number: int) -> Inspection:
-        if isinstance(result := self._results[number][1], UserError):
-            raise result
-        return result
-
-    @property
-    def table(self) -> Any:
-        """A frame of pandas with a row for each mesh: bytes on one device, and seconds."""
-        import pandas
-
-        rows = [{"mesh": name} | _figures(result) for name, result in self._results]
-        sizes = "parameters", "optimizer", "activations", "memory", "sent"
-        return pandas.DataFrame(rows, columns=["mesh", *sizes, "seconds", "reason"])
-
-    @property
-    def picture(self) -> "Picture | None":
-        """The placements side by side, if any mesh fits. `picture.save(path)` writes them."""
-        models = [(x.mesh, x.placed) for _, x in self._results if isinstance(x, Inspection)]
-        return model_placement(models) if models else None
-
-    def _report(self) -> Table:
-        frame = self.table.dropna(axis=1, how="all").rename(columns={"seconds": "step"})
-        table = _table("per device and step", *frame, numbers=len(frame.columns) - 2)
-        for row in frame.astype(object).fillna("-").to_dict("records"):
-            texts = {name: time_text if name == "step" else size_text for name in row}
-            table.add_row(*(x if isinstance(x, str) else texts[n](x) for n, x in row.items()))
-        return table
-
-    def __repr__(self) -> str:
-        return printable(self.table.to_string(index=False))
+    def __str__(self) -> str:
+        return str(answer(self, self.front_end))
 
     def _repr_html_(self) -> str:
-        pictures: Any = filter(None, [self.picture])
-        return as_html(Group(self._report(), *pictures))
+        return as_html(report(self, self.front_end, has_pictures=True))
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the content for the json module, which begins with the answer."""
+        return {"answer": answer(self, "command").sentences} | super().to_json()
 
 
-def _figures(result: Inspection | UserError) -> dict[str, Any]:
-    if isinstance(result, UserError):
-        return {"reason": str(result)}
-    memory, gpu, reason = result.memory, hardware_of(result.device), ""
-    if gpu and memory.total > gpu.usable_memory:
-        reason = f"does not fit: {size_text(gpu.usable_memory)} of a device are usable"
-    figures = {"memory": memory.total, "sent": _sent(result), "reason": reason}
-    return vars(memory) | figures | {"seconds": result.time and result.time.total}
+class ShardInspection(InspectionView):
+    """The inspection of a step of `research.shard`."""
+
+    front_end = "shard"
 
 
 def _sent(inspection: Inspection) -> float:
@@ -127,35 +105,42 @@ def _sent(inspection: Inspection) -> float:
 def print_inspection(inspection: Inspection, console: Console | None = None) -> None:
     """Prints the report to `console` (default: standard output)."""
     console = console or report_console()
-    console.print(report(inspection, console.width), highlight=False)
+    front_end: FrontEnd = "shard" if isinstance(inspection, ShardInspection) else "command"
+    console.print(report(inspection, front_end, console.width), highlight=False)
 
 
-def report(inspection: Inspection, width: int = WIDTH, has_pictures: bool = False) -> Group:
+def report(
+    inspection: Inspection, front_end: FrontEnd, width: int = WIDTH, has_pictures: bool = False
+) -> Group:
     """Returns the report for rich with `width` characters, or with pictures for `as_html`."""
-    has_theory = any(row.expected for row in inspection.traffic)
-    parts = [
-        _heading(inspection),
-        has_pictures and model_placement([(inspection.mesh, inspection.placed)]),
-        inspection.time and _time(inspection),
-        _memory(inspection),
-        inspection.saved and _saved(inspection),
-        inspection.messages and _lines(inspection),
-        has_theory and _messages(inspection, with_theory=width >= MIN_WIDTH_WITH_THEORY),
-        inspection.pipeline and _pipeline(inspection, with_timeline=not has_pictures),
-        has_pictures and inspection.schedule and timeline(inspection.schedule),
-        not has_pictures and _shardings(inspection),
-        *(Text(printable(f"warning: {each}"), style="yellow") for each in inspection.warnings),
-    ]
-    return Group(*cast(Any, filter(None, parts)))
-
-
-def size_text(size: float) -> str:
-    """Returns a number of bytes with a unit: 512 B, 1.5 KB, 3.2 GB (powers of 1000)."""
-    for unit in ("B", "KB", "MB", "GB"):
-        if abs(size) < 1000:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1000
-    return f"{size:.1f} TB"
+    memory, sent = size_text(inspection.memory.total), size_text(_sent(inspection))
+    folds = {
+        "Model and settings": [_heading(inspection)],
+        "Time, by your lines": [inspection.time and _time(inspection)],
+        f"Memory: {memory} on a device": [
+            _memory(inspection),
+            inspection.saved and _saved(inspection, front_end),
+        ],
+        f"Collectives: a device sends {sent}": [
+            inspection.messages and _lines(inspection),
+            inspection.traffic and _messages(inspection, width >= MIN_WIDTH_WITH_THEORY),
+        ],
+        "Pipeline schedule": [
+            inspection.pipeline and _pipeline(inspection, front_end, not has_pictures),
+            has_pictures and inspection.schedule and timeline(inspection.schedule),
+        ],
+        "Sharding of the parameters": [
+            has_pictures and model_placement([(inspection.mesh, inspection.placed)]),
+            _shardings(inspection),
+        ],
+    }
+    parts: list[Any] = [answer(inspection, front_end)]
+    parts += [Text(printable(f"warning: {each}"), style="yellow") for each in inspection.warnings]
+    for title, contents in folds.items():
+        present: list[Any] = [part for part in contents if part]
+        if present:
+            parts.append(Fold(title, Group(*present)))
+    return Group(*parts)
 
 
 def _heading(inspection: Inspection) -> Text:
@@ -170,12 +155,7 @@ def _heading(inspection: Inspection) -> Text:
     if inspection.attention is not None:
         lines.insert(2, f"attention: {ATTENTION[inspection.attention]}")
     lines += [f"{name}: {line}" for name, line in inspection.passes.items()]
-    return Text(printable(_without_cell_files("\n".join(lines))))
-
-
-def _without_cell_files(text: str) -> str:
-    """A notebook's cells have temporary files, whose names tell the reader nothing."""
-    return re.sub(r"\S*ipykernel\S*:", "a cell's line ", text)
+    return Text(printable(without_cell_files("\n".join(["", *lines]))))
 
 
 def _flops(inspection: Inspection) -> str:
@@ -207,7 +187,8 @@ def _time(inspection: Inspection) -> Table:
     """Returns the estimated time of a step, and the kernels that take longest."""
     time = inspection.time
     assert time is not None
-    table = _table("estimated time of a step", "what", "time", "memory", "limited by", numbers=2)
+    columns = "what", "time", "traffic", "limited by", "your line or parameter"
+    table = _table("estimated time of a step", *columns, numbers=2)
     for name, seconds in (
         ("matmuls", time.matmuls),
         ("memory traffic", time.memory),
@@ -218,10 +199,11 @@ def _time(inspection: Inspection) -> Table:
     table.add_row("at best", time_text(time.lower_bound), "", "", end_section=True)
     for kernel in time.kernels:
         table.add_row(
-            f"{kernel.calls:,} × {kernel.source}",
+            f"{kernel.calls:,} × {kernel.operation}",
             time_text(kernel.seconds),
             size_text(kernel.bytes),
             kernel.limit.replace("products", "matmuls"),
+            kernel_place(kernel) or "-",
         )
     if inspection.utilization is not None:
         table.caption = f"model FLOPs utilization: {100 * inspection.utilization:.0f} %"
@@ -253,13 +235,6 @@ def print_profile(profile: dict[str, Any], inspection: Inspection | None = None)
     console.print(Text(printable(f"the estimate is for {device}" if estimated else note)))
 
 
-def time_text(seconds: float) -> str:
-    """Returns a duration with its unit: 0.3 ms, 685 ms, 1.55 s."""
-    if seconds < 1:
-        return f"{1e3 * seconds:.{0 if seconds >= 0.01 else 1}f} ms"
-    return f"{seconds:.2f} s"
-
-
 def _memory(inspection: Inspection) -> Table:
     memory = inspection.memory
     with_frozen = ", and the frozen weights" if memory.parameters > memory.gradients else ""
@@ -274,15 +249,17 @@ def _memory(inspection: Inspection) -> Table:
     ):
         table.add_row(kind, size_text(size), text)
     if inspection.platform == "cpu":
-        table.caption = (
-            "in a program for CPUs, whose attention needs more memory than that of GPUs: "
-            f"--topology h200:{math.prod(inspection.mesh.values())} shows a program for GPUs"
-        )
+        table.caption = "in a program for CPUs, whose attention needs more memory than on GPUs"
         table.caption_justify = "left"
     return table
 
 
-def _saved(inspection: Inspection) -> Table:
+def _full_remat(inspection: Inspection, front_end: FrontEnd) -> str:
+    section = inspection.remat_option.removeprefix("--").partition(".")[0]
+    return spelled({f"{section}.remat": "full"}, inspection, front_end)
+
+
+def _saved(inspection: Inspection, front_end: FrontEnd) -> Table:
     total = sum(each.bytes for each in inspection.saved)
     title = "results of the layers, saved for the backward pass"
     table = _table(title, "arrays", "size", "from", numbers=1)
@@ -293,22 +270,42 @@ def _saved(inspection: Inspection) -> Table:
             size_text(each.bytes),
             ", ".join(each.operations),
         )
-    table.caption = f"{size_text(total)} in all; {inspection.remat_option} full saves least"
+    table.caption = f"{size_text(total)} in all; {_full_remat(inspection, front_end)} saves least"
     table.caption_justify = "left"
     return table
 
 
 def _lines(inspection: Inspection) -> Table:
-    columns = "collective", "calls", "sent", "operation", "your line"
+    columns = "collective", "calls", "sent", "array", "your line"
     table = _table("largest messages", *columns, numbers=2)
     for row in inspection.messages[:MAX_ROWS]:
-        place = _without_cell_files(row["line"]).rpartition("/")[2]
-        code = place and f"{place}: {row['code']:.90}"
-        kind, size = f"{row['collective']} over {row['axes']}", size_text(row["sent"])
-        table.add_row(kind, f"{row['calls']:,}", size, row["operation"], code)
+        table.add_row(
+            f"{row['collective']} over {row['axes']}",
+            f"{row['calls']:,}",
+            size_text(row["sent"]),
+            _array_text(row),
+            line_text(row["line"], row["code"]) or "-",
+        )
     if rest := [row["sent"] for row in inspection.messages[MAX_ROWS:]]:
         table.add_row(f"{len(rest)} more", "", size_text(sum(rest)))
     return table
+
+
+def _array_text(message: dict[str, Any]) -> str:
+    """Returns what a row of `Inspection.messages` sends."""
+    is_backward = message["operation"].startswith("backward ")
+    operation = message["operation"].removeprefix("backward ")
+    if message["parameter"]:
+        name = message["parameter"]
+    elif (message["collective"], message["axes"]) == ("collective-permute", "stage"):
+        name = "activations between stages"
+    elif operation in ("dot_general", "transpose"):  # JAX transposes the gradient of a weight
+        name = "result of a matmul"
+    elif operation in ("", "optimization_barrier", "sharding_constraint", "psum"):
+        name = "intermediate result"
+    else:
+        name = operation if " " in operation else f"result of {operation}"
+    return f"{name}, backward" if is_backward and not name.startswith("gradient") else name
 
 
 def _messages(inspection: Inspection, with_theory: bool) -> Table:
@@ -344,7 +341,7 @@ def _ratio(ratio: float | None) -> Text:
     return Text(f"{ratio:.3f}", style="yellow" if ratio > HIGH_RATIO else "")
 
 
-def _pipeline(inspection: Inspection, with_timeline: bool) -> RenderableType:
+def _pipeline(inspection: Inspection, front_end: FrontEnd, with_timeline: bool) -> RenderableType:
     pipeline = inspection.pipeline
     assert pipeline is not None
     rounds = f" in {pipeline.rounds} rounds" if pipeline.rounds > 1 else ""
@@ -356,8 +353,9 @@ def _pipeline(inspection: Inspection, with_timeline: bool) -> RenderableType:
         f"{'nothing' if pipeline.skips_idle else 'too, in lockstep'}."
     )
     if pipeline.forward_passes == 3:
+        recompute = spelled({"pipeline.recompute": True}, inspection, front_end)
         line += (
-            f"\n--pipeline.recompute and {inspection.remat_option} full both compute activations "
+            f"\n{recompute} and {_full_remat(inspection, front_end)} both compute activations "
             "again, so each layer runs forward 3 times: leave out one if the memory allows it"
         )
     if not with_timeline or len(pipeline.timeline.splitlines()[0].split()) > MAX_TICKS:

@@ -1,15 +1,16 @@
 """A figure that shows which device stores which part of an array."""
 
 import math
-import re
+import textwrap
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
 from research.base.plain_text import figure_text
+from research.cost.origins import without_layer_numbers
 from research.errors import UserError
 
 if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
@@ -59,13 +60,13 @@ def with_places(learner: Any, stored: Any) -> Any:
 
 def copies(mesh: Mapping[str, int], split: Sequence[str], stage: int | None = None) -> np.ndarray:
     """Returns the device of each part of an array on `mesh` or on one `stage`, as [copies, rows,
-    columns]. The last sharded dimension determines the columns, and the other ones the rows."""
-    dimensions = [[*map([*mesh].index, axes.split("×"))] for axes in split if axes]
+    columns]. The last dimension determines the columns, and the other ones the rows."""
+    dimensions = [[*map([*mesh].index, axes.split("×"))] if axes else [] for axes in split]
     devices = np.arange(math.prod(mesh.values())).reshape(*mesh.values())
     if stage is not None:
         devices = devices.take([stage], axis=[*mesh].index("stage"))
     sizes = [math.prod(devices.shape[axis] for axis in axes) for axes in dimensions]
-    inner, parts = [axis for axes in dimensions for axis in axes], [1, *(n for n in sizes if n > 1)]
+    inner, parts = [axis for axes in dimensions for axis in axes], [1, *sizes]
     devices = np.moveaxis(devices, inner, range(len(mesh) - len(inner), len(mesh)))
     return devices.reshape(-1, math.prod(parts[:-1]), parts[-1])
 
@@ -74,28 +75,50 @@ def alike(placed: Iterable[Any]) -> dict[str, list[Any]]:
     """Groups the `ParameterSharding`s that differ only in their layer's number, largest first."""
     groups: dict[Any, list[Any]] = {}
     for each in placed:
-        name = re.sub(r"(?<![^/_])\d+(?![^/])", "*", each.name)
+        name = without_layer_numbers(each.name)
         groups.setdefault((name, each.shape, each.split), []).append(each)
     ordered = sorted(groups.values(), key=lambda group: -len(group) * math.prod(group[0].shape))
     return {g[0].name + f" and {len(g) - 1} alike" * (len(g) > 1): g for g in ordered}
 
 
-def model_placement(models: Sequence[tuple[Mapping[str, int], Iterable[Any]]]) -> "Picture":
-    """Draws the largest parameters of `models`, a mesh and `ParameterSharding`s each, in pairs."""
+class PlacedModel(NamedTuple):
+    """The `ParameterSharding`s of a model on a mesh."""
+
+    mesh: Mapping[str, int]
+    placed: Iterable[Any]
+    title: str = ""  # empty: the mesh
+
+
+def model_placement(models: Sequence[tuple[Any, ...]]) -> "Picture":
+    """Draws the largest parameters of `models`, in pairs. Each has the fields of `PlacedModel`."""
     import matplotlib
 
     from research.runs.plots.picture import STYLE, Picture
 
-    groups, across = [[*alike(placed).items()] for _, placed in models], min(len(models), 2)
-    down, lines = -(-len(models) // across), min(max(map(len, groups)), MAX_ARRAYS)
+    panels = []
+    for model in (PlacedModel(*fields) for fields in models):
+        groups = [*alike(model.placed).items()]
+        rows: Any = {name: (g[0].shape, g[0].split, None) for name, g in groups[:MAX_ARRAYS]}
+        rest = sum(len(group) for _, group in groups[MAX_ARRAYS:])
+        panels.append((model, rows, f"; {rest:,} smaller arrays are not drawn" * bool(rest)))
+    across = min(len(models), 2)
+    down = -(-len(models) // across)
+    lines = max(sum(_heights(model.mesh, rows)) for model, rows, _ in panels)
     with matplotlib.rc_context(STYLE):
-        picture = Picture(6.4 * across, down * (0.7 + 0.42 * lines))
-        for number, ((mesh, _), own) in enumerate(zip(models, groups, strict=True), 1):
-            rows: Any = {name: (g[0].shape, g[0].split, None) for name, g in own[:MAX_ARRAYS]}
-            rest = sum(len(group) for _, group in own[MAX_ARRAYS:])
+        picture = Picture(6.4 * across, down * (0.85 + 0.42 * lines))
+        for number, (model, rows, note) in enumerate(panels, 1):
             axes = picture.add_subplot(down, across, number)
-            _draw(axes, mesh, rows, f"; {rest:,} smaller arrays are not drawn" * bool(rest))
+            _draw(axes, model.mesh, rows, note, model.title)
     return picture
+
+
+def _heights(mesh: Mapping[str, int], rows: Mapping[str, Row]) -> list[float]:
+    """Returns the height of each array in lines. Many parts above each other need more, so that
+    their numbers stay legible."""
+    if math.prod(mesh.values()) > MAX_NUMBERED:
+        return [1.0] * len(rows)
+    stacked = (copies(mesh, split, stage).shape[1] for _, split, stage in rows.values())
+    return [max(1.0, parts / 4) for parts in stacked]
 
 
 def placement(arrays: Mapping[str, ShardedArray], path: Path | None = None) -> "Picture":
@@ -130,28 +153,35 @@ def draw_placement(axes: "Axes", arrays: Mapping[str, ShardedArray]) -> None:
     _draw(axes, mesh, rows)
 
 
-def _draw(axes: "Axes", mesh: Mapping[str, int], rows: Mapping[str, Row], note: str = "") -> None:
+def _draw(
+    axes: "Axes", mesh: Mapping[str, int], rows: Mapping[str, Row], note: str = "", title: str = ""
+) -> None:
     from matplotlib.patches import Rectangle
 
     from research.runs.plots.picture import DEVICE_COLORS, MUTED_COLOR, TEXT_COLOR
 
-    height, left, gap, size = 0.74, 0.46, 0.018, math.prod(mesh.values())
+    left, gap, size = 0.46, 0.018, math.prod(mesh.values())
     is_small, muted = size <= MAX_NUMBERED, dict[str, Any](color=MUTED_COLOR, size=7.5)
     axes.set_axis_off()
-    axes.set_title(mesh_text(mesh), pad=18)
+    title = textwrap.fill(title or mesh_text(mesh), 72, max_lines=2, placeholder=" …")
+    axes.set_title(figure_text(title), pad=18)
     note = f"{'numbers' if is_small else 'colors'} are devices; adjacent parts form one copy{note}"
     axes.annotate(note, (0, 1), (0, 6), "axes fraction", "offset points", **muted)
+    heights = _heights(mesh, rows)
     for number, (name, (shape, split, stage)) in enumerate(rows.items()):
-        devices, top = copies(mesh, split, stage), number + (1 - height) / 2  # [copy, row, column]
+        devices = copies(mesh, split, stage)  # [copy, row, column]
+        top = sum(heights[:number]) + 0.13
+        height = heights[number] - 0.26
+        middle = top + height / 2
         name = name if len(name) <= 38 else f"{name[:12]}…{name[-22:]}"
-        axes.text(0, number + 0.33, figure_text(name), va="center", color=TEXT_COLOR, size=8.5)
+        axes.text(0, middle - 0.17, figure_text(name), va="center", color=TEXT_COLOR, size=8.5)
         text = sharding_text(shape, split).replace(" / ", "/")
         text += f" on stage {stage}" * (stage is not None)
-        axes.text(0, number + 0.69, text, va="center", **muted)
+        axes.text(0, middle + 0.19, text, va="center", **muted)
         if not is_small:
             parts = f"{devices[0].size:,} parts" if devices[0].size > 1 else "whole"
             parts += f"\n× {len(devices):,} copies" * (len(devices) > 1)
-            axes.text(1.01, number + 0.5, parts, va="center", **muted)
+            axes.text(1.01, middle, parts, va="center", **muted)
             devices = devices[:MAX_COPIES]
         width = (1 - left + gap) / len(devices) - min(gap, 0.15 / len(devices))
         across, down = width / devices.shape[2], height / devices.shape[1]
@@ -165,7 +195,7 @@ def _draw(axes: "Axes", mesh: Mapping[str, int], rows: Mapping[str, Row], note: 
                 ink = "white" if np.dot(color[:3], (0.2126, 0.7152, 0.0722)) < 0.45 else TEXT_COLOR
                 font: Any = {"size": min(7.5, 30 * down), "color": ink, "va": "center_baseline"}
                 axes.text(x + across / 2, y + down / 2, str(device), ha="center", **font)
-    axes.set(xlim=(0, 1 + gap * is_small), ylim=(len(rows), 0))
+    axes.set(xlim=(0, 1 + gap * is_small), ylim=(sum(heights), 0))
 
 
 def mesh_text(mesh: Mapping[str, int]) -> str:

@@ -1,5 +1,6 @@
 """Shows the result of `research plan`: ranked plans, DiLoCo's period, goodput and length."""
 
+import math
 from typing import Any
 
 from rich import box
@@ -7,13 +8,15 @@ from rich.console import Console, Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from research.cost.advice import limit_of
 from research.cost.planner.search import Plan, Planning
-from research.runs.plots.console import report_console
-from research.runs.plots.inspection import size_text, time_text
+from research.runs.plots.console import Answer, Fold, report_console, size_text, time_text
 from research.runs.plots.placement import mesh_text
 
 RECOMPUTED = {"none": "nothing", "full": "all"}
 RECOMPUTED |= {"attention_output": "all but attention", "narrow_dots": "wide matmuls"}
+NEAR = 0.05
+"""Distance of points that share a label, as a share of the picture."""
 
 
 def print_planning(planning: Planning, top: int, console: Console | None = None) -> None:
@@ -22,55 +25,118 @@ def print_planning(planning: Planning, top: int, console: Console | None = None)
     console.print(report(planning, top), highlight=False, crop=False)
 
 
-def report(planning: Planning, top: int) -> RenderableType:
-    """Returns the report in a form that rich can print."""
-    count = len(planning.plans)
-    one, many = ("compiled plan", "compiled plans") if planning.is_compiled else ("mesh", "meshes")
-    meshes = f"{count:,} {many} fit" if count > 1 else f"1 {one} fits"
-    parts: list[RenderableType] = [
-        Text(
-            f"{_count(planning.parameters)} parameters on {planning.devices:,} "
-            f"{planning.hardware}: {meshes}, found in {planning.seconds:.1f} s\n"
-        ),
-        _plans(planning, top),
-        Text(f"\nfastest: {planning.plans[0].options}", no_wrap=True, overflow="ignore"),
-    ]
-    parts += [Text(f"assumed: {sentence}") for sentence in planning.assumptions]
+def report(planning: Planning, top: int, in_notebook: bool = False) -> Group:
+    """Returns the report for rich, or with a picture for `as_html`."""
+    parts: list[Any] = [_answer(planning, in_notebook)]
+    if not in_notebook:  # on one line, which a user can copy
+        options = f"\nfastest: {planning.plans[0].options}"
+        parts.append(Text(options, no_wrap=True, overflow="ignore"))
     parts += [Text(f"warning: {sentence}", style="yellow") for sentence in planning.warnings]
-    if planning.left_out is not None:
-        if planning.left_out:
-            parts.append(Text(f"\ncandidates left out: {len(planning.left_out)}"))
-        parts += [Text(f"{options}\n    {why}") for options, why in planning.left_out.items()]
-    elif planning.configured is None:
-        parts.append(Text("the config's own mesh has no row, because it is for other sizes"))
-    elif planning.is_compiled:
-        parts.append(Text("these figures are from compiled programs, except those of the config"))
+    parts.append(time_over_memory(planning, top) if in_notebook else Text(""))
+    ranking: list[RenderableType] = [_plans(planning, top)]
+    ranking += [Text(f"assumed: {sentence}") for sentence in planning.assumptions]
+    if planning.left_out is None and planning.configured is None:
+        ranking.append(Text("the config's own mesh has no row, because it is for other sizes"))
+    elif planning.left_out is None and planning.is_compiled:
+        ranking.append(Text("these figures are from compiled programs, except those of the config"))
+    parts.append(Fold("Table of the plans", Group(*ranking)))
+    if planning.left_out:
+        reasons = [Text(f"{options}\n    {why}") for options, why in planning.left_out.items()]
+        count = Text(f"\ncandidates left out: {len(reasons)}")
+        parts.append(Fold("Candidates that are left out", Group(count, *reasons)))
     if planning.schedules:
         table = _table("--pipeline.schedule", "memory", "step", "idle")
         for options, plan in planning.schedules.items():
             idle = f"{100 * plan.time.idle / plan.time.total:.0f} %"
             table.add_row(options, *_cells(plan)[2:4], idle)
-        parts += [Text(f"\nschedules that fit on {_mesh(plan)}\n"), table]
+        title = Text(f"\nschedules that fit on {_mesh(plan)}\n")
+        parts.append(Fold("Pipeline schedules", Group(title, table)))
     if planning.replicated:
-        parts.append(_replicated(planning, top))
-    parts.append(_length(planning))
+        parts.append(Fold("DiLoCo", Group(_replicated(planning, top))))
+    parts.append(Fold("Length of the run", Group(_length(planning))))
     return Group(*parts)
 
 
+def _answer(planning: Planning, in_notebook: bool) -> Answer:
+    best, count = planning.plans[0], len(planning.plans)
+    one, many = ("compiled plan", "compiled plans") if planning.is_compiled else ("mesh", "meshes")
+    meshes = f"{count:,} {many} fit" if count > 1 else f"1 {one} fits"
+    limit = limit_of(best.time)
+    sentences = {
+        "search": f"{_count(planning.parameters)} parameters on {planning.devices:,} "
+        f"{planning.hardware}: {meshes}, found in {planning.seconds:.1f} s",
+        "best": f"{_label(best)}, with {size_text(best.memory.total)} on a device",
+        "step": f"about {time_text(best.time.total)}, by an estimate",
+        "limited by": f"{limit.name}, {limit.seconds / best.time.total:.0%} of the step",
+    }
+    if in_notebook:
+        sentences["use it"] = "item [0] has its `experiment` and its `shard_arguments`"
+    return Answer(sentences)
+
+
 def time_over_memory(planning: Planning, top: int) -> Any:
-    """Draws all plans that fit. The fastest one is orange, and the other `top` ones are blue."""
-    from research.runs.plots.picture import SERIES, draw_picture
+    """Draws all plans that fit, and as crosses some that do not. The legend names the `top` plans
+    and the crosses by their numbers."""
+    from research.runs.plots.picture import MUTED_COLOR, SERIES, draw_picture
+
+    shown = planning.plans[:top]
+    labelled = {f"{number}": plan for number, plan in enumerate(shown)}
+    labelled |= dict(zip("abcdefgh", planning.too_large, strict=False))
 
     def draw(axes: Any) -> None:
-        points = [(plan.memory.total, plan.time.total) for plan in planning.plans]
-        for count, color in (None, "#c3cad2"), (top, SERIES[0]), (1, SERIES[1]):
-            axes.scatter(*zip(*points[:count], strict=True), s=18, c=color)
+        for plan in planning.plans[top:]:
+            axes.scatter(plan.memory.total, plan.time.total, s=14, c="#c3cad2")
+        for mark, plan in labelled.items():
+            style = {"c": SERIES[1] if plan is shown[0] else SERIES[0], "zorder": 2 + (mark == "0")}
+            label = f"{mark}: {_label(plan)}"
+            if mark.isalpha():
+                style = {"c": MUTED_COLOR, "marker": "x"}
+                label += " (does not fit)"
+            axes.scatter(plan.memory.total, plan.time.total, s=24, label=label, **style)
+        if planning.too_large:
+            line = {"color": MUTED_COLOR, "linestyle": ":", "label": "usable memory"}
+            axes.axvline(planning.usable_memory, **line)
+        # A few slow plans would squeeze all others together.
+        slowest = max(plan.time.total for plan in labelled.values())
+        fastest = min(plan.time.total for plan in labelled.values())
+        margin = 0.15 * (slowest - fastest) + 0.02 * fastest
+        axes.set(
+            xlim=(0, 1.1 * axes.get_xlim()[1]), ylim=(max(fastest - margin, 0), slowest + margin)
+        )
+        _number_points(axes, labelled)
         axes.xaxis.set_major_formatter(lambda size, _: size_text(size))
         axes.yaxis.set_major_formatter(lambda seconds, _: f"{1e3 * seconds:,g} ms")
+        axes.locator_params(nbins=5)
         axes.set(xlabel="memory of a device", ylabel="estimated step")
-        axes.set_title(f"orange: {_mesh(planning.plans[0])}; blue: the other rows of the table")
+        axes.set_title(f"plans on {planning.devices:,} {planning.hardware}")
+        axes.figure.legend(loc="outside lower left", fontsize=8)
 
-    return draw_picture(6.4, 3.2, draw)
+    return draw_picture(5.6, 3.0 + 0.18 * len(labelled), draw)
+
+
+def _number_points(axes: Any, plans: dict[str, Plan]) -> None:
+    """Writes the mark of each plan beside its point. Points that touch share one text."""
+    groups: dict[tuple[float, float], list[str]] = {}
+    for mark, plan in plans.items():
+        (left, right), (bottom, top) = axes.get_xlim(), axes.get_ylim()
+        x = (plan.memory.total - left) / (right - left)
+        y = (plan.time.total - bottom) / (top - bottom)
+        near = next((point for point in groups if math.dist(point, (x, y)) < NEAR), (x, y))
+        groups.setdefault(near, []).append(mark)
+    for point, marks in groups.items():
+        axes.annotate(", ".join(marks), point, (4, 4), "axes fraction", "offset points", size=8)
+
+
+def _label(plan: Plan) -> str:
+    """Returns the mesh of a `plan`, and all else in which plans differ."""
+    parts = [_mesh(plan)]
+    if plan.division.microbatches > 1:
+        parts.append(f"{plan.division.microbatches} microbatches")
+    if plan.remat != "none":
+        parts.append(f"remat {plan.remat}")
+    if "bfloat16" in plan.options:
+        parts.append("bfloat16")
+    return ", ".join(parts)
 
 
 def _count(number: float) -> str:
@@ -91,11 +157,14 @@ def _plans(planning: Planning, top: int) -> Table:
     table = _table(*columns, f"{planning.unit}/s", "MFU", "limited by")
     for plan in planning.plans[:top]:
         table.add_row(_mesh(plan), *_cells(plan))
+    for plan in planning.too_large:
+        table.add_row(_mesh(plan), *_cells(plan)[:3], *"----", "does not fit")
     if planning.configured is not None:
         table.add_section()
-        table.add_row(
-            f"as in the config: {_mesh(planning.configured)}", *_cells(planning.configured)
-        )
+        *figures, limit = _cells(planning.configured)
+        if planning.configured.memory.total > planning.usable_memory:
+            limit = "does not fit"
+        table.add_row(f"as in the config: {_mesh(planning.configured)}", *figures, limit)
     return table
 
 

@@ -1,0 +1,171 @@
+"""The cost of a step from the `jit` of `research.shard`, on its own devices or on absent ones."""
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import jax
+
+from research.base import Tree
+from research.communication.message import Expected, wire_share
+from research.cost.advice import has_repeated_blocks
+from research.cost.expected_communication import traffic
+from research.cost.hardware import GPUS
+from research.cost.inspect_program import Choices, read_step, slow_types
+from research.cost.topology import compiling_for, devices_of
+from research.errors import UserError
+from research.parallel.compilation import compile_program
+from research.parallel.fsdp import without_fsdp
+from research.parallel.layout import abstract, axes_of_spec, bytes_per_device, describe_sharding
+from research.parallel.library.sharded import Sharded
+from research.parallel.library.trees import ARRAYS, restore_static
+from research.parallel.mesh import describe
+from research.runs.inspect import setting_texts
+from research.runs.plots.inspection import ShardInspection
+
+
+def inspect_step(step: Any, arguments: tuple[Tree, ...], topology: str | None) -> ShardInspection:
+    """Returns the cost of `step(*arguments)`. With a `topology`, the loss is sharded again for its
+    devices. Raises UserError if the mesh does not fit them."""
+    sharded: Sharded = step.sharded
+    if topology is None:
+        return _inspect(step, sharded, arguments)
+    name, count = topology.partition(":")[0], len(devices_of(topology))
+    if not sharded._takes_all_devices:
+        if sharded.mesh.size > count:
+            raise UserError(
+                f"the step has the mesh {describe(sharded.mesh)}, but topology={topology!r} has "
+                f"{count} devices: name at least {sharded.mesh.size}"
+            )
+        topology = f"{name}:{sharded.mesh.size}" if name in GPUS else topology
+    with compiling_for(topology) as devices, _moved(sharded, devices):
+        moved_step = sharded.jit(step.__wrapped__, **step.options)
+        return _inspect(moved_step, sharded, arguments, is_moved=True)
+
+
+@contextmanager
+def _moved(sharded: Sharded, devices: Sequence[jax.Device]) -> Iterator[None]:
+    """Lets `sharded` stand for the same loss on other `devices`. The user's step refers to this
+    very object, so a second one would not reach it."""
+    original = sharded.__dict__
+    sharded.__dict__ = sharded._on_devices(devices).__dict__
+    try:
+        yield
+    finally:
+        sharded.__dict__ = original
+
+
+def _inspect(
+    step: Any, sharded: Sharded, arguments: tuple[Tree, ...], is_moved: bool = False
+) -> ShardInspection:
+    passes, settings = sharded._passes, sharded._settings
+    like_weights, others = list[Tree](), list[Tree]()
+
+    def placed(leaf: Tree, sharding: jax.NamedSharding) -> Tree:
+        """Shapes and arrays on no mesh get the sharding that they have after a step."""
+        present = getattr(leaf, "sharding", None)
+        is_on_mesh = isinstance(present, jax.NamedSharding)
+        if sharding is not sharded._trees.unknown:
+            if is_moved or not is_on_mesh:
+                leaf = abstract(jax.eval_shape(lambda x: x, leaf), sharding)
+            like_weights.append(leaf)
+        elif isinstance(leaf, ARRAYS):
+            if is_moved:
+                same = jax.NamedSharding(sharded.mesh, present.spec) if is_on_mesh else None
+                shape = jax.eval_shape(lambda x: x, leaf)
+                leaf = jax.ShapeDtypeStruct(shape.shape, shape.dtype, sharding=same)
+            others.append(leaf)
+        return leaf
+
+    began = time.perf_counter()
+    arguments = sharded._loss.hide_static(arguments)
+    arguments = jax.tree.map(placed, arguments, sharded.shardings(arguments))
+    lowered = step.lower(*restore_static(arguments))
+    lowering_ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
+    with jax.set_mesh(sharded.mesh):
+        compiled = compile_program(lowered)
+        slow = [*slow_types(compiled)]
+    seconds = lowering_ended - began, time.perf_counter() - lowering_ended
+
+    weights = dict(zip(map("/".join, passes.loss.weight_paths), passes.stored, strict=True))
+    stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
+    gathered = bytes_per_device(without_fsdp(passes.stored)) - stored if settings.zero < 3 else 0
+    held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
+    parts = passes.stages, settings.zero, passes.scan.remat == "full", held, seconds
+    inspection, _, sent = read_step(compiled, sharded.mesh, weights, *parts)
+
+    rows = _rows_of_batch(sharded, others)
+    choices = Choices(
+        section="compute",
+        rows=rows if sharded.mesh.shape["replica"] == 1 else None,
+        microbatches=settings.microbatches,
+        zero=settings.zero,
+        remat=settings.remat,
+        has_blocks=passes.stacks.layers is not None or has_repeated_blocks(inspection),
+        may_narrow=settings.dtype is None,
+    )
+    stated = vars(settings) | {"mesh": None, "rules": dict(settings.rules)}
+    return replace(
+        ShardInspection(**vars(inspection)),
+        traffic=tuple(traffic(sent, [*_expected(sharded)])),
+        unit="examples" if rows else "steps",
+        flops=inspection.flops / (rows or 1),
+        warnings=(*inspection.warnings, *slow),
+        passes=_summary(sharded, weights),
+        remat_option="remat",
+        choices=choices,
+        settings=setting_texts(stated | {"loss": sharded._loss._function}),
+    )
+
+
+def _rows_of_batch(sharded: Sharded, arguments: list[Tree]) -> int | None:
+    """Returns the size of the batch among the `arguments` of a step, if just one size matches."""
+    example = jax.tree.leaves(sharded._batch_shapes)[0]
+    matching = (x for x in arguments if x.ndim == example.ndim and x.shape[1:] == example.shape[1:])
+    sizes = {x.shape[0] for x in matching}
+    return sizes.pop() if len(sizes) == 1 else None
+
+
+def _expected(sharded: Sharded) -> Iterator[Expected]:
+    """Yields the messages for the weights and their gradients, as in `expected_communication`.
+    With microbatches or stages, XLA decides how often they travel, so there is no formula."""
+    settings, mesh = sharded._settings, sharded.mesh.shape
+    if settings.microbatches > 1 or mesh["replica"] > 1:
+        return
+    is_narrow = settings.dtype is not None and sharded.mesh.devices.flat[0].platform != "cpu"
+
+    def message(kind: str, axes: tuple[str, ...], name: str, formula: str, size: int) -> Expected:
+        wire = size * wire_share(kind, math.prod(mesh[axis] for axis in axes))
+        return Expected(kind, axes, name, formula, wire, 1)
+
+    summed: dict[tuple[str, ...], int] = {}
+    whole = 0
+    for shard in sharded._trees.shards:
+        split, size = axes_of_spec(shard.sharding.spec), bytes_per_device(shard)
+        size = size * 2 // shard.dtype.itemsize if is_narrow else size
+        batch_axes = "data", "fsdp", "expert", "context"
+        axes = tuple(axis for axis in batch_axes if mesh[axis] > 1 and axis not in split)
+        summed[axes] = summed.get(axes, 0) + size
+        whole += size * mesh["fsdp"] if "fsdp" in split else 0
+    if whole and mesh["fsdp"] > 1:
+        # Without a scan, XLA keeps the gathered weights for the backward pass.
+        gathers = 2 if settings.zero == 3 and settings.remat is not None else 1
+        yield message("all-gather", ("fsdp",), "parameters", "P' (n-1)/n per pass", gathers * whole)
+        yield message("reduce-scatter", ("fsdp",), "gradients", "P' (n-1)/n", whole)
+    for axes, size in summed.items():
+        if axes:
+            yield message("all-reduce", axes, "gradients", "2 P (n-1)/n", size)
+
+
+def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
+    """Returns the lines about the passes, like those of a run."""
+    passes = sharded._passes
+    lines = {"sharding": describe_sharding(weights), "precision": sharded._settings.dtype}
+    if layers := passes.stacks.layers:
+        scan = f"run in a scan, with remat {passes.scan.remat}"
+        lines["blocks"] = f"{layers.length} of `{layers.name}` {scan}"
+    lines["rewritten"] = "; ".join(f"{note.text} at {note.place}" for note in sharded.notes)
+    return {name: line for name, line in lines.items() if line}
