@@ -2,18 +2,18 @@
 
 import operator
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby, takewhile
 from typing import Any, NamedTuple
 
-from jax.extend.core import Jaxpr, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 from research.base.configuration import divisors
 from research.base.plain_text import listed
 from research.errors import UserError
 from research.parallel.layout import path_text
-from research.parallel.rewriting import CALLS, scan_inputs
+from research.parallel.rewriting import CALLS, scan_inputs, shape_of
 from research.parallel.stacked_lists import Path
 
 
@@ -29,6 +29,11 @@ class Repeated(NamedTuple):
     @property
     def leaves(self) -> set[int]:
         return {number for column in self.columns for number in column}
+
+    def renumbered(self, numbers: Mapping[int, int]) -> "Repeated":
+        """Returns the layers with new `numbers`, without the columns that lack some."""
+        complete = (column for column in self.columns if numbers.keys() >= {*column})
+        return self._replace(columns=[[numbers[old] for old in column] for column in complete])
 
 
 class BlocksName(NamedTuple):
@@ -58,21 +63,17 @@ def find_layers(
     are the leaves at these `paths`. Raises UserError if there are none, or several large ones,
     unless it `takes_largest`. A tree with Haiku's flat names also has Haiku's numbers."""
     shapes = [variable.aval for variable in jaxpr.invars[: len(paths)]]
-    if has_flat_names:
-        paths = _with_first_numbers(paths)
     wanted = None if name is None else BlocksName.parse(name)
     if wanted is not None and wanted.part is not None:
-        return _slice_of_list(wanted.path, wanted.part, paths, shapes)._replace(name=str(name))
+        numbered = _with_first_numbers(paths) if has_flat_names else paths
+        return _slice_of_list(wanted.path, wanted.part, numbered, shapes)._replace(name=str(name))
 
-    lists = [*_lists(paths, shapes)]
-    if has_flat_names:
-        lists += _interleaved(lists)
-    found = _by_size([*lists, *_stacks(paths, jaxpr)], shapes)
+    found = _all_layers(paths, jaxpr, has_flat_names)
     if not found:
         raise UserError(
-            "stages and remat need repeated blocks of equal shapes, and the parameters have none: "
-            "keep them there in a list, under numbered names or in the stacks of a scan (frozen "
-            "ones behind `stop_gradient`), or leave out `stage` and `remat`"
+            "stages and remat need repeated blocks of equal shapes, and the weights have none: "
+            "keep them in a list, under numbered names or in the stacks of a scan, or leave out "
+            "`stage` and `remat`"
         )
     largest = _size(shapes, found[0])
     large = [layers for layers in _outer(found) if 10 * _size(shapes, layers) >= largest]
@@ -87,6 +88,21 @@ def find_layers(
         )
         raise UserError(f"{cause}: use {' or '.join(f'blocks={each.name!r}' for each in large)}")
     return chosen[0]
+
+
+def outer_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[Repeated]:
+    """Returns the candidates of `find_layers`, largest first, without those inside of others."""
+    return _outer(_all_layers(paths, jaxpr, has_flat_names))
+
+
+def _all_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[Repeated]:
+    shapes = [variable.aval for variable in jaxpr.invars[: len(paths)]]
+    if has_flat_names:
+        paths = _with_first_numbers(paths)
+    lists = [*_lists(paths, shapes)]
+    if has_flat_names:
+        lists += _interleaved(lists)
+    return _by_size([*lists, *_stacks(paths, jaxpr)], shapes)
 
 
 def _slice_of_list(name: str, part: slice, paths: list[Path], shapes: list[Any]) -> Repeated:
@@ -204,13 +220,10 @@ def _stacks(paths: list[Path], jaxpr: Any) -> Iterator[Repeated]:
                 stacks = [n for n in scan_inputs(each, own)[2] if n is not None]
                 groups[(*stacks,), each.params["length"]] = stacks
             elif own and (leaf := own[0]) is not None:
-                shape = each.invars[0].aval.shape
                 if name == "convert_element_type":
                     leaves[each.outvars[0]] = leaf
-                elif name == "unstack" and each.params["axis"] == 0:
-                    rows[leaf] = {*range(shape[0])}
-                elif name == "slice" and each.outvars[0].aval.shape == (1, *shape[1:]):
-                    rows.setdefault(leaf, set()).add(each.params["start_indices"][0])
+                elif taken := rows_taken_by(each):
+                    rows.setdefault(leaf, set()).update(taken)
 
     follow(jaxpr, dict(zip(jaxpr.invars, range(len(paths)), strict=False)))
     for leaf, taken in rows.items():
@@ -221,6 +234,18 @@ def _stacks(paths: list[Path], jaxpr: Any) -> Iterator[Repeated]:
             keys = zip(*(paths[n] for n in leaves), strict=False)
             name = path_text([each[0] for each in takewhile(lambda x: len({*x}) == 1, keys)])
             yield Repeated(name, count, [[n] for n in sorted({*leaves})], True)
+
+
+def rows_taken_by(equation: JaxprEqn) -> list[int]:
+    """Returns the row of its operand that each result of `equation` is, if it only takes rows."""
+    name = equation.primitive.name
+    if name == "unstack" and equation.params["axis"] == 0:
+        return [*range(len(equation.outvars))]
+    if name == "slice":
+        stack = shape_of(equation.invars[0])
+        if shape_of(equation.outvars[0]).shape == (1, *stack.shape[1:]):
+            return [equation.params["start_indices"][0]]
+    return []
 
 
 def lists_in(paths: list[Path]) -> dict[Path, tuple[Path, ...]]:

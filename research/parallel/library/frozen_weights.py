@@ -38,12 +38,18 @@ class Leaf(NamedTuple):
 
 
 class Weights(NamedTuple):
-    """The arrays that get a sharding of their own."""
+    """The arrays that are sharded as weights."""
 
     trained: list[Leaf]
     frozen: list[Leaf]
+    copies: list[Leaf]
+    """Frozen copies of the parameters, such as DPO's reference. They are sharded like them."""
     jaxpr: Jaxpr
-    """The loss. Its first inputs are the trained weights, and the next ones the frozen weights."""
+    """The loss. Its first inputs are the `leaves`."""
+
+    @property
+    def leaves(self) -> list[Leaf]:
+        return [*self.trained, *self.frozen, *self.copies]
 
 
 def leaves_of(arguments: Sequence[Tree]) -> list[Leaf]:
@@ -74,27 +80,27 @@ def find_weights(
     untrained_inputs = jaxpr.invars[len(jaxpr.invars) - len(untrained) :]
     read = {atom for equation in jaxpr.eqns for atom in equation.invars if isinstance(atom, Var)}
     parameters = {(leaf.path, leaf.shape) for leaf in trained}
-    frozen = {
-        variable: leaf
-        for variable, leaf in zip(untrained_inputs, untrained, strict=True)
-        if variable in read and _needs_sharding(leaf, parameters, settings.rules)
-    }
+    frozen: dict[Var, Leaf] = {}
+    copies: dict[Var, Leaf] = {}
+    for variable, leaf in zip(untrained_inputs, untrained, strict=True):
+        if variable not in read:
+            continue
+        if known_end(leaf.path, leaf.shape, parameters) is not None:
+            copies[variable] = leaf
+        elif _needs_sharding(leaf, settings.rules):
+            frozen[variable] = leaf
     frozen = _without_carries(frozen, loss, example, settings)
 
-    trained_inputs = jaxpr.invars[: len(trained)]
-    rest = [variable for variable in jaxpr.invars[len(trained) :] if variable not in frozen]
-    reordered = jaxpr.replace(invars=[*trained_inputs, *frozen, *rest])
-    return Weights(trained, [*frozen.values()], reordered)
+    inputs = dict.fromkeys([*jaxpr.invars[: len(trained)], *frozen, *copies, *jaxpr.invars])
+    return Weights(trained, [*frozen.values()], [*copies.values()], jaxpr.replace(invars=[*inputs]))
 
 
-def _needs_sharding(leaf: Leaf, parameters: Container[tuple[Path, Shape]], rules: Rules) -> bool:
+def _needs_sharding(leaf: Leaf, rules: Rules) -> bool:
     """Returns whether a `leaf` without a gradient is a matrix of floats or of quantized integers.
 
     Vectors, such as the statistics of BatchNorm, are not worth a collective unless the user has
     stated their sharding.
     """
-    if known_end(leaf.path, leaf.shape, parameters) is not None:
-        return False  # a copy of the parameters, such as DPO's reference, is sharded like them
     is_quantized = jnp.issubdtype(leaf.dtype, jnp.integer) and leaf.dtype.itemsize == 1
     if not (is_quantized or jnp.issubdtype(leaf.dtype, jnp.inexact)):
         return False

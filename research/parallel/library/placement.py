@@ -13,10 +13,11 @@ from jax.sharding import NamedSharding
 
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.analysis.repeated_layers import Repeated, find_layers
+from research.parallel.analysis.repeated_layers import find_layers
 from research.parallel.axis_names import PARAMETER_AXES, for_all_dimensions, name_parts, resolve
 from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
 from research.parallel.layout import Annotated, Axes, Name, array_shardings, rule_of
+from research.parallel.library.blocks import Blocks
 from research.parallel.library.frozen_weights import Leaf, Weights
 from research.parallel.library.settings import Settings
 from research.parallel.library.user_loss import STAGE_NAMES, warn_of_unknown_name
@@ -27,12 +28,12 @@ from research.parallel.stacked_lists import Path
 class Placement:
     """The weights of a traced loss, and the settings that decide their shardings."""
 
-    def __init__(self, weights: Weights, layers: Repeated | None, settings: Settings):
+    def __init__(self, weights: Weights, blocks: Blocks, settings: Settings):
         self._weights = [*weights.trained, *weights.frozen]
         self.trained = weights.trained
         self.frozen = weights.frozen
         self.jaxpr = weights.jaxpr
-        self.layers = layers
+        self.blocks = blocks
         self.mesh = settings.mesh
         self.rules = settings.rules
         self.zero = settings.zero
@@ -117,12 +118,12 @@ class Placement:
     @cached_property
     def _stacks(self) -> set[int]:
         """The weights whose first dimension counts layers."""
-        layers = self.layers
-        if layers is None:
+        lists = self.blocks.stacked
+        if not lists:
             paths = [leaf.path for leaf in self._weights]
             with suppress(UserError):  # the model has no layers
-                layers = find_layers(paths, self.jaxpr, None, takes_largest=True)
-        return layers.leaves if layers and layers.is_stacked else set()
+                lists = [find_layers(paths, self.jaxpr, None, takes_largest=True)]
+        return {number for layers in lists if layers.is_stacked for number in layers.leaves}
 
     def _with_derived_axes(self, axes: list[Axes | None]) -> list[Axes | None]:
         experts: list[int | None] = []
@@ -194,9 +195,10 @@ class Placement:
         of each layer in a list, and a step exchanges them.
         """
         weights = self._weights
-        columns = self.layers.columns if self.layers else []
+        lists = self.blocks.stacked
+        columns = [column for layers in lists for column in layers.columns]
         in_first_layer = {number: column[0] for column in columns for number in column}
-        listed = {*in_first_layer} if self.layers and not self.layers.is_stacked else set()
+        listed = {number for layers in lists if not layers.is_stacked for number in layers.leaves}
         arrays: dict[Path, Annotated] = {}
         for number in numbers:
             leaf = weights[number]

@@ -13,7 +13,7 @@ from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn_once
-from research.parallel.analysis.repeated_layers import Repeated, find_layers
+from research.parallel.analysis.repeated_layers import Repeated
 from research.parallel.axis_names import name_parts
 from research.parallel.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.fsdp import placed_like
@@ -26,12 +26,14 @@ from research.parallel.layout import (
     num_parts,
     shares_of_axes,
 )
+from research.parallel.library.blocks import find_blocks
 from research.parallel.library.comparison import (
     IN_16_BITS,
     IN_FLOAT32,
     difference_from_one_device,
 )
 from research.parallel.library.explicit_axes import call_with_explicit_axes
+from research.parallel.library.frozen_layers import frozen_layers
 from research.parallel.library.frozen_weights import Leaf, find_weights, leaves_of
 from research.parallel.library.meshes import (
     mesh_context,
@@ -82,33 +84,42 @@ class Sharded:
         self._loss = loss
         self._settings = settings
 
-        # Trace the loss, and find its blocks.
+        # Trace the loss.
         example = shapes_of(loss.arguments(parameters, batch, others, {}))
         settings.check_batch(example.batch)
         jaxpr = loss.jaxpr(example, self.mesh)
         self._has_16_bits = settings.dtype is not None or _has_16_bits(jaxpr)
-        layers = _blocks(loss, jaxpr, settings)
         if loss.explicit_axes:
             text = f"XLA chooses the shardings that the model states for {loss.explicit_axes}"
             self.notes.append(Note(text, "its `out_sharding` and `reshard`", False))
 
-        # Place its weights.
+        # Find its weights and its blocks, and place them.
         leaves = leaves_of(shapes_of((loss.hide_static(parameters), *hide_static(others))))
         self._annotated_names = _names_in_annotations(leaves)
         weights = find_weights(loss, example, leaves, jaxpr, settings)
-        shardings = Placement(weights, layers, settings).shardings()
+        blocks = find_blocks(weights, settings, loss.has_flat_names)
+        shardings = Placement(weights, blocks, settings).shardings()
         self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero)
         self._warn_of_replicated_weights()
 
         # Put the passes together.
         self._compilation = Compilation()
-        self._compilation.pipeline = _stages(layers, settings)
-        stacks = Stacks(layers, loss.weight_paths, example.weights)
+        self._compilation.pipeline = _stages(blocks.layers, settings)
+        trained = {number: number for number in range(len(weights.trained))}
+        stacks = Stacks(blocks.layers and blocks.layers.renumbered(trained), len(trained))
         shards = stacks.stacked(self._trees.shards)
         self._passes = ShardedLoss(
             loss=loss,
             stored=self._trees.stored,
             stacks=stacks,
+            further_lists=stacks.further_lists(loss.weight_paths, example.weights),
+            frozen_layers=partial(
+                frozen_layers,
+                blocks.layers,
+                weights,
+                fixed_paths=loss.fixed_paths,
+                sharding_of=self._trees.in_a_step,
+            ),
             division=Division(settings.microbatches, settings.zero, shards, by_device=False),
             scan=LayerScan(settings.remat or "auto"),
             stages=self._compilation.pipeline,
@@ -344,16 +355,6 @@ class Sharded:
         if places := [note.place for note in self.notes if note.text == ALONE]:
             cause += f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
         raise RunError(f"on {describe(self.mesh)}, the {cause}")
-
-
-def _blocks(loss: UserLoss, jaxpr: Jaxpr, settings: Settings) -> Repeated | None:
-    """Returns the repeated blocks, if the `settings` need them."""
-    if settings.stages == 1 and settings.remat is None:
-        return None
-    # Without stages, the other lists get remat too, so the choice among them matters little.
-    takes_largest = settings.stages == 1
-    name = settings.pipeline.blocks
-    return find_layers(loss.weight_paths, jaxpr, name, takes_largest, loss.has_flat_names)
 
 
 def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:

@@ -33,6 +33,7 @@ from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.hosts.group.log import warn_once
+from research.parallel.analysis.repeated_layers import Repeated
 from research.parallel.embedding_lookup import OWN_MODULE, whole_tables
 from research.parallel.fsdp import gather_once, placed_like
 from research.parallel.fused_attention import local_attention
@@ -40,6 +41,7 @@ from research.parallel.gradient import Division, summed_gradient
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import constrain, into_microbatches, num_parts
 from research.parallel.library.batch_sums import BatchSums, ForParts
+from research.parallel.library.frozen_layers import FrozenLayers
 from research.parallel.library.trees import Stacked, Stacks, abstract_value
 from research.parallel.library.user_loss import Arguments, Others, UserLoss
 from research.parallel.mesh import platform
@@ -55,14 +57,12 @@ from research.parallel.side_effects import manual_callbacks
 ALONE = "each microbatch computes what may mix examples as if it were the batch"
 """The note of a loss whose layers mix examples, as BatchNorm does."""
 
-OfPart = Callable[[list[jax.Array], Batch], tuple[Tree, Tree]]
-"""`of_part(weights, part)` returns the terms to differentiate, and a report. Both are summed over
-the parts. A part has its `examples`, and the numbers of their `rows` in the batch."""
+OfPart = Callable[[list[jax.Array], Batch, Others], tuple[Tree, Tree]]
+"""`of_part(weights, part, others)` returns the terms to differentiate, and a report. Both are
+summed over the parts. A part has its `examples`, and the numbers of their `rows` in the batch."""
 
 NO_BUFFERS = ()
 """The passes also serve runs, whose models have buffers. A user's state is among the `others`."""
-NO_FROZEN_LAYERS = ()
-"""A run's layers are pairs of parameters and frozen weights."""
 
 
 class Outcome(NamedTuple):
@@ -81,6 +81,10 @@ class ShardedLoss:
     """The shapes and shardings of the weights."""
     stacks: Stacks
     """Which weights belong to the repeated layers."""
+    further_lists: list[Repeated]
+    """The lists of layers among the other weights."""
+    frozen_layers: Callable[[Others], FrozenLayers]
+    """Finds the frozen weights of the layers, such as the base of LoRA, in a call."""
     division: Division
     """The number of microbatches, the stage of ZeRO, and the shardings of the gradients."""
     scan: LayerScan
@@ -119,12 +123,13 @@ class ShardedLoss:
     def _at_once(self, arguments: Arguments, backward: bool) -> Outcome:
         """Runs the loss as it is written, as a sum over one part."""
 
-        def of_batch(weights: list[jax.Array], part: Batch) -> tuple[jax.Array, Tree]:
-            loss, aux = self.loss(weights, part["examples"], arguments.others)
+        def of_batch(weights: list[jax.Array], part: Batch, others: Others) -> tuple[Tree, Tree]:
+            loss, aux = self.loss(weights, part["examples"], others)
             return loss, (loss, aux)
 
         num_rows = len(jax.tree.leaves(arguments.batch)[0])
-        whole = _Sum(self, of_batch, is_separable=False)  # without a proof, examples may mix
+        frozen = self.frozen_layers(arguments.others)
+        whole = _Sum(self, of_batch, frozen, is_separable=False)  # no proof: examples may mix
         return whole(arguments.weights, arguments.batch, num_rows, backward)
 
     def _request(self, arguments: Arguments) -> Request:
@@ -147,17 +152,18 @@ class ShardedLoss:
         sums = BatchSums(request, plan)
         self.add_notes(sums.notes())
         given = sums.given(*arguments)  # what the parts read of all that runs before them
+        frozen = self.frozen_layers(arguments.others)
 
         def over_parts(cotangents: ForParts, backward: bool) -> Outcome:
             """Returns the totals of the parts, and the gradient of totals · `cotangents`."""
 
-            def of_part(weights: list[jax.Array], part: Batch) -> tuple[Tree, Tree]:
+            def of_part(weights: list[jax.Array], part: Batch, others: Others) -> tuple[Tree, Tree]:
                 examples: Tree = part["examples"]
                 given_rows, cotangent_rows = examples
                 with jax.named_scope(OWN_MODULE):  # `whole_tables` looks for the user's lookups
                     return sums.of_part(
                         weights,
-                        jax.tree.map(on_current_mesh, arguments.others),
+                        jax.tree.map(on_current_mesh, others),
                         replace(given, by_row=given_rows),
                         replace(cotangents, by_row=cotangent_rows),
                         part["rows"],
@@ -166,7 +172,7 @@ class ShardedLoss:
             # Each part gets its own rows of the arrays `by_row`, such as the mask, and all of the
             # others, such as the count.
             by_row = jax.tree.map(_as_batch, (given.by_row, cotangents.by_row))
-            total = _Sum(self, of_part, is_separable=plan.alone_from is None)
+            total = _Sum(self, of_part, frozen, is_separable=plan.alone_from is None)
             return total(arguments.weights, by_row, plan.count, backward)
 
         if backward and sums.is_linear():
@@ -201,6 +207,7 @@ class _Sum:
 
     passes: ShardedLoss
     of_part: OfPart
+    frozen: FrozenLayers
     is_separable: bool
     """Whether any group of examples may run by itself. Devices along `data` then add up their own
     gradients before one all-reduce, and stages share the work after the last layer."""
@@ -216,24 +223,25 @@ class _Sum:
         parameters = placed_like(stacks.stacked(weights), stored)
         if division.zero < 3:
             parameters = gather_once(parameters, stored, division.shards)
+        frozen = placed_like(self.frozen.stacked(), self.frozen.stored)
         if not backward:
-            return Outcome(self._forward(parameters, batch), [])
+            return Outcome(self._forward(frozen, parameters, batch), [])
 
-        on_stages = partial(self._on_stages, backward=True) if self.passes.stages else None
+        on_stages = partial(self._on_stages, frozen, backward=True) if self.passes.stages else None
         total, (report, _) = summed_gradient(
-            self._objective, on_stages, division, parameters, NO_BUFFERS, batch
+            partial(self._objective, frozen), on_stages, division, parameters, NO_BUFFERS, batch
         )
         gradients = stacks.listed(placed_like(total, division.shards))
         return Outcome(report, [g.astype(w.dtype) for g, w in zip(gradients, weights, strict=True)])
 
-    def _forward(self, parameters: Stacked, batch: Batch) -> Tree:
+    def _forward(self, frozen: list[jax.Array], parameters: Stacked, batch: Batch) -> Tree:
         """Returns the sum of the reports."""
         if self.passes.stages:
-            _, (report, _) = self._on_stages(parameters, NO_BUFFERS, batch, backward=False)
+            _, (report, _) = self._on_stages(frozen, parameters, NO_BUFFERS, batch, backward=False)
             return report
 
         def report_of(part: Batch) -> Tree:
-            _, (report, _) = self._objective(parameters, NO_BUFFERS, part)
+            _, (report, _) = self._objective(frozen, parameters, NO_BUFFERS, part)
             return report
 
         count = self.passes.division.microbatches
@@ -242,9 +250,11 @@ class _Sum:
         parts = jax.tree.map(lambda rows: into_microbatches(rows, count), batch)
         return jax.tree.map(partial(jnp.sum, axis=0), jax.lax.map(report_of, parts))
 
-    def _objective(self, parameters: Stacked, buffers: Tree, part: Batch) -> tuple[jax.Array, Tree]:
+    def _objective(
+        self, frozen: list[jax.Array], parameters: Stacked, buffers: Tree, part: Batch
+    ) -> tuple[jax.Array, Tree]:
         """Returns the scalar to differentiate for one microbatch, and (report, buffers)."""
-        layers = parameters.layers, NO_FROZEN_LAYERS
+        layers = parameters.layers, [*map(on_current_mesh, frozen)]
         rest = parameters.shared, part, buffers
         if self.passes.stacks.layers is None:
             (terms, report), _ = self._rewritten(layers, rest)
@@ -255,14 +265,22 @@ class _Sum:
         return sum(jax.tree.leaves(terms), jnp.zeros(())), (report, buffers)
 
     def _on_stages(
-        self, parameters: Stacked, buffers: Tree, batch: Batch, backward: bool
+        self,
+        frozen: list[jax.Array],
+        parameters: Stacked,
+        buffers: Tree,
+        batch: Batch,
+        backward: bool,
     ) -> tuple[Stacked, Tree]:
         """Returns the gradients of the whole batch from the pipeline, and (report, buffers)."""
         stages = self.passes.stages
         assert stages is not None
         shards = self.passes.division.shards.layers
         # [layers, ...] -> [rounds, layers per round, ...], since a stage may have several chunks
-        layers = [*map(stages.in_rounds, parameters.layers, shards)], NO_FROZEN_LAYERS
+        layers = (
+            [*map(stages.in_rounds, parameters.layers, shards)],
+            [*map(stages.in_rounds, frozen, self.frozen.stored)],
+        )
         rest = parameters.shared, batch, buffers
         (of_layers, of_shared), report, _ = stages.run(
             self._layered(), layers, rest, self.is_separable, backward
@@ -279,9 +297,9 @@ class _Sum:
             count=stacks.layers.length,
             is_stacked=stacks.layers.is_stacked,
             scan=self.passes.scan,
-            stored=(self.passes.division.shards.layers, NO_FROZEN_LAYERS),
+            stored=(self.passes.division.shards.layers, self.frozen.stored),
             own_examples=self._examples_of_stage,
-            further_lists=stacks.further_lists,
+            further_lists=self.passes.further_lists,
         )
 
     def _rewritten(self, layers: Tree, rest: tuple[Tree, Batch, Tree]) -> tuple[Tree, Tree]:
@@ -289,12 +307,14 @@ class _Sum:
         shared, part, buffers = rest
         if self.passes.stacks.is_listed:  # [layer][array] -> [array][layer]
             columns = [*zip(*(arrays for arrays, _ in layers), strict=True)]
+            frozen_columns = [*zip(*(arrays for _, arrays in layers), strict=True)]
         else:  # one pair of stacks
-            columns, _ = layers
+            columns, frozen_columns = layers
         weights = self.passes.stacks.listed(Stacked(columns, shared))
         notes: list[Note] = []
         rewrites = rewrites_for(self.passes.rewrites, notes)
-        result = with_rewrites(partial(self.of_part, weights, part), weights, rewrites, notes)()
+        function = partial(self.of_part, weights, part, self.frozen.others_with(frozen_columns))
+        result = with_rewrites(function, (weights, frozen_columns), rewrites, notes)()
         self.passes.add_notes(notes)
         return result, buffers
 

@@ -10,7 +10,7 @@ from research.base import Tree
 from research.hosts.group.log import warn_once
 from research.parallel.fsdp import placed_like, without_fsdp
 from research.parallel.layout import abstract, path_text
-from research.parallel.library.frozen_weights import Weights, known_end
+from research.parallel.library.frozen_weights import Shape, Weights, known_end
 from research.parallel.library.trees import ARRAYS, ends_of, names_of, shapes_of
 from research.parallel.library.user_loss import Others, UserLoss
 from research.parallel.optimizer_sharding import state_shardings
@@ -119,11 +119,18 @@ class TreeShardings:
         end = known_end(path, jnp.shape(array), self._stored_at)
         if end is None or jnp.ndim(array) < 2:
             return array
-        stored = self._stored_at[end, array.shape]
-        array = placed_like(array, stored)
-        if self._zero < 3:  # one all-gather for the whole step, as for the trained weights
-            return placed_like(array, without_fsdp(stored))
+        array = placed_like(array, self._stored_at[end, array.shape])
+        if self._zero < 3:
+            return placed_like(array, self.in_a_step(path, array.shape))
         return array
+
+    def in_a_step(self, path: Path, shape: Shape) -> jax.ShapeDtypeStruct:
+        """Returns the sharding of a frozen weight during a step. Stages 1 and 2 of ZeRO gather it
+        once for the whole step, as they do the trained weights."""
+        end = known_end(path, shape, self._stored_at)
+        assert end is not None
+        stored = self._stored_at[end, shape]
+        return without_fsdp(stored) if self._zero < 3 else stored
 
 
 def _on_devices(leaf: Tree, sharding: NamedSharding) -> jax.Array:

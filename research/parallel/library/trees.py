@@ -84,25 +84,29 @@ class Stacked(NamedTuple):
 class Stacks:
     """Converts between the list of a model's weights and their `Stacked` form."""
 
-    def __init__(
-        self, layers: Repeated | None, paths: list[Path], shapes: list[jax.ShapeDtypeStruct]
-    ):
+    def __init__(self, layers: Repeated | None, num_weights: int):
         self.layers = layers
-        self._num_weights = len(paths)
+        self._num_weights = num_weights
         self._columns = layers.columns if layers else []
         self.is_listed = layers is not None and not layers.is_stacked
         """Whether the user's tree has separate arrays for each layer."""
         in_layers = layers.leaves if layers else set()
-        self._shared = [number for number in range(len(paths)) if number not in in_layers]
-        self.further_lists = outer_lists(
-            [paths[number] for number in self._shared], [shapes[number] for number in self._shared]
-        )
-        """The lists of layers among the shared weights."""
+        self._shared = [number for number in range(num_weights) if number not in in_layers]
+
+    def further_lists(
+        self, paths: list[Path], shapes: list[jax.ShapeDtypeStruct]
+    ) -> list[Repeated]:
+        """Returns the lists of layers among the shared ones of these weights."""
+        return outer_lists(self.shared(paths), self.shared(shapes))
 
     def stacked(self, weights: Sequence[Tree]) -> Stacked:
         """Returns the `weights`, which may be abstract, with their layers in stacks."""
         stacks = [self._stack([weights[number] for number in column]) for column in self._columns]
-        return Stacked(stacks, [weights[number] for number in self._shared])
+        return Stacked(stacks, self.shared(weights))
+
+    def shared(self, weights: Sequence[Tree]) -> list[Tree]:
+        """Returns those of the `weights` that belong to no layer."""
+        return [weights[number] for number in self._shared]
 
     def _stack(self, column: list[Tree]) -> Tree:
         first = column[0]

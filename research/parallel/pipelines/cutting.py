@@ -100,7 +100,7 @@ class Cut:
     def _follow_gradients(self) -> None:
         graph, equations = self.graph, [each.equation for each in self.graph.operations]
         traced = (v for v, value in graph.constants.items() if isinstance(value, jax.core.Tracer))
-        sources = *graph.layer_of, *graph.stacks, *self._shared, *traced
+        sources = *graph.trained, *self._shared, *traced
         self._varying = connected(equations, sources)
         """The values that have a derivative."""
         results = graph.outputs[: len(graph.outputs) - self._buffers]

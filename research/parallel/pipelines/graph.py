@@ -8,13 +8,13 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from itertools import pairwise
+from itertools import combinations, pairwise
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 
 from research.base import Tree
 from research.hosts.system import jax_internals
@@ -44,10 +44,17 @@ class Graph:
     """The operations of `function(layers, others)`, without the calls around layers.
 
     `layers` is a list of `count` trees like `layer`, or one tree [count, ...] if it `is_stacked`.
+    The last `num_frozen` arrays of a layer get no gradient.
     """
 
     def __init__(
-        self, function: Callable[..., Tree], layer: Tree, count: int, is_stacked: bool, others: Tree
+        self,
+        function: Callable[..., Tree],
+        layer: Tree,
+        count: int,
+        is_stacked: bool,
+        others: Tree,
+        num_frozen: int = 0,
     ):
         stack = jax.tree.map(lambda w: jnp.broadcast_to(w, (count, *w.shape)), layer)
         layers = stack if is_stacked else [layer] * count
@@ -66,6 +73,9 @@ class Graph:
         self.layer_of = {w: j for j, own in enumerate(self.parameters) for w in own}
         columns = zip(inputs, zip(*self.parameters, strict=True), strict=False)
         self.stacks: dict[Var, Sequence[Var]] = dict(columns) if is_stacked else {}
+        self.trained = {w for own in self.parameters for w in own[: size - num_frozen]}
+        """The parameters of the layers that get a gradient, and their stacks."""
+        self.trained.update(stack for stack, rows in self.stacks.items() if rows[0] in self.trained)
         self.others = inputs[size if is_stacked else size * count :]
         self.rows: dict[Var, Sequence[Var]] = {}
         """The part of each layer in a stacked result of the layers."""
@@ -87,8 +97,8 @@ class Graph:
         self.operations = needed_operations(self.operations, results, keeps_effects=True)
         if unrolls and not self._has_scopes and len(self.parameters) > 1:
             equations = [each.equation for each in self.operations]
-            if bounds := _bounds(equations, self.layer_of, self.others):
-                self.operations = _with_scopes(equations, bounds)
+            if passes := _passes(equations, self.layer_of, self.others):
+                self.operations = _with_scopes(equations, passes)
         if self.further_layers is not None:
             self._checkpoint(*self.further_layers)
 
@@ -97,8 +107,11 @@ class Graph:
         parameters. Their leaves count among the `others`."""
         for layers in lists:
             numbers = {self.others[n]: j for own in layers.columns for j, n in enumerate(own)}
-            bounds = _bounds([each.equation for each in self.operations], numbers, self.others)
-            limits = [bounds.start, *(end + 1 for end in bounds.ends)] if bounds else []
+            passes = _passes([each.equation for each in self.operations], numbers, self.others)
+            if len(passes) != 1:
+                continue
+            [bounds] = passes
+            limits = [bounds.start, *(end + 1 for end in bounds.ends)]
             for start, end in reversed([*pairwise(limits)]):
                 own, later = self.operations[start:end], self.operations[end:]
                 if all(each.scope is None for each in own) and not self._reads_layers(own):
@@ -295,7 +308,7 @@ def inputs_of(operations: list[Operation], outputs: Sequence[Var]) -> list[Var]:
 
 
 class _Bounds(NamedTuple):
-    """The places of a plain function's layers among its equations."""
+    """The places of one pass through a plain function's layers, among its equations."""
 
     start: int
     ends: list[int]
@@ -303,14 +316,18 @@ class _Bounds(NamedTuple):
     made: dict[Var, int]  # the place of each activation, from the first layer on
 
 
-def _bounds(
-    equations: list[Any], parameters: dict[Var, int], others: Iterable[Var]
-) -> _Bounds | None:
-    """Returns the bounds of the layers with these `parameters`, if they run one after another."""
+def _passes(
+    equations: list[JaxprEqn], parameters: dict[Var, int], others: Iterable[Var]
+) -> list[_Bounds]:
+    """Returns the bounds of the layers with these `parameters`, if they run one after another.
+
+    A function may pass through them several times, as DPO does for a policy and its reference.
+    """
     layer_of, of_data = dict(parameters), {*others} - parameters.keys()
-    uses: list[list[int]] = [[] for _ in {*parameters.values()}]
+    count = len({*parameters.values()})
+    passes: list[list[list[int]]] = []  # for each pass and layer, the equations that use it
     made: dict[Var, int] = {}
-    last_use: dict[Var, int] = {}
+    last_use: dict[Var | Literal, int] = {}
     for number, equation in enumerate(equations):
         layers = {layer_of[each] for each in equation.invars if each in layer_of}
         last_use.update(dict.fromkeys(equation.invars, number))
@@ -319,20 +336,19 @@ def _bounds(
             continue
         of_data.update(equation.outvars)
         for layer in layers:
-            uses[layer].append(number)
+            if not passes or (layer == 0 and passes[-1][-1]):
+                passes.append([[] for _ in range(count)])
+            passes[-1][layer].append(number)
         if layers or not made.keys().isdisjoint(equation.invars):
             made.update(dict.fromkeys(equation.outvars, number))
-    if not all(uses) or any(before[-1] >= after[0] for before, after in pairwise(uses)):
-        return None
+    in_turn = [uses for uses_of_layers in passes for uses in uses_of_layers]
+    if not all(in_turn) or any(before[-1] >= after[0] for before, after in pairwise(in_turn)):
+        return []
     changes = np.zeros(len(equations) + 1)
     for variable, number in made.items():
         changes[number] += (size := getattr(variable.aval, "size", 0))
         changes[last_use.get(variable, -1)] -= size
     alive, places = np.cumsum(changes), sorted({*made.values()}, reverse=True)
-    ends = [
-        min((n for n in places if before[-1] <= n < after[0]), key=alive.__getitem__)
-        for before, after in pairwise(uses)
-    ]
 
     def like_neighbor(own: int, other: int, limit: int, step: int) -> int:
         """Returns how far an outer layer has the operations that its neighbor has up to `limit`."""
@@ -342,15 +358,38 @@ def _bounds(
             own, other = own + step, other + step
         return own
 
-    start = like_neighbor(uses[0][0], uses[1][0], ends[0] + 1, -1)
-    ends.append(like_neighbor(uses[-1][-1], uses[-2][-1], ends[-1], 1))
-    return _Bounds(start, ends, layer_of, made)
+    def bounds(uses: list[list[int]]) -> _Bounds:
+        ends = [
+            min((n for n in places if before[-1] <= n < after[0]), key=alive.__getitem__)
+            for before, after in pairwise(uses)
+        ]
+        start = like_neighbor(uses[0][0], uses[1][0], ends[0] + 1, -1)
+        ends.append(like_neighbor(uses[-1][-1], uses[-2][-1], ends[-1], 1))
+        return _Bounds(start, ends, layer_of, made)
+
+    found = [*map(bounds, passes)]
+    return found if _are_independent(equations, found) else []
 
 
-def _with_scopes(equations: list[Any], bounds: _Bounds) -> list[Operation]:
-    start, ends, layer_of, made = bounds
+def _are_independent(equations: list[JaxprEqn], passes: list[_Bounds]) -> bool:
+    """Returns whether no pass reads what follows from the last layer of an earlier one."""
+    for earlier, later in combinations(passes, 2):
+        last_layer = equations[earlier.ends[-2] + 1 : earlier.ends[-1] + 1]
+        reached = {v for equation in last_layer for v in equation.outvars if v in earlier.made}
+        for number in range(earlier.ends[-1] + 1, later.ends[-1] + 1):
+            if not reached.isdisjoint(equations[number].invars):
+                if number >= later.start:
+                    return False
+                reached.update(equations[number].outvars)
+        if later.start <= earlier.ends[-1]:
+            return False
+    return True
 
+
+def _with_scopes(equations: list[JaxprEqn], passes: list[_Bounds]) -> list[Operation]:
     def scope(number: int, equation: Any) -> int | None:
+        current = next((bounds for bounds in passes if number <= bounds.ends[-1]), passes[-1])
+        start, ends, layer_of, made = current
         results = equation.outvars
         if results and results[0] in layer_of:
             return layer_of[results[0]]

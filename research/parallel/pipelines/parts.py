@@ -73,7 +73,8 @@ class Layered:
         repeats = (
             self.scan.remat != "auto" or has_stages or is_split("embed") or platform() != "cpu"
         )
-        graph = Graph(self.function, layer, self.count, self.is_stacked, others)
+        num_frozen = len(jax.tree.leaves(layer[1]))
+        graph = Graph(self.function, layer, self.count, self.is_stacked, others, num_frozen)
         if self.scan.remat in REMAT_POLICIES and self.further_lists is not None:
             graph.further_layers = REMAT_POLICIES[self.scan.remat], self.further_lists
         return cut(graph, others, self.name, not repeats)

@@ -78,7 +78,7 @@ class StageContext(NamedTuple):
 
     def first_layer(self, number: Any) -> jax.Array:
         """Returns the number, in the whole model, of the first layer of a round."""
-        count = jax.tree.leaves(self.layers)[0].shape[1]
+        count = jax.tree.leaves((self.layers, self.frozen))[0].shape[1]
         return jnp.asarray(self.schedule.chunks, jnp.int32)[number, self.stage] * count
 
     def own(self, axis: int | None) -> Own:

@@ -1,0 +1,207 @@
+"""Finds the repeated blocks of a user's loss, among its trained and its frozen weights.
+
+    for adapter, base in zip(adapters, bases):         layer j is (adapters[j], bases[j])
+        x = x @ (base + adapter.a @ adapter.b)
+
+A frozen list joins the layers if a stage can run its block j together with layer j. That holds for
+the base of LoRA, and for a reference or a teacher that runs beside the model. It does not hold for
+a frozen encoder whose result the first layer reads.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+
+from research.parallel.analysis.repeated_layers import (
+    BlocksName,
+    Repeated,
+    find_layers,
+    outer_layers,
+    rows_taken_by,
+)
+from research.parallel.library.frozen_weights import Weights
+from research.parallel.library.settings import Settings
+from research.parallel.rewriting import CALLS, scan_inputs
+from research.parallel.stacked_lists import Path
+
+
+class Blocks(NamedTuple):
+    """The repeated blocks of a loss. Their leaves are numbers among `Weights.leaves`."""
+
+    layers: Repeated | None = None
+    """The layers that run in a scan or on stages, with their trained and their frozen weights."""
+    stacked: Sequence[Repeated] = ()
+    """The lists that are sharded as stacks: the `layers`, and with stages all frozen lists."""
+
+
+class _Tree(NamedTuple):
+    """The trained weights, or the frozen weights of one argument."""
+
+    numbers: list[int]
+    paths: list[Path]
+    jaxpr: Jaxpr
+    """The loss, with these weights as its first inputs."""
+
+    def among_all(self, layers: Repeated) -> Repeated:
+        return layers.renumbered(dict(enumerate(self.numbers)))
+
+
+def find_blocks(weights: Weights, settings: Settings, has_flat_names: bool) -> Blocks:
+    """Returns the blocks, if the `settings` need them. Raises UserError as `find_layers` does."""
+    if settings.stages == 1 and settings.remat is None:
+        return Blocks()
+    trees = _trees(weights)
+    lists = [
+        [*map(tree.among_all, outer_layers(tree.paths, tree.jaxpr, has_flat_names))]
+        for tree in trees
+    ]
+    name = settings.pipeline.blocks
+    leading = _leading_tree(lists, name)
+    tree = trees[leading]
+    # Without stages, the other lists get remat too, so the choice among them matters little.
+    takes_largest = settings.stages == 1
+    found = find_layers(tree.paths, tree.jaxpr, name, takes_largest, has_flat_names)
+    layers = tree.among_all(found)
+
+    # Trained lists join only a frozen one. Among themselves, `blocks` has chosen.
+    for candidates in lists[1:] if leading == 0 else lists:
+        for candidate in candidates:
+            for joined in _joined(layers, candidate):
+                if _in_order(weights.jaxpr, joined, candidate.leaves):
+                    layers = joined
+                    break
+    if settings.stages == 1:
+        return Blocks(layers, [layers])
+    frozen_lists = [candidate for candidates in lists[1:] for candidate in candidates]
+    return Blocks(layers, [*frozen_lists, layers])
+
+
+def _trees(weights: Weights) -> list[_Tree]:
+    """Returns the tree of the trained weights, and then those of the frozen ones."""
+    leaves = weights.leaves
+    by_argument: dict[int, list[int]] = {}
+    for number in range(len(weights.trained), len(leaves)):
+        by_argument.setdefault(leaves[number].argument, []).append(number)
+
+    def tree(numbers: list[int]) -> _Tree:
+        first = [weights.jaxpr.invars[number] for number in numbers]
+        inputs = dict.fromkeys([*first, *weights.jaxpr.invars])
+        paths = [leaves[number].path for number in numbers]
+        return _Tree(numbers, paths, weights.jaxpr.replace(invars=[*inputs]))
+
+    return [tree([*range(len(weights.trained))]), *map(tree, by_argument.values())]
+
+
+def _leading_tree(lists: list[list[Repeated]], name: str | None) -> int:
+    """Returns the number of the first tree that has a list with this `name` (None: any list)."""
+    path = None if name is None else BlocksName.parse(name).path
+    for number, candidates in enumerate(lists):
+        if any(path in (None, layers.name) for layers in candidates):
+            return number
+    return 0
+
+
+def _joined(layers: Repeated, other: Repeated) -> Iterator[Repeated]:
+    """Yields the `layers` with the columns of an `other` list. Of a longer list they take the last
+    blocks, as for LoRA on the upper layers, or else the first blocks."""
+    if other.is_stacked != layers.is_stacked or not other.leaves.isdisjoint(layers.leaves):
+        return
+    surplus = other.length - layers.length
+    if surplus == 0:
+        yield layers._replace(columns=[*layers.columns, *other.columns])
+    elif surplus > 0 and not other.is_stacked:
+        for start in (surplus, 0):
+            columns = [column[start : start + layers.length] for column in other.columns]
+            yield layers._replace(columns=[*layers.columns, *columns])
+
+
+class _Origin(NamedTuple):
+    """What a value has to do with the layers."""
+
+    layer: int
+    """The last layer on which it depends."""
+    is_weight: bool = False
+    """Whether it follows from the weights of this layer alone."""
+    is_stack: bool = False
+    """Whether it is a weight of all layers, [layers, ...]."""
+    is_joining: bool = False
+    """Whether it is a stack that may also stay outside of the layers."""
+
+
+class _OutOfOrder(Exception):
+    """The finding that an equation needs the weights of a layer after a later layer."""
+
+
+def _in_order(jaxpr: Jaxpr, layers: Repeated, joining: set[int]) -> bool:
+    """Returns whether no layer needs a later one, so that stages can run them in their order."""
+    origins: dict[Var, _Origin] = {}
+    for column in layers.columns:
+        for layer, number in enumerate(column):
+            if layers.is_stacked:
+                origin = _Origin(layers.length - 1, is_stack=True, is_joining=number in joining)
+            else:
+                origin = _Origin(layer, is_weight=True)
+            origins[jaxpr.invars[number]] = origin
+    try:
+        _follow(jaxpr, origins)
+    except _OutOfOrder:
+        return False
+    return True
+
+
+def _follow(jaxpr: Jaxpr, origins: dict[Var, _Origin]) -> list[_Origin | None]:
+    """Returns the origins of the outputs of a program, given the `origins` of its inputs."""
+
+    def of(atoms: Sequence[object]) -> list[_Origin | None]:
+        return [origins.get(atom) if isinstance(atom, Var) else None for atom in atoms]
+
+    def note(variables: Sequence[Var], found: Sequence[_Origin | None]) -> dict[Var, _Origin]:
+        return {v: origin for v, origin in zip(variables, found, strict=True) if origin is not None}
+
+    for equation in jaxpr.eqns:
+        operands = of(equation.invars)
+        if not any(operands):
+            continue
+        if equation.primitive.name in CALLS:
+            [body] = jaxprs_in_params(equation.params)
+            results = _follow(body, note(body.invars, operands))
+        elif any(origin and origin.is_stack for origin in operands):
+            results = [*_results_of_stacks(equation, operands)]
+        else:
+            results = [_result(equation, operands)] * len(equation.outvars)
+        origins |= note(equation.outvars, results)
+    return of(jaxpr.outvars)
+
+
+def _result(equation: JaxprEqn, operands: list[_Origin | None]) -> _Origin:
+    known = [origin for origin in operands if origin is not None]
+    last = max(origin.layer for origin in known)
+    for atom, origin in zip(equation.invars, operands, strict=True):
+        is_scalar = not getattr(atom.aval, "shape", ())  # such as a term of weight decay
+        if origin and origin.is_weight and origin.layer < last and not is_scalar:
+            raise _OutOfOrder
+    reads_other_array = any(
+        origin is None and getattr(atom.aval, "ndim", 0) > 1
+        for atom, origin in zip(equation.invars, operands, strict=True)
+    )
+    is_weight = all(origin.is_weight and origin.layer == last for origin in known)
+    return _Origin(last, is_weight=is_weight and not reads_other_array)
+
+
+def _results_of_stacks(equation: JaxprEqn, operands: list[_Origin | None]) -> list[_Origin]:
+    """Returns the origins of the results of an equation that reads stacks."""
+    name = equation.primitive.name
+    known = [origin for origin in operands if origin is not None]
+    last = max(origin.layer for origin in known)
+    if name == "convert_element_type":
+        return known
+    if rows := rows_taken_by(equation):
+        return [_Origin(row, is_weight=True) for row in rows]
+    if name == "scan":
+        fixed, carry, stacks = scan_inputs(equation, operands)
+        if any(fixed) or any(carry) or any(origin and not origin.is_stack for origin in stacks):
+            raise _OutOfOrder
+    elif any(origin.is_joining for origin in known):
+        raise _OutOfOrder  # a stage has only its own rows
+    return [_Origin(last)] * len(equation.outvars)
