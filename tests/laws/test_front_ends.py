@@ -1,7 +1,9 @@
 """The law of front ends: the same model and settings have the same shardings and collectives in a
 run and in `research.shard`. A test of losses passes even if every device does all the work."""
 
+import math
 from collections import Counter
+from functools import partial
 
 import jax
 import optax
@@ -46,6 +48,22 @@ class Network(nnx.Module):
         return self.head(x)
 
 
+class Scanned(Network):
+    """The same network, with its blocks in stacks."""
+
+    def __init__(self, rngs):
+        super().__init__(rngs)
+        keys = jax.random.split(rngs.params(), 4)
+        self.layers = nnx.vmap(lambda key: Block(nnx.Rngs(key), is_annotated=False))(keys)
+
+    def __call__(self, tokens):
+        run = nnx.scan(lambda x, layer: layer(x), in_axes=(nnx.Carry, 0), out_axes=nnx.Carry)
+        return self.head(run(self.embed(tokens), self.layers))
+
+
+ANNOTATED = partial(Network, is_annotated=True)
+
+
 def shard_shapes(weights):
     """Returns the shape of a device's shard of each weight."""
     leaves = jax.tree.leaves_with_path(weights)
@@ -59,8 +77,8 @@ def bytes_by_axis(compiled, mesh):
     return sent
 
 
-def in_a_run(is_annotated, mesh, settings):
-    learner = learner_of(Built(lambda rngs: Network(rngs, is_annotated)), mesh, **settings)
+def in_a_run(network, mesh, settings):
+    learner = learner_of(Built(network), mesh, **settings)
     batch = jax.device_put(BATCH, batch_sharding(learner.mesh, len(BATCH["inputs"])))
     update = learner.jit(learner.update, out_shardings=(shardings_of(learner.abstract_state), None))
     with jax.set_mesh(learner.mesh):
@@ -68,8 +86,8 @@ def in_a_run(is_annotated, mesh, settings):
     return shard_shapes(learner.abstract_state.parameters), bytes_by_axis(step, learner.mesh)
 
 
-def in_the_library(is_annotated, mesh, settings):
-    graph, weights = nnx.split(Network(nnx.Rngs(0), is_annotated))
+def in_the_library(network, mesh, settings):
+    graph, weights = nnx.split(network(nnx.Rngs(0)))
 
     def loss(weights, batch):
         logits = nnx.merge(graph, weights)(batch["inputs"])
@@ -99,24 +117,49 @@ def assert_alike(run, library):
 
 RULES = {"rules": {"up.kernel": (None, "model"), "down.kernel": ("model", None)}}
 
+STAGES = {"blocks": "layers", "microbatches": 2}
+
+
+def exhaustive(*values):
+    return pytest.param(*values, marks=pytest.mark.exhaustive)
+
 
 @pytest.mark.parametrize(
-    ("is_annotated", "mesh", "settings"),
+    ("network", "mesh", "settings"),
     [
-        (True, {"fsdp": 2, "tensor": 2}, {}),
-        (False, {"data": 2, "tensor": 2}, RULES),
-        pytest.param(False, {"fsdp": 4}, {}, marks=pytest.mark.exhaustive),
-        pytest.param(False, {"data": 2, "fsdp": 2}, {"zero": 1}, marks=pytest.mark.exhaustive),
+        (ANNOTATED, {"fsdp": 2, "tensor": 2}, {}),
+        (Network, {"data": 2, "tensor": 2}, RULES),
+        (Scanned, {"fsdp": 2, "stage": 2}, STAGES),
+        exhaustive(Network, {"fsdp": 4}, {}),
+        exhaustive(Network, {"data": 2, "fsdp": 2}, {"zero": 1}),
+        exhaustive(Scanned, {"tensor": 2, "stage": 2}, STAGES | RULES),
+        exhaustive(Scanned, {"fsdp": 2, "stage": 2}, STAGES | {"zero": 1}),
     ],
-    ids=["annotations", "rules", "fsdp", "zero-1"],
+    ids=["annotations", "rules", "stages", "fsdp", "zero-1", "stages-tensor", "stages-zero-1"],
 )
-def test_both_front_ends_have_the_same_shardings_and_collectives(is_annotated, mesh, settings):
-    case = is_annotated, mesh, settings
+def test_both_front_ends_have_the_same_shardings_and_collectives(network, mesh, settings):
+    case = network, mesh, settings
     assert_alike(in_a_run(*case), in_the_library(*case))
 
 
+@pytest.mark.parametrize(
+    ("network", "schedule"), [(Scanned, "interleaved"), exhaustive(Network, "1f1b")]
+)
+def test_blocks_that_a_run_rearranges_cost_the_library_one_exchange(network, schedule):
+    """A run stores each layer on the stage that computes it. `shard` keeps the user's tree."""
+    case = network, {"stage": 2}, STAGES | {"schedule": schedule}
+    run_shards, run_bytes = in_a_run(*case)
+    shards, sent = in_the_library(*case)
+    assert sum(map(math.prod, shards.values())) == sum(map(math.prod, run_shards.values()))
+
+    # A device sends half of its float32 shards of the blocks, and as much for their gradients.
+    exchange = 4 * sum(math.prod(shape) for name, shape in shards.items() if "layers" in name)
+    assert sent.keys() == run_bytes.keys()
+    assert sent["stage",] == pytest.approx(run_bytes["stage",] + exchange, abs=64)
+
+
 def test_the_law_catches_a_front_end_that_ignores_annotations(monkeypatch):
-    case = True, {"data": 2, "tensor": 2}, {}
+    case = ANNOTATED, {"data": 2, "tensor": 2}, {}
     monkeypatch.setattr(
         "research.parallel.library.frozen_weights.annotations_of",
         lambda tree: [None] * len(jax.tree.leaves(tree)),

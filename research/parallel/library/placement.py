@@ -16,7 +16,7 @@ from research.hosts.group.log import warn_once
 from research.parallel.analysis.repeated_layers import find_layers
 from research.parallel.axis_names import PARAMETER_AXES, for_all_dimensions, name_parts, resolve
 from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
-from research.parallel.layout import Annotated, Axes, Name, array_shardings, rule_of
+from research.parallel.layout import Annotated, Axes, Name, array_shardings, axes_of_spec, rule_of
 from research.parallel.library.blocks import Blocks
 from research.parallel.library.frozen_weights import Leaf, Weights
 from research.parallel.library.settings import Settings
@@ -37,6 +37,7 @@ class Placement:
         self.mesh = settings.mesh
         self.rules = settings.rules
         self.zero = settings.zero
+        self.has_rounds = settings.chunks > settings.stages
 
     def shardings(self) -> list[NamedSharding]:
         """Returns the shardings of the trained weights, and then those of the frozen ones.
@@ -200,6 +201,7 @@ class Placement:
         in_first_layer = {number: column[0] for column in columns for number in column}
         listed = {number for layers in lists if not layers.is_stacked for number in layers.leaves}
         arrays: dict[Path, Annotated] = {}
+        as_one_layer: dict[Path, Annotated] = {}
         for number in numbers:
             leaf = weights[number]
             names = axes[in_first_layer.get(number, number)]
@@ -212,10 +214,19 @@ class Placement:
                 metadata = {"staged": False}
             path = leaf.path or ("parameters",)
             arrays[path] = shape, {"axes": names, "stated": names is not None, **metadata}
-        found = array_shardings(arrays, self.mesh, split_unnamed=True).values()
+            as_one_layer[path] = arrays[path]
+            if number in in_first_layer:
+                as_one_layer[path] = (1, *shape[1:]), arrays[path][1]
+        found = array_shardings(arrays, self.mesh, split_unnamed=True)
+        if self.has_rounds:
+            # A stage then computes other rows of a stack than a contiguous part. To send them, XLA
+            # would gather the whole stack. It exchanges parts of each layer without that.
+            for path, sharding in array_shardings(as_one_layer, self.mesh, True).items():
+                if "stage" in axes_of_spec(sharding.spec):
+                    found[path] = sharding
         return {
             number: sharding.update(spec=jax.P(*sharding.spec[1:]))
             if number in listed
             else sharding
-            for number, sharding in zip(numbers, found, strict=True)
+            for number, sharding in zip(numbers, found.values(), strict=True)
         }

@@ -59,6 +59,13 @@ class Settings:
         return self.mesh.shape["stage"]
 
     @property
+    def chunks(self) -> int:
+        """The number of groups of layers on all stages together."""
+        if self.stages == 1:
+            return 1
+        return self.stages * self.pipeline.rounds_of(self.stages, self.microbatches)
+
+    @property
     def rewrites(self) -> RewriteSettings:
         return RewriteSettings(
             bfloat16=self.dtype is not None,

@@ -361,14 +361,13 @@ def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:
     """Returns the pipeline, if the mesh has stages. Raises UserError for too few `layers`."""
     if layers is None or settings.stages == 1:
         return None
-    chunks = settings.stages * settings.pipeline.rounds_of(settings.stages, settings.microbatches)
-    if layers.length < chunks:
+    if layers.length < settings.chunks:
         fix = "use fewer stages"
         if settings.stages <= layers.length:
             fix += ' or rounds, or schedule="1f1b"'
         raise UserError(
-            f"{layers.name or 'the model'} has {layers.length} blocks, too few for {chunks} "
-            f"chunks on the stages: {fix}"
+            f"{layers.name or 'the model'} has {layers.length} blocks, too few for "
+            f"{settings.chunks} chunks on the stages: {fix}"
         )
     return Stages(
         settings.pipeline,
