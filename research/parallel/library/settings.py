@@ -33,6 +33,7 @@ class Settings:
     remat: str | None
     dtype: Literal["bfloat16", "float8"] | None
     kernels: bool
+    bfloat16_attention: bool
     pipeline: PipelineConfig
     independent_examples: bool | None
 
@@ -51,6 +52,11 @@ class Settings:
         if self.mesh.shape["context"] > 1 and not self.kernels:
             raise UserError(
                 "`context` splits attention by our kernel, which kernels=False switches off: "
+                "leave out one of them"
+            )
+        if self.bfloat16_attention and not self.kernels:
+            raise UserError(
+                "bfloat16_attention=True rounds for a kernel, which kernels=False switches off: "
                 "leave out one of them"
             )
 
@@ -74,6 +80,7 @@ class Settings:
             experts=self.kernels,
             max_logits=MAX_LOGITS if self.kernels else None,
             center_head=self.kernels,
+            bfloat16_attention=self.bfloat16_attention,
         )
 
     def check_batch(self, batch: Tree, replicas: int = 1) -> None:

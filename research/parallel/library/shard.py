@@ -37,6 +37,7 @@ def shard(
     remat: str | bool | None = None,
     dtype: Literal["bfloat16", "float8"] | type | None = None,
     kernels: bool = True,
+    bfloat16_attention: bool = False,
     schedule: str | Order = "1f1b",
     rounds: int = 2,
     recompute: bool = False,
@@ -65,6 +66,8 @@ def shard(
         remat: what the blocks save, such as `dots` (True: `full`). They then run in a scan.
         dtype: the type in which matmuls and convolutions compute (None: as written).
         kernels: whether attention, experts and a large head get our kernels.
+        bfloat16_attention: whether attention in float32 is rounded to bfloat16 on GPUs and TPUs,
+            so that it gets a fused kernel. Scores and softmax keep 32 bits.
         schedule: `gpipe`, `1f1b`, `interleaved`, `zb-h1`, `zb-v`, or a function of your own.
         rounds: the chunks of layers on each stage, for `interleaved`.
         recompute: whether a stage saves only its input.
@@ -113,6 +116,7 @@ def shard(
                 remat=remat,
                 dtype="bfloat16" if dtype is jnp.bfloat16 else dtype,  # type: ignore[arg-type]
                 kernels=kernels,
+                bfloat16_attention=bfloat16_attention,
                 pipeline=PipelineConfig(schedule, rounds, blocks, recompute, skip_idle),  # type: ignore[arg-type]
                 independent_examples=independent_examples,
             )

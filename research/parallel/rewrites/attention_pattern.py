@@ -27,7 +27,7 @@ from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_
 
 Axis = tuple[int, ...]
 """The labels of an axis, the major one first."""
-Name = TypeVar("Name", int, Axis)
+Name = TypeVar("Name")
 FEATURES = -1
 """Label of the axis within a head, which the scores lack."""
 
@@ -386,8 +386,7 @@ def _in_order_of_operand(
     matmul: JaxprEqn, side: int, shared: list[Name], summed: Name, free: list[Name]
 ) -> list[Name]:
     """Returns the labels of a matmul's operand, given those of its three kinds of axes."""
-    axes: _MatmulAxes = _matmul_axes(matmul, side)
-    names: list[Name] = [summed, *shared]
-    known = dict(zip([*axes.summed, *axes.shared], names, strict=True))
+    axes = _matmul_axes(matmul, side)
+    known = dict(zip([*axes.summed, *axes.shared], [summed, *shared], strict=True))
     remaining = iter(free)
     return [known[n] if n in known else next(remaining) for n in range(len(known) + len(free))]

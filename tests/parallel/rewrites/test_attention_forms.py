@@ -7,9 +7,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import linen
-from jax.sharding import AbstractDevice, AbstractMesh, AxisType, use_abstract_mesh
+from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh, use_abstract_mesh
 
+import research
 from research import MeshConfig
+from research.cost.topology import compiling_for
 from research.parallel.kernels.blockwise_attention import splash_attention
 from research.parallel.mesh import AXES
 from research.parallel.rewrites import attention
@@ -278,6 +280,21 @@ def test_widened_queries_get_cudnn_if_nothing_is_lost_or_the_user_asks():
     assert on_h100(widened)[0]
     assert not on_h100(scaled)[0]
     assert on_h100(scaled, attention.AttentionOptions(bfloat16_attention=True))[0]
+
+
+@pytest.mark.parametrize("rounds", [False, True])
+def test_shard_rounds_attention_only_if_asked(rounds):
+    def loss(qkv, batch):
+        q, k, v = (x * batch[:, None, None, None] for x in qkv)
+        return by_einsum(q, k, v, None).sum()
+
+    *qkv, _ = inputs(dtype=np.float32)
+    batch = np.ones(len(qkv[0]), np.float32)
+    with compiling_for("h100:1") as devices:
+        mesh = Mesh(np.array(devices), ("data",))
+        sharded = research.shard(loss, qkv, batch, mesh=mesh, bfloat16_attention=rounds)
+        traced = jax.make_jaxpr(sharded.value_and_grad)(qkv, batch)
+    assert bool([*settings_of_cudnn(traced.jaxpr)]) == rounds
 
 
 def windowed(q, k, v, _):
