@@ -1,6 +1,7 @@
 """Attention as other people write it: in blocks, in cuDNN or in splash, with the plain results."""
 
 from functools import partial
+from importlib.util import find_spec
 
 import jax
 import jax.numpy as jnp
@@ -282,6 +283,7 @@ def test_widened_queries_get_cudnn_if_nothing_is_lost_or_the_user_asks():
     assert on_h100(scaled, attention.AttentionOptions(bfloat16_attention=True))[0]
 
 
+@pytest.mark.skipif(find_spec("jax_plugins") is None, reason="needs make setup EXTRA=gpu-compiler")
 @pytest.mark.parametrize("rounds", [False, True])
 def test_shard_rounds_attention_only_if_asked(rounds):
     def loss(qkv, batch):
