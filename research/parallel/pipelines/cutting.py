@@ -1,5 +1,11 @@
 """Cuts the traced program of a model into the parts of a pipeline.
 
+    x = table[tokens]                 free      `enter` returns x
+    mask = tokens > 0                 free      every layer computes it for itself
+    y = attend(x, mask, w0)           layer 0   gets x, and sends y
+    z = attend(y, mask, w1)           layer 1   gets y, and sends z
+    loss = mean(z @ table.T)          rest      `leave` gets z
+
 The model runs as it is written. Every operation of its `Graph` belongs to one of three groups:
 
     free     needs no parameter of the layers: embeddings, masks, positions, keys, empty caches.
@@ -7,8 +13,9 @@ The model runs as it is written. Every operation of its `Graph` belongs to one o
     layer j  depends on the parameters of layer j, and on those of no later layer
     rest     follows the last layer, and is only needed for the result
 
-Stages send the values of earlier layers that later operations read. What the result does not need
-is left out, such as the caches that the layers return.
+Stages send the values of earlier layers that later operations read. All messages have the same
+*slots*, one for each array. What the result does not need is left out, such as the caches that the
+layers return.
 
 Gradients follow the same paths as in the whole program. A value that has none there gets none
 through a message. A user's `custom_vjp` need not be linear in its cotangent, so it runs only once:
@@ -20,15 +27,16 @@ is one kind already, so it is unrolled only if more than its carry leads from la
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
-from typing import Any, NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Var
+from jax.extend.core import JaxprEqn, Var
+from jax.typing import ArrayLike, DTypeLike
 
 from research.base import Tree
 from research.base.spelling import has_arguments, setting
@@ -43,20 +51,30 @@ from research.parallel.rewriting import (
     is_linear,
     place_of,
     scan_inputs,
+    shape_of,
 )
 from research.parallel.side_effects import PRINTS, unknown_effect, with_effects
 
 Values = tuple[jax.Array, ...]
+Known = dict[Var, jax.Array]
+"""The values of some variables."""
+LayerResult = tuple[Values, list[jax.Array]]
+"""The message for the next layer, and the arrays for `Cut.write` and `Cut.report`."""
+LayerFunction = Callable[[Values, Tree, jax.Array, jax.Array], LayerResult]
+"""`layer(x, parameters, first, position)` runs layer `first + position` on the message `x`."""
+
 _ENTRY = -1
 """Owner of the operations that only the first stage computes, before its layers."""
 
 
 class _Layer(NamedTuple):
-    """A program from the sent values, the parameters and the `free` values to the sent values."""
+    """The program of a layer."""
 
     operations: list[Operation]
     inputs: list[Var]
+    """The slots of a message, the parameters, and the `free` values."""
     outputs: list[Var]
+    """The slots of the next message, and what the layer writes."""
     free: list[Var]
 
 
@@ -69,10 +87,15 @@ def cut(graph: Graph, others: Tree, name: str, runs_once: bool = False) -> "Cut"
     """
     graph.flatten(unrolls=not graph.stacks)
     if graph.stacks:
-        readers = [e for e, _ in graph.operations if e.primitive.name == "scan"]
-        scans = [each for each in readers if not graph.stacks.keys().isdisjoint(each.invars)]
-        if len(scans) == 1 and (parts := _OfScan(graph, others, scans[0])).is_exact():
-            return parts
+        scans = [
+            equation
+            for equation, _ in graph.operations
+            if equation.primitive.name == "scan" and _reads(equation, graph.stacks)
+        ]
+        if len(scans) == 1:
+            parts = _OfScan(graph, others, scans[0])
+            if parts.is_exact():
+                return parts
         graph.flatten(unrolls=True)
     return _OfLayers(graph, others, name, runs_once)
 
@@ -84,94 +107,128 @@ class Cut:
     """Whether the layers are the iterations of the function's own scan."""
     sent: Sequence[Var]
     """The variables of the `rest` that it gets from the layers."""
-    _slots: list[Any]
-    """An example of each value that stages send."""
-    _written: list[dict[int, Var]]
-    """For each layer, the new values of its buffers, by their numbers."""
     rest: list[Operation]
     """The operations from which `leave` takes those that the `results` need."""
     results: list[Var | None]
     """The outputs of the function. Those that the layers `report` themselves are None."""
+    _slots: list[Var]
+    """An example of each value that stages send."""
+    _written: list[dict[int, Var]]
+    """For each layer, the new values of its buffers. A buffer's number counts from the end, so it
+    is the same among the inputs and the outputs of the graph."""
 
     def __init__(self, graph: Graph, others: Tree):
-        self.graph, self._count, self._buffers = graph, len(graph.parameters), len(others[-1])
+        self.graph = graph
+        self._num_layers = len(graph.parameters)
+        self._num_buffers = len(others[-1])
         self._shared = graph.others[: len(jax.tree.leaves(others[0]))]
+        self._buffers = graph.others[len(graph.others) - self._num_buffers :]
 
     def _follow_gradients(self) -> None:
-        graph, equations = self.graph, [each.equation for each in self.graph.operations]
-        traced = (v for v, value in graph.constants.items() if isinstance(value, jax.core.Tracer))
-        sources = *graph.trained, *self._shared, *traced
-        self._varying = connected(equations, sources)
+        graph = self.graph
+        equations = [operation.equation for operation in graph.operations]
+        # A caller may differentiate by an array that the function closes over.
+        traced = [v for v, value in graph.constants.items() if isinstance(value, jax.core.Tracer)]
+        self._varying = connected(equations, [*graph.trained, *self._shared, *traced])
         """The values that have a derivative."""
-        results = graph.outputs[: len(graph.outputs) - self._buffers]
-        self._unread = self._varying - connected(equations, results, backward=True)
+        results = graph.outputs[: len(graph.outputs) - self._num_buffers]
+        self._without_cotangent = self._varying - connected(equations, results, backward=True)
         """The values that have a derivative but get no gradient, such as statistics."""
 
-    @property
-    def shapes(self) -> list[tuple[int, ...]]:
-        """The shapes of the values that stages send."""
-        return [each.aval.shape for each in self._slots]
+    # The three parts ----------------------------------------------------------------------------
 
     def enter(self, others: Tree) -> Values:
         """Returns the input of the first layer."""
         raise NotImplementedError
 
-    def layer_function(
-        self, others: Tree, size: int, is_padded: bool = False
-    ) -> Callable[..., Any]:
-        """Returns `layer(x, parameters, first, position)`, which runs layer `first + position` on a
-        stage with `size` layers. It returns the new `x`, and arrays for `write` and `report`. If
-        the stage `is_padded`, layers past the last one leave `x` as it is."""
+    def layer_function(self, others: Tree, size: int, is_padded: bool = False) -> LayerFunction:
+        """Returns the function of a layer on a stage with `size` layers. If the stage `is_padded`,
+        layers past the last one leave the message as it is."""
         layer = self._layer_function(others, size)
 
-        def padded(x: Values, parameters: Tree, first: jax.Array, position: jax.Array) -> Any:
-            is_real = first + position < self._count
-            y, written = unless_dummy(is_real, partial(layer, x, parameters, first, position))
+        def padded(x: Values, weights: Tree, first: jax.Array, position: jax.Array) -> LayerResult:
+            is_real = first + position < self._num_layers
+            y, written = unless_dummy(is_real, partial(layer, x, weights, first, position))
             return jax.tree.map(partial(jnp.where, is_real), y, x), written
 
         return padded if is_padded else layer
 
-    def _layer_function(self, others: Tree, size: int) -> Callable[..., Any]:
+    def _layer_function(self, others: Tree, size: int) -> LayerFunction:
         raise NotImplementedError
+
+    def leave(self, x: Values, others: Tree) -> Tree:
+        """Returns the result of the function, given the output `x` of the last layer."""
+        outputs = _present(self.results)
+        needed = needed_operations(self.rest, outputs, keeps_effects=True)
+        values = iter(self.graph.evaluate(needed, self._known(others) | self.received(x), outputs))
+        leaves = [None if result is None else next(values) for result in self.results]
+        return self.graph.result.unflatten(leaves)
+
+    def received(self, x: Values) -> Known:
+        """Returns the variables of the `rest` that the output `x` of the last layer has."""
+        raise NotImplementedError
+
+    def free(self, others: Tree, variables: Iterable[Var]) -> Known:
+        """Returns the values of `variables` that depend on no layer."""
+        outputs = [*dict.fromkeys(variables)]
+        operations = needed_operations(self.graph.operations, outputs)
+        values = self.graph.evaluate(operations, self._known(others), outputs)
+        return dict(zip(outputs, values, strict=True))
+
+    def _known(self, others: Tree) -> Known:
+        return dict(zip(self.graph.others, jax.tree.leaves(others), strict=True))
+
+    # What the layers return besides their messages ----------------------------------------------
 
     def report(self, others: Tree, written: list[jax.Array], first: jax.Array) -> Tree:
         """Returns the share of the layers from `first` on in the result, with None for what `leave`
         returns."""
         return self.graph.result.unflatten([None] * len(self.results))
 
-    def received(self, x: Values) -> dict[Var, Any]:
-        """Returns the variables of the `rest` that the output `x` of the last layer has."""
-        raise NotImplementedError
+    def write(self, buffers: Values, written: list[jax.Array], first: jax.Array) -> Values:
+        """Returns `buffers` with what the layers from `first` on have `written`, [size, ...]."""
+        new = [*buffers]
+        for layer, numbers in enumerate(self._written):
+            for number, rows in zip(numbers, written, strict=False):
+                old = new[number]
+                position = layer % len(rows)
+                value = rows[position]
+                if old.ndim > value.ndim:  # one buffer stacks those of all layers
+                    value = old.at[layer].set(value)
+                is_on_this_stage = layer - position == first
+                new[number] = jnp.where(is_on_this_stage, value, old)
+        return tuple(new)
 
-    def leave(self, x: Values, others: Tree) -> Tree:
-        """Returns the result of the function, given the output `x` of the last layer."""
-        outputs = [*filter(None, self.results)]
-        needed = needed_operations(self.rest, outputs, keeps_effects=True)
-        values = iter(self.graph.evaluate(needed, self._known(others) | self.received(x), outputs))
-        return self.graph.result.unflatten([each and next(values) for each in self.results])
+    # Questions about the program ----------------------------------------------------------------
+
+    @property
+    def shapes(self) -> list[tuple[int, ...]]:
+        """The shapes of the values that stages send."""
+        return [shape_of(slot).shape for slot in self._slots]
 
     def after_layers(self) -> list[Operation] | None:
         """Returns the operations of the `rest` that depend on the layers (None: it prints)."""
-        reached, found = {*self.sent}, []
-        for each in needed_operations(self.rest, filter(None, self.results), keeps_effects=True):
-            if any(with_effects([each.equation])):
+        reached = {*self.sent}
+        operations = []
+        for operation in needed_operations(self.rest, _present(self.results), keeps_effects=True):
+            if any(with_effects([operation.equation])):
                 return None
-            if not reached.isdisjoint(each.equation.invars):
-                reached.update(each.equation.outvars)
-                found.append(each)
-        return found
-
-    def _all_operations(self) -> list[Operation]:
-        return self.graph.operations
+            if _reads(operation.equation, reached):
+                reached.update(operation.equation.outvars)
+                operations.append(operation)
+        return operations
 
     def states_sharding(self) -> bool:
         """Returns whether the model itself splits an array over `tensor`."""
-        stated = (each.params.get("sharding") for each, _ in self._all_operations())
-        return any("tensor" in jax.tree.leaves(tuple(getattr(s, "spec", ()))) for s in stated)
+        for equation, _ in self._all_operations():
+            spec = getattr(equation.params.get("sharding"), "spec", ())
+            if "tensor" in jax.tree.leaves(tuple(spec)):
+                return True
+        return False
 
-    def types_in_use(self) -> tuple[list[Any], list[Any]]:
-        """Returns the types in which the program computes with the parameters of a layer, and with
-        the `others`. A type has 16 bits if every use converts the array first.
+    def types_in_use(self) -> tuple[list[DTypeLike], list[DTypeLike]]:
+        """Returns the dtypes in which the program computes with the parameters of a layer, and with
+        the `others`. A dtype has 16 bits if every use converts the array first.
 
         A conversion after a lookup or inside a loop does not count. Moved before them, it would
         sum their gradients in 16 bits.
@@ -181,40 +238,25 @@ class Cut:
             for variable in equation.invars:
                 readers[variable].append(equation)
 
-        def type_of(*variables: Any) -> Any:
-            types = {
-                type_of(each.outvars[0])
-                if each.primitive.name in ("reshape", "transpose")
-                else each.params.get("new_dtype", "float32")
-                for variable in variables
-                for each in readers[variable]
-            }
-            return types.pop() if [*types] == [jnp.bfloat16] else variables[0].aval.dtype
+        def dtype_in_use(*variables: Var) -> DTypeLike:
+            dtypes = set()
+            for variable in variables:
+                for reader in readers[variable]:
+                    if reader.primitive.name in ("reshape", "transpose"):
+                        dtypes.add(dtype_in_use(reader.outvars[0]))
+                    else:
+                        dtypes.add(reader.params.get("new_dtype", "float32"))
+            return dtypes.pop() if [*dtypes] == [jnp.bfloat16] else shape_of(variables[0]).dtype
 
-        return [*map(type_of, *self.graph.parameters)], [*map(type_of, self.graph.others)]
+        columns = zip(*self.graph.parameters, strict=True)
+        of_layers = [dtype_in_use(*column) for column in columns]
+        return of_layers, [*map(dtype_in_use, self.graph.others)]
 
-    def write(self, buffers: Values, written: list[jax.Array], first: jax.Array) -> Values:
-        """Returns `buffers` with what the layers from `first` on have `written`, [size, ...]."""
-        new = [*buffers]
-        for layer, numbers in enumerate(self._written):
-            for number, rows in zip(numbers, written, strict=False):
-                old, value = new[number], rows[layer % len(rows)]
-                value = old.at[layer].set(value) if old.ndim > value.ndim else value
-                new[number] = jnp.where(layer - layer % len(rows) == first, value, old)
-        return tuple(new)
+    def _all_operations(self) -> list[Operation]:
+        return self.graph.operations
 
-    def _known(self, others: Tree) -> dict[Var, Any]:
-        return dict(zip(self.graph.others, jax.tree.leaves(others), strict=True))
-
-    def free(self, others: Tree, variables: Iterable[Var]) -> dict[Var, Any]:
-        """Returns the values of `variables` that depend on no layer."""
-        graph, variables = self.graph, list(dict.fromkeys(variables))
-        operations = needed_operations(graph.operations, variables)
-        values = graph.evaluate(operations, self._known(others), variables)
-        return dict(zip(variables, values, strict=True))
-
-    def _has_own_gradient(self, equation: Any) -> bool:
-        return not self._varying.isdisjoint(equation.invars) and has_custom_gradient(equation)
+    def _has_custom_gradient(self, equation: JaxprEqn) -> bool:
+        return _reads(equation, self._varying) and has_custom_gradient(equation)
 
 
 class _OfScan(Cut):
@@ -225,74 +267,138 @@ class _OfScan(Cut):
 
     keeps_scan = True
 
-    def __init__(self, graph: Graph, others: Tree, scan: Any):
+    def __init__(self, graph: Graph, others: Tree, scan: JaxprEqn):
         super().__init__(graph, others)
         self._follow_gradients()
-        self._scan, self._terms = scan, list[Operation]()
-        self._fixed, self._start, self._stacks = scan_inputs(scan, scan.invars)
-        self._slots, ys = scan.outvars[: len(self._start)], scan.outvars[len(self._start) :]
-        self.sent, self.rest, self._of_rows = self._slots, [], {*ys}
-        for each in (each for each in graph.operations if each.equation is not scan):
-            is_term = not self._of_rows.isdisjoint(each.equation.invars)
-            self._of_rows.update(each.equation.outvars if is_term else ())
-            (self._terms if is_term else self.rest).append(each)
-        buffers = {n: graph.outputs[n] for n in range(-self._buffers, 0) if graph.outputs[n] in ys}
-        self._written, outputs = [buffers] * self._count, [*graph.outputs]
-        for number in buffers:
-            outputs[number] = graph.others[number]
-        self.results = [None if each in self._of_rows else each for each in outputs]
-        self._reported = [each for each in outputs if each in self._of_rows]
+        self._scan = scan
+        self._constants, self._first_carry, self._stacks = scan_inputs(scan, scan.invars)
+        self._slots = scan.outvars[: len(self._first_carry)]
+        self.sent = self._slots
+        stacked_results = scan.outvars[len(self._slots) :]
+
+        self._of_rows = {*stacked_results}
+        """The values that depend on the stacked results."""
+        self._terms: list[Operation] = []
+        """The operations that compute them. Each stage runs these for its own rows."""
+        self.rest = []
+        for operation in graph.operations:
+            if operation.equation is scan:
+                continue
+            if _reads(operation.equation, self._of_rows):
+                self._of_rows.update(operation.equation.outvars)
+                self._terms.append(operation)
+            else:
+                self.rest.append(operation)
+
+        # The layers write their buffers themselves, so `leave` returns those as it gets them.
+        outputs = [*graph.outputs]
+        buffers = {}
+        for number in range(-self._num_buffers, 0):
+            if outputs[number] in stacked_results:
+                buffers[number] = outputs[number]
+                outputs[number] = graph.others[number]
+        self._written = [buffers] * self._num_layers
+        self.results = [None if output in self._of_rows else output for output in outputs]
+        self._reported = [output for output in outputs if output in self._of_rows]
         read = inputs_of(self._terms, self._reported)
-        self._stacked = [*buffers.values(), *(each for each in ys if each in read)]
+        self._stacked = [*buffers.values(), *(rows for rows in stacked_results if rows in read)]
+        """The stacked results of which a layer returns its row."""
 
     def is_exact(self) -> bool:
         """Returns whether these parts compute the function, with its gradients and effects."""
-        graph, scan = self.graph, self._scan
-        numbers = (v for v, x in graph.constants.items() if not isinstance(x, jax.Array))
-        zeros = {each for each in numbers if not np.any(graph.constants[each])}
-
-        def sources(variables: Iterable[Var]) -> tuple[list[Operation], set[Var]]:
-            operations = needed_operations(self.rest, variables := [*variables])
-            return operations, {*inputs_of(operations, variables)}
-
-        factors = {*inputs_of(self._terms, ())} - self._of_rows
-        buffers = {*graph.others[len(graph.others) - self._buffers :]}
-        written = {graph.others[number] for number in self._written[0]}
-        of_layers = {*self._fixed, *self._stacks, *factors} - graph.stacks.keys() - written
-        in_layers, read_by_layers = sources(of_layers)
-        first, read_first = sources(self._start)
-        last, read_last = sources(filter(None, self.results))
-        repeated = {id(each) for each in first} & {id(each) for each in last}
-        twice = [*in_layers, *(each for each in first if id(each) in repeated)]
-        reports = [each.equation for each in self.rest if _is_report(each)]
-        read = {*read_last, *(v for each in reports for v in each.invars)}
         return (
-            scan.params["length"] == self._count
-            and not scan.params["reverse"]
-            and None not in self.results[len(self.results) - self._buffers :]
-            and written <= {*self._stacks} - {*self._fixed}
-            and (read | read_first | {*self._fixed}).isdisjoint(graph.stacks)
-            and read_by_layers.isdisjoint({*graph.stacks, *self._slots})
-            and (read_by_layers | read_first).isdisjoint(buffers)
-            and all(is_linear(each.equation, self._of_rows, zeros) for each in self._terms)
-            and not any(is_float(each) and each in self._unread for each in self._slots)
-            and not any(self._has_own_gradient(each.equation) for each in twice)
-            and all(
-                e.primitive.name in PRINTS for e in with_effects(o[0] for o in graph.operations)
-            )
+            self._scan.params["length"] == self._num_layers
+            and not self._scan.params["reverse"]
+            and self._layers_own_their_buffers()
+            and self._only_the_scan_reads_stacks()
+            and self._terms_can_be_added()
+            and self._keeps_gradients()
+            and self._only_prints()
         )
+
+    @property
+    def _stacked_buffers(self) -> set[Var]:
+        """The old values of the buffers that the layers write."""
+        return {self.graph.others[number] for number in self._written[0]}
+
+    @cached_property
+    def _for_layers(self) -> "_Sources":
+        """What every stage computes for its layers and their terms."""
+        factors = {*inputs_of(self._terms, ())} - self._of_rows
+        read = {*self._constants, *self._stacks, *factors}
+        return _Sources.of(self.rest, read - self.graph.stacks.keys() - self._stacked_buffers)
+
+    @cached_property
+    def _for_entry(self) -> "_Sources":
+        return _Sources.of(self.rest, self._first_carry)
+
+    @cached_property
+    def _for_results(self) -> "_Sources":
+        return _Sources.of(self.rest, _present(self.results))
+
+    def _layers_own_their_buffers(self) -> bool:
+        """Returns whether a layer reads and writes only its own row of a buffer, as BatchNorm does.
+        A stage lacks the current values of all other rows."""
+        new_buffers = self.results[len(self.results) - self._num_buffers :]
+        is_written_as_returned = None not in new_buffers
+        is_read_by_row = self._stacked_buffers <= {*self._stacks} - {*self._constants}
+        read_elsewhere = self._for_layers.inputs | self._for_entry.inputs
+        return (
+            is_written_as_returned and is_read_by_row and read_elsewhere.isdisjoint(self._buffers)
+        )
+
+    def _only_the_scan_reads_stacks(self) -> bool:
+        """Returns whether a stage can do with its own rows of the parameters, unlike a penalty on
+        all weights, and whether its terms can do without the output of the last layer."""
+        read = {*self._constants}
+        for sources in (self._for_entry, self._for_layers, self._for_results):
+            read |= sources.inputs
+        for operation in filter(_is_only_effect, self.rest):
+            read.update(operation.equation.invars)
+        needs_last_layer = not self._for_layers.inputs.isdisjoint(self._slots)
+        return read.isdisjoint(self.graph.stacks) and not needs_last_layer
+
+    def _terms_can_be_added(self) -> bool:
+        """Returns whether the terms are linear in the layers' rows, as a sum of router losses is.
+        Each stage then computes them with zeros for the rows of all others."""
+        zeros = {
+            variable
+            for variable, value in self.graph.constants.items()
+            if not isinstance(value, jax.Array) and not np.any(value)
+        }
+        return all(is_linear(equation, self._of_rows, zeros) for equation, _ in self._terms)
+
+    def _keeps_gradients(self) -> bool:
+        """Returns whether no message gets a cotangent that it lacks in the whole program, and no
+        `custom_vjp` runs in several parts."""
+        if any(is_float(slot) and slot in self._without_cotangent for slot in self._slots):
+            return False
+        in_results = {*map(id, self._for_results.operations)}
+        at_both_ends = [entry for entry in self._for_entry.operations if id(entry) in in_results]
+        repeated = [*self._for_layers.operations, *at_both_ends]
+        return not any(self._has_custom_gradient(equation) for equation, _ in repeated)
+
+    def _only_prints(self) -> bool:
+        effects = with_effects(equation for equation, _ in self.graph.operations)
+        return all(equation.primitive.name in PRINTS for equation in effects)
 
     @cached_property
     def _body(self) -> _Layer:
         """An iteration. Its `free` values are the rows of stacks that are no parameters."""
-        graph, body = self.graph, self._scan.params["jaxpr"]
-        _, carry, rows = scan_inputs(self._scan, [*map(Var, body.in_avals)])
-        pairs = [*zip(self._stacks, rows, strict=True)]
-        rows = [graph.stacks[stack][0] if stack in graph.stacks else row for stack, row in pairs]
-        operations, outputs = graph.body_of(self._scan, [*self._fixed, *carry, *rows])
-        of_stack = dict(zip(self._scan.outvars, outputs, strict=True))
-        outputs = [*outputs[: len(carry)], *(of_stack[each] for each in self._stacked)]
-        free = [row for stack, row in pairs if stack not in graph.stacks]
+        graph = self.graph
+        body_inputs = [Var(aval) for aval in self._scan.params["jaxpr"].in_avals]
+        _, carry, new_rows = scan_inputs(self._scan, body_inputs)
+        rows = []
+        free = []
+        for stack, row in zip(self._stacks, new_rows, strict=True):
+            if stack in graph.stacks:
+                rows.append(graph.stacks[stack][0])  # the first layer stands for all
+            else:
+                rows.append(row)
+                free.append(row)
+        operations, results = graph.body_of(self._scan, [*self._constants, *carry, *rows])
+        row_of = dict(zip(self._scan.outvars, results, strict=True))
+        outputs = [*results[: len(carry)], *(row_of[stack] for stack in self._stacked)]
         operations = needed_operations(operations, outputs, keeps_effects=True)
         return _Layer(operations, [*carry, *graph.parameters[0], *free], outputs, free)
 
@@ -300,16 +406,17 @@ class _OfScan(Cut):
         return [*self.graph.operations, *self._body.operations]
 
     def enter(self, others: Tree) -> Values:
-        values = self.free(others, self._start)
-        return tuple(map(_to_send, map(values.get, self._start), self._slots))
+        values = self.free(others, self._first_carry)
+        return tuple(map(_to_send, map(values.get, self._first_carry), self._slots))
 
-    def _layer_function(self, others: Tree, size: int) -> Callable[..., Any]:
-        body, stacks = self._body, [each for each in self._stacks if each not in self.graph.stacks]
-        free = self.free(others, [*self._fixed, *stacks])
+    def _layer_function(self, others: Tree, size: int) -> LayerFunction:
+        body = self._body
+        free_stacks = [stack for stack in self._stacks if stack not in self.graph.stacks]
+        free = self.free(others, [*self._constants, *free_stacks])
 
-        def layer(x: Values, parameters: Tree, first: jax.Array, position: jax.Array) -> Any:
-            rows = at([jnp.asarray(free[each]) for each in stacks], first + position)
-            values = *map(_received, x, self._slots), *jax.tree.leaves(parameters), *rows
+        def layer(x: Values, weights: Tree, first: jax.Array, position: jax.Array) -> LayerResult:
+            rows = at([jnp.asarray(free[stack]) for stack in free_stacks], first + position)
+            values = [*map(_received, x, self._slots), *jax.tree.leaves(weights), *rows]
             known = free | dict(zip(body.inputs, values, strict=True))
             y = self.graph.evaluate(body.operations, known, body.outputs)
             return tuple(map(_to_send, y, self._slots)), y[len(self._slots) :]
@@ -318,16 +425,31 @@ class _OfScan(Cut):
 
     def report(self, others: Tree, written: list[jax.Array], first: jax.Array) -> Tree:
         def among_zeros(rows: jax.Array) -> jax.Array:
-            zeros = jnp.zeros((self._count + len(rows), *rows.shape[1:]), rows.dtype)
-            return jax.lax.dynamic_update_slice_in_dim(zeros, rows, first, 0)[: self._count]
+            # The further rows take the padding of a stage.
+            zeros = jnp.zeros((self._num_layers + len(rows), *rows.shape[1:]), rows.dtype)
+            return jax.lax.dynamic_update_slice_in_dim(zeros, rows, first, 0)[: self._num_layers]
 
         known = self.free(others, (v for v in inputs_of(self._terms, ()) if v not in self._of_rows))
         known |= dict(zip(self._stacked, map(among_zeros, written), strict=True))
         values = iter(self.graph.evaluate(self._terms, known, self._reported))
-        return self.graph.result.unflatten([None if v else next(values) for v in self.results])
+        leaves = [next(values) if result is None else None for result in self.results]
+        return self.graph.result.unflatten(leaves)
 
-    def received(self, x: Values) -> dict[Var, Any]:
+    def received(self, x: Values) -> Known:
         return dict(zip(self._slots, map(_received, x, self._slots), strict=True))
+
+
+class _Sources(NamedTuple):
+    """The operations on which some variables depend, and the inputs of these operations."""
+
+    operations: list[Operation]
+    inputs: set[Var]
+
+    @classmethod
+    def of(cls, operations: list[Operation], variables: Iterable[Var]) -> "_Sources":
+        outputs = [*variables]
+        needed = needed_operations(operations, outputs)
+        return cls(needed, {*inputs_of(needed, outputs)})
 
 
 class _OfLayers(Cut):
@@ -336,103 +458,65 @@ class _OfLayers(Cut):
     def __init__(self, graph: Graph, others: Tree, name: str, runs_once: bool):
         super().__init__(graph, others)
         self._name = name
-        self._limit = "a pipeline stage has only its own blocks"
-        self._way_out = f"use {setting('mesh.stage', 1)}"
-        if jax.sharding.get_abstract_mesh().shape.get("stage", 1) == 1:
+        if jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1:
+            self._limit = "a pipeline stage has only its own blocks"
+            self._way_out = f"use {setting('mesh.stage', 1)}"
+        else:
             self._limit = "a scan has one block at a time"
             causes = "remat" if has_arguments() else "--compute.scan and --compute.remat"
             self._way_out = f"leave out {causes}"
-        self._written = self._take_buffers(len(others[-1]))
+        self._written = self._take_buffers()
         self._follow_gradients()
-        self._owners = self._assigned()
+
+        # Give each operation to a part.
+        self._rest_owner = self._num_layers
+        self._owners = self._earliest_owners()
+        """For each operation: its layer, `_ENTRY`, `_rest_owner`, or None if it is free."""
+        self._split_rest_from_last_layer()
         self._check_effects(runs_once and not graph.remat)
-        self._defer_updates(len(others[-1]))
-        cuts = self._cuts()
-        places = [_places(cut) for cut in cuts]
-        slots = {place: each for cut in places for place, each in cut.items()}
-        self._slots = list(slots.values())
-        self._sent = [[cut.get(place) for place in slots] for cut in places]
-        """The values in the slots before each layer, and after the last (None: it is unused)."""
-        self._sent[0] = self._first_values()
-        self.sent, self.results = cuts[-1], [*graph.outputs]
+        self._defer_updates_of_buffers()
         self.rest = [
-            each
-            for each, owner in zip(graph.operations, self._owners, strict=True)
-            if owner in (None, self._count) and (each.scope is None or not _is_report(each))
+            operation
+            for operation, owner in zip(graph.operations, self._owners, strict=True)
+            if owner in (None, self._rest_owner)
+            and (operation.scope is None or not _is_only_effect(operation))  # its layer prints
         ]
+        self.results = [*graph.outputs]
 
-    @cached_property
-    def _layers(self) -> list[_Layer]:
-        return [*map(self._layer, range(self._count))]
+        # Give each value that crosses a border a slot.
+        crossing = self._crossing_values()
+        in_slots = [_by_slot(values) for values in crossing]
+        slots = {slot: value for message in in_slots for slot, value in message.items()}
+        self._slots = [*slots.values()]
+        self._messages = [[message.get(slot) for slot in slots] for message in in_slots]
+        """The values in the slots before each layer, and after the last (None: it is unused)."""
+        self._messages[0] = self._first_message()
+        self.sent = crossing[-1]
 
-    @cached_property
-    def kinds(self) -> np.ndarray:
-        """For each layer, the number of the first layer of its kind."""
-        forms = [
-            (form_of([o.equation for o in each.operations], *each[1:3]), self._are_unread(j + 1))
-            for j, each in enumerate(self._layers)
-        ]
-        return np.array([forms.index(form) for form in forms])
+    # Buffers ------------------------------------------------------------------------------------
 
-    def enter(self, others: Tree) -> Values:
-        values = self.free(others, [each for each in self._sent[0] if each is not None])
-        x = map(_to_send, (each and values[each] for each in self._sent[0]), self._slots)
-        return _stopped(x, self._are_unread(0))
-
-    def _layer_function(self, others: Tree, size: int) -> Callable[..., Any]:
-        free = self.free(others, [each for layer in self._layers for each in layer.free])
-        kinds, numbers = np.unique(self.kinds, return_inverse=True)
-        is_repeated = (numbers == np.resize(numbers[:size], self._count)).all()
-        mesh = jax.sharding.get_abstract_mesh()
-        is_partitioned = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
-
-        def of_kind(kind: int, x: Values, parameters: Tree, number: jax.Array) -> Any:
-            own, is_alike = self._layers[kind], self.kinds == kind
-            rank = jnp.asarray(np.maximum(np.cumsum(is_alike) - 1, 0), jnp.int32)[number]
-            choices = zip(*(self._layers[j].free for j in np.flatnonzero(is_alike)), strict=True)
-            values = [*self._inputs(x, np.flatnonzero(is_alike)), *jax.tree.leaves(parameters)]
-            values += [self._chosen(rank, each, free) for each in choices]
-            known = dict(zip(own.inputs, values, strict=True))
-            y = self.graph.evaluate(own.operations, known, own.outputs)
-            sent = _stopped(map(_to_send, y, self._slots), self._are_unread(kind + 1))
-            return sent, y[len(self._slots) :]
-
-        def layer(x: Values, parameters: Tree, first: jax.Array, position: jax.Array) -> Any:
-            branches, number = [partial(of_kind, kind) for kind in kinds], first + position
-            index = jnp.asarray(numbers, jnp.int32)[position if is_repeated else number]
-            if is_repeated or not is_partitioned:
-                runs = "_".join(map(str, np.bincount(numbers)))  # for `research.cost`
-                scope = jax.named_scope(f"runs_{runs}_of_{self._count}")
-                with scope if len(kinds) > 1 else nullcontext():
-                    return jax.lax.switch(index, branches, x, parameters, number)
-            # All devices must take part in the collectives of a branch.
-            results = [
-                unless_dummy(index == k, partial(branch, x, parameters, number))
-                for k, branch in enumerate(branches)
-            ]
-            return jax.tree.map(partial(jax.lax.select_n, index), *results)
-
-        return layer
-
-    def _take_buffers(self, count: int) -> list[dict[int, Var]]:
+    def _take_buffers(self) -> list[dict[int, Var]]:
         """Takes the buffers that layers write out of the result, so that no stage sends them."""
-        graph, written = self.graph, [dict[int, Var]() for _ in range(self._count)]
-        scopes = {v: each.scope for each in graph.operations for v in each.equation.outvars}
-        read = {
-            v for each in graph.operations if each.scope is not None for v in each.equation.invars
-        }
-        of_layers = {*inputs_of(needed_operations(graph.operations, read), [*read])}
-        for number in range(-count, 0):
-            old, new = graph.others[number], graph.outputs[number]
-            if old in of_layers:
-                graph.outputs[number] = old
-                for part in graph.rows.get(new, [new]):
-                    if (layer := scopes.get(part)) is None:
-                        raise self._unequal_buffers()
-                    written[layer][number] = part
-        if len({tuple(map(type_of_value, own.values())) for own in written}) > 1:
+        graph = self.graph
+        scope_of = {v: scope for equation, scope in graph.operations for v in equation.outvars}
+        in_layers = [equation for equation, scope in graph.operations if scope is not None]
+        operands = {variable for equation in in_layers for variable in equation.invars}
+        read_by_layers = _Sources.of(graph.operations, operands).inputs
+        written: list[dict[int, Var]] = [{} for _ in range(self._num_layers)]
+        for number in range(-self._num_buffers, 0):
+            old = graph.others[number]
+            new = graph.outputs[number]
+            if old not in read_by_layers:
+                continue
+            graph.outputs[number] = old
+            for part in graph.rows.get(new, [new]):
+                layer = scope_of.get(part)
+                if layer is None:
+                    raise self._unequal_buffers()
+                written[layer][number] = part
+        if len({tuple(map(type_of_value, buffers.values())) for buffers in written}) > 1:
             raise self._unequal_buffers()
-        results = [*graph.outputs, *(each for own in written for each in own.values())]
+        results = [*graph.outputs, *(new for buffers in written for new in buffers.values())]
         graph.operations = needed_operations(graph.operations, results, keeps_effects=True)
         return written
 
@@ -442,199 +526,323 @@ class _OfLayers(Cut):
             f"implemented for stages and scans: give each block its own, or {self._way_out}"
         )
 
-    def received(self, x: Values) -> dict[Var, Any]:
-        pairs = zip(self._sent[-1], self._inputs(x, [-1]), strict=True)
-        return {each: value for each, value in pairs if each is not None}
+    # The owner of each operation ----------------------------------------------------------------
 
-    def _inputs(self, x: Values, readers: Iterable[int]) -> list[Any]:
-        """Returns the values of a message `x` for one of these layers."""
-        columns = zip(*(self._sent[j] for j in readers), strict=True)
-        return [*map(_received, _stopped(x, map(self._varying.isdisjoint, columns)), self._slots)]
+    def _earliest_owners(self) -> list[int | None]:
+        """Returns the layer of each operation, or None if it is free. The last layer still has the
+        rest. Raises UserError unless the layers run one after another."""
+        graph = self.graph
+        readers = [equation for equation, _ in graph.operations if _reads(equation, graph.layer_of)]
+        results_of_readers = [result for equation in readers for result in equation.outvars]
+        upstream = needed_operations(graph.operations, results_of_readers)
+        feeds_layers = {id(equation) for equation, _ in upstream}
 
-    def _are_unread(self, cut: int) -> list[bool]:
-        return [each in self._unread for each in self._sent[cut]]
-
-    def _chosen(self, rank: jax.Array, variables: Sequence[Any], free: dict[Var, Any]) -> Any:
-        """Returns the value of `variables[rank]`. A number that all have in common stays one."""
-        first, values = variables[0], [free[each] for each in variables]
-        if all(each is values[0] or _are_equal(each, values[0]) for each in values):
-            return values[0]
-        return jax.lax.select_n(rank, *(jnp.asarray(each, first.aval.dtype) for each in values))
-
-    def _assigned(self) -> list[int | None]:
-        """Returns the layer of each operation: None if it is free, and `count` for the rest."""
-        graph, last = self.graph, self._count - 1
-        layer_of, of_data = dict(graph.layer_of), set(graph.others)
+        layer_of = dict(graph.layer_of)  # grows from the parameters to all that depends on them
         owners: list[int | None] = []
-        operations = (o.equation for o in graph.operations)
-        of_layers = (v for e in operations if graph.layer_of.keys() & e.invars for v in e.outvars)
-        for_layers = {id(each.equation) for each in needed_operations(graph.operations, of_layers)}
         for equation, scope in graph.operations:
-            if any(each in graph.stacks for each in equation.invars):
+            if _reads(equation, graph.stacks):
                 self._refuse(
                     equation,
                     f"the model or its loss reads parameters of {self._name} outside of their scan",
                     "pass all stacked parameters to one scan, and use weight decay for a penalty",
                 )
-            if not of_data.isdisjoint(equation.invars):
-                of_data.update(equation.outvars)
-            read = [layer_of[each] for each in equation.invars if each in layer_of]
-            direct = {graph.layer_of[each] for each in equation.invars if each in graph.layer_of}
-            owner = (min(direct or [max(read)]) if scope is None else scope) if read else None
-            if owner is None and id(equation) in for_layers and self._has_own_gradient(equation):
-                owner, read = _ENTRY if scope is None else scope, [_ENTRY]
-            elif owner == _ENTRY and not equation.outvars:
-                owner = self._count
+            needed_layers = [layer_of[v] for v in equation.invars if v in layer_of]
+            owner: int | None
+            if needed_layers:
+                owner = self._layer_of(equation, scope, max(needed_layers))
+            elif id(equation) in feeds_layers and self._has_custom_gradient(equation):
+                owner = _ENTRY if scope is None else scope  # as a free one, it would run many times
+            else:
+                owner = None
             owners.append(owner)
-            if owner is None:
-                continue
-            if len(direct | {owner}) > 1:
-                self._refuse(
-                    equation,
-                    f"one operation needs the parameters of several of {self._name}",
-                    "call each block directly, with its own parameters",
-                )
-            if max(read) > owner:
-                self._refuse(
-                    equation,
-                    f"the model uses block {owner} of {self._name} after block {max(read)}",
-                    "call each block once and in order, and keep shared parameters outside of them",
-                )
-            layer_of.update(dict.fromkeys(equation.outvars, owner))
-        if unused := set(range(self._count)) - set(owners):
+            if owner is not None:
+                layer_of.update(dict.fromkeys(equation.outvars, owner))
+        if unused := set(range(self._num_layers)) - set(owners):
             raise UserError(
                 f"the loss does not depend on block {min(unused)} of {self._name}, so they "
                 f"cannot be split: call all blocks, or {self._way_out}"
             )
-        in_layer: set[Var] = set()  # what the last layer itself reads
-        for number, (equation, scope) in reversed(list(enumerate(graph.operations))):
-            if owners[number] == last:
-                is_own = scope is not None or of_data.isdisjoint(equation.invars)
-                is_own |= any(each in graph.layer_of for each in equation.invars)
-                if is_own or not in_layer.isdisjoint(equation.outvars):
-                    in_layer.update(equation.invars)
-                else:
-                    owners[number] = self._count
         return owners
+
+    def _layer_of(self, equation: JaxprEqn, scope: int | None, last_needed: int) -> int:
+        """Returns the owner of an equation that depends on the layers up to `last_needed`."""
+        layer_of = self.graph.layer_of
+        of_parameters = {layer_of[v] for v in equation.invars if v in layer_of}
+        owner = min(of_parameters, default=last_needed) if scope is None else scope
+        if owner == _ENTRY and not equation.outvars:  # `enter` computes only values, and no print
+            owner = self._rest_owner
+        if of_parameters - {owner}:
+            self._refuse(
+                equation,
+                f"one operation needs the parameters of several of {self._name}",
+                "call each block directly, with its own parameters",
+            )
+        if last_needed > owner:
+            self._refuse(
+                equation,
+                f"the model uses block {owner} of {self._name} after block {last_needed}",
+                "call each block once and in order, and keep shared parameters outside of them",
+            )
+        return owner
+
+    def _split_rest_from_last_layer(self) -> None:
+        """Moves the operations on data that the last layer does not need to the rest."""
+        of_data = _downstream(self.graph.operations, self.graph.others)
+        self._move_to_rest(
+            owners={self._num_layers - 1}, may_move=lambda equation: _reads(equation, of_data)
+        )
+
+    def _defer_updates_of_buffers(self) -> None:
+        """Moves the updates of buffers between the layers to the rest. Only the last stage has the
+        current values of these buffers."""
+        of_buffers = _downstream(self.graph.operations, self._buffers)
+        self._move_to_rest(
+            owners={_ENTRY, *range(self._num_layers)},
+            may_move=lambda equation: not of_buffers.isdisjoint(equation.outvars),
+        )
+
+    def _move_to_rest(self, owners: set[int], may_move: Callable[[JaxprEqn], bool]) -> None:
+        """Moves the operations of these `owners` that `may_move`, unless they are in a layer's
+        scope, read its parameters, or have a reader that stays."""
+        read_by_staying: set[Var] = set()
+        for number, (equation, scope) in reversed([*enumerate(self.graph.operations)]):
+            if self._owners[number] not in owners:
+                continue
+            is_bound = scope is not None or _reads(equation, self.graph.layer_of)
+            is_needed = not read_by_staying.isdisjoint(equation.outvars)
+            if is_bound or is_needed or not may_move(equation):
+                read_by_staying.update(equation.invars)
+            else:
+                self._owners[number] = self._rest_owner
 
     def _check_effects(self, runs_once: bool) -> None:
         """Raises UserError for an `io_callback` that several parts or passes might call."""
         for operation, owner in zip(self.graph.operations, self._owners, strict=True):
-            is_once = runs_once and (owner not in (None, _ENTRY) or _is_report(operation))
-            for each in with_effects([operation.equation]):
-                if not is_once and each.primitive.name not in PRINTS:
-                    raise unknown_effect(each)
-
-    def _defer_updates(self, count: int) -> None:
-        """Moves the updates of buffers between the layers to the rest. Only the last stage has the
-        current values of these buffers. The last `count` inputs are buffers."""
-        graph = self.graph
-        of_buffers, in_layers = set(graph.others[len(graph.others) - count :]), set[Var]()
-        for equation, _ in graph.operations:
-            if not of_buffers.isdisjoint(equation.invars):
-                of_buffers.update(equation.outvars)
-        for number, (equation, scope) in reversed(list(enumerate(graph.operations))):
-            if self._owners[number] in (None, self._count):
+            has_one_part = owner not in (None, _ENTRY) or _is_only_effect(operation)
+            if runs_once and has_one_part:
                 continue
-            is_own = scope is not None or any(each in graph.layer_of for each in equation.invars)
-            results = set(equation.outvars)
-            if is_own or results & in_layers or not results & of_buffers:
-                in_layers.update(equation.invars)
-            else:
-                self._owners[number] = self._count
+            for equation in with_effects([operation.equation]):
+                if equation.primitive.name not in PRINTS:
+                    raise unknown_effect(equation)
 
-    def _refuse(self, equation: Any, cause: str, fix: str) -> NoReturn:
+    def _refuse(self, equation: JaxprEqn, cause: str, fix: str) -> NoReturn:
         error = UserError(f"{cause}, but {self._limit}: {fix}, or {self._way_out}")
         raise error.at(place_of(equation))
 
-    def _cuts(self) -> list[list[Var]]:
+    # Messages -----------------------------------------------------------------------------------
+
+    def _crossing_values(self) -> list[list[Var]]:
         """Returns the values that are sent before each layer, and after the last one."""
-        made: dict[Var, int] = {}
-        last_use: dict[Var, int] = dict.fromkeys(self.graph.outputs, self._count)
+        maker: dict[Var, int] = {}
+        last_reader: dict[Var, int] = dict.fromkeys(self.graph.outputs, self._rest_owner)
         for (equation, _), owner in zip(self.graph.operations, self._owners, strict=True):
-            if owner is not None:
-                made.update(dict.fromkeys(equation.outvars, owner))
-                last_use.update({v: max(last_use.get(v, _ENTRY), owner) for v in equation.invars})
-        cuts: list[list[Var]] = [[] for _ in range(self._count + 1)]
-        for variable, layer in made.items():
-            for cut in cuts[layer + 1 : last_use.get(variable, _ENTRY) + 1]:
-                cut.append(variable)
-        return cuts
+            if owner is None:
+                continue
+            maker.update(dict.fromkeys(equation.outvars, owner))
+            for variable in equation.invars:
+                last_reader[variable] = max(last_reader.get(variable, _ENTRY), owner)
+        crossing: list[list[Var]] = [[] for _ in range(self._num_layers + 1)]
+        for variable, layer in maker.items():
+            for values in crossing[layer + 1 : last_reader.get(variable, _ENTRY) + 1]:
+                values.append(variable)
+        return crossing
 
-    def _operations(self, layer: int) -> list[Operation]:
-        pairs = zip(self.graph.operations, self._owners, strict=True)
-        own = [each for each, owner in pairs if layer == (each.scope if owner is None else owner)]
-        results = [*filter(None, self._sent[layer + 1]), *self._written[layer].values()]
-        return needed_operations(own, results, keeps_effects=True)
-
-    def _first_values(self) -> list[Var | None]:
+    def _first_message(self) -> list[Var | None]:
         """Returns the free values that the first layer reads where the second reads sent ones.
 
         Any choice gives the same result. This one lets both layers be of one kind.
         """
-        first, second = (
-            [each for each in inputs_of(self._operations(j), ()) if each not in self.graph.layer_of]
-            for j in (0, min(1, self._count - 1))
-        )
-        chosen = [*self._sent[0]]
-        for number, (each, slot) in enumerate(zip(self._sent[1], self._slots, strict=True)):
-            position = second.index(each) if each in second else 0
-            choices = (v for v in (*first[position : position + 1], *first) if v not in chosen)
-            fitting = (v for v in choices if type_of_value(v) == type_of_value(slot))
-            chosen[number] = chosen[number] or next(fitting, None)
-        return chosen
 
-    def _layer(self, number: int) -> _Layer:
-        operations, (before, after) = self._operations(number), self._sent[number : number + 2]
-        inputs = [each or Var(slot.aval) for each, slot in zip(before, self._slots, strict=True)]
-        outputs = [each or unchanged for each, unchanged in zip(after, inputs, strict=True)]
-        inputs += self.graph.parameters[number]
-        outputs += self._written[number].values()
+        def read_by(layer: int) -> list[Var]:
+            inputs = inputs_of(self._operations_of(layer), ())
+            return [variable for variable in inputs if variable not in self.graph.layer_of]
+
+        of_first = read_by(0)
+        of_second = read_by(min(1, self._num_layers - 1))
+        message = [*self._messages[0]]
+        for number, (sent, slot) in enumerate(zip(self._messages[1], self._slots, strict=True)):
+            if message[number] is not None:
+                continue
+            position = of_second.index(sent) if sent in of_second else 0
+            candidates = [*of_first[position : position + 1], *of_first]  # the same place first
+            unused = (variable for variable in candidates if variable not in message)
+            fitting = (v for v in unused if type_of_value(v) == type_of_value(slot))
+            message[number] = next(fitting, None)
+        return message
+
+    def enter(self, others: Tree) -> Values:
+        message = self._messages[0]
+        known = self.free(others, _present(message))
+        values = [None if variable is None else known[variable] for variable in message]
+        return _stopped(map(_to_send, values, self._slots), self._lack_cotangents(0))
+
+    def received(self, x: Values) -> Known:
+        pairs = zip(self._messages[-1], self._opened(x, readers=[-1]), strict=True)
+        return {variable: value for variable, value in pairs if variable is not None}
+
+    def _opened(self, x: Values, readers: Iterable[int]) -> list[jax.Array]:
+        """Returns the values of a message `x` for one of these layers."""
+        by_slot = zip(*(self._messages[layer] for layer in readers), strict=True)
+        lack_derivatives = map(self._varying.isdisjoint, by_slot)
+        return [*map(_received, _stopped(x, lack_derivatives), self._slots)]
+
+    def _lack_cotangents(self, message: int) -> list[bool]:
+        return [variable in self._without_cotangent for variable in self._messages[message]]
+
+    # The programs of the layers -----------------------------------------------------------------
+
+    def _operations_of(self, layer: int) -> list[Operation]:
+        """Returns the operations of a layer, with the free ones in its scope."""
+        operations = [
+            operation
+            for operation, owner in zip(self.graph.operations, self._owners, strict=True)
+            if layer == (operation.scope if owner is None else owner)
+        ]
+        results = [*_present(self._messages[layer + 1]), *self._written[layer].values()]
+        return needed_operations(operations, results, keeps_effects=True)
+
+    def _program_of(self, layer: int) -> _Layer:
+        operations = self._operations_of(layer)
+        inputs = []
+        outputs = []
+        messages = self._messages[layer : layer + 2]
+        for slot, before, after in zip(self._slots, *messages, strict=True):
+            inputs.append(Var(slot.aval) if before is None else before)
+            outputs.append(inputs[-1] if after is None else after)  # an unused slot is passed on
+        inputs += self.graph.parameters[layer]
+        outputs += self._written[layer].values()
         given = set(inputs)
-        free = [each for each in inputs_of(operations, outputs) if each not in given]
+        free = [variable for variable in inputs_of(operations, outputs) if variable not in given]
         return _Layer(operations, inputs + free, outputs, free)
 
+    @cached_property
+    def _layers(self) -> list[_Layer]:
+        return [*map(self._program_of, range(self._num_layers))]
 
-def _is_report(operation: Operation) -> bool:
-    """Returns whether an operation has only an effect, such as a print."""
+    @cached_property
+    def kinds(self) -> np.ndarray:
+        """For each layer, the number of the first layer of its kind."""
+        forms = []
+        for number, layer in enumerate(self._layers):
+            equations = [operation.equation for operation in layer.operations]
+            form = form_of(equations, layer.inputs, layer.outputs)
+            forms.append((form, self._lack_cotangents(number + 1)))
+        return np.array([forms.index(form) for form in forms])
+
+    def _layer_function(self, others: Tree, size: int) -> LayerFunction:
+        free = self.free(others, [variable for layer in self._layers for variable in layer.free])
+        kinds, branch_of = np.unique(self.kinds, return_inverse=True)
+        are_stages_alike = (branch_of == np.resize(branch_of[:size], self._num_layers)).all()
+        mesh = jax.sharding.get_abstract_mesh()
+        is_partitioned = any(mesh.shape[axis] > 1 for axis in mesh.auto_axes)
+        branches = [partial(self._run_kind, kind, free) for kind in kinds]
+
+        def layer(x: Values, weights: Tree, first: jax.Array, position: jax.Array) -> LayerResult:
+            number = first + position
+            index = jnp.asarray(branch_of, jnp.int32)[position if are_stages_alike else number]
+            if are_stages_alike or not is_partitioned:
+                runs = "_".join(map(str, np.bincount(branch_of)))  # for `research.cost`
+                scope = jax.named_scope(f"runs_{runs}_of_{self._num_layers}")
+                with scope if len(kinds) > 1 else nullcontext():
+                    return jax.lax.switch(index, branches, x, weights, number)
+            # All devices must take part in the collectives of a branch, so they run every kind.
+            results = [
+                unless_dummy(index == candidate, partial(branch, x, weights, number))
+                for candidate, branch in enumerate(branches)
+            ]
+            return jax.tree.map(partial(jax.lax.select_n, index), *results)
+
+        return layer
+
+    def _run_kind(
+        self, kind: int, free: Known, x: Values, weights: Tree, number: jax.Array
+    ) -> LayerResult:
+        """Runs layer `number` with the program of its `kind`, and with its own `free` values."""
+        program = self._layers[kind]
+        is_alike = self.kinds == kind
+        alike = np.flatnonzero(is_alike)
+        rank = jnp.asarray(np.maximum(np.cumsum(is_alike) - 1, 0), jnp.int32)[number]  # in `alike`
+        values = [*self._opened(x, alike), *jax.tree.leaves(weights)]
+        for variables in zip(*(self._layers[layer].free for layer in alike), strict=True):
+            values.append(_chosen(rank, variables, free))
+        known = dict(zip(program.inputs, values, strict=True))
+        y = self.graph.evaluate(program.operations, known, program.outputs)
+        message = _stopped(map(_to_send, y, self._slots), self._lack_cotangents(kind + 1))
+        return message, y[len(self._slots) :]
+
+
+def _chosen(rank: jax.Array, variables: Sequence[Var], free: Known) -> jax.Array:
+    """Returns the value of `variables[rank]`. A number that all have in common stays a constant."""
+    values = [free[variable] for variable in variables]
+    if all(value is values[0] or _are_equal_constants(value, values[0]) for value in values):
+        return values[0]
+    dtype = shape_of(variables[0]).dtype
+    return jax.lax.select_n(rank, *(jnp.asarray(value, dtype) for value in values))
+
+
+def _are_equal_constants(first: ArrayLike, second: ArrayLike) -> bool:
+    are_known = not isinstance(first, jax.Array) and not isinstance(second, jax.Array)
+    return are_known and np.array_equal(first, second)
+
+
+# Operations and their variables -------------------------------------------------------------------
+
+
+def _reads(equation: JaxprEqn, variables: Container[Var]) -> bool:
+    return any(operand in variables for operand in equation.invars)
+
+
+def _downstream(operations: list[Operation], sources: Iterable[Var]) -> set[Var]:
+    """Returns the `sources`, and all values that depend on them."""
+    reached = {*sources}
+    for equation, _ in operations:
+        if _reads(equation, reached):
+            reached.update(equation.outvars)
+    return reached
+
+
+def _present(variables: Iterable[Var | None]) -> list[Var]:
+    return [variable for variable in variables if variable is not None]
+
+
+def _is_only_effect(operation: Operation) -> bool:
+    """Returns whether an operation has no result, as a print."""
     return not operation.equation.outvars
-
-
-def _stopped(values: Iterable[Any], stops: Iterable[bool]) -> Values:
-    pairs = zip(values, stops, strict=True)
-    return tuple(jax.lax.stop_gradient(value) if stop else value for value, stop in pairs)
 
 
 # Values that stages send --------------------------------------------------------------------------
 
 
-def _places(cut: list[Var]) -> dict[Any, Var]:
-    """Returns the values of a `cut` by their type, and their number among those of this type."""
-    counts: Counter[Any] = Counter()
-    places = {}
-    for each in cut:
-        counts[type_of_value(each)] += 1
-        places[type_of_value(each), counts[type_of_value(each)]] = each
-    return places
+def _by_slot(values: list[Var]) -> dict[tuple[Hashable, int], Var]:
+    """Returns the `values` by their type, and their number among those of this type."""
+    counts: Counter[Hashable] = Counter()
+    slots = {}
+    for value in values:
+        value_type = type_of_value(value)
+        counts[value_type] += 1
+        slots[value_type, counts[value_type]] = value
+    return slots
 
 
-def _is_key(variable: Any) -> bool:
-    return bool(jnp.issubdtype(variable.aval.dtype, jax.dtypes.prng_key))
+def _stopped(values: Iterable[jax.Array], stops: Iterable[bool]) -> Values:
+    pairs = zip(values, stops, strict=True)
+    return tuple(jax.lax.stop_gradient(value) if stop else value for value, stop in pairs)
 
 
-def _to_send(value: Any, slot: Any) -> jax.Array:
+def _is_key(variable: Var) -> bool:
+    return bool(jnp.issubdtype(shape_of(variable).dtype, jax.dtypes.prng_key))
+
+
+def _to_send(value: jax.Array | None, slot: Var) -> jax.Array:
     """Returns `value` as an ordinary array (None: any value for this `slot`)."""
+    array = shape_of(slot)
     if value is None:  # at zeros, the gradient of an idle stage might not be finite
-        value = (jnp.zeros if _is_key(slot) else jnp.ones)(slot.aval.shape, slot.aval.dtype)
+        value = (jnp.zeros if _is_key(slot) else jnp.ones)(array.shape, array.dtype)
     if _is_key(slot):
         return jax.random.key_data(value)
-    return jax.lax.convert_element_type(value, slot.aval.dtype)
+    return jax.lax.convert_element_type(value, array.dtype)
 
 
-def _received(value: jax.Array, slot: Any) -> jax.Array:
-    return jax.random.wrap_key_data(value, dtype=slot.aval.dtype) if _is_key(slot) else value
-
-
-def _are_equal(first: Any, second: Any) -> bool:
-    has_values = not any(isinstance(each, jax.Array) for each in (first, second))
-    return has_values and np.array_equal(first, second)
+def _received(value: jax.Array, slot: Var) -> jax.Array:
+    """Inverts `_to_send`."""
+    return jax.random.wrap_key_data(value, dtype=shape_of(slot).dtype) if _is_key(slot) else value
