@@ -10,12 +10,11 @@ With several rounds, the state stores the staged blocks as [rounds, layers per r
 every stage has a part of each round. A `LayerOrder` gives each stage the layers that it computes.
 """
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from itertools import cycle
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -36,9 +35,13 @@ from research.models.stacks.blocks import (
 from research.models.wrapping.batch_invariance import intercepting
 from research.parallel.analysis.repeated_layers import (
     BlocksName,
+    Repeated,
+    group_size,
+    large_layers,
     lists_in,
-    longest_repetition,
-    period_of,
+    repeated_members,
+    size_of,
+    stacks_by_shape,
 )
 from research.parallel.layout import path_text
 from research.parallel.pipelines.graph import layer_scope
@@ -335,21 +338,21 @@ def _map_at(function: Any, tree: Tree, path: Path) -> Tree:
     return jax.tree_util.tree_map_with_path(apply, tree)
 
 
-def _stacks(nodes: dict[str, tuple[Path, Any]]) -> list[str]:
-    """Returns the outermost of the `nodes` whose parameters look like those of a scan."""
-    paths = [
-        path
-        for path, node in nodes.values()
-        if not isinstance(node, nnx.Variable | Blocks)
-        and num_scanned(node)
-        and all(leaf.ndim > 1 for leaf in jax.tree.leaves(nnx.state([node], nnx.Param)))
-        and len(jax.tree.leaves(nnx.state([node], nnx.Param))) > 1
-    ]
-    return [path_text(path) for path in paths if path[:-1] not in paths]
+class _Weights(NamedTuple):
+    """The parameters of a module, as `repeated_layers` takes them."""
+
+    paths: list[Path]
+    shapes: list[jax.ShapeDtypeStruct]
+
+    @classmethod
+    def of(cls, module: nnx.Module) -> "_Weights":
+        state = nnx.to_flat_state(nnx.state(module, nnx.Param))
+        return cls([*state.paths], [jax.ShapeDtypeStruct(w.shape, w.dtype) for _, w in state])
 
 
 def _lists(nodes: dict[str, tuple[Path, Any]], paths: list[Path]) -> dict[str, Stack]:
-    """Returns `lists_in(paths)` by the names that `--pipeline.blocks` takes."""
+    """Returns `lists_in(paths)` by the names that `--pipeline.blocks` takes. The `layers` of a
+    `Sequential` also have its own name."""
     found = {}
     for path, in_order in lists_in(paths).items():
         is_sequential = isinstance(nodes.get(path_text(path[:-1]), [None])[-1], nnx.Sequential)
@@ -363,56 +366,34 @@ def _nodes(module: nnx.Module) -> dict[str, tuple[Path, Any]]:
     return {path_text(path): (path, node) for path, node in nnx.iter_graph(module) if path}
 
 
-def _shapes(module: nnx.Module) -> dict[Path, tuple[int, ...]]:
-    return {path: w.shape for path, w in nnx.to_flat_state(nnx.state(module, nnx.Param))}
-
-
-def _below(shapes: dict[Path, Any], parent: Path) -> dict[Path, Any]:
-    return {path[len(parent) :]: shapes[path] for path in shapes if _is_below(path, parent)}
-
-
 def repeated_blocks(module: nnx.Module) -> dict[str, float]:
-    """Returns the candidates for `--pipeline.blocks` with their shares of the weights, largest
-    first. It leaves out those inside of others, and those that are small beside the largest."""
-    nodes, shapes = _nodes(module), _shapes(module)
-    found: dict[tuple[Path, ...], str] = {}
-    for name, stack in _lists(nodes, [*shapes]).items():
-        run = longest_repetition([_below(shapes, member) for member in stack.members])
-        if len(run) == len(stack.members):
-            found[stack.members] = name
-        elif run and isinstance(stack.path[-1], str):
-            found[stack.members[run.start : run.stop]] = f"{name}[{run.start}:{run.stop}]"
-    for name in _stacks(nodes):
-        ranks = {*map(len, _below(shapes, nodes[name][0]).values())}
+    """Returns the `large_layers` of a module by the names that `--pipeline.blocks` takes, with
+    their shares of the weights."""
+    paths, shapes = _Weights.of(module)
+    lists: dict[tuple[Path, ...], Repeated] = {}  # the last name of a list counts
+    for name, stack in _lists(_nodes(module), paths).items():
+        layers = repeated_members(name, stack.members, paths, shapes)
+        if layers and len(layers.members) == len(stack.members):
+            lists[stack.members] = layers
+        elif layers and isinstance(stack.path[-1], str):  # `_part_of` needs an attribute
+            part = f"{name}[{layers.members.start}:{layers.members.stop}]"
+            lists[stack.members] = layers._replace(name=part)
+    names = {layers.name for layers in lists.values()}
+    stacks = [
+        layers
+        for layers in stacks_by_shape(paths, shapes, excluded=find_blocks(module))
         # The first sizes of plain matrices, or of convolutions, may agree by chance.
-        if ranks not in ({2}, {4}) and name not in found.values():
-            found[nodes[name][0],] = name
-    parents, total = {each for members in found for each in members}, _size(shapes)
-    shares = {
-        name: sum(_size(_below(shapes, member)) for member in members) / total
-        for members, name in found.items()
-        if parents.isdisjoint(members[0][:end] for end in range(len(members[0])))
-    }
-    largest = sorted(shares, key=lambda name: -shares[name])
-    return {name: shares[name] for name in largest if 10 * shares[name] >= shares[largest[0]]}
-
-
-def _size(shapes: dict[Path, Any]) -> int:
-    return sum(map(math.prod, shapes.values()))
-
-
-def _in_groups(stack: Stack, first: int, shapes: dict[Path, Any]) -> Stack:
-    """Returns `stack` in the smallest groups that repeat. It begins at block `first`."""
-    forms = [_below(shapes, member) for member in stack.members]
-    size = period_of(forms)
-    group = tuple((f"{(first + number) % size}_of_{size}",) for number in range(size))
-    return replace(stack, group=group) if size > 1 else stack
+        if {shapes[n].ndim for n in layers.leaves} not in ({2}, {4}) and layers.name not in names
+    ]
+    total = sum(shape.size for shape in shapes)
+    large = large_layers([*stacks, *lists.values()], shapes)
+    return {layers.name: size_of(shapes, layers) / total for layers in large}
 
 
 def _named_blocks(module: Any, name: str) -> Blocks | None:
     """Returns the `Blocks` at the path `name`. Marks other blocks there, and returns None."""
     nodes, parameters = _nodes(module), nnx.state(module, nnx.Param)
-    paths = list(nnx.to_flat_state(parameters).paths)
+    paths, shapes = _Weights.of(module)
     name, lists = name.replace("/", "."), _lists(nodes, paths)
     path, node = nodes.get(name, ((), None))
     if isinstance(node, Blocks):
@@ -420,14 +401,19 @@ def _named_blocks(module: Any, name: str) -> Blocks | None:
     wanted = BlocksName.parse(name)
     if whole := lists.get(wanted.path) or lists.get(name.rstrip("_*.")):
         stack = whole if wanted.part is None else _part_of(whole, wanted.part)
-        stack = _in_groups(stack, whole.members.index(stack.members[0]), _shapes(module))
+        if (size := group_size(stack.members, paths, shapes)) > 1:
+            first = whole.members.index(stack.members[0])
+            group = tuple((f"{(first + number) % size}_of_{size}",) for number in range(size))
+            stack = replace(stack, group=group)
         _check_stack(stack, paths, node)
         jax.eval_shape(stack.stacked, nnx.to_pure_dict(parameters))
         module.to_nnx__stack = stack  # a wrapper of Linen takes other attributes for variables
     elif num_scanned(node):
         mark_scanned(node, path)
     else:
-        choices = [*map(path_text, find_blocks(module)), *lists, *_stacks(nodes)]
+        own = find_blocks(module)
+        stacks = stacks_by_shape(paths, shapes, excluded=own)
+        choices = [*map(path_text, own), *lists, *(layers.name for layers in stacks)]
         choices.sort(key=lambda text: text.count("."))
         advice = f"use one of {', '.join(choices[:8])}, or " if choices else ""
         raise UserError(

@@ -1,8 +1,11 @@
-"""Finds the repeated layers in a tree of parameters: a list, numbered entries, or stacks."""
+"""Finds the repeated layers in a tree of parameters: a list, numbered entries, or stacks.
+
+Runs and `research.shard` both call it with the paths and the shapes of their weights.
+"""
 
 import operator
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby, takewhile
 from typing import Any, NamedTuple
@@ -25,6 +28,8 @@ class Repeated(NamedTuple):
     columns: list[list[int]]
     """For each array of a layer, its leaves in all layers, or the one leaf that stacks them."""
     is_stacked: bool
+    members: range = range(0)
+    """The positions of the layers' blocks in their list."""
 
     @property
     def leaves(self) -> set[int]:
@@ -75,8 +80,7 @@ def find_layers(
             "keep them in a list, under numbered names or in the stacks of a scan, or leave out "
             "`stage` and `remat`"
         )
-    largest = _size(shapes, found[0])
-    large = [layers for layers in _outer(found) if 10 * _size(shapes, layers) >= largest]
+    large = large_layers(found, shapes)
     if takes_largest:
         large = large[:1]
     chosen = large if wanted is None else [each for each in found if each.name == wanted.path][:1]
@@ -113,7 +117,7 @@ def _slice_of_list(name: str, part: slice, paths: list[Path], shapes: list[Any])
         fix = f"take a slice of {choices}" if choices else "leave out the slice"
         raise UserError(f"{name} is no list of blocks in the parameters: {fix}")
     members = lists[name][part]
-    layers = _repeated(name, members, paths, shapes) if members else None
+    layers = repeated_members(name, members, paths, shapes) if members else None
     leaves = {number for member in members for number in _leaves_below(member, paths)}
     if layers is None or layers.leaves != leaves:
         raise UserError(
@@ -162,12 +166,20 @@ def outer_lists(paths: list[Path], shapes: list[Any]) -> list[Repeated]:
     return _outer(_by_size(_lists(paths, shapes), shapes))
 
 
-def _size(shapes: list[Any], layers: Repeated) -> int:
+def large_layers(found: Iterable[Repeated], shapes: list[Any]) -> list[Repeated]:
+    """Returns the candidates for the setting `blocks`, largest first. It leaves out layers inside
+    of others, and those that are small beside the largest."""
+    outer = _outer(_by_size(found, shapes))
+    return [layers for layers in outer if 10 * size_of(shapes, layers) >= size_of(shapes, outer[0])]
+
+
+def size_of(shapes: list[Any], layers: Repeated) -> int:
+    """Returns the number of weights in the `layers`."""
     return sum(shapes[number].size for number in layers.leaves)
 
 
 def _by_size(found: Iterable[Repeated], shapes: list[Any]) -> list[Repeated]:
-    return sorted(found, key=partial(_size, shapes), reverse=True)
+    return sorted(found, key=partial(size_of, shapes), reverse=True)
 
 
 def _outer(found: list[Repeated]) -> list[Repeated]:
@@ -181,7 +193,7 @@ def _lists_of_leaves(paths: list[Path]) -> dict[Path, tuple[Path, ...]]:
 
 def _lists(paths: list[Path], shapes: list[Any]) -> Iterator[Repeated]:
     for path, members in _lists_of_leaves(paths).items():
-        if layers := _repeated(path_text(path), members, paths, shapes):
+        if layers := repeated_members(path_text(path), members, paths, shapes):
             yield layers
 
 
@@ -189,19 +201,53 @@ def _leaves_below(member: Path, paths: list[Path]) -> list[int]:
     return [number for number, path in enumerate(paths) if path[: len(member)] == member]
 
 
-def _repeated(
+def repeated_members(
     name: str, members: Sequence[Path], paths: list[Path], shapes: list[Any]
 ) -> Repeated | None:
     """Returns the most `members` in a row that repeat. A layer may be a group of several."""
     blocks = [_leaves_below(member, paths) for member in members]
-    depth = len(members[0])
-    forms = [[(paths[n][depth:], shapes[n].shape, shapes[n].dtype) for n in own] for own in blocks]
+    forms = _forms(members, paths, shapes)
     run = longest_repetition(forms)
     if not run:
         return None
     size = period_of(forms[run.start : run.stop])
     rows = [[n for block in blocks[first : first + size] for n in block] for first in run[::size]]
-    return Repeated(name, len(rows), [*map(list, zip(*rows, strict=True))], is_stacked=False)
+    columns = [[*column] for column in zip(*rows, strict=True)]
+    return Repeated(name, len(rows), columns, is_stacked=False, members=run)
+
+
+def group_size(members: Sequence[Path], paths: list[Path], shapes: list[Any]) -> int:
+    """Returns the number of `members` in the smallest group that repeats, or 1 if none does."""
+    return period_of(_forms(members, paths, shapes))
+
+
+def _forms(members: Sequence[Path], paths: list[Path], shapes: list[Any]) -> list[object]:
+    """Returns for each member a value that is equal for members that can be stacked."""
+    depth = len(members[0])
+    return [
+        [(paths[n][depth:], shapes[n].shape, shapes[n].dtype) for n in _leaves_below(member, paths)]
+        for member in members
+    ]
+
+
+def stacks_by_shape(
+    paths: list[Path], shapes: list[Any], excluded: Container[Path]
+) -> list[Repeated]:
+    """Returns the outermost subtrees, except the `excluded` ones, that look like the stacks of a
+    scan: they have several arrays [layers, ...]. A run chooses its blocks before it has a trace."""
+    subtrees: dict[Path, list[int]] = {}
+    for number, path in enumerate(paths):
+        for depth in range(1, len(path)):
+            subtrees.setdefault(path[:depth], []).append(number)
+    found: dict[Path, Repeated] = {}
+    for path, leaves in subtrees.items():
+        if path in excluded or len(leaves) < 2 or any(shapes[n].ndim < 2 for n in leaves):
+            continue
+        lengths = {shapes[n].shape[0] for n in leaves}
+        if len(lengths) == 1:
+            columns = [[number] for number in leaves]
+            found[path] = Repeated(path_text(path), lengths.pop(), columns, is_stacked=True)
+    return [layers for path, layers in found.items() if path[:-1] not in found]
 
 
 def _stacks(paths: list[Path], jaxpr: Any) -> Iterator[Repeated]:
