@@ -143,6 +143,15 @@ def test_repeated_blocks_are_found(sizes, expected):
     assert [*repeated_blocks(nnx.eval_shape(make))] == expected
 
 
+def test_a_block_with_another_dtype_is_left_out():
+    def make():
+        dtypes = jnp.bfloat16, jnp.float32, jnp.float32
+        layers = (nnx.Linear(8, 8, param_dtype=dtype, rngs=nnx.Rngs(0)) for dtype in dtypes)
+        return nnx.Dict(a=nnx.List(layers))
+
+    assert [*repeated_blocks(nnx.eval_shape(make))] == ["a[1:3]"]
+
+
 def test_several_lists_of_blocks_are_listed():
     def make(rngs):
         model = gpt.GPT(config := gpt.GPTConfig(), VOCABULARY, 8, rngs)
