@@ -23,13 +23,21 @@ from research.parallel.hooks import CONSTRAINT, Hook
 from research.parallel.layout import LAYOUT, Axes, Name, partition_spec
 from research.parallel.mesh import AXES
 
-CONVENTIONS: dict[str, Name] = {
+USUAL_NAMES = {
     "model": "tensor",  # Flax's guides name their mesh ("data", "model") or ("batch", "model")
     "batch": "data",
     "tp": "tensor",
     "mp": "tensor",
     "dp": "data",
     "ep": "expert",
+    "pipeline": "stage",
+    "pp": "stage",
+}
+"""Our mesh axes by the names that other people give them."""
+STAGE_NAMES: dict[str, Name] = {name: None for name, axis in USUAL_NAMES.items() if axis == "stage"}
+"""The table of `research.shard`, whose mesh may have these names. A run has `--sharding.axes`."""
+CONVENTIONS: dict[str, Name] = {
+    **{name: axis for name, axis in USUAL_NAMES.items() if axis != "stage"},
     "fsdp": "embed",  # the layout's name for it, under which `Blocks` gathers a parameter
     "stage": None,  # only repeated blocks are split into stages
     "layers": None,
@@ -61,10 +69,41 @@ def resolve(name: Name, table: Mapping[str, Name], unknown: list[str]) -> Name:
     return None
 
 
+class Resolved(NamedTuple):
+    """The layout's names for the dimensions of a weight."""
+
+    axes: Axes
+    unknown: tuple[str, ...]
+    """The user's names that lead to no mesh axis. Their dimensions are None in `axes`."""
+
+
+def resolve_axes(names: Axes, table: Mapping[str, Name]) -> Resolved:
+    """Resolves the name of each dimension."""
+    unknown: list[str] = []
+    axes = tuple(resolve(name, table, unknown) for name in names)
+    return Resolved(axes, tuple(unknown))
+
+
+def check_names(names: Axes, table: Mapping[str, Name], source: str) -> None:
+    """Raises UserError unless all `names` can split a parameter. `source` is their setting."""
+    if unknown := resolve_axes(names, table).unknown:
+        raise UserError(
+            f"{source} names `{unknown[0]}`, which cannot split a parameter: use None or one of "
+            f"{', '.join(PARAMETER_AXES)}"
+        )
+
+
 def name_parts(names: Axes) -> tuple[str, ...]:
     """Returns the single names in the `names` of some dimensions."""
     groups = (name if isinstance(name, tuple | list) else (name,) for name in names)
     return tuple(part for group in groups for part in group if isinstance(part, str))
+
+
+def with_logical_rules(
+    table: Mapping[str, Name], rules: LogicalRules | None = None
+) -> dict[str, Name]:
+    """Returns a front end's `table`, completed by Flax's `rules` (None: those of this context)."""
+    return dict(reversed(rules or _current_logical_rules())) | dict(table)
 
 
 def _current_logical_rules() -> LogicalRules:
@@ -165,7 +204,7 @@ def translated_constraints(translation: Translation) -> Iterator[None]:
         # a `DenseGeneral` before it has its shape.
         if sys._getframe(2).f_code.co_name in APPLY_ANNOTATIONS:
             return x
-        table = dict(reversed(rules or _current_logical_rules())) | dict(translation.table)
+        table = with_logical_rules(translation.table, rules)
 
         def of_part(spec: Tree, part: Tree) -> Tree:
             if spec is None:

@@ -1,13 +1,18 @@
-"""Settings of sharding: rules by parameter path, names of axes, and the stage of ZeRO."""
+"""Settings of sharding: rules by parameter path, names of axes, and the stage of ZeRO.
 
-from collections.abc import Mapping
+Runs and `research.shard` both give each weight its rule with `match_rules`.
+"""
+
+import difflib
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from research.base.configuration import Range
-from research.base.spelling import setting
+from research.base.spelling import has_arguments, setting
 from research.errors import UserError
+from research.parallel.axis_names import check_names
 from research.parallel.layout import Axes, Name
 
 
@@ -57,6 +62,88 @@ class ShardingConfig:
 def matches(pattern: str, path: str) -> bool:
     """Returns whether `pattern` describes the last parts of `path`. A slash counts as a dot."""
     return fnmatchcase(f".{path}", f"*.{pattern.replace('/', '.')}")
+
+
+class Weight(NamedTuple):
+    """An array that may get a rule."""
+
+    paths: Sequence[str]
+    """Its path, and further ones that a rule may match instead, such as that of its stack."""
+    shape: tuple[int, ...]
+    may_skip: bool = False
+    """Whether it skips a rule with too many names. A rule for the parameters may match the end of
+    an unrelated path among the other arguments of a loss."""
+
+
+class MatchedRule(NamedTuple):
+    """The first rule that matches a weight."""
+
+    source: str
+    """The name of the rule in a message."""
+    names: Axes
+    """The axes as the user has written them."""
+
+
+class Matches(NamedTuple):
+    """The result of `match_rules`."""
+
+    rules: list[MatchedRule | None]
+    """The rule of each weight."""
+    shadowed: list[str]
+    """A message for each rule whose weights have all taken earlier rules."""
+
+
+def match_rules(
+    rules: Sequence[tuple[str, Axes]], weights: Sequence[Weight], table: Mapping[str, Name]
+) -> Matches:
+    """Gives each weight the first of the `rules` that matches. `table` has further names of axes.
+
+    Raises UserError for a rule that matches no weight, has an unknown name, or has too many names.
+    """
+    found: list[MatchedRule | None] = [None] * len(weights)
+    shadowed = []
+    used_patterns = set()
+    for pattern, names in rules:
+        source = f"the rule {pattern}" if has_arguments() else f"--sharding.rules {pattern}"
+        matched = [
+            number
+            for number, weight in enumerate(weights)
+            if any(matches(pattern, path) for path in weight.paths)
+        ]
+        if not matched:
+            raise _matches_nothing(source, pattern, weights)
+        check_names(names, table, source)
+        too_small = [number for number in matched if len(weights[number].shape) < len(names)]
+        for number in too_small:
+            weight = weights[number]
+            if too_small == matched or (found[number] is None and not weight.may_skip):
+                raise too_many_names(weight.paths[0], weight.shape, names, source)
+        for number in matched:
+            if found[number] is None and number not in too_small:
+                found[number] = MatchedRule(source, names)
+                used_patterns.add(pattern)
+        if pattern not in used_patterns:
+            shadowed.append(
+                f"{source} has no effect, because an earlier rule takes "
+                f"{weights[matched[0]].paths[0]}: move it before that rule, or remove it"
+            )
+    return Matches(found, shadowed)
+
+
+def too_many_names(path: str, shape: Sequence[int], names: Axes, source: str) -> UserError:
+    """Returns the error for a rule or an annotation with more `names` than dimensions."""
+    return UserError(
+        f"the parameter {path} {list(shape)} has {len(shape)} dimensions, but {source} names "
+        f"{len(names)}: give it one axis or None for each dimension"
+    )
+
+
+def _matches_nothing(source: str, pattern: str, weights: Sequence[Weight]) -> UserError:
+    paths = [weight.paths[0] for weight in weights]
+    nearest = difflib.get_close_matches(pattern, paths, n=3, cutoff=0)
+    return UserError(
+        f"{source} matches no parameter: use the end of a path such as {', '.join(nearest)}"
+    )
 
 
 def _sides(text: str, option: str, example: str) -> tuple[str, str]:

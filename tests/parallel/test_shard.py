@@ -438,7 +438,7 @@ def mean_of(weights, x):
         ({"microbatches": 1}, r'use microbatches=2 or more, or mesh\["stage"\] = 1'),
         ({"schedule": "zb"}, "^schedule='zb' is unknown: .*'zb-h1'"),
         ({"remat": "all"}, "remat='all' is unknown"),
-        ({"rules": {"kernel": (None, "tensor")}}, "the rule kernel needs the end of a"),
+        ({"rules": {"kernel": (None, "tensor")}}, "the rule kernel matches no parameter: use"),
     ],
 )
 def test_a_mistake_gets_one_sentence_without_flags(changes, message):

@@ -89,6 +89,20 @@ def test_an_annotation_places_its_parameter(box, expected, capsys):
     assert capsys.readouterr().err == ""
 
 
+def test_a_rule_need_not_fit_the_weights_of_an_earlier_rule():
+    weights = MLP | {"bias": normal(16)}
+    rules = {"bias": (None,), "*": (None, "tensor")}
+    sharded = research.shard(mlp_loss, weights, X, mesh={"tensor": 2}, rules=rules)
+    assert specs(sharded.shardings(weights)) == [(None,), (None, "tensor"), (None, "tensor")]
+
+
+def test_a_rule_that_an_earlier_one_shadows_gets_a_warning(capsys):
+    rules = {"*": (None, "tensor"), "down": ("tensor", None)}
+    sharded = research.shard(mlp_loss, MLP, X, mesh={"tensor": 2}, rules=rules)
+    assert specs(sharded.shardings(MLP)) == [(None, "tensor")] * 2
+    assert "the rule down has no effect, because an earlier rule" in capsys.readouterr().err
+
+
 def test_a_rule_replaces_an_annotation():
     box = variable(MLP["up"], ("tensor", None))
     assert boxed(box, mesh=MESH, rules={"up": (None, "tensor")}) == ("fsdp", "tensor")

@@ -11,7 +11,6 @@ name leaves its dimension whole, as in Linen, with a warning.
 mesh of its own, only while the module is being called.
 """
 
-import difflib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -19,7 +18,6 @@ from typing import Any
 
 import jax
 from flax import nnx
-from flax.core.spmd import get_logical_axis_rules
 
 from research.base import Tree
 from research.errors import UserError, place_of_error
@@ -40,18 +38,20 @@ from research.models.wrapping.own_collectives import (
 from research.parallel.axis_names import (
     CONVENTIONS,
     OWN,
-    PARAMETER_AXES,
     Translation,
     annotation_in,
+    check_names,
     for_all_dimensions,
     name_parts,
     resolve,
+    resolve_axes,
     translated_constraints,
+    with_logical_rules,
 )
 from research.parallel.layout import LAYOUT, Axes, Name, path_text, rule_of
 from research.parallel.mesh import AXES
 from research.parallel.own_meshes import names_in, needs_mesh
-from research.parallel.sharding_rules import ShardingConfig, matches
+from research.parallel.sharding_rules import ShardingConfig, Weight, match_rules, too_many_names
 
 FLAX_METADATA = ("out_sharding", "sharding_rules", "mesh", "linen_meta_type", "rules")
 
@@ -74,37 +74,32 @@ def annotate(
     constraints of its activations. A rule also matches the `stored_path` of a parameter. Raises
     UserError for a rule that does not fit.
     """
-    table, rules = sharding.parsed_axes(), sharding.parsed_rules()
+    table = sharding.parsed_axes()
     for name, mesh_axes in table.items():
-        _check_names((mesh_axes,), f"--sharding.axes {name}", {})
-    used_rules: set[str] = set()
+        check_names((mesh_axes,), {}, f"--sharding.axes {name}")
+    variables = [*_variables(module)]
+    weights = {
+        path: Weight(_paths_for_rules(path, stored_path(path), containers), variable.shape)
+        for path, variable, _ in variables
+        if isinstance(variable, nnx.Param)
+    }
+    rules, shadowed = match_rules(sharding.parsed_rules(), [*weights.values()], table)
+    if shadowed:
+        raise UserError(shadowed[0])
+    rule_at = dict(zip(weights, rules, strict=True))
     used_names: set[str] = set()
-    paths = []
-    for path, variable, parent in _variables(module):
+    for path, variable, parent in variables:
         names, own_rules = _take_annotation(path, variable, parent)
-        if isinstance(variable, nnx.Param):
-            paths.append(path_text(path))
-            # `blocks.*.kernel` also describes the stacked `blocks.kernel`.
-            own = stored_path(path)
-            listed = [(*c, "*", *own[len(c) :]) for c in containers if c and own[: len(c)] == c]
-            for pattern, axes in rules:
-                if any(matches(pattern, path_text(form)) for form in (path, own, *listed)):
-                    _check_names(axes, f"--sharding.rules {pattern}", table)
-                    names = _fit(axes, path, variable, parent, f"--sharding.rules {pattern}")
-                    used_rules.add(pattern)
-                    break
+        if rule := rule_at.get(path):
+            names = _fit(rule.names, path, variable, parent, rule.source)
         if names is None and any(
             part in table for part in name_parts(variable.get_metadata("axes", ()))
         ):
             names = variable.get_metadata("axes")
         if names is not None:
             used_names.update(name_parts(names))
-            unknown: list[str] = []
-            axes = tuple(resolve(name, own_rules | table, unknown) for name in names)
-            variable.set_metadata(axes=axes, stated=True, unknown_axes=tuple(unknown))
-    for pattern, _ in rules:
-        if pattern not in used_rules:
-            raise UserError(_matches_nothing(pattern, paths))
+            axes, unknown = resolve_axes(names, own_rules | table)
+            variable.set_metadata(axes=axes, stated=True, unknown_axes=unknown)
     if table:  # a wrapper of Linen takes attributes with other names for variables
         module.to_nnx__axes = tuple(table.items())
     if not used_names.issuperset(table):
@@ -115,6 +110,16 @@ def annotate(
                 f"--sharding.axes {name} is no name of a dimension: use one of "
                 f"{', '.join(sorted(used_names)) or '(the model has none)'}, or --sharding.rules"
             )
+
+
+def _paths_for_rules(path: Path, stored: Path, containers: Sequence[Path]) -> list[str]:
+    """Returns the paths that a rule may match for a parameter, which the state has at `stored`."""
+    paths = [path, stored]
+    for container in containers:
+        if container and stored[: len(container)] == container:
+            # `blocks.*.kernel` also describes the stacked `blocks.kernel`.
+            paths.append((*container, "*", *stored[len(container) :]))
+    return [*map(path_text, paths)]
 
 
 def _variables(module: nnx.Module) -> Iterator[tuple[Path, nnx.Variable, Any]]:
@@ -144,34 +149,9 @@ def _fit(names: Axes, path: Path, variable: nnx.Variable, parent: Any, source: s
     if len(names) == len(variable.shape) > len(shape):
         names = names[-len(shape) :] if shape else ()
     if len(names) > len(shape):
-        raise UserError(
-            f"the parameter {path_text(path)} {list(shape)} has {len(shape)} dimensions, but "
-            f"{source} names {len(names)}: give it one axis or None for each dimension"
-        )
+        raise too_many_names(path_text(path), shape, names, source)
     linear_array = path[-1] if isinstance(parent, nnx.Linear) else None
     return for_all_dimensions(names, len(shape), linear_array)
-
-
-def _check_names(names: Axes, option: str, table: dict[str, Name]) -> None:
-    for name in name_parts(names):
-        if name not in (*PARAMETER_AXES, *CONVENTIONS, *table):
-            raise UserError(
-                f"{option} names `{name}`, which cannot split a parameter: use None or one of "
-                f"{', '.join(PARAMETER_AXES)}"
-            )
-
-
-def _matches_nothing(pattern: str, paths: list[str]) -> str:
-    if taken := next((path for path in paths if matches(pattern, path)), None):
-        return (
-            f"--sharding.rules {pattern} has no effect, because an earlier rule takes {taken}: "
-            "move it before that rule, or remove it"
-        )
-    nearest = difflib.get_close_matches(pattern, paths, n=3, cutoff=0)
-    return (
-        f"--sharding.rules {pattern} matches no parameter: use the end of a path such as "
-        f"{', '.join(nearest)}"
-    )
 
 
 # Constraints of activations -----------------------------------------------------------------------
@@ -242,7 +222,7 @@ def _note_axis(module: nnx.Module, name: str, error: BaseException) -> None:
 
 def check_collectives(module: nnx.Module, names: frozenset[str]) -> None:
     """Raises UserError if a collective has one of these `names`, and that means no mesh axis."""
-    known = {*stated_axes(module), *dict(get_logical_axis_rules()), *CONVENTIONS, *AXES, *LAYOUT}
+    known = {*with_logical_rules(stated_axes(module)), *CONVENTIONS, *AXES, *LAYOUT}
     for name, place in named_axes(module).items():
         if name in names - known:
             raise UserError(
@@ -261,7 +241,7 @@ def _asked_names(module: nnx.Module) -> list[str]:
 def mesh_axes_of(module: nnx.Module, name: str) -> tuple[str, ...]:
     """Returns the axes of our mesh that `module` means by `name`."""
     _note_names([name])
-    table = dict(reversed(get_logical_axis_rules())) | stated_axes(module)
+    table = with_logical_rules(stated_axes(module))
     return rule_of(resolve(name, table, [])).mesh_axes
 
 

@@ -9,15 +9,9 @@ from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstra
 
 from research.base import Tree
 from research.errors import UserError
+from research.parallel.axis_names import USUAL_NAMES
 from research.parallel.checked_programs import is_traced
 from research.parallel.mesh import AXES, MeshConfig, describe
-
-USUAL_NAMES = {
-    **dict.fromkeys(("model", "tp", "mp"), "tensor"),
-    **dict.fromkeys(("batch", "dp"), "data"),
-    **dict.fromkeys(("pipeline", "pp"), "stage"),
-    "ep": "expert",
-}
 
 
 class OtherMesh(UserError):

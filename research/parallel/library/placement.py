@@ -14,14 +14,14 @@ from jax.sharding import NamedSharding
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.analysis.repeated_layers import find_layers
-from research.parallel.axis_names import PARAMETER_AXES, for_all_dimensions, name_parts, resolve
+from research.parallel.axis_names import STAGE_NAMES, for_all_dimensions, name_parts, resolve_axes
 from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
 from research.parallel.layout import Annotated, Axes, Name, array_shardings, axes_of_spec, rule_of
 from research.parallel.library.blocks import Blocks
 from research.parallel.library.frozen_weights import Leaf, Weights
 from research.parallel.library.settings import Settings
-from research.parallel.library.user_loss import STAGE_NAMES, warn_of_unknown_name
-from research.parallel.sharding_rules import matches
+from research.parallel.library.user_loss import warn_of_unknown_name
+from research.parallel.sharding_rules import Weight, match_rules
 from research.parallel.stacked_lists import Path
 
 
@@ -69,29 +69,14 @@ class Placement:
 
     def _axes_by_rules(self) -> list[Axes | None]:
         """Returns the axes of the first rule that matches each weight."""
-        weights = self._weights
-        found: list[Axes | None] = [None] * len(weights)
-        for pattern, axes in reversed(self.rules):
-            matched = [n for n, leaf in enumerate(weights) if matches(pattern, leaf.name)]
-            fitting = [n for n in matched if len(weights[n].shape) >= len(axes)]
-            too_small = [n for n in matched if n not in fitting and n < len(self.trained)]
-            if too_small or not fitting:
-                largest = max(weights, key=lambda leaf: math.prod(leaf.shape))
-                example = weights[(too_small or matched)[0]] if matched else largest
-                raise UserError(
-                    f"the rule {pattern} needs the end of a parameter's path, and an axis or None "
-                    f"for each dimension: one parameter is {example.name} {[*example.shape]}"
-                )
-            unknown: list[str] = []
-            resolved = tuple(resolve(name, STAGE_NAMES, unknown) for name in axes)
-            if unknown:
-                raise UserError(
-                    f"the rule {pattern} names `{unknown[0]}`, which cannot split a parameter: "
-                    f"use None or one of {', '.join(PARAMETER_AXES)}"
-                )
-            for number in fitting:
-                found[number] = resolved
-        return found
+        weights = [
+            Weight([leaf.name], leaf.shape, may_skip=number >= len(self.trained))
+            for number, leaf in enumerate(self._weights)
+        ]
+        rules, shadowed = match_rules(self.rules, weights, STAGE_NAMES)
+        for message in shadowed:  # a run refuses them, but released loops have to keep working
+            warn_once(message)
+        return [rule and resolve_axes(rule.names, STAGE_NAMES).axes for rule in rules]
 
     def _annotated_axes(self, number: int) -> Axes | None:
         """Returns the layout's names for the annotation of a weight, if it has one."""
@@ -107,11 +92,8 @@ class Placement:
             return None
         is_stack = len(names) < len(leaf.shape) and number in self._stacks
         linear_array = leaf.name.rpartition(".")[2] if is_stack else None
-        unknown: list[str] = []
-        axes = tuple(
-            resolve(name, STAGE_NAMES | leaf.annotation.rules, unknown)
-            for name in for_all_dimensions(names, len(leaf.shape), linear_array)
-        )
+        names = for_all_dimensions(names, len(leaf.shape), linear_array)
+        axes, unknown = resolve_axes(names, STAGE_NAMES | leaf.annotation.rules)
         for name in unknown if self.mesh.shape["tensor"] > 1 else ():
             warn_of_unknown_name(name)
         return axes

@@ -17,14 +17,10 @@ from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.axis_names import Translation, translated_constraints
+from research.parallel.axis_names import STAGE_NAMES, Translation, translated_constraints
 from research.parallel.embedding_lookup import OWN_MODULE
-from research.parallel.layout import Name
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
-
-STAGE_NAMES: dict[str, Name] = dict.fromkeys(("pipeline", "pp"))
-"""Further names of `stage`, which splits only repeated blocks."""
 
 
 class Others(NamedTuple):
