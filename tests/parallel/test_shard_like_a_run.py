@@ -145,6 +145,16 @@ def test_a_layer_of_haiku_may_consist_of_modules_that_are_numbered_by_kind():
     assert_like_plain_jax(sharded, loss, weights, X)
 
 
+def test_an_encoder_and_a_decoder_with_flat_names_are_two_lists():
+    names = [f"{half}_layer_{n}/mlp" for half in ("encoder", "decoder") for n in range(2)]
+
+    def loss(weights, x):
+        return plain([weights[name] for name in names], x)
+
+    with pytest.raises(UserError, match="several lists.*blocks='decoder_layer'"):
+        research.shard(loss, dict(zip(names, BLOCKS[:4], strict=True)), X, mesh={"stage": 2})
+
+
 def attention(weights, tokens):
     x = weights["embed"][tokens[:, :-1]]
     for w in weights["layers"]:

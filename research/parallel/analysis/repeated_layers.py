@@ -105,7 +105,7 @@ def _all_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[R
         paths = _with_first_numbers(paths)
     lists = [*_lists(paths, shapes)]
     if has_flat_names:
-        lists += _interleaved(lists)
+        lists += _interleaved(lists, jaxpr)
     return _by_size([*lists, *_stacks(paths, jaxpr)], shapes)
 
 
@@ -139,7 +139,7 @@ def _with_first_numbers(paths: list[Path]) -> list[Path]:
     return [tuple(numbered(path, depth) for depth in range(len(path))) for path in paths]
 
 
-def _interleaved(lists: list[Repeated]) -> list[Repeated]:
+def _interleaved(lists: list[Repeated], jaxpr: Jaxpr) -> list[Repeated]:
     """Returns layers that consist of members of several `lists` in one module.
 
     Haiku numbers each kind of module by itself. A loop that makes a norm, an attention and another
@@ -156,9 +156,24 @@ def _interleaved(lists: list[Repeated]) -> list[Repeated]:
             step = layers.length // length  # its members in each layer; a final norm is left over
             for column in layers.columns:
                 columns += [column[first : step * length : step] for first in range(step)]
-        if len(siblings) > 1:
+        if len(siblings) > 1 and _take_turns(siblings, jaxpr):
             joined.append(Repeated(parent, length, columns, is_stacked=False))
     return joined
+
+
+def _take_turns(lists: list[Repeated], jaxpr: Jaxpr) -> bool:
+    """Returns whether each of the `lists` begins before any has ended, unlike an encoder and a
+    decoder."""
+    uses = [(id(operand), n) for n, each in enumerate(jaxpr.eqns) for operand in each.invars]
+
+    def by_times(times: dict[int, int]) -> bool:
+        def time_of(layers: Repeated, member: int) -> int:
+            return max(times.get(id(jaxpr.invars[each[member]]), 0) for each in layers.columns)
+
+        return max(time_of(each, 0) for each in lists) <= min(time_of(each, -1) for each in lists)
+
+    # A cast of all weights hides the order of their first uses, and a penalty that of the last.
+    return by_times(dict(reversed(uses))) or by_times(dict(uses))
 
 
 def outer_lists(paths: list[Path], shapes: list[Any]) -> list[Repeated]:
