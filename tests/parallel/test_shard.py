@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from contextlib import nullcontext
 from functools import cache, partial
 
 import jax
@@ -355,6 +356,22 @@ def test_weights_in_bfloat16_differ_only_by_rounding(mesh, zero):
     weights, x = jax.tree.map(lambda x: jnp.asarray(x, jnp.bfloat16), (WEIGHTS, X))
     sharded = research.shard(mean_of_squares, weights, x, mesh=mesh, zero=zero, microbatches=2)
     sharded.check(weights, x)
+
+
+@pytest.mark.parametrize(("error", "is_rounding"), [(2e-8, True), (1e-4, False)])
+def test_check_lets_a_gradient_that_is_only_rounding_vanish(error, is_rounding):
+    """The gradient of a shift of all scores is zero, but for the last bits of a sum."""
+
+    def loss(weights, x):
+        scores = x @ weights["w"] + 2**-8 * weights["shift"]
+        return -jax.nn.log_softmax(scores)[:, 0].mean()
+
+    weights = {"shift": jnp.ones(()), "w": WEIGHTS[0]}
+    sharded = research.shard(loss, weights, X, mesh={"data": 2})
+    value, gradients = sharded.value_and_grad(weights, X)
+    sharded.value_and_grad = lambda *_: (value, gradients | {"shift": gradients["shift"] + error})
+    with nullcontext() if is_rounding else pytest.raises(RunError, match="gradient.shift"):
+        sharded.check(weights, X)
 
 
 def test_frozen_blocks_run_on_stages_behind_stop_gradient():

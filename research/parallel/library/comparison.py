@@ -12,6 +12,8 @@ from research.parallel.comparison import first_differing_array
 from research.parallel.layout import path_text
 from research.parallel.library.user_loss import Arguments, UserLoss
 
+Gradients = dict[str, np.ndarray]
+
 
 class Tolerance(NamedTuple):
     """The differences that rounding explains."""
@@ -53,7 +55,28 @@ def difference_from_one_device(
         disturbed = with_noise(tolerance.rounding)
         zeros = jax.tree.map(jnp.zeros_like, expected)
         found = by_name(result, gradients)
+        for name in _only_rounding(*(each["gradient"] for each in (found, expected, disturbed))):
+            found["gradient"][name] = expected["gradient"][name]
         problem = first_differing_array(found, expected, zeros, tolerance.share, [disturbed])
     if not problem:
         return None
     return problem.removeprefix("a ").replace("right change", "right norm")
+
+
+def _only_rounding(found: Gradients, expected: Gradients, disturbed: Gradients) -> list[str]:
+    """Returns the gradients that are zero but for rounding, such as that of a key's bias.
+
+    Noise in the last bits of the weights changes their first digit, so they have none to compare.
+    The one that was `found` must still vanish beside the other gradients.
+    """
+
+    def norm(array: np.ndarray) -> float:
+        return float(np.linalg.norm(np.ravel(array).astype(complex)))
+
+    last_bits = 2**-22 * max(map(norm, expected.values()), default=0)
+    return [
+        name
+        for name, right in expected.items()
+        if 10 * norm(disturbed[name] - right) > norm(right)
+        and max(norm(right), norm(found[name])) <= last_bits
+    ]
