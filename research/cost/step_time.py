@@ -6,7 +6,7 @@ A message slows these kernels down a little, and the device waits for the rest o
 
 A kernel is one instruction that a device runs as a whole: a fusion, a copy, or a call of a library.
 It reads each argument and writes each result once. If it only slices an argument, or updates a
-slice of it in place, only the slice counts.
+slice of it in place, only the slice counts. The workspace that cuBLAS reserves does not count.
 
 A trace has the operations of each device. The names of its planes, lines and events are those of
 XLA's `xplane_schema.cc` and `cupti_collector.cc`, and of XProf's `xplane_to_step_events.cc`.
@@ -70,7 +70,7 @@ def kernel_of(instruction: Instruction, computation: Computation, program: Progr
         size = sum(_read(inner, argument) for argument in inner.parameters.values())
         size += _written(inner, inner.root)
         return Kernel(size, sum(_matmuls(each, inner) for each in inner.instructions.values()), 0)
-    size = _bytes(computation.operands(instruction)) + _bytes(instruction.arrays)
+    size = _bytes(computation.operands(instruction)) + _bytes(_results(instruction))
     if is_attention(instruction):
         return Kernel(size, 0, flops_of(instruction, computation) * _visible(instruction))
     return Kernel(size, _matmuls(instruction, computation), 0)
@@ -120,7 +120,17 @@ def _written(inner: Computation, root: Instruction) -> int:
         return _bytes(operands[1].arrays)
     if root.opcode == "bitcast":
         return _written(inner, operands[0])
-    return _bytes(root.arrays)
+    if root.opcode == "get-tuple-element":
+        index = int(root.attribute("index") or 0)
+        return _bytes(root.arrays) if index < len(_results(operands[0])) else 0
+    return _bytes(_results(root))
+
+
+def _results(instruction: Instruction) -> tuple[Array, ...]:
+    """Returns the results without the workspace, which is the last one of a call of cuBLAS."""
+    arrays = instruction.arrays
+    is_cublas = 'custom_call_target="__cublas' in instruction.attributes
+    return arrays[:-1] if is_cublas and len(arrays) > 1 and arrays[-1].dtype == "s8" else arrays
 
 
 def _bytes(arrays: list[Array] | tuple[Array, ...]) -> int:

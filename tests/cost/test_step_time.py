@@ -99,6 +99,32 @@ def test_a_call_of_cublas_is_a_matmul_also_if_it_adds_to_float32() -> None:
     assert time.total == time.matmuls == pytest.approx(MATMUL)
 
 
+@pytest.mark.parametrize("place", ["alone", "in a fusion", "in a fusion that unpacks it"])
+def test_the_workspace_of_cublas_is_no_memory_traffic(place: str) -> None:
+    workspace = "s8[33554432]{0}"
+    both = f"({MATRIX}, {workspace})"
+    call = (
+        f'%z = {both} custom-call(%x, %x), custom_call_target="__cublas$lt$matmul", '
+        'backend_config={"dot_dimension_numbers":{"lhs_contracting_dimensions":["1"]}}'
+    )
+    lines = [f"ROOT {call}"]
+    if place.endswith("unpacks it"):
+        lines = [
+            call,
+            f"%product = {MATRIX} get-tuple-element(%z), index=0",
+            f"%scratch = {workspace} get-tuple-element(%z), index=1",
+            f"ROOT %both = {both} tuple(%product, %scratch)",
+        ]
+    text = program(*lines)
+    reads = 2
+    if place != "alone":
+        body = "\n  ".join([f"%x = {MATRIX} parameter(0)", *lines])
+        text = program(f"ROOT %f = {both} fusion(%x), kind=kCustom, calls=%sliced")
+        text += f"%sliced (x: {MATRIX}) -> {both} {{\n  {body}\n}}\n"
+        reads = 1  # a fusion reads each argument once
+    assert at_best(parse(text), {"data": 1}).bytes == (reads + 1) * BYTES
+
+
 def test_the_estimate_has_the_rates_of_published_runs_and_the_best_case_is_its_bound() -> None:
     parsed = parse(program(GATHER, MULTIPLY, FINISH, ADD))
     time = step_time(parsed, {"fsdp": 8}, H200)
