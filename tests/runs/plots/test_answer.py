@@ -138,7 +138,8 @@ def test_a_split_by_rows_differs_from_one_by_columns_in_name_and_picture():
 
 
 def test_a_step_of_shard_has_the_formulas_and_names_of_an_experiment():
-    found = research.inspect(*own_step(mesh={"fsdp": 4}))
+    # With ZeRO-3, XLA would send this small batch in place of the weights.
+    found = research.inspect(*own_step(mesh={"fsdp": 4}, zero=2))
     # Both matmuls run forward and twice backward, but the examples need no gradient.
     assert (found.unit, found.flops) == ("examples", 5 * 2 * 16 * 64)
     assert any(f"weights/{HOSTILE}" in row["parameter"] for row in found.messages)
