@@ -112,7 +112,7 @@ class _Rules:
             reason = "`data` replicates the weights and the optimizer's state"
             yield Change({**sharded}, reason, bytes=self.state * (1 - 1 / data))
         if self.rows and fsdp > 1 and self.choices.zero < 3:
-            reason = f"ZeRO-{self.choices.zero} keeps whole weights on every device"
+            reason = f"ZeRO-{self.choices.zero} replicates the weights"
             saved = self.memory.parameters * (1 - 1 / fsdp)
             yield Change({"sharding.zero": 3}, reason, bytes=saved)
         if more := self._more_microbatches():

@@ -308,7 +308,7 @@ def _stages(step: Step, passes: Passes) -> Iterator[Expected]:
     passed_on = step.activation * step.share_of_tokens * (stages - 1) / stages
     shared = 2 * step.microbatches * passed_on
     formula = f"2 · {step.microbatches} · A (S-1)/S²"
-    yield Expected("collective-permute", ("stage",), "to share the head's work", formula, shared)
+    yield Expected("collective-permute", ("stage",), "to share the LM head's work", formula, shared)
 
 
 def expected_of_matrices(step: Step) -> Iterator[Expected]:

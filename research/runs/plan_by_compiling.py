@@ -302,7 +302,7 @@ class CompilingSearch:
             return self._lack("by an estimate, ZeRO-1 or ZeRO-2", size)
         computing = time.total * (1 - time.communication / (time.total - time.idle))
         if 1.01 * computing > self._fitting()[0].time.total:
-            return "ZeRO-1 and ZeRO-2 save messages, but even without any it would not be faster"
+            return "ZeRO-1 and ZeRO-2 save collectives, but even without any it would not be faster"
         return ""
 
     def _settings(self, mesh: Division) -> Settings:

@@ -136,7 +136,7 @@ def test_batch_statistics_are_those_of_whole_microbatches():
     rows = messages(run)
     assert sent(rows) <= sent(messages(Run(case, MeshConfig(data=4), microbatches=2)))
     assert [r.ratio for r in rows if r.kind == "reduce-scatter"] == [pytest.approx(1, abs=0.05)]
-    assert "each microbatch sends its gradients" in describe_zero(run.setup)
+    assert "each microbatch reduces its gradients" in describe_zero(run.setup)
 
 
 @pytest.mark.parametrize(

@@ -128,7 +128,7 @@ def test_a_rule_takes_no_other_parameter_with_the_same_ending():
 
 
 def test_sizes_that_do_not_divide_are_listed():
-    with pytest.raises(UserError, match=r"would leave blocks.0.down.kernel \[128, 32\], .* of 3"):
+    with pytest.raises(UserError, match=r"replicate blocks.0.down.kernel \[128, 32\], .* of 3"):
         setup_of(gpt.GPTConfig(layers=1), {"tensor": 3})
 
 

@@ -327,7 +327,7 @@ def test_the_time_of_a_step_is_estimated_for_gpus(config: Path, research: Any) -
     )
     assert 0 < content["utilization"] < 1
     printed = research(*words).stdout
-    assert "estimated time of a step" in printed and "waiting for messages" in printed
+    assert "estimated time of a step" in printed and "waiting for collectives" in printed
 
 
 @pytest.mark.exhaustive

@@ -192,7 +192,7 @@ def _time(inspection: Inspection) -> Table:
     for name, seconds in (
         ("matmuls", time.matmuls),
         ("memory traffic", time.memory),
-        ("waiting for messages", time.communication),
+        ("waiting for collectives", time.communication),
     ):
         table.add_row(name, time_text(seconds), "", "")
     table.add_row("total", time_text(time.total), size_text(time.bytes), "")
@@ -277,7 +277,7 @@ def _saved(inspection: Inspection, front_end: FrontEnd) -> Table:
 
 def _lines(inspection: Inspection) -> Table:
     columns = "collective", "calls", "sent", "array", "your line"
-    table = _table("largest messages", *columns, numbers=2)
+    table = _table("largest collectives", *columns, numbers=2)
     for row in inspection.messages[:MAX_ROWS]:
         table.add_row(
             f"{row['collective']} over {row['axes']}",
@@ -312,7 +312,7 @@ def _messages(inspection: Inspection, with_theory: bool) -> Table:
     columns = ["collective", "calls", "payload", "sent", "expected", "ratio"]
     if with_theory:
         columns.append("theory")
-    table = _table("messages per step", *columns, numbers=5)
+    table = _table("collectives per step", *columns, numbers=5)
     for row in inspection.traffic:
         theory = "; ".join([*row.purposes, *([f"({row.note})"] if row.note else [])])
         table.add_row(

@@ -107,7 +107,7 @@ def _rules(
         by_size = sorted(arrays, key=lambda path: -arrays[path].size)
         largest = listed([f"{path} {list(arrays[path].shape)}" for path in by_size], 3)
         raise UserError(
-            f"--mesh.tensor {devices} finds no matmul to split, and would leave {largest} whole: "
+            f"--mesh.tensor {devices} finds no matmul to split, and would replicate {largest}: "
             f"make their sizes multiples of {devices}, give --sharding.rules, or use --mesh.fsdp"
         )
     variables = {path_text(p): each for p, each in nnx.to_flat_state(nnx.state(module, nnx.Param))}

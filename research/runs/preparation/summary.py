@@ -129,8 +129,8 @@ def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
         is_derived = "--sharding.rules" in run_setup.derived
         other = "use --mesh.fsdp" if is_derived else "state no rule, so that all are derived"
         yield (
-            f"--mesh.tensor splits only {split.share:.0%} of the weights, and repeats the work of "
-            f"the others: add --sharding.rules, first for {split.largest_unsplit}, or {other}"
+            f"--mesh.tensor splits only {split.share:.0%} of the weights, and replicates the "
+            f"others: add --sharding.rules, first for {split.largest_unsplit}, or {other}"
         )
 
 
@@ -141,23 +141,23 @@ def describe_zero(run_setup: RunSetup) -> str:
         return ""
     if learner.zero == 3:
         return f"ZeRO-{stage} shards nothing, because --mesh.fsdp is 1"
-    parts = [f"ZeRO-{stage} shards the optimizer's state, and gathers the parameters once a step"]
+    parts = [f"ZeRO-{stage} shards the optimizer's state, and all-gathers the weights once a step"]
     if learner.accumulates_by_device:
-        parts.append("each device adds up whole gradients, and sends them once")
+        parts.append("each device accumulates unsharded gradients, which are reduced once")
     elif learner.microbatches > 1:
-        parts.append("each microbatch sends its gradients, because it cannot be divided")
+        parts.append("each microbatch reduces its gradients, because it cannot be divided")
     elif not learner.structure.is_model:
-        parts.append("XLA may sum an embedding's gradient whole, which `research inspect` shows")
+        parts.append("XLA may all-reduce an embedding's gradient, which `research inspect` shows")
     if any(leaf.dtype.itemsize == 2 for leaf in jax.tree.leaves(learner.sent_shards)):
-        parts.append("accelerators send parameters with 16 bits, and float32 copies are sharded")
+        parts.append("accelerators all-gather in 16 bits, and the float32 weights are sharded")
     elif stage == 1 and learner.after_step.function is not None:
-        parts.append("after_step needs whole parameters, so they travel in float32")
+        parts.append("after_step needs replicated weights, so they are all-gathered in float32")
     if isinstance(experiment.optimizer, Muon | Shampoo | SOAP):
-        parts.append(f"{option_name(experiment.optimizer)} also sends whole matrices")
+        parts.append(f"{option_name(experiment.optimizer)} also communicates unsharded matrices")
     if stage == 2 and learner.after_step.function is not None:
-        parts.append("buffers that after_step changes are sharded, and gathered too")
+        parts.append("buffers that after_step changes are sharded, and all-gathered too")
     if experiment.adapter is not None:
-        parts.append("frozen weights stay whole")
+        parts.append("frozen weights are replicated")
     return "; ".join(parts)
 
 

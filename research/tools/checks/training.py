@@ -234,7 +234,7 @@ def step_sends_what_it_needs(trial: Trial) -> Iterator[str]:
     if trial.alone.training.setup.loss.compares_examples:
         return  # the examples of all devices have to meet
     if not trial.alone.training.functions.theory_covers_models:
-        log("  not compared, because no formula has the messages of this algorithm's local steps")
+        log("  not compared, because no formula has the collectives of these local steps")
         return
     experiment = replace(trial.experiment, mesh=MeshConfig())
     if not trial.alone.training.functions.single.separates_examples:
