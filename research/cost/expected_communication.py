@@ -408,11 +408,9 @@ def _row(
         notes.append("from stage to stage; no formula knows this model's activations")
     elif not theory:
         is_small = all(each.payload <= SMALL for each in found)
-        source = f"in no formula, mostly from {_place(largest)}" if largest else ""
-        notes.append("statistics: norms, counts" if is_small else source)
+        notes.append("statistics: norms, counts" if is_small else "in no formula")
     elif abs(wire - theoretical) > TOLERANCE * theoretical + STATISTICS and found:
-        assert largest is not None
-        notes.append(f"differs from theory, mostly from {_place(largest)}")
+        notes.append("differs from theory")
     if any(each.branches for each in found):
         notes.append("in a branch that may not run")
     if not all(each.is_certain for each in found):
@@ -428,8 +426,3 @@ def _row(
         largest=largest.source if largest else "",
         note="; ".join(notes),
     )
-
-
-def _place(each: Collective) -> str:
-    """Returns its operation in JAX, such as `transpose(jvp())/while/body/dot_general`."""
-    return "/".join(each.source.split("/")[-4:]) or "an unnamed operation"

@@ -454,7 +454,7 @@ def _warnings(axes: tuple[str, ...], placed: tuple[ParameterSharding, ...]) -> I
         if each.is_whole and each.is_large:
             yield (
                 f"{each.name} {list(each.shape)} is replicated on every device "
-                f"({each.bytes / 2**20:.1f} MiB): none of {', '.join(axes)} divides it"
+                f"({each.bytes / 2**20:.1f} MiB): it is not sharded over {' or '.join(axes)}"
             )
 
 

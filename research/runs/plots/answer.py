@@ -23,7 +23,7 @@ def answer(inspection: Inspection, front_end: FrontEnd) -> Answer:
     gpu, time = hardware_of(inspection.device), inspection.time
     if gpu is None or time is None:
         return _without_rates(inspection, front_end)
-    step = f"about {time_text(time.total)} on {mesh_text(inspection.mesh)}, by an estimate"
+    step = f"about {time_text(time.total)} with {mesh_text(inspection.mesh)}, by an estimate"
     if inspection.utilization is not None:
         step += f" (MFU {inspection.utilization:.0%})"
     return Answer(

@@ -4,7 +4,6 @@ import base64
 import sys
 from dataclasses import dataclass
 from html import escape
-from itertools import repeat
 from typing import IO, Any
 
 from rich.console import Console, Group, RenderableType
@@ -18,6 +17,8 @@ WIDTH = 140
 """Width of the output in characters, if it is not a terminal."""
 BREAKS = "overflow-wrap:anywhere"
 """Style that lets a long path wrap in a narrow window."""
+LONGEST_UNBROKEN = 32
+"""Number of characters up to which the cell of a table stays on one line."""
 
 
 class PlainConsole(Console):
@@ -47,7 +48,9 @@ def size_text(size: float) -> str:
 
 
 def time_text(seconds: float) -> str:
-    """Returns a duration with its unit: 0.3 ms, 685 ms, 1.55 s."""
+    """Returns a duration with its unit: 40 µs, 0.3 ms, 685 ms, 1.55 s."""
+    if 0 < seconds < 1e-4:
+        return f"{1e6 * seconds:.0f} µs"
     if seconds < 1:
         return f"{1e3 * seconds:.{0 if seconds >= 0.01 else 1}f} ms"
     return f"{seconds:.2f} s"
@@ -85,40 +88,53 @@ class Answer:
 
 def as_html(part: Any) -> str:
     """Returns a report of texts, tables and pictures in the colors of the page around it."""
-
-    def tag(name: str, text: Any, style: str = "") -> str:
-        return f'<{name} style="{style}">{escape(printable(str(text).strip()))}</{name}>'
-
     if isinstance(part, Group):  # the classes keep MathJax from reading $ in a name
         inner = "".join(map(as_html, part.renderables))
         return f'<div class="tex2jax_ignore mathjax_ignore" style="overflow-x:auto">{inner}</div>'
     if isinstance(part, Fold):
-        title = tag("summary", part.title, "cursor:pointer; padding:3px 0")
+        title = _tag("summary", part.title, "cursor:pointer; padding:3px 0")
         return f"<details>{title}{as_html(part.parts)}</details>"
     if isinstance(part, Answer):  # in a narrow window, a sentence moves below its question
         lines = (
-            tag("b", name, "flex:0 0 6.5em") + tag("span", text, f"flex:1 1 18em; {BREAKS}")
+            _tag("b", name, "flex:0 0 6.5em") + _tag("span", text, f"flex:1 1 18em; {BREAKS}")
             for name, text in part.sentences.items()
         )
         row = '<div style="display:flex; flex-wrap:wrap; margin:4px 0">'
         return "".join(f"{row}{line}</div>" for line in lines)
     if isinstance(part, Text):
         mark = "; border-left:4px solid #c4683c; padding-left:8px" * (part.style == "yellow")
-        return tag("p", part, f"white-space:pre-wrap; {BREAKS}; margin:8px 0{mark}")
+        return _tag("p", part, f"white-space:pre-wrap; {BREAKS}; margin:8px 0{mark}")
     if not isinstance(part, Table):
         title = escape(part.axes[0].get_title("left"))
         source = f"data:image/png;base64,{base64.b64encode(part.small_png()).decode()}"
         width = f"width:{110 * part.get_figwidth():.0f}px"
         style = f"display:inline-block; vertical-align:top; margin:8px 8px 8px 0; {width}"
         return f'<img alt="{title}" src="{source}" style="{style}; max-width:100%">'
-    wraps = {"left": "left", "right": "right; white-space:nowrap"}
-    styles = [f"padding:2px 8px; text-align:{wraps[each.justify]}" for each in part.columns]
-    rows = zip(*([column.header, *column.cells] for column in part.columns), strict=True)
-    cells = (map(tag, repeat("td" if n else "th"), row, styles) for n, row in enumerate(rows))
-    table = "".join(f"<tr>{''.join(row)}</tr>" for row in cells)
-    title = tag("p", part.title or "", "font-weight:bold; margin:14px 0 2px")
-    caption = tag("small", part.caption or "", "white-space:pre-wrap")
-    return f'{title}<table style="margin:0; table-layout:auto">{table}</table>{caption}'
+    return _table_as_html(part)
+
+
+def _table_as_html(table: Table) -> str:
+    """Returns a table that scrolls in a narrow window, where its words would stand one by one."""
+    aligned = [f"padding:2px 8px; text-align:{column.justify}" for column in table.columns]
+    headers = zip(table.columns, aligned, strict=True)
+    rows = ["".join(_tag("th", column.header, style) for column, style in headers)]
+    for row, *cells in zip(table.rows, *(column.cells for column in table.columns), strict=True):
+        rule = "; border-bottom:1px solid gray" if row.end_section else ""
+        tags = []
+        for cell, style in zip(cells, aligned, strict=True):
+            width = "min-width:18em" if len(str(cell)) > LONGEST_UNBROKEN else "white-space:nowrap"
+            tags.append(_tag("td", cell, f"{style}; {width}{rule}"))
+        rows.append("".join(tags))
+    body = "".join(f"<tr>{row}</tr>" for row in rows)
+    title = _tag("p", table.title or "", "font-weight:bold; margin:14px 0 2px")
+    caption = _tag("small", table.caption or "", "white-space:pre-wrap")
+    grid = f'<table style="margin:0; table-layout:auto">{body}</table>'
+    scrolling = f'<div style="overflow-x:auto">{grid}</div>'
+    return f'<div style="margin-bottom:10px">{title}{scrolling}{caption}</div>'
+
+
+def _tag(name: str, text: object, style: str = "") -> str:
+    return f'<{name} style="{style}">{escape(printable(str(text).strip()))}</{name}>'
 
 
 class ProgressBar:

@@ -73,6 +73,8 @@ class MeshComparison:
         fitting = {name: x for name, x in inspections.items() if not _lack(x)}
         times = {name: x.time.total for name, x in fitting.items() if x.time}
         sentences = {}
+        if inspections and not fitting:
+            sentences["fits"] = "none of these steps: `comparison[0]` suggests a change"
         if times:
             best, first = min(times, key=times.__getitem__), next(iter(times))
             sentences["fastest"] = f"{best}: about {time_text(times[best])}, by an estimate"

@@ -1,6 +1,8 @@
 """Shows the result of `research plan`: ranked plans, DiLoCo's period, goodput and length."""
 
 import math
+from collections.abc import Sequence
+from string import ascii_lowercase
 from typing import Any
 
 from rich import box
@@ -33,7 +35,7 @@ def report(planning: Planning, top: int, in_notebook: bool = False) -> Group:
         parts.append(Text(options, no_wrap=True, overflow="ignore"))
     parts += [Text(f"warning: {sentence}", style="yellow") for sentence in planning.warnings]
     parts.append(time_over_memory(planning, top) if in_notebook else Text(""))
-    ranking: list[RenderableType] = [_plans(planning, top)]
+    ranking: list[RenderableType] = [_plans(planning, top, in_notebook)]
     ranking += [Text(f"assumed: {sentence}") for sentence in planning.assumptions]
     if planning.left_out is None and planning.configured is None:
         ranking.append(Text("the config's own mesh has no row, because it is for other sizes"))
@@ -75,35 +77,35 @@ def _answer(planning: Planning, in_notebook: bool) -> Answer:
 
 
 def time_over_memory(planning: Planning, top: int) -> Any:
-    """Draws all plans that fit, and as crosses some that do not. The legend names the `top` plans
-    and the crosses by their numbers."""
+    """Draws the `top` plans with their numbers, and other plans near them. Meshes that do not fit
+    are crosses beside the axes, since their sizes would squeeze all other points together."""
     from research.runs.plots.picture import MUTED_COLOR, SERIES, draw_picture
 
-    shown = planning.plans[:top]
-    labelled = {f"{number}": plan for number, plan in enumerate(shown)}
-    labelled |= dict(zip("abcdefgh", planning.too_large, strict=False))
+    shown = {f"{number}": plan for number, plan in enumerate(planning.plans[:top])}
+    too_large = dict(zip(ascii_lowercase, planning.too_large, strict=False))
 
     def draw(axes: Any) -> None:
         for plan in planning.plans[top:]:
             axes.scatter(plan.memory.total, plan.time.total, s=14, c="#c3cad2")
-        for mark, plan in labelled.items():
-            style = {"c": SERIES[1] if plan is shown[0] else SERIES[0], "zorder": 2 + (mark == "0")}
+        for mark, plan in shown.items():
+            style = {"c": SERIES[1], "zorder": 3} if mark == "0" else {"c": SERIES[0], "zorder": 2}
             label = f"{mark}: {_label(plan)}"
-            if mark.isalpha():
-                style = {"c": MUTED_COLOR, "marker": "x"}
-                label += " (does not fit)"
             axes.scatter(plan.memory.total, plan.time.total, s=24, label=label, **style)
-        if planning.too_large:
+        beside = {"transform": axes.transAxes, "clip_on": False, "color": MUTED_COLOR}
+        for number, (mark, plan) in enumerate(too_large.items()):
+            label = f"{mark}: {_label(plan)} (does not fit: {size_text(plan.memory.total)})"
+            height = 0.75 - 0.1 * number
+            axes.scatter(1.06, height, s=24, marker="x", label=label, **beside)
+            axes.text(1.09, height, mark, size=8, va="center", **beside)
+        sizes = [plan.memory.total for plan in shown.values()]
+        if too_large:
+            axes.text(1.04, 0.84, "does\nnot fit", size=8, **beside)
+        if max(sizes) > planning.usable_memory / 2:
+            sizes.append(planning.usable_memory)
             line = {"color": MUTED_COLOR, "linestyle": ":", "label": "usable memory"}
             axes.axvline(planning.usable_memory, **line)
-        # A few slow plans would squeeze all others together.
-        slowest = max(plan.time.total for plan in labelled.values())
-        fastest = min(plan.time.total for plan in labelled.values())
-        margin = 0.15 * (slowest - fastest) + 0.02 * fastest
-        axes.set(
-            xlim=(0, 1.1 * axes.get_xlim()[1]), ylim=(max(fastest - margin, 0), slowest + margin)
-        )
-        _number_points(axes, labelled)
+        axes.set(xlim=_around(sizes), ylim=_around([plan.time.total for plan in shown.values()]))
+        _number_points(axes, shown)
         axes.xaxis.set_major_formatter(lambda size, _: size_text(size))
         axes.yaxis.set_major_formatter(lambda seconds, _: f"{1e3 * seconds:,g} ms")
         axes.locator_params(nbins=5)
@@ -111,7 +113,13 @@ def time_over_memory(planning: Planning, top: int) -> Any:
         axes.set_title(f"plans on {planning.devices:,} {planning.hardware}")
         axes.figure.legend(loc="outside lower left", fontsize=8)
 
-    return draw_picture(5.6, 3.0 + 0.18 * len(labelled), draw)
+    return draw_picture(5.6, 3.0 + 0.18 * (len(shown) + len(too_large)), draw)
+
+
+def _around(values: Sequence[float]) -> tuple[float, float]:
+    """Returns the limits of an axis that leaves room for the labels of these `values`."""
+    margin = 0.15 * (max(values) - min(values)) + 0.02 * min(values)
+    return max(min(values) - margin, 0), max(values) + margin
 
 
 def _number_points(axes: Any, plans: dict[str, Plan]) -> None:
@@ -152,13 +160,19 @@ def _table(*columns: str) -> Table:
     return table
 
 
-def _plans(planning: Planning, top: int) -> Table:
+def _plans(planning: Planning, top: int, has_marks: bool) -> Table:
+    """Returns the ranking. With `has_marks`, a row begins as its point in the picture does."""
+
+    def name(mark: object, plan: Plan) -> str:
+        text = f"{_mesh(plan)}, bfloat16" if "bfloat16" in plan.options else _mesh(plan)
+        return f"{mark}: {text}" if has_marks else text
+
     columns = "mesh", "microbatches", "recomputes", "memory", "step", "at best"
     table = _table(*columns, f"{planning.unit}/s", "MFU", "limited by")
-    for plan in planning.plans[:top]:
-        table.add_row(_mesh(plan), *_cells(plan))
-    for plan in planning.too_large:
-        table.add_row(_mesh(plan), *_cells(plan)[:3], *"----", "does not fit")
+    for number, plan in enumerate(planning.plans[:top]):
+        table.add_row(name(number, plan), *_cells(plan))
+    for letter, plan in zip(ascii_lowercase, planning.too_large, strict=False):
+        table.add_row(name(letter, plan), *_cells(plan)[:3], *"----", "does not fit")
     if planning.configured is not None:
         table.add_section()
         *figures, limit = _cells(planning.configured)

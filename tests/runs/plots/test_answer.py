@@ -91,6 +91,11 @@ def test_a_change_is_spelled_for_its_front_end(scanned, front_end, words):
     assert sentences["fits"].startswith("no") and sentences["try"].startswith(words)
 
 
+def test_a_comparison_says_first_that_no_step_fits(scanned):
+    steps = [on_h100(scanned, {"data": size}, state=80) for size in (2, 4)]
+    assert repr(research.inspect(steps)).startswith("fits: none")
+
+
 def test_all_tables_are_folded_below_the_answer(scanned):
     first, _, folded = scanned._repr_html_().partition("<details>")
     assert "topology=&quot;h100:4&quot;" in first and "<table" not in first and "<table" in folded
@@ -186,6 +191,8 @@ def test_a_plan_names_its_points_and_marks_a_mesh_that_does_not_fit():
     assert ["does not fit" in label for label in labels[:4]] == [False, False, False, True]
     marks = ", ".join(text.get_text() for text in picture.axes[0].texts).split(", ")
     assert {"0", "1", "2", "a"} <= {*marks}
+    assert picture.axes[0].get_xlim()[1] < 100 * GB  # or the plans that fit would touch
+    assert "a: data 4" in Page(ranking).text  # the table has the marks of the picture
     report_console(printed := io.StringIO()).print(report(ranking, 3))
     assert "does not fit" in printed.getvalue()
     assert_names_stay_text(replace(ranking, warnings=(HOSTILE,), left_out={HOSTILE: HOSTILE}))
