@@ -1,6 +1,7 @@
 """Devices of accelerators that need not exist, for which XLA can compile programs."""
 
 import os
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -81,6 +82,9 @@ def _tpus(topology: str) -> list[Any]:
 def _described(name: str, extra: str, **description: Any) -> list[Any]:
     from jax.experimental import topologies
 
+    # Once a run has enabled the compilation cache, JAX stores programs for absent devices too. It
+    # cannot load them, and compiles again after a warning that a user can do nothing about.
+    warnings.filterwarnings("ignore", "Error reading persistent .* constructed with a Client")
     try:
         return list(topologies.get_topology_desc(**description).devices)
     except Exception as error:  # the plugin is missing, or raises an error of any kind
