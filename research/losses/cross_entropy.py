@@ -31,17 +31,15 @@ from research.errors import UserError
 from research.losses.loss import Batch, Loss, Objective, TargetLoss, Totals
 from research.losses.regression import like_targets
 from research.models.decoder.transformer import Transformer
+from research.parallel.kernels.log_normalizer import log_normalizer, reads_once
 from research.parallel.layout import (
     axes_of_dimension,
     axes_of_spec,
     constrain,
-    is_split,
     num_parts,
     partition_spec,
 )
-from research.parallel.mesh import platform, summable
-
-Pair = tuple[jax.Array, jax.Array]
+from research.parallel.mesh import summable
 
 
 @dataclass(frozen=True)
@@ -81,47 +79,9 @@ class CrossEntropy(TargetLoss):
         return losses, {"accuracy": correct}, counts.astype(jnp.float32)
 
 
-@jax.custom_jvp
-def log_normalizer(logits: jax.Array) -> jax.Array:
-    """Returns log Σ_k exp(z_k) over the last dimension."""
-    if _reads_once():
-        return _log_normalizer_in_one_pass(logits)
-    highest = jnp.max(logits, axis=-1, keepdims=True)
-    return highest[..., 0] + jnp.log(jnp.sum(jnp.exp(logits - highest), axis=-1))
-
-
-@log_normalizer.defjvp
-def _derivative(logits: tuple[jax.Array], change: tuple[jax.Array]) -> tuple[jax.Array, jax.Array]:
-    # From the result instead of the intermediate exponentials, which then need not be saved.
-    result = log_normalizer(*logits)
-    return result, jnp.sum(jnp.exp(logits[0] - result[..., None]) * change[0], axis=-1)
-
-
-def _reads_once() -> bool:
-    """Returns whether reductions over pairs of numbers pay, which read the logits only once.
-
-    A GPU is limited by its memory here. Over a split vocabulary, they would be no all-reduces.
-    """
-    return platform() == "gpu" and not is_split("vocab")
-
-
-def _log_normalizer_in_one_pass(logits: jax.Array) -> jax.Array:
-    """Returns m + log s from pairs of a maximum m and a sum s = Σ_k exp(z_k - m) (Milakov and
-    Gimelshein 2018, arXiv:1805.02867)."""
-
-    def join(first: Pair, second: Pair) -> Pair:
-        (m, s), (n, t) = first, second
-        factor = jnp.where(m == n, 1.0, jnp.exp(-jnp.abs(m - n)))  # both may be -∞
-        return jnp.maximum(m, n), jnp.where(m > n, s + factor * t, t + factor * s)
-
-    singles, nothing = (logits, jnp.ones_like(logits)), (-jnp.inf, 0.0)
-    highest, total = jax.lax.reduce(singles, nothing, join, (logits.ndim - 1,))
-    return highest + jnp.log(total)
-
-
 def _likeliest(logits: jax.Array, indexes: jax.Array) -> jax.Array:
     """Returns the index of the first highest logit."""
-    if _reads_once():
+    if reads_once():
         return jnp.argmax(logits, axis=-1)
     is_highest = logits == jnp.max(logits, axis=-1, keepdims=True)
     return jnp.min(jnp.where(is_highest, indexes, len(indexes)), axis=-1)

@@ -7,6 +7,7 @@ losses drop the last position first. `find_sliced_head` moves that slice before 
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -19,6 +20,7 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import ELEMENTWISE, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place, shape_of_part
 from research.parallel.dimensions.steps import Part, Step, Value
+from research.parallel.kernels.log_normalizer import log_normalizer
 from research.parallel.layout import constrain, num_parts
 from research.parallel.mesh import platform
 from research.parallel.rewrites.patterns import (
@@ -46,13 +48,18 @@ CHEAP = {*ELEMENTWISE, "broadcast_in_dim", "reshape"}
 """Primitives with which a chunk computes its part of a large operand, such as one-hot targets."""
 
 
-def find_head(max_logits: int, graph: Graph, head: JaxprEqn) -> Replacement | None:
-    """Returns a replacement for a `head` of which a device would hold more than `max_logits`."""
+def find_head(
+    max_logits: int, graph: Graph, head: JaxprEqn, few_passes: bool = True
+) -> Replacement | None:
+    """Returns a replacement for a `head` of which a device would hold more than `max_logits`.
+
+    Without `few_passes` over the logits, a chunk has the program that stored runs have.
+    """
     fewest = _fewest_chunks(max_logits, head)
     if fewest == 1 or not _ends_in_softmax(graph, head):
         return None
     region = Region.after(graph, head)
-    in_chunks = partial(_replace, graph, region, fewest)
+    in_chunks = partial(_replace, graph, region, fewest, few_passes)
     return Costly(in_chunks, "logits", region.gigabytes(_num_devices()))
 
 
@@ -82,7 +89,7 @@ def _ends_in_softmax(graph: Graph, equation: JaxprEqn) -> bool:
     return has_softmax and not any(map(sums_products, readers))
 
 
-def _replace(graph: Graph, region: Region, fewest: int) -> str:
+def _replace(graph: Graph, region: Region, fewest: int, few_passes: bool) -> str:
     head = region.equations[0]
     sizes = shape(head.outvars[0])
     recomputed = [
@@ -93,10 +100,12 @@ def _replace(graph: Graph, region: Region, fewest: int) -> str:
         and not any(operand is equation.outvars[0] for operand in head.invars)
     ]
 
+    normalizer = log_normalizer if few_passes else partial(jax.nn.logsumexp, axis=-1)
+
     def adapt(step: Step) -> Step:
         if step.equation is head:
             return replace(step, function=partial(_logits, head))
-        return _for_split_vocabulary(step)
+        return _for_split_vocabulary(step, normalizer)
 
     # A head may take the tokens of all examples in one axis, which a reshape divides again.
     arrays = [shape(result) for equation in region.equations for result in equation.outvars]
@@ -120,13 +129,13 @@ def _logits(head: JaxprEqn, operands: list[jax.Array], _: Part) -> list[jax.Arra
     return [constrain(logits, "batch", *[None] * (logits.ndim - 3), "sequence", "vocab")]
 
 
-def _for_split_vocabulary(step: Step) -> Step:
+def _for_split_vocabulary(step: Step, normalizer: Callable[[jax.Array], jax.Array]) -> Step:
     """Returns a step that reads the logits of one token by reductions, which XLA can partition."""
     equation = step.equation
     if not step.is_divided or not isinstance(step.operands[0], Split):
         return step
     if is_call_of(equation, NORMALIZER):
-        return replace(step, function=lambda logits, _: [jax.nn.logsumexp(logits[0], axis=-1)])
+        return replace(step, function=lambda logits, _: [normalizer(logits[0])])
     if equation.primitive.name != "gather":
         return step
     *tokens, _ = shape(equation.invars[0])

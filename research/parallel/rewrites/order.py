@@ -61,7 +61,8 @@ def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
         limit = settings.max_logits * mesh.get("stage", 1)
         if settings.general_patterns:
             rewrites.append(replacing("the head", partial(find_sliced_head, limit), notes))
-        rewrites.append(replacing("the head", partial(find_head, limit), notes))
+        find = partial(find_head, limit, few_passes=settings.general_patterns)
+        rewrites.append(replacing("the head", find, notes))
     return rewrites
 
 

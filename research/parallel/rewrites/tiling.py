@@ -26,6 +26,7 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Part, Program, Step, Value
+from research.parallel.kernels.log_normalizer import LOG_NORMALIZER
 from research.parallel.rewrites.patterns import Graph, has_size
 from research.parallel.rewriting import inlined, needed_for, shape_of
 
@@ -177,7 +178,9 @@ def _loop(program: Program, tiles: Tiles, arrays: Arrays, is_factor: list[bool])
         for array, belongs_to_matmul in compress(zip(inputs, is_factor, strict=True), has_rows)
     ]
 
-    @jax.checkpoint
+    # Other reductions are computed again. The derivative of a maximum compares it with its
+    # operands, which may be rounded differently the second time, and would then be NaN.
+    @partial(jax.checkpoint, policy=jax.checkpoint_policies.save_only_these_names(LOG_NORMALIZER))
     def of_tile(tile: tuple[jax.Array, Arrays]) -> Arrays:
         rows, own_arrays = tile
         remaining = iter(own_arrays)
