@@ -11,6 +11,7 @@ Checked against `train_gpt2.py` of karpathy/llm.c at f1e2ace (run), and `train_g
 KellerJordan/modded-nanogpt at f411b3d (run). README.md has the departures.
 """
 
+from collections import defaultdict
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
@@ -20,8 +21,9 @@ import optax
 from fineweb_shards import FineWeb
 from modded_gpt import ModdedGPT
 
-from research import AdamW, Experiment, RunConfig, TransformerConfig
+from research import AdamW, Experiment, RunConfig, TransformerConfig, Tree
 from research.base.configuration import Decay, InnerShare, NonNegativeFloat, PositiveFloat
+from research.layers import constrain
 from research.optimizers import ScheduledOptimizer, groups_by_name
 
 GROUPS = {"embedding": "embedding", "head/kernel": "head", "*/kernel": "blocks", "*": "vectors"}
@@ -71,13 +73,15 @@ class TunedMuon(ScheduledOptimizer):
     def direction(self) -> optax.GradientTransformation:
         """Returns the rule for the blocks' matrices, before weight decay and learning rate."""
 
-        def of_matrix(trace: jax.Array) -> jax.Array:
-            inputs, outputs = trace.shape
-            average = ((1 - self.momentum) * trace).astype(self.dtype)
-            return (max(1, outputs / inputs) ** 0.5 * orthogonal(average)).astype(trace.dtype)
+        def of_matrices(traces: Tree, _: Tree) -> Tree:
+            averages = jax.tree.map(lambda m: ((1 - self.momentum) * m).astype(self.dtype), traces)
+            return jax.tree.map(scaled, all_orthogonal(averages), traces)
 
-        each = optax.stateless_with_tree_map(lambda trace, _: of_matrix(trace))
-        return optax.chain(optax.trace(self.momentum, nesterov=True), each)
+        def scaled(direction: jax.Array, trace: jax.Array) -> jax.Array:
+            inputs, outputs = trace.shape
+            return (max(1, outputs / inputs) ** 0.5 * direction).astype(trace.dtype)
+
+        return optax.chain(optax.trace(self.momentum, nesterov=True), optax.stateless(of_matrices))
 
     def transformation(self, rate: optax.Schedule) -> optax.GradientTransformation:
         def adamw(peak: float) -> optax.GradientTransformation:
@@ -93,6 +97,29 @@ class TunedMuon(ScheduledOptimizer):
         }
         by_group = optax.partition(rules, groups_by_name(GROUPS))
         return optax.chain(optax.scale(self.summed_tokens), by_group)
+
+
+def all_orthogonal(tree: Tree) -> Tree:
+    """Returns `orthogonal` of each matrix in a `tree`. The devices divide this work."""
+    matrices, structure = jax.tree.flatten(tree)
+    by_shape = defaultdict(list)
+    for index, matrix in enumerate(matrices):
+        by_shape[tuple(sorted(matrix.shape))].append(index)
+    results = {}
+    for shape, indices in by_shape.items():
+        stack = jnp.stack([in_shape(matrices[index], shape) for index in indices])
+        # Each device of the data-parallel axes gets some whole matrices, and then all the results.
+        stack = constrain(stack, "batch", None, None)
+        stack = constrain(jax.vmap(orthogonal)(stack), "batch", None, None)
+        stack = constrain(stack, None, None, None)
+        for index, result in zip(indices, stack, strict=True):
+            results[index] = in_shape(result, matrices[index].shape)
+    return structure.unflatten([results[index] for index in range(len(matrices))])
+
+
+def in_shape(matrix: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+    """Returns the `matrix` or its transpose, whichever has this `shape`."""
+    return matrix if matrix.shape == shape else matrix.T
 
 
 def orthogonal(matrix: jax.Array) -> jax.Array:

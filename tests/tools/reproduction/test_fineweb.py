@@ -16,7 +16,7 @@ import pytest
 from huggingface_hub import constants  # reads HF_ENDPOINT once, which must be before `hub` sets it
 from tokenizers import Tokenizer, models
 
-from research import Stepper
+from research import MeshConfig, Stepper
 from research.base.user_code.modules import load_file
 from research.errors import UserError
 from research.runs.results.sample import sample
@@ -104,6 +104,25 @@ def test_a_recipe_has_the_losses_of_its_authors_program(benchmark, name, dtype, 
     difference = np.abs(np.subtract(losses, THEIRS[f"{name}, {dtype}"])).max()
     print(f"{name}, {dtype}: largest difference {difference:.1e}")
     assert difference < tolerance
+
+
+def test_the_devices_divide_muons_matrices(benchmark):
+    shapes = [(32, 32)] * 4 + [(32, 64), (64, 32)] * 2
+    random = np.random.default_rng(0)
+    gradients = [random.standard_normal(shape, np.float32) for shape in shapes]
+    direction = replace(benchmark.RECIPES["muon"].optimizer, dtype="float32").direction()
+
+    def compiled_on(devices):
+        with jax.set_mesh(MeshConfig(data=devices).build(jax.devices()[:devices])):
+            step = jax.jit(lambda tree: direction.update(tree, direction.init(tree))[0])
+            compiled = step.lower(gradients).compile()
+            return compiled.cost_analysis()["flops"], compiled(gradients)
+
+    all_flops, expected = compiled_on(1)
+    flops, directions = compiled_on(4)
+    assert flops < 0.3 * all_flops
+    for result, reference in zip(directions, expected, strict=True):
+        np.testing.assert_allclose(result, reference, atol=1e-4)  # 12 steps in float32
 
 
 def test_the_recipes_have_the_sizes_of_their_sources(benchmark):
