@@ -55,7 +55,9 @@ def difference_from_one_device(
         disturbed = with_noise(tolerance.rounding)
         zeros = jax.tree.map(jnp.zeros_like, expected)
         found = by_name(result, gradients)
-        for name in _only_rounding(*(each["gradient"] for each in (found, expected, disturbed))):
+        for name in _only_rounding(
+            found["gradient"], expected["gradient"], disturbed["gradient"], tolerance.share
+        ):
             found["gradient"][name] = expected["gradient"][name]
         problem = first_differing_array(found, expected, zeros, tolerance.share, [disturbed])
     if not problem:
@@ -63,11 +65,14 @@ def difference_from_one_device(
     return problem.removeprefix("a ").replace("right change", "right norm")
 
 
-def _only_rounding(found: Gradients, expected: Gradients, disturbed: Gradients) -> list[str]:
-    """Returns the gradients that are zero but for rounding, such as that of a key's bias.
+def _only_rounding(
+    found: Gradients, expected: Gradients, disturbed: Gradients, share: float
+) -> list[str]:
+    """Returns the gradients whose terms cancel, such as that of a key's bias, and whose errors
+    vanish beside the largest gradient.
 
-    Noise in the last bits of the weights changes their first digit, so they have none to compare.
-    The one that was `found` must still vanish beside the other gradients.
+    Noise in the last bits of the weights changes them by more than a `share`. For a single number,
+    one such trial is no reliable bound of its rounding.
     """
 
     def norm(array: np.ndarray) -> float:
@@ -77,6 +82,6 @@ def _only_rounding(found: Gradients, expected: Gradients, disturbed: Gradients) 
     return [
         name
         for name, right in expected.items()
-        if 10 * norm(disturbed[name] - right) > norm(right)
-        and max(norm(right), norm(found[name])) <= last_bits
+        if norm(disturbed[name] - right) > share * norm(right)
+        and norm(found[name] - right) <= last_bits
     ]
