@@ -145,6 +145,16 @@ def test_a_layer_of_haiku_may_consist_of_modules_that_are_numbered_by_kind():
     assert_like_plain_jax(sharded, loss, weights, X)
 
 
+def test_blocks_of_keras_may_count_their_modules_through_the_model():
+    names = [f"layer_{n}/{haiku('mixture', n)}" for n in range(4)]
+
+    def loss(weights, x):
+        return plain([weights[name] for name in names], x)
+
+    weights = dict(zip(names, BLOCKS[:4], strict=True))
+    assert "blocks: 4 of `layer`" in repr(research.shard(loss, weights, X, mesh={"stage": 2}))
+
+
 def test_an_encoder_and_a_decoder_with_flat_names_are_two_lists():
     names = [f"{half}_layer_{n}/mlp" for half in ("encoder", "decoder") for n in range(2)]
 

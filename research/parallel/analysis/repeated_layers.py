@@ -5,6 +5,7 @@ Runs and `research.shard` both call it with the paths and the shapes of their we
 
 import operator
 import re
+from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby, takewhile
@@ -70,7 +71,7 @@ def find_layers(
     shapes = [variable.aval for variable in jaxpr.invars[: len(paths)]]
     wanted = None if name is None else BlocksName.parse(name)
     if wanted is not None and wanted.part is not None:
-        numbered = _with_first_numbers(paths) if has_flat_names else paths
+        numbered = _with_first_numbers(_without_counters(paths)) if has_flat_names else paths
         return _slice_of_list(wanted.path, wanted.part, numbered, shapes)._replace(name=str(name))
 
     found = _all_layers(paths, jaxpr, has_flat_names)
@@ -102,7 +103,7 @@ def outer_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[
 def _all_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[Repeated]:
     shapes = [variable.aval for variable in jaxpr.invars[: len(paths)]]
     if has_flat_names:
-        paths = _with_first_numbers(paths)
+        paths = _with_first_numbers(_without_counters(paths))
     lists = [*_lists(paths, shapes)]
     if has_flat_names:
         lists += _interleaved(lists, jaxpr)
@@ -125,6 +126,24 @@ def _slice_of_list(name: str, part: slice, paths: list[Path], shapes: list[Any])
             "do not repeat: give `blocks` a slice of two or more blocks with equal shapes"
         )
     return layers
+
+
+def _without_counters(paths: list[Path]) -> list[Path]:
+    """Returns `paths` with `layer_2/mixture` for `layer_2/mixture_2`, if that layer has no other
+    mixture. Keras counts the modules of a kind through the whole model."""
+
+    def kind_of(name: object) -> str:
+        return re.sub(r"_\d+$", "", str(name))
+
+    modules = {path[: depth + 1] for path in paths for depth in range(len(path) - 1)}
+    counts = Counter((module[:-1], kind_of(module[-1])) for module in modules)
+
+    def plain(path: Path, depth: int) -> str:
+        parent, name = path[:depth], path[depth]
+        is_in_list = any(counts[path[:n], kind_of(path[n])] > 1 for n in range(depth))
+        return kind_of(name) if is_in_list and counts[parent, kind_of(name)] == 1 else name
+
+    return [tuple(plain(path, depth) for depth in range(len(path))) for path in paths]
 
 
 def _with_first_numbers(paths: list[Path]) -> list[Path]:
