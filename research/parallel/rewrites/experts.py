@@ -185,7 +185,7 @@ def _apply_experts(mixture: Mixture, rows: Tree, weights: Tree, sizes: jax.Array
         *inputs,
         *jax.tree.leaves(weights),
         is_used=kinds[:, 0] > 0,
-        otherwise=multiply,
+        override=multiply,
     )
     return result.reshape(length, -1)
 

@@ -9,9 +9,9 @@ Without these constraints, it would gather the weights. They change no value.
 """
 
 from functools import cache
-from typing import Any
 
 import jax
+from jax.extend.core import JaxprEqn
 
 from research.hosts.system.jax_internals import mesh_of
 from research.parallel.derived_rules import axes_in_mixtures
@@ -34,12 +34,16 @@ def with_sent_tokens(notes: list[Note]) -> Rewrite:
     """Returns the rewrite, for a mesh with the axis `expert`."""
     axes_in = cache(axes_in_mixtures)
 
-    def rewrite(equation: Any, nesting: Nesting) -> list[Any] | None:
-        if equation.primitive.name != "dot_general" or PACKAGE + "models" in caller_of(equation):
+    def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+        if equation.primitive.name != "dot_general":
             return None
-        axes, mesh = axes_in(nesting[0][0]).get(equation.outvars[0]), mesh_of(equation)
+        if PACKAGE + "models" in caller_of(equation):
+            return None  # our own layers have their constraints
+        outermost_program = nesting[0][0]
+        axes = axes_in(outermost_program).get(equation.outvars[0])  # of both factors and the result
+        mesh = mesh_of(equation)
         if not axes or {*AXES} != {*mesh.auto_axes, *mesh.manual_axes}:
-            return None
+            return None  # no part of a mixture, or the user's explicit axes decide
         if any("expert" in each for each in axes):
             notes.append(Note(REPLACED, place_of(equation), True))
 
