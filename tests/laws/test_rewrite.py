@@ -55,7 +55,7 @@ def test_the_idioms_of_patterns_get_their_kernels(program):
 
 def test_attention_as_it_is_written_runs_in_blocks_on_stages():
     verdict, detail = judge(Program.parse("long 1f1b sgd 2"))
-    assert verdict == "right" and "runs in blocks, as it is written" in detail, detail
+    assert verdict == "right" and "runs blockwise, with its own operations" in detail, detail
 
 
 @pytest.mark.parametrize(

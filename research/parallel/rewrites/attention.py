@@ -68,6 +68,8 @@ PRECISIONS = None, (jax.lax.Precision.DEFAULT,) * 2, jax.lax.DotAlgorithmPreset.
 """The precisions of a matmul that the kernels keep."""
 
 Library = Literal["cuDNN", "splash attention", "blocks"]
+WITHOUT_KERNEL = "without a fused kernel, because"
+"""The words of a note before its reason, which an inspection repeats in its answer."""
 
 
 class AttentionOptions(NamedTuple):
@@ -198,9 +200,9 @@ def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
     except NearMiss as reason:
         if not (options.general_patterns and _has_more_tokens(first, LONGEST_WHOLE)):
             raise
-        cause = "" if platform() == "cpu" else f", without a fused kernel, because {reason}"
+        cause = "" if platform() == "cpu" else f", {WITHOUT_KERNEL} {reason}"
     replace_by_blocks(graph, region, BLOCK)
-    return f"runs in blocks, as it is written{cause}"
+    return f"runs blockwise, with its own operations{cause}"
 
 
 def _replace_by_kernel(graph: Graph, first: JaxprEqn, options: AttentionOptions) -> str:

@@ -132,7 +132,10 @@ def _fill_of_hidden_rows(masks: list[_Mask]) -> float:
     # s + fill is the fill only if the score is below half of its rounding step.
     precision = float(jnp.finfo(shape_of(first.term.operand.array).dtype).eps)
     if -first.fill * precision / 4 < LARGEST_SCORE:
-        raise NearMiss(f"it adds only {first.fill:.3g} to the scores of a query that sees no key")
+        raise NearMiss(
+            f"it adds only {first.fill:.3g} to hidden scores, which does not absorb them: add "
+            "`jnp.finfo(dtype).min`, or select with `jnp.where`"
+        )
     return first.fill
 
 

@@ -11,6 +11,7 @@ from research.cost.hardware import GPUS, Hardware, hardware_of
 from research.cost.inspect_program import Inspection
 from research.cost.step_time import KernelTime
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
+from research.parallel.rewrites.attention import WITHOUT_KERNEL
 from research.runs.plots.console import Answer, size_text, time_text
 from research.runs.plots.placement import mesh_text
 
@@ -99,6 +100,9 @@ def _suggestion(inspection: Inspection, gpu: Hardware, front_end: FrontEnd) -> s
     change = best_change(inspection, gpu)
     if change is None and needed > gpu.usable_memory:
         return "more devices or a smaller batch: no other setting is known to save memory here"
+    notes = inspection.passes.get("rewritten", "")
+    if change is None and (miss := re.search(f"{WITHOUT_KERNEL} (.*?:\\d+)", notes)):
+        return f"a fused kernel for attention, which has none because {without_cell_files(miss[1])}"
     if change is None:
         text = f"no single change is estimated to save {SMALLEST_GAIN:.0%} of the time"
         planner = {"command": "research plan", "python": "research.plan"}.get(front_end)

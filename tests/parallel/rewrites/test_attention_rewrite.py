@@ -17,7 +17,7 @@ from tests.absent_gpus import on_absent_gpu
 LENGTH, HEADS, WIDTH = 16, 4, 8
 CAUSAL = "runs in blocks, causal"
 MASKED = "runs in blocks, with a mask"
-AS_WRITTEN = "runs in blocks, as it is written"
+AS_WRITTEN = "runs blockwise, with its own operations"
 BASIC = attention.AttentionOptions(general_patterns=False)
 """The options of runs from earlier releases."""
 

@@ -16,6 +16,7 @@ from research.cost.hardware import GPUS
 from research.cost.inspect_program import Memory, Pipeline
 from research.cost.step_time import Causes, StepTime
 from research.errors import UserError
+from research.parallel.rewrites.attention import WITHOUT_KERNEL
 from research.runs.plots.answer import answer
 from research.runs.plots.console import report_console
 from research.runs.plots.inspection import print_inspection
@@ -66,6 +67,14 @@ WAITS = Causes(waiting={"tensor": 0.6})
 def test_a_suggested_change_fits_the_memory_and_the_batch(scanned, mesh, figures, settings):
     change = best_change(on_h100(scanned, mesh, **figures), H100)
     assert (change and change.settings) == settings
+
+
+def test_the_answer_says_why_attention_has_no_fused_kernel(scanned):
+    note = f"attention runs blockwise, {WITHOUT_KERNEL} it has a cap at model.py:12"
+    passes = {"rewritten": f"{note}; the head runs in 3 chunks of tokens at model.py:30"}
+    blockwise = replace(on_h100(scanned, {"data": 8}), passes=passes)
+    advice = answer(blockwise, "python").sentences["try"]
+    assert advice.endswith("attention, which has none because it has a cap at model.py:12")
 
 
 def test_idle_stages_get_more_microbatches(scanned):
