@@ -148,7 +148,7 @@ def test_a_checkpoint_of_another_model_names_the_first_difference_and_harms_noth
 ) -> None:
     complaint = mistake("resume", trained, "--run.steps", 15, "--model.width", 64)
     assert "checkpoint 12" in complaint and "belongs to another model" in complaint
-    assert "32" in complaint and "64" in complaint
+    assert "32" in complaint and "with --model.width 64" in complaint
     assert main(["resume", str(trained), "--run.steps", "13"]) == 0
     assert "restored step 12" in capfd.readouterr().out
 

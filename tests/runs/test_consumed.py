@@ -198,6 +198,8 @@ def test_a_run_is_rewound_whose_checkpoints_are_on_another_disk(run):
         assert (complete_steps(run / "checkpoints"), complete_steps(aside)) == ([2], [4, 6])
         assert (aside / "sample.txt").read_text() == "a sample"
         assert not (run / "sample.txt").exists()
+        with pytest.raises(UserError, match=f"--run.initialize-from .*{aside.name}/4 reads it"):
+            research.evaluate(run, step=4)
 
 
 def test_a_refused_rewind_changes_nothing(run, mistake):

@@ -45,20 +45,22 @@ def check_changed_types(saved: Experiment, changed: Experiment) -> None:
 
 @contextlib.contextmanager
 def naming_changed_state(saved: Experiment | None, changed: Experiment) -> Iterator[None]:
-    """Names the changed settings of the optimizer or the algorithm, if the checkpoint of the
-    `saved` experiment does not fit them."""
+    """Names the changed settings, if the checkpoint of the `saved` experiment does not fit them."""
     try:
         yield
-    except OtherState:
-        if saved is None or (saved.model, saved.adapter) != (changed.model, changed.adapter):
+    except OtherState as error:
+        if saved is None:
             raise
-        parts = ("--optimizer", "--algorithm")
+        is_other_model = (saved.model, saved.adapter) != (changed.model, changed.adapter)
+        parts = ("--model", "--adapter") if is_other_model else ("--optimizer", "--algorithm")
         options = [c for c in changed_options(changed, saved) if c.option.startswith(parts)]
         if not options:
             raise
         # Another optimizer or algorithm also brings its own settings, which explain nothing.
         causes = [change for change in options if change.option in parts] or options
         given = listed([f"{change.option} {change.value}" for change in causes], 4)
+        if is_other_model:
+            raise UserError(f"with {given}, {error.cause}: leave that out") from None
         raise UserError(
             f"{given} needs another state of the optimizer or algorithm than the checkpoint has: "
             "leave that out, or use `research branch`, which keeps the weights"

@@ -97,6 +97,11 @@ class StoredArrays:
 class OtherState(UserError):
     """A checkpoint whose arrays have other names or shapes than the config needs."""
 
+    @property
+    def cause(self) -> str:
+        """The message without its fix."""
+        return str(self).rpartition(": ")[0]
+
 
 class Skip(Enum):
     """The reason why a restore has left a checkpoint out. Only a damaged checkpoint is deleted."""

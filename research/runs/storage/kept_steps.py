@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple
 
 from research.errors import UserError
 from research.hosts.group.log import warn
+from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.metrics import Record, read
 from research.runs.storage.remote_runs import fetch_step, steps_at_address
@@ -123,9 +124,12 @@ def fetch_chosen(folder: RunFolder, step: int | str, keep_best: str | None) -> i
             )
         step = int(chosen["step"])
     if isinstance(step, str | bool) or step not in kept:
+        other = "--run.keep-every keeps more of them"
+        for aside in sorted(matching(folder.checkpoints, "abandoned-*")):
+            if step in complete_steps(aside):
+                other = f"after a rewind, only --run.initialize-from {aside}/{step} reads it"
         raise UserError(
-            f"{folder.path} has no checkpoint of step {step!r}: {choices}, or `best`; "
-            "--run.keep-every keeps more of them"
+            f"{folder.path} has no checkpoint of step {step!r}: {choices}, or `best`; {other}"
         )
     fetch_step(folder.path, int(step))
     return int(step)
