@@ -11,6 +11,7 @@ import pytest
 from flax import linen, nnx
 
 import research
+from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.rewriting import equations_of
 
@@ -294,3 +295,45 @@ def test_vmap_around_the_sharded_loss_trains_an_ensemble_on_the_mesh():
     expected = jax.jit(jax.vmap(jax.grad(mlp_loss), (0, None)))(members, X)["up"]
     assert found.addressable_shards[0].data.size == found.size // 2
     np.testing.assert_allclose(found, expected, atol=1e-6)  # float32 sums in another order
+
+
+# A user's own `jax.set_mesh` ----------------------------------------------------------------------
+
+
+def descent(sharded):
+    return lambda w, x: jax.tree.map(jnp.subtract, w, sharded.value_and_grad(w, x)[1])
+
+
+def own_mesh(numbers, kind=jax.sharding.AxisType.Auto):
+    return jax.sharding.Mesh([jax.devices()[n] for n in numbers], ("model",), axis_types=(kind,))
+
+
+@pytest.mark.parametrize(
+    ("numbers", "kind", "transform", "cause"),
+    [
+        ((0, 1), "Explicit", lambda step: step, "explicit axes"),
+        ((0, 1), "Explicit", jax.jit, "explicit axes"),
+        ((0, 1, 2), "Auto", jax.jit, "3 devices instead of 2"),
+        ((1, 0), "Auto", lambda step: step, "other devices, or another order"),
+    ],
+    ids=["explicit", "explicit-jit", "size", "order"],
+)
+def test_gradients_are_refused_under_a_mesh_that_cannot_apply_them(numbers, kind, transform, cause):
+    sharded = research.shard(mlp_loss, MLP, X, mesh=own_mesh((0, 1)))
+    with (
+        jax.set_mesh(own_mesh(numbers, jax.sharding.AxisType[kind])),
+        pytest.raises(UserError, match=rf"has {cause}.*use `jax.set_mesh\(sharded.mesh\)`"),
+    ):
+        transform(descent(sharded))(MLP, X)
+
+
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_a_step_runs_under_the_users_mesh(is_explicit, capsys):
+    mesh = own_mesh((0, 1), jax.sharding.AxisType["Explicit" if is_explicit else "Auto"])
+    sharded = research.shard(mlp_loss, MLP, X, mesh=mesh)
+    jit = sharded.jit if is_explicit else jax.jit
+    with jax.set_mesh(mesh):
+        found = jit(descent(sharded))(sharded.place(MLP), X)
+    expected = MLP["up"] - jax.jit(jax.grad(mlp_loss))(MLP, X)["up"]
+    np.testing.assert_allclose(found["up"], expected, atol=1e-6)  # float32 sums
+    assert ("has explicit axes" in capsys.readouterr().err) == is_explicit

@@ -12,6 +12,7 @@ from research.errors import UserError
 from research.parallel.axis_names import USUAL_NAMES
 from research.parallel.checked_programs import is_traced
 from research.parallel.mesh import AXES, MeshConfig, describe
+from research.parallel.own_meshes import mesh_outside_of_traces
 
 
 class OtherMesh(UserError):
@@ -65,6 +66,29 @@ def mesh_context(mesh: Mesh) -> AbstractContextManager[object]:
         return jax.set_mesh(mesh)
     except ValueError:  # JAX has no public way to ask whether it is tracing
         return use_abstract_mesh(mesh.abstract_mesh)
+
+
+def clash_with_context(mesh: Mesh) -> str | None:
+    """Returns a message if JAX cannot compute with arrays on `mesh` under the caller's mesh.
+
+    Automatic axes may have any names, as long as they have the same devices in the same order.
+    """
+    outer = jax.sharding.get_abstract_mesh()
+    if outer.empty or outer.manual_axes:  # `mesh_of_step` checks a loop over replicas
+        return None
+    concrete = mesh_outside_of_traces()
+    if outer.explicit_axes:
+        cause = "explicit axes"
+    elif outer.size != mesh.size:
+        cause = f"{outer.size} devices instead of {mesh.size}"
+    elif concrete and not concrete.empty and [*concrete.devices.flat] != [*mesh.devices.flat]:
+        cause = "other devices, or another order of them"
+    else:
+        return None
+    return (
+        f"your `jax.set_mesh` has {cause}, so JAX cannot compute with the results of `shard` "
+        "there: leave that call out, or use `jax.set_mesh(sharded.mesh)`"
+    )
 
 
 def mesh_of_step(mesh: Mesh) -> AbstractMesh:

@@ -36,6 +36,7 @@ from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_layers import frozen_layers
 from research.parallel.library.frozen_weights import Leaf, find_weights, leaves_of
 from research.parallel.library.meshes import (
+    clash_with_context,
     mesh_context,
     mesh_of_step,
     moved,
@@ -172,8 +173,11 @@ class Sharded:
     ) -> tuple[Tree, Tree]:
         """Returns the same as `jax.value_and_grad(loss, has_aux=has_aux)`, with sharded gradients.
 
-        A leaf that is no array of floats gets None.
+        A leaf that is no array of floats gets None. Raises UserError under a `jax.set_mesh` in
+        which JAX could not apply the gradients.
         """
+        if clash := clash_with_context(self.mesh):
+            raise UserError(clash)
         call = parameters, batch, others, named
         if not is_traced(call):
             return self._jitted_value_and_grad(parameters, batch, *others, **named)
@@ -311,6 +315,9 @@ class Sharded:
 
         @wraps(function)
         def step(*arguments: Tree, **named: Tree) -> Tree:
+            # A loop that only prints the results, and passes them back, works under any mesh.
+            if clash := clash_with_context(self.mesh):
+                warn_once(clash)
             return restore_static(on_mesh(program, *arguments, **named))
 
         step.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
@@ -341,7 +348,7 @@ class Sharded:
 
         Raises RunError with the first array that differs by more than rounding explains.
         """
-        result, gradients = self.value_and_grad(parameters, batch, *others, **named)
+        result, gradients = self._jitted_value_and_grad(parameters, batch, *others, **named)
         is_float32 = not self._has_16_bits and self.mesh.devices.flat[0].platform == "cpu"
         cause = difference_from_one_device(
             self._loss,
