@@ -3,6 +3,9 @@
 A wrong placement gives right losses, so these tests look at shardings.
 """
 
+import re
+from contextlib import suppress
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,7 +14,6 @@ import pytest
 from flax import linen, nnx
 
 import research
-from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.rewriting import equations_of
 
@@ -318,17 +320,17 @@ def own_mesh(numbers, kind=jax.sharding.AxisType.Auto):
     ],
     ids=["explicit", "explicit-jit", "size", "order"],
 )
-def test_gradients_are_refused_under_a_mesh_that_cannot_apply_them(numbers, kind, transform, cause):
+def test_a_mesh_that_cannot_apply_gradients_gets_a_warning(numbers, kind, transform, cause, capsys):
+    warn_once.cache_clear()
     sharded = research.shard(mlp_loss, MLP, X, mesh=own_mesh((0, 1)))
-    with (
-        jax.set_mesh(own_mesh(numbers, jax.sharding.AxisType[kind])),
-        pytest.raises(UserError, match=rf"has {cause}.*use `jax.set_mesh\(sharded.mesh\)`"),
-    ):
-        transform(descent(sharded))(MLP, X)
+    with jax.set_mesh(own_mesh(numbers, jax.sharding.AxisType[kind])), suppress(Exception):
+        transform(descent(sharded))(MLP, X)  # JAX's own error follows the warning
+    assert re.search(rf"has {cause}.*use `jax.set_mesh\(sharded.mesh\)`", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize("is_explicit", [False, True])
 def test_a_step_runs_under_the_users_mesh(is_explicit, capsys):
+    warn_once.cache_clear()
     mesh = own_mesh((0, 1), jax.sharding.AxisType["Explicit" if is_explicit else "Auto"])
     sharded = research.shard(mlp_loss, MLP, X, mesh=mesh)
     jit = sharded.jit if is_explicit else jax.jit

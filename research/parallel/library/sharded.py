@@ -173,11 +173,11 @@ class Sharded:
     ) -> tuple[Tree, Tree]:
         """Returns the same as `jax.value_and_grad(loss, has_aux=has_aux)`, with sharded gradients.
 
-        A leaf that is no array of floats gets None. Raises UserError under a `jax.set_mesh` in
-        which JAX could not apply the gradients.
+        A leaf that is no array of floats gets None. Warns under a `jax.set_mesh` in which JAX
+        could not apply the gradients.
         """
         if clash := clash_with_context(self.mesh):
-            raise UserError(clash)
+            warn_once(clash)
         call = parameters, batch, others, named
         if not is_traced(call):
             return self._jitted_value_and_grad(parameters, batch, *others, **named)
