@@ -3,7 +3,6 @@
 import operator
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -18,6 +17,7 @@ from research.losses.objective import at_step, described, explaining
 from research.models.frozen import is_frozen
 from research.models.wrapping.any_module import buffers_of
 from research.models.wrapping.tracing import on_one_device
+from research.parallel.stacked_lists import Path
 
 
 class AfterStep:
@@ -28,7 +28,8 @@ class AfterStep:
 
     def __init__(self, model: PlacedModel, function: Callable[..., None] | None):
         """Raises UserError if the function fails."""
-        self._model, self.function = model, function
+        self._model = model
+        self.function = function
         state = model.abstract_model
         self.changes = jax.tree.map(lambda _: False, (state.parameters, state.buffers))
         """Whether it assigns to each parameter and each buffer."""
@@ -41,15 +42,18 @@ class AfterStep:
             shapes = without_shardings((model.frozen.abstract, state.parameters, state.buffers))
             with on_one_device(model.mesh), explaining("after_step", function):
                 jax.eval_shape(trace, *shapes)
-            model.shard_buffers(self.changes[1])
+            _, changed_buffers = self.changes
+            model.shard_buffers(changed_buffers)
         self._is_called = False
 
     def __call__(self, key: jax.Array, parameters: Tree, buffers: Tree) -> tuple[Tree, Tree]:
         """Returns `parameters` and `buffers` after the function. `key` is that of the step."""
         if self.function is None:
             return parameters, buffers
-        self._is_called, module = True, self._model.module(parameters, buffers)
-        nnx.update(module, before := self._model.in_order(parameters, spreads=False))
+        self._is_called = True
+        module = self._model.module(parameters, buffers)
+        before = self._model.in_order(parameters, spreads=False)
+        nnx.update(module, before)  # the float32 copies replace the module's own types
         frozen = jax.tree.leaves(nnx.state(module, is_frozen))
         result = self.function(module, Context(True, key=jax.random.fold_in(key, 2**31 - 3)))
         who = f"after_step {described(self.function)}"
@@ -58,26 +62,33 @@ class AfterStep:
         if any(map(operator.is_not, frozen, jax.tree.leaves(nnx.state(module, is_frozen)))):
             raise UserError(f"{who} changes weights that --adapter freezes: leave one of them out")
         after = nnx.to_pure_dict(nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen))))
-        old, new = (before, buffers), (after, buffers_of(module))
+        old = before, buffers
+        new = after, buffers_of(module)
         if jax.tree.map(jnp.shape, new) != jax.tree.map(jnp.shape, old):
             raise UserError(
                 f"{who} adds a variable or changes its shape: create all variables in `build`"
             )
-        changes, stored = jax.tree.map(operator.is_not, new, old), self._model.stack.stored_path
-        flat = nnx.traversals.flatten_mapping(changes[0])
-        written = {stored(path) for path, is_changed in flat.items() if is_changed}
-        flags = {stored(path): stored(path) in written for path in flat}
-        self.changes = nnx.traversals.unflatten_mapping(flags), changes[1]
+        # An array that the function has not assigned is still the same tracer.
+        changed_parameters, changed_buffers = jax.tree.map(operator.is_not, new, old)
+        self.changes = self._as_stored(changed_parameters), changed_buffers
         after, buffers = jax.tree.map(lambda a, b: jnp.asarray(a, b.dtype), new, old)
         return self._model.to_pipeline_layout(after), buffers
 
-    def required_in(self, step: Callable[..., Any]) -> Callable[..., Any]:
+    def _as_stored(self, changes: Tree) -> Tree:
+        """Returns `changes` in the layout of the state. A stack changes with any of its layers."""
+        flags: dict[Path, bool] = {}
+        for path, is_changed in nnx.traversals.flatten_mapping(changes).items():
+            stored_path = self._model.stack.stored_path(path)
+            flags[stored_path] = flags.get(stored_path, False) or is_changed
+        return nnx.traversals.unflatten_mapping(flags)
+
+    def required_in(self, step: Callable[..., Tree]) -> Callable[..., Tree]:
         """Returns an algorithm's `step`, whose trace raises UserError if it skips the function."""
         if self.function is None:
             return step
 
         @wraps(step)
-        def checked(*arguments: Any) -> Any:
+        def checked(*arguments: Tree) -> Tree:
             self._is_called = False
             result = step(*arguments)
             if not self._is_called:

@@ -35,6 +35,7 @@ from research.models.wrapping.tracing import Trace, outputs_of, trace_of
 from research.optimizers.matrix_parameters import scanned_dimensions
 from research.parallel.analysis.mixing import Mixing, find_mixing
 from research.parallel.row_keys import Draw, RowKeys, find_draws
+from research.parallel.stacked_lists import Path
 
 OUR_LAYERS = (os.path.dirname(models.__file__) + os.sep,)
 """The folder of the layers that the laws have shown to keep examples apart."""
@@ -49,8 +50,11 @@ class Analysis:
     def __init__(
         self, structure: Structure, loss: Objective, specification: Specification, mesh: Mesh
     ):
-        self.structure, self.loss, self.specification = structure, loss, specification
-        self._mesh, self._is_objective = mesh, not isinstance(loss, Loss)
+        self.structure = structure
+        self.loss = loss
+        self.specification = specification
+        self._mesh = mesh
+        self._is_objective = not isinstance(loss, Loss)
         self._rows = ROWS if self._is_objective else 2
         self.trace: Callable[[bool], Trace] = cache(
             lambda train: self.traced(partial(self.call, train=train))
@@ -64,12 +68,12 @@ class Analysis:
         """`traces_whole_batch(train)`: whether a microbatch needs the program of the whole batch
         for its random numbers or row numbers, and can run its part of that program."""
 
-    def call(self, module: Any, batch: Batch, train: bool = True) -> list[jax.Array]:
+    def call(self, module: nnx.Module, batch: Batch, train: bool = True) -> list[jax.Array]:
         """Returns the arrays that the module returns, or the objective that calls it."""
         run = partial(totals_of, self.loss) if self._is_objective else outputs_of
         return [x for x in jax.tree.leaves(run(module, batch, train)) if isinstance(x, jax.Array)]
 
-    def traced(self, call: Callable[[Any, Batch], Any], rows: int | None = None) -> Trace:
+    def traced(self, call: Callable[[nnx.Module, Batch], Tree], rows: int | None = None) -> Trace:
         """Returns a new trace of `call(module, batch)`."""
         batch = self.specification.batch(rows or self._rows)
         return trace_of(self.structure, call, batch, self._mesh)
@@ -79,7 +83,7 @@ class Analysis:
         """Effects and size of the forward pass in training, without the dropout whose masks come
         from the keys of the examples."""
 
-        def without_dropout(module: Any, batch: Batch) -> Any:
+        def without_dropout(module: nnx.Module, batch: Batch) -> Tree:
             for layer in filter(drops_by_example, layers_of(module)):
                 setattr(layer, "rate" if isinstance(layer, nnx.Dropout) else "dropout_rate", 0.0)
             return self.call(module, batch)
@@ -103,19 +107,19 @@ class Analysis:
         """The traits. A `Model` needs no trace: it promises no shared noise and no `shard_map`."""
         return Traits({}, 0, 1) if self.structure.is_model else self.traits
 
-    def scanned_dimensions(self) -> dict[tuple[Any, ...], int]:
+    def scanned_dimensions(self) -> dict[Path, int]:
         """Returns over how many leading dimensions the module scans each parameter, by its path.
         The paths are in the order of their first use."""
         trace = self.trace(True)
         flat = nnx.traversals.flatten_mapping(trace.inputs.parameters)
         paths = {"/".join(map(str, path)): path for path in flat}
-        found = scanned_dimensions(trace.program.jaxpr, trace.inputs.parameters)
-        return {paths[name]: count for name, count in found.items()}
+        counts = scanned_dimensions(trace.program.jaxpr, trace.inputs.parameters)
+        return {paths[name]: count for name, count in counts.items()}
 
     def types_in_use(self) -> Tree:
         """Returns the type in which a step computes with each parameter of the module."""
 
-        def step(module: Any, batch: Batch) -> Any:
+        def step(module: nnx.Module, batch: Batch) -> Tree:
             parts: Any = nnx.split(module)
             return rewritten(
                 lambda: totals_of(self.loss, nnx.merge(*parts, copy=True), batch, train=True),
@@ -126,13 +130,15 @@ class Analysis:
         return types_in_use(self.traced(step, ROWS))
 
     def _mixing(self, train: bool) -> Mixing | None:
-        module, mesh = self.structure.shapes(), self._mesh
+        module = self.structure.shapes()
+        mesh = self._mesh
         if self._is_objective or is_shipped(user_class(module)):
             return None  # the user's statement decides, or the laws
         if batch_multiple(module) > 1:
             return Mixing(None, is_certain=True)
         may_run = not self.traits.draws and not self.independent_examples
-        small, large = self.trace(train), self.traced(partial(self.call, train=train), 4)
+        small = self.trace(train)
+        large = self.traced(partial(self.call, train=train), 4)
 
         def analyzed() -> Mixing | None:
             device = np.reshape(jax.local_devices()[:1], [1] * len(mesh.axis_names))
@@ -140,8 +146,10 @@ class Analysis:
                 return find_mixing(small.program, large.program, 2, OUR_LAYERS, may_run)
 
         with ThreadPoolExecutor(1) as pool:  # a new thread is outside of the caller's trace
-            found = pool.submit(analyzed).result()
-        return None if found and self.independent_examples and not found.is_certain else found
+            mixing = pool.submit(analyzed).result()
+        if mixing and self.independent_examples and not mixing.is_certain:
+            return None  # the user's statement settles a doubt, but not a certainty
+        return mixing
 
     def _traces_whole_batch(self, train: bool) -> bool:
         lacks_keys = self.has_shared_noise and self.draws(train) is None
@@ -160,7 +168,7 @@ class Analysis:
         return any(verdicts)
 
     def _draws(self, train: bool) -> frozenset[Draw] | None:
-        def call(module: Any, batch: Batch) -> Any:
+        def call(module: nnx.Module, batch: Batch) -> Tree:
             row_keys = RowKeys.of(jax.random.key(0), len(batch["keys"]), frozenset())
             return totals_of(self.loss, module, batch | {"row_keys": row_keys}, train)
 

@@ -129,17 +129,20 @@ def _noted(learner: Learner, is_replaced: bool = True) -> dict[str, tuple[int, s
 
 def _blocks(learner: Learner) -> str:
     path, count = staged_layers(learner.shapes) or ((), 0)
-    size, name = len(learner.stack.group), learner.stack.name or path_text(path)
-    blocks = f"{count} {f'groups of {size} ' * (size > 1)}blocks of {name}"
+    group_size = len(learner.stack.group)
+    groups = f"groups of {group_size} " if group_size > 1 else ""
+    blocks = f"{count} {groups}blocks of {learner.stack.name or path_text(path)}"
     if learner.pipeline and learner.pipeline.padding:
-        travel = ", and their weights travel to their stages in each step" * learner.is_uneven
-        return f"{blocks} take the time of {count + learner.pipeline.padding}{travel}"
-    remat = learner.compute.remat
-    return (
-        f"{blocks} run in a scan" + f", with remat {remat}" * bool(remat)
-        if learner.scans_blocks
-        else ""
-    )
+        line = f"{blocks} take the time of {count + learner.pipeline.padding}"
+        if learner.is_uneven:
+            line += ", and their weights travel to their stages in each step"
+        return line
+    if not learner.scans_blocks:
+        return ""
+    line = f"{blocks} run in a scan"
+    if learner.compute.remat:
+        line += f", with remat {learner.compute.remat}"
+    return line
 
 
 def check_flags(learner: Learner) -> None:
@@ -161,12 +164,14 @@ def check_flags(learner: Learner) -> None:
 
 def doubts_about_modes(learner: Learner) -> Iterator[str]:
     """Yields a sentence if evaluation is random, or training leaves out dropout or statistics."""
-    module, has_objective = learner.shapes, learner.has_own_objective
+    module = learner.shapes
+    has_objective = learner.has_own_objective
     # An objective gets no stated arguments, so they confirm nothing.
     is_unused = has_objective and modes.stated_modes(module) != modes.Modes()
     if learner.structure.is_model or (modes.has_stated_modes(module) and not is_unused):
         return
-    name, fix = modes.name_of(module), "pass a flag `train` of `__call__` on to its layers"
+    name = modes.name_of(module)
+    fix = "pass a flag `train` of `__call__` on to its layers"
     if has_objective:
         fix = "let the objective pass `context.training` on to its layers"
     elif unknown := [f for f in modes.hidden_flags(module) if f not in modes.FLAGS]:
@@ -215,7 +220,8 @@ def _inputs(learner: Learner) -> Any:
 
 def _unset(learner: Learner) -> dict[str, Any]:
     """Returns the defaults of the parameters of `__call__` that get no argument."""
-    module, inputs = learner.shapes, _inputs(learner)
+    module = learner.shapes
+    inputs = _inputs(learner)
     parameters = modes.further_parameters(module, inputs)
     given = {"rngs", *(name for name, each in parameters.items() if modes.is_key(each))}
     given.update(modes.flags_in_fields(module))
@@ -224,7 +230,8 @@ def _unset(learner: Learner) -> dict[str, Any]:
 
 
 def _call(learner: Learner) -> str:
-    module, inputs = learner.shapes, _inputs(learner)
+    module = learner.shapes
+    inputs = _inputs(learner)
 
     def written(arguments: dict[str, Any]) -> str:
         return ", ".join(f"{name}={value!r}" for name, value in arguments.items())
@@ -251,12 +258,12 @@ def _call(learner: Learner) -> str:
 
 def _names(learner: Learner, chosen: Tree) -> dict[str, int]:
     """Returns the sizes of the module's `chosen` parameters by their names."""
-    sizes, leaves = dict[str, int](), jax.tree.leaves_with_path(learner.abstract_state.parameters)
+    sizes: dict[str, int] = {}
+    leaves = jax.tree.leaves_with_path(learner.abstract_state.parameters)
     for (path, leaf), mask in zip(leaves, jax.tree.leaves(chosen), strict=True):
-        names = learner.lists.names(path)
-        sizes |= dict.fromkeys(
-            compress(names, np.resize(mask, len(names))), leaf.size // len(names)
-        )
+        names = learner.lists.names(path)  # a stack has one for each layer
+        for name in compress(names, np.resize(mask, len(names))):
+            sizes[name] = leaf.size // len(names)
     return sizes
 
 
@@ -294,12 +301,18 @@ def _objective(learner: Learner) -> str:
     examples = "may depend on each other" if objective.compares_examples else "are independent"
     if not isinstance(objective, Turns):
         return f"{objective.name}; examples {examples}"
+    turns = objective.turns
+
+    def is_untrained(name: str) -> bool:
+        return not any(turn.trains(name) for turn in turns)
+
     untrained = jax.tree.map_with_path(
-        lambda p, _: learner.lists.mask(lambda n: not any(t.trains(n) for t in objective.turns), p),
-        learner.fixed,
+        lambda path, _: learner.lists.mask(is_untrained, path), learner.fixed
     )
-    rest = _parameters(learner, untrained)
-    return f"{objective.name} in turn; examples {examples}{rest and f'; none trains {rest}'}"
+    line = f"{objective.name} in turn; examples {examples}"
+    if rest := _parameters(learner, untrained):
+        line += f"; none trains {rest}"
+    return line
 
 
 def _after_step(learner: Learner) -> str:
@@ -323,10 +336,12 @@ def _microbatches(learner: Learner) -> str:
             f"{learner.loss.name} compares only the examples within each of {learner.microbatches} "
             "microbatches, so it differs from the loss of the whole batch"
         )
-    count, lines = learner.microbatches, []
+    count = learner.microbatches
+    lines = []
     if mixing := learner.analysis.mixing(True):
         line = f"the model {'mixes' if mixing.is_certain else 'may mix'} the examples of a batch"
-        line += f" at {mixing.place}" * bool(mixing.place)
+        if mixing.place:
+            line += f" at {mixing.place}"
         if mixing.is_certain:
             lines.append(f"{line}, so its results depend on the {count} microbatches")
         else:

@@ -36,12 +36,12 @@ from research.learner.gradient_average import (
     without_gradients,
     zeros_if_fixed,
 )
-from research.learner.model_parts import layered, only_changed, with_changed
+from research.learner.model_parts import layered, nothing_changes, only_changed, with_changed
 from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
 from research.learner.rewrites import notes_of, rewritten
-from research.learner.state import Batch, StepMetrics, Sums, TrainState
+from research.learner.state import Batch, Gradient, StepMetrics, Sums, TrainState
 from research.learner.traits import Traits
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.losses.cross_entropy import num_chunks
@@ -69,6 +69,7 @@ from research.parallel.pipelines.pipeline import on_current_mesh
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewriting import Note
 from research.parallel.row_keys import RowKeys
+from research.parallel.stacked_lists import Path
 
 
 class Learner(PlacedModel):
@@ -104,44 +105,57 @@ class Learner(PlacedModel):
         gradients that are not finite. `after_step(module, context)` can change the module. `zero`
         is the stage of ZeRO. `any_order` says that the optimizer and the algorithm accept stacks
         with any `LayerOrder`."""
-        pipeline, stages = pipeline or PipelineConfig(), mesh.shape["stage"]
-        rounds, chunks = pipeline.rounds_of(stages, microbatches), None
+        pipeline = pipeline or PipelineConfig()
+        stages = mesh.shape["stage"]
+        rounds = pipeline.rounds_of(stages, microbatches)
+        chunks = None
         if any_order and stages > 1 and not pipeline.stores_in_order:
             chunks = partial(pipeline.chunks, stages, microbatches)
         PlacedModel.__init__(self, model, specification, mesh, seed, rounds, outside, zero, chunks)
-        self.microbatches, self.loss = microbatches, loss or CrossEntropy()
-        self._learning_rate, self.skips, self._outside = learning_rate, skips, outside
+
+        self.microbatches = microbatches
+        self.loss = loss or CrossEntropy()
+        self.skips = skips
+        self._learning_rate = learning_rate
+        self._outside = outside
         self.compiler.tells_step = self.has_own_objective or after_step is not None
         self.compiler.has_own_module |= type(self.loss) is not CrossEntropy
         self.after_step = AfterStep(self, after_step)
         """`after_step(key, parameters, buffers)`: both after the user's function, if any."""
-        structure, parameters = self.structure, self.abstract_model.parameters
+
+        parameters = self.abstract_model.parameters
         self.lists = self.stack.lists(
             self.own_shapes, parameters, pipeline.joins_layers, self.order
         )
         """Where the state has the parameters of the module's lists."""
         if isinstance(self.loss, Turns):
             self.loss = replace(self.loss, lists=self.lists)
-        self.fixed = jax.tree.map_with_path(lambda p, _: self.lists.mask(is_fixed, p), parameters)
+        self.fixed = jax.tree.map_with_path(
+            lambda path, _: self.lists.mask(is_fixed, path), parameters
+        )
         """Whether each parameter stays as it starts: a bool, or a mask of a stack's layers."""
-        self.analysis = Analysis(structure, self.loss, specification, mesh)
+
+        self.analysis = Analysis(self.structure, self.loss, specification, mesh)
         self.draws = self.analysis.draws
         self.pipeline = None
         if stages > 1:
-            self.pipeline = self.compiler.pipeline = Pipelined(
+            self.pipeline = Pipelined(
                 self.analysis, pipeline, mesh, microbatches, self.shards, bool(self.order)
             )
+            self.compiler.pipeline = self.pipeline
 
         if self.zero == 1:  # the float32 copy of a parameter with 16 bits is sharded, too
             parameters = jax.tree.map(
                 lambda whole, shard, sent: whole if sent.dtype == shard.dtype else shard,
-                *(parameters, self.shards, self.sent_shards),
+                parameters,
+                self.shards,
+                self.sent_shards,
             )
             self.abstract_model = self.abstract_model._replace(parameters=parameters)
         self.optimizer = self.fitted(optimizer)
         state = placed_state(self.optimizer.init, self.shards, mesh)
         self.abstract_state: TrainState = self.abstract_model._replace(optimizer=state)
-        self.shardings: Any = shardings_of(self.abstract_state)
+        self.shardings: Tree = shardings_of(self.abstract_state)
         self.init: Any = jax.jit(
             lambda weights=None: self._state_of(*self.start(weights)), out_shardings=self.shardings
         )
@@ -178,28 +192,39 @@ class Learner(PlacedModel):
         rows = jnp.arange(num_rows(batch))
         keys = jax.vmap(lambda row: jax.random.fold_in(key, row))(rows)
         batch = self._with_keys(batch, constrain(keys, "batch"), train=True)
-        has_bucket = self.zero == 3 and self._sends_bucket and len(rows) % self.mesh.size == 0
-        shards = self.shards
-        if self.pipeline is None:
-            shards = shards | self.structure.overwritten(self.abstract_model.buffers)
-        by_device = (self.zero < 3 or self.mesh.shape["data"] > 1) and self.accumulates_by_device
-        division = Division(self.microbatches, self.zero, shards, by_device, has_bucket)
+        division = self._division(len(rows))
         on_stages = self._pipelined_gradient if self.pipeline else None
         parameters = self.gathered(parameters, self._takes_narrow_weights)
+        # The "gradient" of a float8 layer's scales is their new value.
         parameters = parameters | self.structure.overwritten(buffers)
         total, (sums, buffers) = summed_gradient(
             self.objective, on_stages, division, parameters, buffers, batch
         )
         total, buffers = with_overwritten(total, buffers)
         scale = 1 / divisor(sums.totals.targets)  # multiplication is faster than division
-        # For a complex parameter, JAX's gradient is the conjugate of the steepest ascent.
-        return (
-            jax.tree.map(lambda g: scale * (g.conj() if jnp.iscomplexobj(g) else g), total),
-            sums,
-            buffers,
+
+        def mean(gradient: jax.Array) -> jax.Array:
+            # For a complex parameter, JAX's gradient is the conjugate of the steepest ascent.
+            return scale * (gradient.conj() if jnp.iscomplexobj(gradient) else gradient)
+
+        return jax.tree.map(mean, total), sums, buffers
+
+    def _division(self, rows: int) -> Division:
+        """Returns how microbatches and devices divide a batch with this number of `rows`."""
+        in_bucket = self.zero == 3 and self._sends_bucket and rows % self.mesh.size == 0
+        shards = self.shards
+        if self.pipeline is None:
+            shards = shards | self.structure.overwritten(self.abstract_model.buffers)
+        has_whole_gradients = self.zero < 3 or self.mesh.shape["data"] > 1
+        return Division(
+            microbatches=self.microbatches,
+            zero=self.zero,
+            shards=shards,
+            by_device=has_whole_gradients and self.accumulates_by_device,
+            in_bucket=in_bucket,
         )
 
-    def _pipelined_gradient(self, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
+    def _pipelined_gradient(self, parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
         assert self.pipeline is not None
         total, (sums, buffers) = self.pipeline.gradients(parameters, buffers, batch)
         total, buffers = with_overwritten(total, buffers)
@@ -230,39 +255,50 @@ class Learner(PlacedModel):
             return RowKeys.of(keys[0], len(keys), draws)
         return None
 
-    def objective(self, parameters: Tree, buffers: Tree, batch: Batch) -> Any:
+    def objective(
+        self, parameters: Tree, buffers: Tree, batch: Batch
+    ) -> tuple[jax.Array, tuple[Sums, Tree]]:
         """Returns the sum of losses and penalties over `batch`, for differentiation, and (the sums
         over the batch, the updated buffers)."""
         parameters, buffers = with_overwritten(parameters, buffers)
         parameters = without_gradients(parameters, self.fixed)
-        totals, extras, updated = self._forward(parameters, buffers, batch, train=True)
+        sums, updated = self._forward(parameters, buffers, batch, train=True)
         check_same_buffers(buffers, updated)
         if "padding" in batch:  # a microbatch may have no examples
             updated = jax.tree.map(partial(jnp.where, jnp.all(batch["padding"])), buffers, updated)
-        return totals.loss + sum(extras.penalties.values()), (Sums(totals, extras), updated)
+        return sums.totals.loss + sum(sums.extras.penalties.values()), (sums, updated)
 
-    def _forward(self, parameters: Tree, buffers: Tree, batch: Batch, train: bool) -> Any:
-        """Returns the totals and the extras of `batch`, and the updated buffers."""
-        if not self.scans_blocks:
+    def _forward(
+        self, parameters: Tree, buffers: Tree, batch: Batch, train: bool
+    ) -> tuple[Sums, Tree]:
+        """Returns the sums over `batch`, and the updated buffers."""
+        if self.scans_blocks:
+            return self._forward_in_a_scan(parameters, buffers, batch, train)
 
-            def forward() -> Any:
-                module = self.module(parameters, buffers)
-                return *totals_of(self.loss, module, batch, train), buffers_of(module)
+        def forward() -> tuple[Sums, Tree]:
+            module = self.module(parameters, buffers)
+            return Sums(*totals_of(self.loss, module, batch, train)), buffers_of(module)
 
-            return rewritten(forward, self.structure, (parameters, self.frozen.values))
-        changes = (
-            self.traits.changes if train and buffers else jax.tree.map(lambda _: False, buffers)
-        )
+        return rewritten(forward, self.structure, (parameters, self.frozen.values))
+
+    def _forward_in_a_scan(
+        self, parameters: Tree, buffers: Tree, batch: Batch, train: bool
+    ) -> tuple[Sums, Tree]:
+        """Is `_forward`, with the blocks cut out of the module's program and run in a scan."""
+        changes = self.traits.changes if train and buffers else nothing_changes(buffers)
         model = layered(self.structure, self.loss, self.shards, buffers, changes, train)
-        (layers, shared), (frozen, _), (_, stored) = (
-            split_at(each, self._blocks) for each in (parameters, self.frozen.values, self.shards)
-        )
-        stacks, changed = jax.tree.map(
-            on_current_mesh, ((layers, frozen), only_changed(buffers, changes))
-        )
+        layers, shared = split_at(parameters, self._blocks)
+        frozen_layers, _ = split_at(self.frozen.values, self._blocks)
+        _, shared_shards = split_at(self.shards, self._blocks)
+        stacks = jax.tree.map(on_current_mesh, (layers, frozen_layers))
+        changed = jax.tree.map(on_current_mesh, only_changed(buffers, changes))
         with located(user_class(self.shapes)):
-            (_, report), changed = in_a_scan(model, stacks, (shared, batch, changed), stored)
-        return *report, with_changed(buffers, changes, changed)
+            (_, report), changed = in_a_scan(model, stacks, (shared, batch, changed), shared_shards)
+        return Sums(*report), with_changed(buffers, changes, changed)
+
+    def _evaluated(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
+        sums, _ = self._forward(parameters, buffers, batch, train=False)
+        return sums.totals
 
     @property
     def scans_blocks(self) -> bool:
@@ -273,8 +309,8 @@ class Learner(PlacedModel):
     def fitted(self, optimizer: optax.GradientTransformation) -> Any:
         """Returns `optimizer`, which knows how this model's parameters are stored, and leaves the
         fixed ones as they are. It may get a part of the parameters."""
-        own = nnx.traversals.flatten_mapping(self.own_shapes)
-        ranks = {self.stack.stored_path(path): leaf.ndim for path, leaf in own.items()}
+        shapes = nnx.traversals.flatten_mapping(self.own_shapes)
+        ranks = {self.stack.stored_path(path): leaf.ndim for path, leaf in shapes.items()}
         init, update = with_parameter_layout(
             optimizer,
             self.shards,
@@ -283,7 +319,7 @@ class Learner(PlacedModel):
             self.lists,
         )
 
-        def without_fixed(*arguments: Any, **extra: Any) -> Any:
+        def without_fixed(*arguments: Tree, **extra: Tree) -> tuple[Tree, Tree]:
             updates, state = update(*arguments, **extra)
             return _by_path(zeros_if_fixed, updates, self.fixed), state
 
@@ -309,17 +345,18 @@ class Learner(PlacedModel):
         barrier: Any = jax.lax.optimization_barrier if with_norms else lambda tree: tree
         gradients = barrier(gradients)
         before = self.as_shards(_by_path(lambda _, w: w, gradients, state.parameters))
-        parameters, after = apply_gradients(
+        parameters, optimizer_state = apply_gradients(
             optimizer or self.optimizer, gradients, before, state.optimizer, loss, change
         )
-        parameters, buffers = barrier(self.as_shards(parameters)), state.buffers
+        parameters = barrier(self.as_shards(parameters))
+        buffers = state.buffers
         norms = tuple(map(optax.tree.norm, (gradients, parameters))) if with_norms else None
         parameters = _by_path(lambda _, new: new, state.parameters, parameters)
         if key is not None and self.after_step.function is not None:
             if self.zero == 1:
                 parameters = placed_like(parameters, self.abstract_model.parameters)
             parameters, buffers = self.after_step(key, parameters, buffers)
-        return TrainState(state.step + 1, parameters, buffers, after), norms
+        return TrainState(state.step + 1, parameters, buffers, optimizer_state), norms
 
     def as_shards(self, parameters: Tree) -> Tree:
         """Returns some `parameters` of a state with the shardings that they have in an update."""
@@ -349,31 +386,29 @@ class Learner(PlacedModel):
     ) -> StepMetrics:
         """Returns the metrics of step `step` (from 0), from the sums over its batch."""
         totals, (penalties, statistics) = sums
-        rate, targets = self._learning_rate, divisor(totals.targets)
+        targets = divisor(totals.targets)
         summed = {"loss": totals.loss, **totals.metrics, **penalties, **statistics}
         means = {name: total / targets for name, total in summed.items()}
-        return {
-            **(with_skipped(means, sums) if self.skips else means),
-            "gradient_norm": gradient_norm,
-            "parameter_norm": parameter_norm,
-            **({} if rate is None else {"learning_rate": jnp.asarray(rate(step), jnp.float32)}),
-        }
+        metrics = with_skipped(means, sums) if self.skips else means
+        metrics |= {"gradient_norm": gradient_norm, "parameter_norm": parameter_norm}
+        if self._learning_rate is not None:
+            metrics["learning_rate"] = jnp.asarray(self._learning_rate(step), jnp.float32)
+        return metrics
 
     # Evaluation -----------------------------------------------------------------------------------
 
     def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         """Returns the totals of an evaluation over `batch`."""
-        if self.pipeline is not None and not (
-            self.has_own_objective or self.loss.needs_whole_batch
-        ):
+        is_divisible = not (self.has_own_objective or self.loss.needs_whole_batch)
+        if self.pipeline is not None and is_divisible:
             if "keys" not in batch and (self.loss.uses_key or not self.structure.is_model):
                 batch = self._with_keys(batch, evaluation_keys(batch), train=False)
             return self.pipeline.totals(parameters, buffers, batch)
         if self.evaluates_microbatches and num_rows(batch) % self.microbatches == 0:
             parts = jax.tree.map(lambda rows: into_microbatches(rows, self.microbatches), batch)
-            totals = jax.lax.map(lambda x: self._forward(parameters, buffers, x, False)[0], parts)
+            totals = jax.lax.map(lambda part: self._evaluated(parameters, buffers, part), parts)
             return jax.tree.map(jnp.sum, totals)
-        return self._forward(parameters, buffers, batch, train=False)[0]
+        return self._evaluated(parameters, buffers, batch)
 
     def totals_of_each(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         """Returns the totals of each example, [batch] each.
@@ -492,19 +527,19 @@ class Learner(PlacedModel):
         else:
             types = self._stored_types(self.analysis.types_in_use())
 
-        def sent(shard: Any, dtype: Any) -> Any:
+        def sent(shard: Tree, dtype: jnp.dtype) -> jax.ShapeDtypeStruct:
             return shard.update(dtype=dtype) if "fsdp" in shard.sharding.spec else shard
 
         return jax.tree.map(sent, self.shards, types)
 
     def _stored_types(self, of_module: Tree) -> Tree:
         """Returns for each array of `shards` the type that all its layers have, or its own."""
-        found = defaultdict[Any, set[Any]](set)
+        of_layers = defaultdict[Path, set[jnp.dtype]](set)
         for path, dtype in nnx.traversals.flatten_mapping(of_module).items():
-            found[self.stack.stored_path(path)].add(dtype)
+            of_layers[self.stack.stored_path(path)].add(dtype)
 
-        def common(path: Any, shard: Any) -> Any:
-            types = found[tuple(key.key for key in path)]
+        def common(path: Path, shard: jax.ShapeDtypeStruct) -> jnp.dtype:
+            types = of_layers[tuple(key.key for key in path)]
             return types.pop() if len(types) == 1 else shard.dtype
 
         return jax.tree.map_with_path(common, self.shards)
@@ -568,9 +603,9 @@ def apply_gradients(
         return optax.apply_updates(parameters, change(updates)), state
 
 
-def _by_path(function: Callable[[Any, Any], Any], tree: Tree, other: Tree) -> Tree:
+def _by_path(function: Callable[[Tree, Tree], Tree], tree: Tree, other: Tree) -> Tree:
     """Returns `tree` with `function(leaf, that of other)` at the paths that both have."""
-    found = dict(jax.tree.leaves_with_path(other))
+    others = dict(jax.tree.leaves_with_path(other))
     return jax.tree.map_with_path(
-        lambda path, leaf: function(leaf, found[path]) if path in found else leaf, tree
+        lambda path, leaf: function(leaf, others[path]) if path in others else leaf, tree
     )

@@ -26,7 +26,7 @@ from research.base import Tree
 from research.base.configuration import PositiveInt, divisors
 from research.errors import UserError
 from research.learner.gradient_average import zeros_if_fixed
-from research.learner.state import Batch, Sums
+from research.learner.state import Batch, Gradient, Sums
 from research.losses.cross_entropy import num_chunks, totals_of_each_of_head, totals_of_head
 from research.losses.loss import Loss, Objective, Totals, divisor
 from research.losses.objective import Context, FunctionObjective, ObjectiveFunction, current_step
@@ -38,7 +38,7 @@ from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import check_patterns, first_match, name_of, names_in
 from research.parallel.layout import constrain, is_split
 from research.parallel.microbatches.row_sums import RowSums
-from research.parallel.stacked_lists import NO_LISTS, StackedLists
+from research.parallel.stacked_lists import NO_LISTS, Path, StackedLists
 
 OF_THE_LEARNER = ("keys", "row_keys", "padding")
 
@@ -97,18 +97,20 @@ def objective_of_loss(
     loss: Loss, module: Any, batch: Batch, context: Context, of_each: bool = False
 ) -> tuple[Totals, Extras]:
     """Calls `module` with the inputs, and `loss` with its outputs. Large logits come in chunks."""
-    inputs, train, keys, key = inputs_of(module, batch), context.training, context.keys, context.key
+    inputs = inputs_of(module, batch)
+    keys = context.keys
     rows = arranged(module, batch)
     if num_chunks(loss, module, rows) > 1:
-        x, extras = module.encode(inputs, keys if train else None)
+        x, extras = module.encode(inputs, keys if context.training else None)
         of_head = totals_of_each_of_head if of_each else totals_of_head
         with jax.named_scope("loss"):
             return of_head(loss, module, x, rows), extras
-    present = context.present
-    outputs, extras = forward(module, inputs, train=train, keys=keys, present=present, key=key)
+    outputs, extras = forward(
+        module, inputs, train=context.training, keys=keys, present=context.present, key=context.key
+    )
     loss = loss.of_model(module, keys)
-    if key is not None and loss.uses_key:
-        loss = replace(loss, key=key)  # type: ignore[call-arg]
+    if context.key is not None and loss.uses_key:
+        loss = replace(loss, key=context.key)  # type: ignore[call-arg]
     of_outputs = loss.totals_of_each if of_each else loss.totals
     with jax.named_scope("loss"):
         return of_outputs(outputs, rows), extras
@@ -232,18 +234,18 @@ class Turns(Objective):
         step = current_step()  # None in a trace for shapes
         return jnp.asarray(self._order)[0 if step is None else step % len(self._order)]
 
-    def _switch(self, branch: Callable[..., Any], *operands: Any) -> Any:
+    def _switch(self, branch: Callable[..., Tree], *operands: Tree) -> Tree:
         """Returns `branch(number, *operands)` for the objective whose turn it is."""
         branches = [partial(branch, k) for k in range(len(self.turns))]
         return jax.lax.switch(self._number(), branches, *operands)
 
-    def one_by_one(self, passes: Callable[..., Any], zeros: Tree, buffers: Tree) -> Any:
+    def one_by_one(self, passes: Callable[..., Gradient], zeros: Tree, buffers: Tree) -> Gradient:
         """Returns the gradient of a step, and (its sums, the new buffers), for a pipeline.
 
         `passes(objective, backward)` returns these for one objective, which calls the model once.
         """
 
-        def run(k: int, backward: bool, state: tuple[Tree, Tree]) -> Any:
+        def run(k: int, backward: bool, state: tuple[Tree, Tree]) -> tuple[Tree, Sums]:
             gradients, (sums, buffers) = passes(self.objectives[k], backward)
             if not backward:
                 return state, sums
@@ -251,14 +253,16 @@ class Turns(Objective):
             fixed = jax.tree.map_with_path(lambda path, _: others(path), gradients)
             return (zeros_if_fixed(gradients, fixed), buffers), sums
 
-        state, results = (zeros, buffers), []
+        state = zeros, buffers
+        results = []
         for k in range(len(self.turns)):
             branches = partial(run, k, True), partial(run, k, False)
             state, sums = jax.lax.cond(self._number() == k, *branches, state)
             results.append(sums)
         totals, extras = zip(*results, strict=True)
-        count = jnp.stack([each.targets for each in totals])[self._number()]
-        return state[0], (Sums(self._joined(totals, count), reduce(add_extras, extras)), state[1])
+        count = jnp.stack([part.targets for part in totals])[self._number()]
+        gradients, buffers = state
+        return gradients, (Sums(self._joined(totals, count), reduce(add_extras, extras)), buffers)
 
     def compute(
         self, module: Any, batch: Batch, context: Context, of_each: bool = False
@@ -267,12 +271,13 @@ class Turns(Objective):
         graph, *states = nnx.split(module, nnx.Param, nnx.RngState, ...)
         parameters, random, buffers = states
 
-        def in_turn(number: int, parameters: nnx.State, buffers: nnx.State) -> Any:
-            results, after = [], buffers
+        def in_turn(number: int, parameters: nnx.State, buffers: nnx.State) -> Tree:
+            results = []
+            after = buffers
             for k, (turn, objective) in enumerate(zip(self.turns, self.objectives, strict=True)):
                 trains = turn.trains if k == number else lambda name: False
-                own = nnx.map_state(partial(self._with_gradient_if, trains), parameters)
-                copy = nnx.merge(graph, own, random, buffers, copy=True)
+                weights = nnx.map_state(partial(self._with_gradient_if, trains), parameters)
+                copy = nnx.merge(graph, weights, random, buffers, copy=True)
                 results.append(objective.compute(copy, batch, context, of_each))
                 if k == number:
                     nnx.pop(copy, nnx.Intermediate)
@@ -287,13 +292,14 @@ class Turns(Objective):
             nnx.update(module, after)
         return totals, extras
 
-    def _with_gradient_if(self, trains: Callable[[str], bool], path: Any, parameter: Any) -> Any:
+    def _with_gradient_if(self, trains: Callable[[str], bool], path: Path, parameter: Tree) -> Tree:
         is_trained = trains(self.lists.names(path)[0])
         return parameter if is_trained else jax.tree.map(jax.lax.stop_gradient, parameter)
 
     def _joined(self, parts: tuple[Totals, ...], count: jax.Array) -> Totals:
         """Returns the totals of all objectives, each scaled to `count` targets."""
-        loss, metrics = jnp.zeros_like(count), {}
+        loss = jnp.zeros_like(count)
+        metrics = {}
         for objective, part in zip(self.objectives, parts, strict=True):
             factor = count / divisor(part.targets)
             loss += factor * part.loss
@@ -319,11 +325,14 @@ class Turns(Objective):
             pairs = zip(optimizers, self.turns, strict=True)
             return tuple(optimizer.init(_part(turn, parameters)) for optimizer, turn in pairs)
 
-        def update(gradients: Tree, states: Tree, params: Tree = None, **extra: Any) -> Any:
-            def in_turn(k: int, gradients: Tree, states: Tree, parameters: Tree) -> Any:
-                own, weights = (_part(self.turns[k], tree) for tree in (gradients, parameters))
-                own, state = optimizers[k].update(own, states[k], weights, **extra)
-                by_path = dict(jax.tree.leaves_with_path(own))
+        def update(gradients: Tree, states: Tree, params: Tree = None, **extra: Tree) -> Tree:
+            def in_turn(k: int, gradients: Tree, states: Tree, parameters: Tree) -> Tree:
+                turn = self.turns[k]
+                of_turn, state = optimizers[k].update(
+                    _part(turn, gradients), states[k], _part(turn, parameters), **extra
+                )
+                # All branches of a switch return the same tree, so the others get zeros.
+                by_path = dict(jax.tree.leaves_with_path(of_turn))
                 updates = jax.tree.map_with_path(
                     lambda path, g: by_path.get(path, jnp.zeros_like(g)).astype(g.dtype), gradients
                 )
@@ -355,5 +364,5 @@ def _plain(turn: Turn, usual: Optimizer) -> Optimizer:
 def _part(turn: Turn, tree: Tree) -> Tree:
     """Returns the arrays of the nested dict `tree` that `turn` trains."""
     flat = nnx.traversals.flatten_mapping(tree)
-    own = {path: leaf for path, leaf in flat.items() if turn.trains(name_of(path))}
-    return nnx.traversals.unflatten_mapping(own)
+    trained = {path: leaf for path, leaf in flat.items() if turn.trains(name_of(path))}
+    return nnx.traversals.unflatten_mapping(trained)

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,12 +15,13 @@ from research.learner.analysis import Analysis
 from research.learner.model_parts import (
     is_own,
     layered,
+    nothing_changes,
     only_changed,
     reads_single_tokens,
     with_changed,
 )
 from research.learner.objectives import Turns
-from research.learner.state import Batch, Sums
+from research.learner.state import Batch, Gradient, Sums
 from research.losses import Loss, Objective, TargetLoss, Totals
 from research.models.decoder.mixture import Mixture
 from research.models.model import num_rows
@@ -58,24 +58,31 @@ class Pipelined(Stages):
         Raises UserError if the number of stages does not fit `microbatches` or the sequences, or if
         the stages cannot compute the loss.
         """
-        structure, loss, shape = analysis.structure, analysis.loss, analysis.specification.shape
-        self._module = module = structure.shapes()
-        self._path, count = staged_layers(module) or ((), 0)
-        if reads_single_tokens(module, loss):
+        self._analysis = analysis
+        self._structure = analysis.structure
+        self._loss = analysis.loss
+        self._shards = shards
+        self._module = analysis.structure.shapes()
+        self._path, num_layers = staged_layers(self._module) or ((), 0)
+        self._check_loss(mesh)
+        blocks = find_blocks(self._module).get(self._path)
+        remat = self._structure.compute.remat or (blocks and settings_of(blocks).remat)
+        super().__init__(
+            config, mesh, microbatches, num_layers, remat == "full", is_arranged=is_arranged
+        )
+
+    def _check_loss(self, mesh: Mesh) -> None:
+        loss = self._loss
+        if reads_single_tokens(self._module, loss):
+            shape = self._analysis.specification.shape
             _check_sequence(shape[0] if shape else 0, mesh)
-        if has_own_parts(module) and (loss.needs_whole_batch or not isinstance(loss, TargetLoss)):
+        is_by_example = isinstance(loss, TargetLoss) and not loss.needs_whole_batch
+        if has_own_parts(self._module) and not is_by_example:
             raise UserError(
                 f"each pipeline stage computes the loss of some tokens or examples, which "
                 f"{loss.name} cannot do: use --mesh.stage 1, or a loss of single examples such as "
                 "--loss cross-entropy"
             )
-        self._structure, self._loss, self._shards = structure, loss, shards
-        self._analysis = analysis
-        blocks = find_blocks(module).get(self._path)
-        remat = structure.compute.remat or (blocks and settings_of(blocks).remat)
-        super().__init__(
-            config, mesh, microbatches, count, remat == "full", is_arranged=is_arranged
-        )
 
     @property
     def separates_examples(self) -> bool:
@@ -88,7 +95,7 @@ class Pipelined(Stages):
     def _changes(self) -> Tree:
         return self._analysis.traits.changes if jax.tree.leaves(self._structure.buffers) else {}
 
-    def gradients(self, parameters: Tree, buffers: Tree, batch: Batch) -> tuple[Tree, Any]:
+    def gradients(self, parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
         """Returns the gradient of the losses and penalties summed over `batch`, and (the sums, the
         updated buffers).
 
@@ -102,7 +109,10 @@ class Pipelined(Stages):
 
     def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         """Returns the totals of an evaluation over `batch`, without dropout."""
-        return self._passes(parameters, buffers, batch, self._loss, False, False)[1][0].totals
+        _, (sums, _) = self._passes(
+            parameters, buffers, batch, self._loss, backward=False, train=False
+        )
+        return sums.totals
 
     def _passes(
         self,
@@ -112,30 +122,38 @@ class Pipelined(Stages):
         loss: Objective,
         backward: bool,
         train: bool = True,
-    ) -> tuple[Tree, Any]:
+    ) -> Gradient:
         """Returns the same as `gradients` for one objective. Without the `backward` pass, the
         gradient is None."""
-        weights, path = self._structure.weights, self._path
-        layers, shared = split_at(parameters, path)
-        stacks = layers, split_at(weights.values, path)[0]
-        stored = tuple(
-            split_at(each, path)[0] for each in (self._shards or parameters, weights.abstract)
-        )
-        is_in_rounds = self.schedule.rounds > 1 and not self.gathers_layers  # as the state has them
-        stacks = stacks if is_in_rounds else jax.tree.map(self.in_rounds, stacks, stored)
-        changes = (train and self._changes) or jax.tree.map(lambda _: False, buffers)
+        frozen = self._structure.weights
+        layers, shared = split_at(parameters, self._path)
+        stacks = layers, self._layers_of(frozen.values)
+        layer_shards = self._layers_of(self._shards or parameters)
+        # The schedule needs [rounds, layers, ...]. The state may already have that layout.
+        is_in_rounds = self.schedule.rounds > 1 and not self.gathers_layers
+        if not is_in_rounds:
+            stored = layer_shards, self._layers_of(frozen.abstract)
+            stacks = jax.tree.map(self.in_rounds, stacks, stored)
+
+        changes = (train and self._changes) or nothing_changes(buffers)
         model = layered(self._structure, loss, self._shards, buffers, changes, train)
         model = replace(model, own_examples=self._own_examples)
         others = shared, batch, only_changed(buffers, changes)
         with located(user_class(self._module)):
-            (layers, shared), report, changed = self.run(
+            (of_layers, of_shared), report, changed = self.run(
                 model, stacks, others, self.separates_examples, backward
             )
+
         results = Sums(*report), with_changed(buffers, changes, changed)
         if not backward:
             return None, results
-        layers = layers if is_in_rounds else jax.tree.map(self.in_order, layers, stored[0])
-        return join_at(layers, shared, path), results
+        if not is_in_rounds:
+            of_layers = jax.tree.map(self.in_order, of_layers, layer_shards)
+        return join_at(of_layers, of_shared, self._path), results
+
+    def _layers_of(self, tree: Tree) -> Tree:
+        layers, _ = split_at(tree, self._path)
+        return layers
 
     def _own_examples(self, batch: Batch, own: Own) -> Batch | None:
         """Returns a stage's part of a microbatch, if the stages can share the loss by examples."""
@@ -171,7 +189,8 @@ class Pipelined(Stages):
 
 
 def _check_sequence(sequence: int, mesh: Mesh) -> None:
-    stages, context = mesh.shape["stage"], mesh.shape["context"]
+    stages = mesh.shape["stage"]
+    context = mesh.shape["context"]
     if context > 1 and sequence % (stages * context):
         raise UserError(
             f"pipeline stages split each sequence to compute the loss, and {sequence} tokens do "

@@ -52,6 +52,7 @@ from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.stacked_layers import LayerOrder, across_stages, order_for
+from research.parallel.stacked_lists import Path
 
 
 class Compiler(Compilation):
@@ -94,7 +95,8 @@ class Program(CheckedProgram):
     """A compiled function that gets the frozen weights before its arguments."""
 
     def __init__(self, compiler: Compiler, function: Callable[..., Any], options: dict[str, Any]):
-        self._frozen = frozen = compiler.frozen
+        frozen = compiler.frozen
+        self._frozen = frozen
         self._has_weights = bool(jax.tree.leaves(frozen.abstract))
 
         def with_weights(weights: Any, *arguments: Any) -> Any:
@@ -129,7 +131,8 @@ class _WithWeights:
     """A lowered or compiled function that gets frozen weights before its arguments."""
 
     def __init__(self, function: Any, weights: FrozenWeights):
-        self._function, self._weights = function, weights
+        self._function = function
+        self._weights = weights
 
     def __call__(self, *arguments: Any) -> Any:
         return self._function(self._weights.values, *arguments)
@@ -169,45 +172,66 @@ class PlacedModel:
         With the `chunks()` of a schedule, each stage stores the layers that it computes."""
         self.zero = zero if mesh.shape["fsdp"] > 1 else 3
         """Stage of ZeRO. Without the axis `fsdp`, all stages have the program of stage 3."""
-        self.mesh, self.specification, self.seed = mesh, specification, seed
-        self._config, self.inputs = model, ProgramInputs()
-        self.shapes = module = abstract_module(model, specification, self._initial_key)
+        self.mesh = mesh
+        self.specification = specification
+        self.seed = seed
+        self.inputs = ProgramInputs()
+        self._config = model
+
+        module = abstract_module(model, specification, self._initial_key)
+        self.shapes = module
         check_stages(module, mesh.shape["stage"], rounds)
-        count = (staged_layers(module) or ((), 0))[1]
-        self.order: LayerOrder = order_for(chunks(), count) if chunks and count else ()
+        _, num_layers = staged_layers(module) or ((), 0)
+        self.order: LayerOrder = order_for(chunks(), num_layers) if chunks and num_layers else ()
         """The layers in the rows of the staged stacks."""
-        self.is_uneven = not self.order and count % (mesh.shape["stage"] * rounds) > 0
+        self.is_uneven = not self.order and num_layers % (mesh.shape["stage"] * rounds) > 0
         """Whether the chunks of a pipeline do not divide these rows."""
-        self._rounds, self.compute = 1 if self.is_uneven else rounds, compute_of(module)
-        self._blocks, self.stack = staged_path(module) or (), stack_of(module)
-        self.structure = structure = Structure(module)
-        self.frozen, self.compiler = structure.weights, Compiler(structure.weights)
-        self.jit, self.compiler.has_own_module = self.compiler.jit, not structure.is_model
-        self.compiler.may_map = mesh.size > 1 or bool(outside)
-        self.compiler.widens_sums = self.compute.dtype is not None
-        self.compiler.renames_axes = bool({"shard_map", "get_abstract_mesh"} & words_in(module))
-        outside = (*outside, *["stage"] * self.is_uneven)
-        states = structure.parameters, structure.frozen
-        states = jax.eval_shape(lambda states: tuple(map(self.to_pipeline_layout, states)), states)
-        for path, variable in (each for state in states for each in nnx.to_flat_state(state)):
-            if self._rounds > 1 and path[: len(self._blocks)] == self._blocks:
-                variable.set_metadata(rounds=1)  # a further dimension before those of the layers
-        parameters, self.frozen.abstract = place(module, states, specification, mesh, outside)
-        self.shards: Tree = parameters
+        self._rounds = 1 if self.is_uneven else rounds
+        self.compute = compute_of(module)
+        self._blocks = staged_path(module) or ()
+        self.stack = stack_of(module)
+        self.structure = Structure(module)
+        self.frozen = self.structure.weights
+        self.compiler = self._new_compiler(outside)
+        self.jit = self.compiler.jit
+
+        if self.is_uneven:  # `stage` then splits no stack by layers, and still is not unused
+            outside = (*outside, "stage")
+        shards, frozen = place(module, self._stored_states(), specification, mesh, outside)
+        self.shards: Tree = shards
         """Shapes and shardings of the gradients, and of the parameters in an update."""
-        if self.zero < 3:
-            whole_parameters, self.frozen.abstract = map(
-                without_fsdp, (parameters, self.frozen.abstract)
-            )
-            parameters = whole_parameters if self.zero == 1 else parameters
+        self.frozen.abstract = without_fsdp(frozen) if self.zero < 3 else frozen
         if jax.tree.leaves(self.frozen.abstract):
             placed = shardings_of(self.frozen.abstract)
             self.frozen.read = jax.jit(self._initial_frozen, out_shardings=placed)
-        others = jax.ShapeDtypeStruct((), jnp.int32), nnx.to_pure_dict(structure.buffers)
-        whole = NamedSharding(mesh, PartitionSpec())
-        step, buffers = abstract(others, jax.tree.map(lambda _: whole, others))
+
+        parameters = without_fsdp(shards) if self.zero == 1 else shards
+        others = jax.ShapeDtypeStruct((), jnp.int32), nnx.to_pure_dict(self.structure.buffers)
+        replicated = NamedSharding(mesh, PartitionSpec())
+        step, buffers = abstract(others, jax.tree.map(lambda _: replicated, others))
         self.abstract_model = TrainState(step, parameters, buffers, ())
         """Shapes and shardings of a state without an optimizer."""
+
+    def _new_compiler(self, outside: Sequence[str]) -> Compiler:
+        compiler = Compiler(self.frozen)
+        compiler.has_own_module = not self.structure.is_model
+        compiler.may_map = self.mesh.size > 1 or bool(outside)
+        compiler.widens_sums = self.compute.dtype is not None
+        compiler.renames_axes = bool({"shard_map", "get_abstract_mesh"} & words_in(self.shapes))
+        return compiler
+
+    def _stored_states(self) -> Sequence[nnx.State]:
+        """Returns the parameters and the frozen weights in the layout of the state, as shapes with
+        their annotations."""
+        states = jax.eval_shape(
+            lambda states: tuple(map(self.to_pipeline_layout, states)),
+            (self.structure.parameters, self.structure.frozen),
+        )
+        for state in states:
+            for path, variable in nnx.to_flat_state(state):
+                if self._rounds > 1 and path[: len(self._blocks)] == self._blocks:
+                    variable.set_metadata(rounds=1)  # a dimension before those of the layers
+        return states
 
     def start(
         self, weights: Tree = None, number: int | jax.Array = 0, count: int = 1
@@ -241,12 +265,15 @@ class PlacedModel:
             return arrays(concrete_module(self._config, self.specification, key))
 
         mesh = jax.sharding.get_abstract_mesh()
-        mesh, key = self.mesh.abstract_mesh if mesh.empty else mesh, self._initial_key(number, True)
+        if mesh.empty:
+            mesh = self.mesh.abstract_mesh
+        key = self._initial_key(number, is_traced=True)
         with suppress(NeedsValues):
             return arrays(traced_module(self._config, self.specification, key, mesh))
         if isinstance(number, int):
             return concrete(number)
-        return jax.tree.map(lambda *all: jnp.stack(all)[number], *map(concrete, range(count)))
+        # This model reads values while it is built, so a traced number selects among all models.
+        return jax.tree.map(lambda *rows: jnp.stack(rows)[number], *map(concrete, range(count)))
 
     def _initial_frozen(self) -> Tree:
         return self._spread(self.to_pipeline_layout(self._initial_arrays()[2]))
@@ -263,11 +290,11 @@ class PlacedModel:
         """Shards the `chosen` buffers like parameters. Pipeline stages need whole ones."""
         if self.mesh.shape["stage"] > 1 or not any(jax.tree.leaves(chosen)):
             return
-        buffers, state = self.structure.buffers, self.abstract_model
-        variables = nnx.filter_state(buffers, nnx.Variable)
+        state = self.abstract_model
+        variables = nnx.filter_state(self.structure.buffers, nnx.Variable)
         split = dict(jax.tree.leaves_with_path(parameter_shardings(variables, self.mesh, True)))
 
-        def placed(path: Any, leaf: Any, is_chosen: bool) -> Any:
+        def placed(path: Path, leaf: jax.ShapeDtypeStruct, is_chosen: bool) -> Tree:
             return leaf.update(sharding=split[path]) if is_chosen and path in split else leaf
 
         buffers = jax.tree.map_with_path(placed, state.buffers, chosen)
@@ -284,16 +311,17 @@ class PlacedModel:
         mesh = jax.sharding.get_abstract_mesh()
         if mesh.shape.get("stage", 1) == 1 or mesh.manual_axes:
             return parameters
-        stored = jax.tree.leaves_with_path((self.shards, self.frozen.abstract))
+        stacked_dimensions = 1 if self.is_uneven else 2  # those of rounds and of layers
         specs = {
-            path[1:]: w.sharding.spec
-            for path, w in stored
-            if "stage" in tuple(w.sharding.spec)[: 2 - self.is_uneven]
+            path: weight.sharding.spec
+            for tree in (self.shards, self.frozen.abstract)
+            for path, weight in jax.tree.leaves_with_path(tree)
+            if "stage" in tuple(weight.sharding.spec)[:stacked_dimensions]
         }
 
-        def spread(path: Any, w: Any) -> Any:
-            is_staged = path in specs and isinstance(w, jax.Array)
-            return across_stages(w, specs[path]) if is_staged else w
+        def spread(path: Path, weight: Tree) -> Tree:
+            is_staged = path in specs and isinstance(weight, jax.Array)
+            return across_stages(weight, specs[path]) if is_staged else weight
 
         return jax.tree.map_with_path(spread, parameters)
 
@@ -306,11 +334,10 @@ class PlacedModel:
     @property
     def orders(self) -> dict[str, LayerOrder]:
         """The `order` of each stack that has one, by its name. What stores a state records them."""
-        return (
-            {name: p.order for name, p in self.stored_weights().items() if p.order}
-            if self.order
-            else {}
-        )
+        if not self.order:
+            return {}
+        weights = self.stored_weights()
+        return {name: weight.order for name, weight in weights.items() if weight.order}
 
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Returns the model's `parameters` in the layout of the state. Inverts `in_order`."""
@@ -380,7 +407,7 @@ def place(
 
 def _check_mesh(
     module: nnx.Module,
-    shardings: Any,
+    shardings: Tree,
     mesh: Mesh,
     specification: Specification,
     outside: Sequence[str],
@@ -393,24 +420,9 @@ def _check_mesh(
     attentions = [node for node in nodes if isinstance(node, SelfAttention)]
     variables = [node for node in nodes if isinstance(node, nnx.Variable)]
     unknown = sorted({name for node in variables for name in node.get_metadata("unknown_axes", ())})
-    splits = tuple(module.splits) if isinstance(module, Model) else ()
-    splits += ("sequence",) if attentions else ()
-    if not attentions and compute_of(module).fused_attention:
-        for x in jax.tree.leaves(specification.batch(1).get("inputs")):
-            if x.ndim == 3 or (x.ndim == 2 and x.dtype.kind in "iu"):
-                splits += ("sequence",)
-                partition_spec(("sequence",), x.shape[1:2], mesh)  # raises unless it divides
+    splits = _split_activations(module, bool(attentions), specification, mesh)
     if unused := [axis for axis in unused_axes(shardings, mesh, splits) if axis not in outside]:
-        names = " and ".join(f"`{axis}` = {mesh.shape[axis]}" for axis in unused)
-        flags = " ".join(f"--mesh.{axis} 1" for axis in unused)
-        remedy = None if isinstance(module, Model) else REMEDIES.get(unused[0])
-        if unknown and unused[0] in ("tensor", "expert"):
-            option = f"--sharding.axes NAME={unused[0]}"
-            remedy = f"map one of its names {', '.join(unknown)} with {option}"
-        raise UserError(
-            f"mesh {describe(mesh)}: this model does not use {names}: set {flags}, and use the "
-            f"devices for another axis{f', or {remedy}' if remedy else ''}"
-        )
+        raise _unused_axes_error(module, mesh, unused, unknown)
     if unknown and mesh.shape["tensor"] * mesh.shape["fsdp"] * mesh.shape["expert"] > 1:
         warn_once(
             f"the annotations {', '.join(unknown)} lead to no mesh axis: give each one with "
@@ -424,3 +436,36 @@ def _check_mesh(
         for node in nodes:
             if isinstance(node, MixtureOfExperts):
                 check_capacity(node.config)
+
+
+def _split_activations(
+    module: nnx.Module, has_our_attention: bool, specification: Specification, mesh: Mesh
+) -> tuple[str, ...]:
+    """Returns the logical names by which a module shards its activations."""
+    splits = tuple(module.splits) if isinstance(module, Model) else ()
+    if has_our_attention:
+        return (*splits, "sequence")
+    if not compute_of(module).fused_attention:
+        return splits
+    for array in jax.tree.leaves(specification.batch(1).get("inputs")):
+        has_tokens = array.ndim == 2 and array.dtype.kind in "iu"
+        if has_tokens or array.ndim == 3:
+            splits += ("sequence",)
+            partition_spec(("sequence",), array.shape[1:2], mesh)  # raises unless it divides
+    return splits
+
+
+def _unused_axes_error(
+    module: nnx.Module, mesh: Mesh, unused: list[str], unknown_names: list[str]
+) -> UserError:
+    names = " and ".join(f"`{axis}` = {mesh.shape[axis]}" for axis in unused)
+    flags = " ".join(f"--mesh.{axis} 1" for axis in unused)
+    remedy = None if isinstance(module, Model) else REMEDIES.get(unused[0])
+    if unknown_names and unused[0] in ("tensor", "expert"):
+        option = f"--sharding.axes NAME={unused[0]}"
+        remedy = f"map one of its names {', '.join(unknown_names)} with {option}"
+    alternative = f", or {remedy}" if remedy else ""
+    return UserError(
+        f"mesh {describe(mesh)}: this model does not use {names}: set {flags}, and use the "
+        f"devices for another axis{alternative}"
+    )

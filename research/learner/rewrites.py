@@ -1,7 +1,7 @@
 """Applies the rewrites that `--compute` asks for to the forward pass of a user's model."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import TypeVar
 
 import jax
 
@@ -14,6 +14,8 @@ from research.losses import Objective
 from research.models.wrapping.any_module import Structure
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewriting import Note, Rewrite, with_rewrites
+
+Result = TypeVar("Result")
 
 
 def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
@@ -30,7 +32,7 @@ def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
     return rewrites_for(settings, notes)
 
 
-def rewritten(forward: Callable[[], Any], structure: Structure, weights: Tree) -> Any:
+def rewritten(forward: Callable[[], Result], structure: Structure, weights: Tree) -> Result:
     """Returns `forward()` after the rewrites. It builds its module from these `weights`."""
     notes = list[Note]()
     return with_rewrites(forward, weights, _rewrites(structure, notes), notes)()
@@ -41,7 +43,7 @@ def notes_of(model: PlacedModel, loss: Objective, rows: int) -> list[Note]:
     notes = list[Note]()
 
     def trace(state: TrainState, batch: Batch) -> None:
-        def forward() -> Any:
+        def forward() -> Tree:
             return totals_of(loss, model.module(state.parameters, state.buffers), batch, train=True)
 
         with_rewrites(forward, (state.parameters, model.frozen.values), rewrites, notes)

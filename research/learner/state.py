@@ -2,7 +2,6 @@
 
 from collections import OrderedDict
 from collections.abc import Mapping
-from functools import reduce
 from typing import Any, NamedTuple
 
 import jax
@@ -40,14 +39,19 @@ class Sums(NamedTuple):
     extras: Extras
 
 
+Gradient = tuple[Tree, tuple[Sums, Tree]]
+"""The gradient of a sum over a batch, and (the sums, the updated buffers), as from `jax.grad`."""
+
+
 def as_weights(arrays: Mapping[tuple[Any, ...], Any]) -> Tree:
     """Returns parameters and buffers, given by their paths, in one nested dict. It keeps their
     order, because JAX could not sort a stack `layers.kernel` and a buffer `layers.0.mean`."""
     weights: Tree = OrderedDict()
     for (*parents, name), array in arrays.items():
-        reduce(lambda node, key: node.setdefault(key, OrderedDict()), parents, weights)[name] = (
-            array
-        )
+        node = weights
+        for key in parents:
+            node = node.setdefault(key, OrderedDict())
+        node[name] = array
     return weights
 
 

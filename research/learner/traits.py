@@ -1,13 +1,14 @@
 """Facts about a model and an optimizer, read from their traced programs. Nothing is computed."""
 
 import math
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 from flax import linen, nnx
-from jax.extend.core import Literal, jaxprs_in_params
+from jax.extend.core import Jaxpr, Literal, Var, jaxprs_in_params
 
 from research.base import Tree
 from research.learner.state import TrainState, without_shardings
@@ -49,7 +50,8 @@ class Traits(NamedTuple):
 
 def traits_of(trace: Trace) -> Traits:
     """Returns the traits of a traced call."""
-    jaxpr, layers = trace.program.jaxpr, trace.layers
+    jaxpr = trace.program.jaxpr
+    layers = trace.layers
     equations = list(equations_of(jaxpr))
     results = [variable.aval for equation in equations for variable in equation.outvars]
     size = sum(4 * math.prod(getattr(result, "shape", ())) for result in results)
@@ -63,17 +65,17 @@ def traits_of(trace: Trace) -> Traits:
     ]
     used = trace.used().buffers if any(jax.tree.leaves(trace.changes)) else {}
     return Traits(
-        trace.changes,
-        count_draws(jaxpr),
-        max(size // len(trace.inputs.batch["keys"]), 1),
-        tuple(writes),
-        place_of_noise(jaxpr, layers),
-        any(map(is_dropout, layers)),
-        any(map(_is_batch_norm, layers)),
-        frozenset(path for path, is_used in jax.tree.leaves_with_path(used) if is_used),
-        mapped_axes(equations),
-        place_of_scores(equations),
-        trace.axis_names,
+        changes=trace.changes,
+        draws=count_draws(jaxpr),
+        bytes_per_example=max(size // len(trace.inputs.batch["keys"]), 1),
+        writes=tuple(writes),
+        noise=place_of_noise(jaxpr, layers),
+        has_dropout=any(map(is_dropout, layers)),
+        has_batch_norm=any(map(_is_batch_norm, layers)),
+        reads=frozenset(path for path, is_used in jax.tree.leaves_with_path(used) if is_used),
+        mapped_axes=mapped_axes(equations),
+        scores=place_of_scores(equations),
+        axis_names=trace.axis_names,
     )
 
 
@@ -82,7 +84,7 @@ def rate_of(layer: Any) -> Any:
     return vars(layer).get("rate", vars(layer).get("dropout_rate"))
 
 
-def is_dropout(layer: Any) -> bool:
+def is_dropout(layer: object) -> bool:
     """Returns whether `layer` is one of Flax that should drop values in training."""
     if isinstance(layer, nnx.Dropout | nnx.MultiHeadAttention):
         is_on = layer.deterministic is not True
@@ -92,7 +94,7 @@ def is_dropout(layer: Any) -> bool:
     return is_on and isinstance(rate, float) and 0 < rate < 1
 
 
-def _is_batch_norm(layer: Any) -> bool:
+def _is_batch_norm(layer: object) -> bool:
     is_on = isinstance(layer, nnx.BatchNorm) and not layer.use_running_average
     return is_on or isinstance(layer, linen.BatchNorm)
 
@@ -117,6 +119,8 @@ MOVES = {
 }
 """Primitives whose results are values of their operands."""
 CALLS = {"jit", "closed_call", "remat2", "checkpoint", "scan", "cond"}
+Uses = list[set[jnp.dtype | None]]
+"""For each parameter, the types to which it is converted. None stands for any other use."""
 
 
 def types_in_use(trace: Trace) -> Tree:
@@ -127,33 +131,36 @@ def types_in_use(trace: Trace) -> Tree:
     """
     jaxpr = pruned(trace.program.jaxpr, instantiate=True)[0]
     leaves, structure = jax.tree.flatten(trace.inputs.parameters)
-    uses: list[set[Any]] = [set() for _ in leaves]
+    uses: Uses = [set() for _ in leaves]
     for number in set().union(*_follow(jaxpr, [{n} for n in range(len(leaves))], uses)):
         uses[number].add(None)
 
-    def type_of(leaf: Any, types: set[Any]) -> Any:
+    def type_of(leaf: jax.ShapeDtypeStruct, types: set[jnp.dtype | None]) -> Tree:
         narrow = next(iter(types)) if len(types) == 1 else None
         return narrow if narrow in (jnp.bfloat16, jnp.float16) else leaf.dtype
 
     return jax.tree.unflatten(structure, map(type_of, leaves, uses))
 
 
-def _follow(jaxpr: Any, arguments: list[set[int]], uses: list[set[Any]]) -> list[set[int]]:
+def _follow(jaxpr: Jaxpr, arguments: list[set[int]], uses: Uses) -> list[set[int]]:
     """Returns the numbers of the parameters whose values each result has, given those of the first
     `arguments`. Adds each parameter's conversions to its `uses`, and None for any other use."""
     known = dict(zip(jaxpr.invars, arguments, strict=False))
 
-    def read(variables: Any) -> list[set[int]]:
+    def read(variables: Sequence[Var | Literal]) -> list[set[int]]:
         return [set() if isinstance(v, Literal) else known.get(v, set()) for v in variables]
 
     for equation in jaxpr.eqns:
-        name, options, operands = equation.primitive.name, equation.params, read(equation.invars)
+        name = equation.primitive.name
+        options = equation.params
+        operands = read(equation.invars)
         numbers: set[int] = set().union(*operands)
         if name in MOVES:
             known.update(dict.fromkeys(equation.outvars, numbers))
         elif name in CALLS and numbers:
+            of_body = operands[1:] if name == "cond" else operands  # the first chooses a branch
             for body in jaxprs_in_params(options):
-                results = _follow(body, operands[name == "cond" :], uses)
+                results = _follow(body, of_body, uses)
                 for variable, result in zip(equation.outvars, results, strict=True):
                     known[variable] = known.get(variable, set()) | result
                 for number in set().union(*results) if name == "scan" else ():
