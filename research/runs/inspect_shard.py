@@ -74,7 +74,9 @@ def _inspect(
             like_weights.append(leaf)
         elif isinstance(leaf, ARRAYS):
             if is_moved:
-                same = jax.NamedSharding(sharded.mesh, present.spec) if is_on_mesh else None
+                same = None
+                if isinstance(present, jax.NamedSharding):
+                    same = jax.NamedSharding(sharded.mesh, present.spec)
                 shape = jax.eval_shape(lambda x: x, leaf)
                 leaf = jax.ShapeDtypeStruct(shape.shape, shape.dtype, sharding=same)
             others.append(leaf)

@@ -114,7 +114,7 @@ def report(
 ) -> Group:
     """Returns the report for rich with `width` characters, or with pictures for `as_html`."""
     memory, sent = size_text(inspection.memory.total), size_text(_sent(inspection))
-    folds = {
+    folds: dict[str, list[object]] = {
         "Model and settings": [_heading(inspection)],
         "Time, by your lines": [inspection.time and _time(inspection)],
         f"Memory: {memory} on a device": [
