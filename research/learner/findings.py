@@ -88,8 +88,8 @@ def unreached(learner: Learner) -> Iterator[str]:
             continue
         yield (
             f"--compute.dtype {learner.compute.dtype} leaves {count} matmuls in float32, at "
-            f"{lines}: if you do not need their bits, state no type or precision there, or convert "
-            "both operands to bfloat16"
+            f"{lines}: if you do not need their bits, state no dtype or precision there, or "
+            "convert both operands to bfloat16"
         )
     if learner.compute.dtype == "float8" and IN_FLOAT8 not in _noted(learner):
         yield "--compute.dtype float8 finds no matmul with large weights: use bfloat16"
@@ -135,7 +135,7 @@ def _blocks(learner: Learner) -> str:
     if learner.pipeline and learner.pipeline.padding:
         line = f"{blocks} take the time of {count + learner.pipeline.padding}"
         if learner.is_uneven:
-            line += ", and their weights travel to their stages in each step"
+            line += ", and their weights are sent to their stages in each step"
         return line
     if not learner.scans_blocks:
         return ""
@@ -347,7 +347,7 @@ def _microbatches(learner: Learner) -> str:
         else:
             lines.append(
                 f"{line}, so its results may depend on the {count} microbatches: if they do not, "
-                "--independent-examples True saves messages"
+                "--independent-examples True saves collectives"
             )
     elif learner.loss.needs_whole_batch:
         lines.append(

@@ -28,7 +28,7 @@ BETWEEN_BLOCKS = (
 PATTERNS = {
     "attention": "attention runs in blocks",
     "ragged": "experts with a sort on each device",
-    "head": "the head runs in",
+    "head": "the LM head runs in",
 }
 """The idioms that get one of our kernels, and the words in which a run says so."""
 

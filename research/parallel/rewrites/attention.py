@@ -348,7 +348,7 @@ def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptio
     lengths = attention.sizes[attention.queries], attention.sizes[attention.keys]
     has_array = bool(masking.masks) or masking.bias is not None
     if platform() == "cpu" or (platform() == "tpu" and not options.general_patterns):
-        return "no kernel gains with so few tokens"
+        return "no fused kernel is faster for so few tokens"
     if match.dtype != jnp.bfloat16:
         return "it computes in float32, which the option `bfloat16_attention` would round"
     if is_split("sequence") and not by_heads:  # a fused kernel needs whole sequences

@@ -60,9 +60,9 @@ def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
         # Stages share the head by tokens, which they cannot do with chunks.
         limit = settings.max_logits * mesh.get("stage", 1)
         if settings.general_patterns:
-            rewrites.append(replacing("the head", partial(find_sliced_head, limit), notes))
+            rewrites.append(replacing("the LM head", partial(find_sliced_head, limit), notes))
         find = partial(find_head, limit, few_passes=settings.general_patterns)
-        rewrites.append(replacing("the head", find, notes))
+        rewrites.append(replacing("the LM head", find, notes))
     return rewrites
 
 
