@@ -12,7 +12,7 @@ S stages, and a microbatch passes them in R rounds. Every stage has one chunk of
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import product
+from itertools import chain, product
 from numbers import Integral
 from typing import Any, NamedTuple
 
@@ -31,10 +31,11 @@ def gpipe(stage: int, stages: int, microbatches: int) -> Actions:
 def one_forward_one_backward(stage: int, stages: int, microbatches: int, delay: int = 0) -> Actions:
     """Alternates the passes, with S microbatches under way (Narayanan et al. 2021,
     arXiv:2006.09503). Each W waits for `delay` further microbatches."""
-    ahead = stages - 1 - stage
+    ahead = stages - 1 - stage  # forward passes before the stages alternate
     for turn in range(-ahead, microbatches + delay):
-        actions = ("F", turn + ahead), ("B", turn), ("W", turn - delay)
-        yield from ((kind, m) for kind, m in actions if 0 <= m < microbatches)
+        for kind, m in [("F", turn + ahead), ("B", turn), ("W", turn - delay)]:
+            if 0 <= m < microbatches:
+                yield kind, m
 
 
 def interleaved(stage: int, stages: int, microbatches: int, rounds: int = 2) -> Actions:
@@ -44,10 +45,12 @@ def interleaved(stage: int, stages: int, microbatches: int, rounds: int = 2) -> 
     work = [(first + m, number) for first, number, m in groups if first + m < microbatches]
     ahead = 2 * (stages - 1 - stage) + (rounds - 1) * stages
     for turn in range(-ahead, len(work)):
-        for m, number in work[turn + ahead : turn + ahead + 1]:
+        if turn + ahead < len(work):
+            m, number = work[turn + ahead]
             yield "F", m, number * stages + stage
         if turn >= 0:
-            yield "B", work[turn][0], (rounds - 1 - work[turn][1]) * stages + stage
+            m, number = work[turn]
+            yield "B", m, (rounds - 1 - number) * stages + stage  # the last round comes first
 
 
 def zero_bubble_h1(stage: int, stages: int, microbatches: int) -> Actions:
@@ -58,11 +61,12 @@ def zero_bubble_h1(stage: int, stages: int, microbatches: int) -> Actions:
 def zero_bubble_v(stage: int, stages: int, microbatches: int) -> Actions:
     """Sends a microbatch down the stages and up again (Qi et al. 2023, §6). Small letters are for
     a stage's first chunk, and capitals for its second one."""
-    rest, turns = stages - stage, max(microbatches - stages, stages - 1)
-    start = "f" * (2 * rest - 1) + "Ff" * stage + "FBW" * rest
-    end = "bB" * stage + "bw" * rest + "Ww" * stage
+    remaining = stages - stage  # this stage and the later ones
+    warm_up = "f" * (2 * remaining - 1) + "Ff" * stage + "FBW" * remaining
+    steady = "fbwFBW" * max(microbatches - stages, stages - 1)
+    cool_down = "bB" * stage + "bw" * remaining + "Ww" * stage
     done: Counter[str] = Counter()
-    for letter in start + "fbwFBW" * turns + end:
+    for letter in warm_up + steady + cool_down:
         if done[letter] < microbatches:
             chunk = stage if letter.islower() else 2 * stages - 1 - stage
             yield letter.upper(), done[letter], chunk
@@ -94,52 +98,73 @@ def actions_of(order: Order, name: str, stages: int, microbatches: int) -> list[
 
     Raises UserError unless every stage has a chunk of each round, and all actions of it once.
     """
-
-    def refusal(stage: int, problem: str) -> UserError:
-        return UserError(f"in the schedule {name}, stage {stage} {problem}")
-
-    def called(stage: int) -> Actions:
-        try:
-            yield from order(stage, stages, microbatches) or ()
-        except Exception as error:
-            fix = f"let it yield actions for (stage={stage}, {stages=}, {microbatches=})"
-            problem = f"fails with {in_one_line(error)}: {fix}"
-            raise refusal(stage, problem).at(place_of_error(error)) from error
-
-    def read(stage: int) -> Iterator[Action]:
-        seen: set[Action] = set()
-        for given in called(stage):
-            parts: Any = (*given, stage)[:3] if isinstance(given, tuple | list) else ()
-            is_action = len(parts) == 3 and len(given) <= 3 and parts[0] in ("F", "B", "W")
-            are_numbers = all(isinstance(n, Integral) and int(n) >= 0 for n in parts[1:])
-            if not (is_action and are_numbers and parts[1] < microbatches):
-                raise refusal(
-                    stage,
-                    f'has {given!r:.60}: write ("F", m), ("B", m) or ("W", m) with m from 0 to '
-                    f"{microbatches - 1}, and possibly a chunk after m",
-                )
-            if (action := Action(parts[0], *map(int, parts[1:]))) in seen:
-                raise refusal(stage, f"repeats {action}: leave one out")
-            seen.add(action)
-            yield action
-
-    actions = [[*read(stage)] for stage in range(stages)]
-    rounds = 1 + max((each.chunk for own in actions for each in own), default=0) // stages
-    kinds = "FBW" if any(each.kind == "W" for own in actions for each in own) else "FB"
+    actions = [_read_actions(order, name, stage, stages, microbatches) for stage in range(stages)]
+    all_actions = list(chain.from_iterable(actions))
+    rounds = 1 + max((action.chunk for action in all_actions), default=0) // stages
+    kinds = "FBW" if any(action.kind == "W" for action in all_actions) else "FB"
     taken: set[int] = set()
-    for stage, own in enumerate(map(set, actions)):
-        chunks = sorted({each.chunk for each in own}) or [stage]
-        if not len(chunks) == rounds == len({c // stages for c in chunks}) or taken & {*chunks}:
-            raise refusal(
+    for stage, of_stage in enumerate(map(set, actions)):
+        chunks = sorted({action.chunk for action in of_stage}) or [stage]
+        has_one_per_round = [chunk // stages for chunk in chunks] == list(range(rounds))
+        if not has_one_per_round or not taken.isdisjoint(chunks):
+            raise _refusal(
+                name,
                 stage,
                 f"has the chunks {chunks}: give each stage one chunk of its own among 0 to "
                 f"{stages - 1}, and one of each further {stages}",
             )
         taken.update(chunks)
         for needed in map(Action._make, product(kinds, range(microbatches), chunks)):
-            if needed not in own:
-                raise refusal(stage, f"misses {needed}: add it")
+            if needed not in of_stage:
+                raise _refusal(name, stage, f"misses {needed}: add it")
     return actions
+
+
+def _read_actions(
+    order: Order, name: str, stage: int, stages: int, microbatches: int
+) -> list[Action]:
+    """Returns the actions of one stage. Raises UserError for a malformed or repeated one."""
+
+    # This stays lazy, so that an order without an end is refused at its first wrong action.
+    def entries() -> Actions:
+        try:
+            yield from order(stage, stages, microbatches) or ()
+        except Exception as error:
+            fix = f"let it yield actions for ({stage=}, {stages=}, {microbatches=})"
+            problem = f"fails with {in_one_line(error)}: {fix}"
+            raise _refusal(name, stage, problem).at(place_of_error(error)) from error
+
+    actions = []
+    seen: set[Action] = set()
+    for entry in entries():
+        action = _as_action(entry, default_chunk=stage)
+        if action is None or action.microbatch >= microbatches:
+            raise _refusal(
+                name,
+                stage,
+                f'has {entry!r:.60}: write ("F", m), ("B", m) or ("W", m) with m from 0 to '
+                f"{microbatches - 1}, and possibly a chunk after m",
+            )
+        if action in seen:
+            raise _refusal(name, stage, f"repeats {action}: leave one out")
+        seen.add(action)
+        actions.append(action)
+    return actions
+
+
+def _as_action(entry: object, default_chunk: int) -> Action | None:
+    """Returns the action that an order has yielded, or None if the `entry` is malformed."""
+    if not isinstance(entry, tuple | list) or len(entry) not in (2, 3):
+        return None
+    kind, microbatch, chunk = entry if len(entry) == 3 else (*entry, default_chunk)
+    are_numbers = all(isinstance(n, Integral) and int(n) >= 0 for n in (microbatch, chunk))
+    if kind not in ("F", "B", "W") or not are_numbers:
+        return None
+    return Action(kind, int(microbatch), int(chunk))
+
+
+def _refusal(name: str, stage: int, problem: str) -> UserError:
+    return UserError(f"in the schedule {name}, stage {stage} {problem}")
 
 
 def ticks_of(
@@ -151,35 +176,56 @@ def ticks_of(
     run a W and then an F, which last as long as a B that recomputes. Without W, it can run an F and
     then a B. Raises UserError if stages would wait for each other for ever.
     """
-    queues, done = [*map(deque, actions)], set[Action]()
-    last = max(each.chunk for own in actions for each in own)
-    has_weights = any(each.kind == "W" for each in actions[0])
-    together = {*"FBW", "WF" * pairs if has_weights else "FB"}
+    last_chunk = max(action.chunk for action in chain.from_iterable(actions))
+    fit_in_a_tick = {"F", "B", "W"}
+    if not any(action.kind == "W" for action in actions[0]):
+        fit_in_a_tick.add("FB")
+    elif pairs:
+        fit_in_a_tick.add("WF")
 
-    def awaited(action: Action) -> Action:
-        kind, m, chunk = action
-        if kind == "B":
-            return Action("F", m, chunk) if chunk == last else Action("B", m, chunk + 1)
-        return Action("F", m, chunk - 1) if kind == "F" else Action("B", m, chunk)
-
+    queues = [deque(of_stage) for of_stage in actions]
+    done: set[Action] = set()
     while any(queues):
         tick: list[tuple[int, Action]] = []
         for stage, queue in enumerate(queues):
             kinds = ""
-            while queue and (kinds := kinds + queue[0].kind) in together:
-                needed = awaited(queue[0])
-                if not (needed.chunk < 0 or needed in done or (stage, needed) in tick):
+            while queue and kinds + queue[0].kind in fit_in_a_tick:
+                needed = _awaited(queue[0], last_chunk)
+                reads_batch = needed.chunk < 0
+                # The results of other stages arrive only after the tick.
+                if not (reads_batch or needed in done or (stage, needed) in tick):
                     break
-                tick.append((stage, queue.popleft()))
+                action = queue.popleft()
+                kinds += action.kind
+                tick.append((stage, action))
         if not tick:
-            stage, met = next(s for s, queue in enumerate(queues) if queue), set[int]()
-            while stage not in met:  # leads to a stage that is part of the circle
-                met.add(stage)
-                needed = awaited(queues[stage][0])
-                stage = next(s for s, queue in enumerate(queues) if needed in queue)
-            raise UserError(
-                f"in the schedule {name}, stage {stage} would wait for ever at {queues[stage][0]}, "
-                f"which can only follow its own {needed}: run that one earlier"
-            )
+            raise _deadlock(name, queues, last_chunk)
         done.update(action for _, action in tick)
         yield tick
+
+
+def _awaited(action: Action, last_chunk: int) -> Action:
+    """Returns the action whose result an `action` reads. For the first F, its chunk is -1."""
+    if action.kind == "F":
+        return action._replace(chunk=action.chunk - 1)
+    if action.kind == "W":
+        return action._replace(kind="B")
+    if action.chunk == last_chunk:
+        return action._replace(kind="F")
+    return action._replace(chunk=action.chunk + 1)
+
+
+def _deadlock(name: str, queues: list[deque[Action]], last_chunk: int) -> UserError:
+    """Returns the error for a stage in the cycle of stages that wait for each other."""
+    stage = next(stage for stage, queue in enumerate(queues) if queue)
+    visited: set[int] = set()
+    while stage not in visited:
+        visited.add(stage)
+        needed = _awaited(queues[stage][0], last_chunk)
+        stage = next(stage for stage, queue in enumerate(queues) if needed in queue)
+    return _refusal(
+        name,
+        stage,
+        f"would wait for ever at {queues[stage][0]}, which can only follow its own {needed}: "
+        "run that one earlier",
+    )
