@@ -18,13 +18,15 @@ import numpy as np
 
 from research.parallel.pipelines.schedules import IDLE, Schedule
 
-UNUSED, EXAMPLE = 0, 1
-"""Slots of values: for results that nobody reads, and for the input of an idle stage in lockstep.
-That is an embedded microbatch, because at zeros a layer's gradient may be infinite."""
+UNUSED = 0
+"""Slot for the values that nobody reads."""
+EXAMPLE = 1
+"""Slot for the input of an idle stage in lockstep. That is an embedded microbatch, because at zeros
+a layer's gradient may be infinite."""
 
 
 class Task(NamedTuple):
-    """One pass of one stage in one tick."""
+    """One pass of one stage in one tick. Its fields are numbers here, and arrays at run time."""
 
     is_busy: Any = False
     microbatch: Any = 0
@@ -42,31 +44,61 @@ class Route(NamedTuple):
     shift: int
 
 
+class _Value(NamedTuple):
+    """An activation or its gradient, named by the pass that reads it."""
+
+    reader: str
+    microbatch: int
+    chunk: int
+
+
+class _Message(NamedTuple):
+    """A value on its way to another stage."""
+
+    route: Route
+    receiver: int
+    value: _Value
+
+
 class _Slots:
-    """The slots of one buffer, on all stages."""
+    """The slots of one buffer, on all stages. Those before `first` are reserved."""
 
     def __init__(self, first: int = 0):
-        self.first = self.size = first
-        self.used: dict[int, dict[Hashable, int]] = defaultdict(dict)
+        self._first = first
+        self._slot_of: dict[int, dict[Hashable, int]] = defaultdict(dict)  # by stage and content
+        self.size = first
+        """Number of slots that the fullest stage has needed."""
 
-    def free(self, stage: int) -> int:
-        used = {*self.used[stage].values()}
-        slot = next(slot for slot in count(self.first) if slot not in used)
+    def first_free(self, stage: int) -> int:
+        """Returns a slot that the `stage` may write. The buffer grows if it has none."""
+        used = set(self._slot_of[stage].values())
+        slot = next(slot for slot in count(self._first) if slot not in used)
         self.size = max(self.size, slot + 1)
         return slot
 
     def take(self, stage: int, content: Hashable) -> int:
-        return self.used[stage].setdefault(content, self.free(stage))
+        """Reserves a slot for some `content`, and returns it."""
+        return self._slot_of[stage].setdefault(content, self.first_free(stage))
+
+    def find(self, stage: int, content: Hashable) -> int:
+        """Returns the slot of some `content`, which stays there."""
+        return self._slot_of[stage][content]
+
+    def release(self, stage: int, content: Hashable) -> int:
+        """Returns the slot of some `content`, and frees it."""
+        return self._slot_of[stage].pop(content)
 
 
 class Ticks:
     """The tables that the executor runs for a `schedule`."""
 
     def __init__(self, schedule: Schedule):
-        self.schedule, self.units = schedule, _units_of_passes(schedule)
-        """`units`: [ticks, stages] for each pass that occurs, in their order within a tick."""
-        shape = self.units["forward"].shape
-        self.tasks = {name: np.full((*shape, len(Task())), Task(), np.int32) for name in self.units}
+        self.schedule = schedule
+        self.units = _units_of_passes(schedule)
+        """[ticks, stages] for each pass that occurs, in their order within a tick."""
+        shape = (*self.units["forward"].shape, len(Task._fields))
+        self.tasks = {name: np.full(shape, Task(), np.int32) for name in self.units}
+        """[ticks, stages, fields of a `Task`] for each pass."""
         self.arrivals: dict[Route, np.ndarray] = {}
         """[ticks, stages] slot in which a stage stores what it receives."""
         self._slots = defaultdict(_Slots, values=_Slots(EXAMPLE + 1))
@@ -79,12 +111,17 @@ class Ticks:
 
     def phases(self) -> Iterator[tuple[range, list[str]]]:
         """Yields the ticks of each loop of the program, and the passes in it."""
-        runs = {name: (units != IDLE).any(axis=1) for name, units in self.units.items()}
-        deciding = () if self.schedule.skips_idle else runs.keys() & {"forward", "loss", "backward"}
-        every = range(len(runs["forward"]))
-        for _, group in groupby(every, lambda tick: [runs[name][tick] for name in deciding]):
-            ticks = [*group]
-            yield range(ticks[0], ticks[-1] + 1), [name for name in runs if runs[name][ticks].any()]
+        occurs = {name: (units != IDLE).any(axis=1) for name, units in self.units.items()}
+        # In lockstep, every tick pays for all passes of its loop. So a loop ends where a costly
+        # pass begins or ends. Stages that skip idle passes need only one loop.
+        costly = []
+        if not self.schedule.skips_idle:
+            costly = [name for name in ("forward", "loss", "backward") if name in occurs]
+        all_ticks = range(len(occurs["forward"]))
+        for _, group in groupby(all_ticks, lambda tick: [occurs[name][tick] for name in costly]):
+            ticks = list(group)
+            names = [name for name in occurs if occurs[name][ticks].any()]
+            yield range(ticks[0], ticks[-1] + 1), names
 
     def runs(self, name: str) -> float:
         """Returns how often a stage computes a pass, on average."""
@@ -98,12 +135,14 @@ class Ticks:
         receives = self.arrivals[route] != UNUSED
         if self.schedule.skips_idle:
             return receives[ticks]
-        return np.tile(receives.any(axis=0) & receives[ticks].any(), (len(ticks), 1))
+        is_used_in_loop = receives[ticks].any()
+        return np.tile(receives.any(axis=0) & is_used_in_loop, (len(ticks), 1))
 
     def messages(self) -> np.ndarray:
         """Returns the number of senders in each exchange of a step."""
-        loops = product(self.arrivals, (ticks for ticks, _ in self.phases()))
-        senders = np.concatenate([self.receivers(*each).sum(axis=1) for each in loops])
+        loops = [ticks for ticks, _ in self.phases()]
+        tables = [self.receivers(route, ticks) for route in self.arrivals for ticks in loops]
+        senders = np.concatenate(tables).sum(axis=1)
         return senders[senders > 0]
 
     def bubble(self, totals: Mapping[str, float], shares_loss: bool = True) -> float:
@@ -111,74 +150,100 @@ class Ticks:
 
         `totals` has the time or the FLOPs that an average stage spends on each pass in a step.
         """
-        elapsed, useful = np.zeros(self.units["forward"].shape), 0.0
+        elapsed = np.zeros(self.units["forward"].shape)  # [ticks, stages]
+        useful = 0.0
         for name, units in self.units.items():
-            is_busy, runs = units != IDLE, self.runs(name)
-            if is_shared := name == "loss" and shares_loss:
-                is_busy, runs = is_busy | is_busy.any(1, keepdims=True), self.schedule.microbatches
-            times = is_busy * totals.get(name, 0.0) / runs
-            useful += times.sum() / self.schedule.stages
-            if is_shared:  # the slowest stage delays all others
+            is_busy = units != IDLE
+            runs = self.runs(name)
+            if name == "loss" and shares_loss:
+                is_busy = is_busy | is_busy.any(axis=1, keepdims=True)
+                runs = self.schedule.microbatches
+                # The slowest stage delays all others.
                 elapsed = np.where(is_busy, elapsed.max(axis=1, keepdims=True), elapsed)
+            times = np.where(is_busy, totals.get(name, 0.0), 0.0) / runs
+            useful += times.sum() / self.schedule.stages
             elapsed = elapsed + times
         whole = elapsed.max(axis=1).sum() if self.schedule.skips_idle else sum(totals.values())
         return float(1 - useful / whole) if whole else self.schedule.bubble
 
     def _play(self, tick: int, names: list[str]) -> None:
         """Fills one row of the tables. Messages arrive after all passes."""
-        schedule, values, sent = self.schedule, self._slots["values"], []
-        owners = schedule.owners
-        for name, stage in product(names, range(schedule.stages)):
+        messages: list[_Message] = []
+        for name, stage in product(names, range(self.schedule.stages)):
             task = self._task(name, stage, int(self.units[name][tick, stage]))
-            if task.is_busy and name != "weights":
-                m, chunk = task.microbatch, int(schedule.chunks[task.round, stage])
-                if name != "embed":
-                    task = task._replace(source=values.used[stage].pop((name, m, chunk)))
-                reader, chunk = _next_pass(name, chunk, len(owners) - 1)
-                if reader in self.units and owners[chunk] == stage:
-                    task = task._replace(target=values.take(stage, (reader, m, chunk)))
-                elif reader in self.units:
-                    shift = int(owners[chunk] - stage) % schedule.stages
-                    sent.append((Route(name, shift), int(owners[chunk]), (reader, m, chunk)))
+            if task.is_busy and name != "weights":  # W reads and writes no value
+                task = self._with_values(task, name, stage, messages)
             self.tasks[name][tick, stage] = task
-        for route, receiver, content in sent:
+        for route, receiver, value in messages:
             if route not in self.arrivals:
                 self.arrivals[route] = np.full_like(self.units["forward"], UNUSED)
-            self.arrivals[route][tick, receiver] = values.take(receiver, content)
+            self.arrivals[route][tick, receiver] = self._slots["values"].take(receiver, value)
+
+    def _with_values(self, task: Task, name: str, stage: int, messages: list[_Message]) -> Task:
+        """Returns a `task` with the slots of its values. A result for another stage gets no slot
+        yet, and is appended to the `messages`."""
+        slots = self._slots["values"]
+        owners = self.schedule.owners
+        source = _Value(name, task.microbatch, int(self.schedule.chunks[task.round, stage]))
+        if name != "embed":
+            task = task._replace(source=slots.release(stage, source))
+        result = _next_value(source, last_chunk=len(owners) - 1)
+        if result is None or result.reader not in self.units:  # evaluation ends with the loss
+            return task
+        receiver = int(owners[result.chunk])
+        if receiver == stage:
+            return task._replace(target=slots.take(stage, result))
+        route = Route(name, shift=(receiver - stage) % self.schedule.stages)
+        messages.append(_Message(route, receiver, result))
+        return task
 
     def _task(self, name: str, stage: int, unit: int) -> Task:
         """Returns a task with the slots of its residuals. In lockstep, an idle stage writes a free
         slot, and reads slot 0, which its first tick has filled."""
-        schedule, kept = self.schedule, self._slots["backward"]
-        saved = self._slots["embed" if name.startswith("embed") else "forward"]
+        schedule = self.schedule
+        kept = self._slots["backward"]
+        saved = self._slots["embed" if name in ("embed", "embed_back") else "forward"]
+        is_idle = unit == IDLE
         task = Task()
-        if unit != IDLE:
+        if not is_idle:
             task = Task(True, schedule.microbatch(unit), schedule.round(unit))
-        if name == "loss" or (unit == IDLE and schedule.skips_idle):
+        if name == "loss" or (is_idle and schedule.skips_idle):
             return task
+
         if name in ("embed", "forward"):
-            slot = saved.free(stage) if unit == IDLE else saved.take(stage, unit)
+            slot = saved.first_free(stage) if is_idle else saved.take(stage, unit)
             if name == "forward" and slot == 0:
                 self._round_in_slot_0[stage] = task.round
             return task._replace(saved=slot)
-        if unit == IDLE:
+        if is_idle:  # its weights must fit the residuals in slot 0
             return Task(round=self._round_in_slot_0[stage])
-        if name == "backward" and "weights" in self.units:
-            return task._replace(saved=saved.used[stage][unit], kept=kept.take(stage, unit))
-        task = task._replace(saved=saved.used[stage].pop(unit))
-        return task._replace(kept=kept.used[stage].pop(unit)) if name == "weights" else task
+        if name == "backward" and "weights" in self.units:  # W still needs the residuals
+            return task._replace(saved=saved.find(stage, unit), kept=kept.take(stage, unit))
+        if name == "weights":
+            return task._replace(saved=saved.release(stage, unit), kept=kept.release(stage, unit))
+        return task._replace(saved=saved.release(stage, unit))
 
 
-def _next_pass(name: str, chunk: int, last: int) -> tuple[str, int]:
-    """Returns the pass and the chunk that read the result of a pass."""
-    if name == "forward":
-        return ("loss", chunk) if chunk == last else ("forward", chunk + 1)
-    if name == "backward":
-        return ("embed_back", chunk) if chunk == 0 else ("backward", chunk - 1)
-    return {"embed": "forward", "loss": "backward"}.get(name, "none"), chunk
+def _next_value(value: _Value, last_chunk: int) -> _Value | None:
+    """Returns what the pass that reads a `value` writes."""
+    if value.reader == "embed":
+        return value._replace(reader="forward")
+    if value.reader == "forward":
+        if value.chunk == last_chunk:
+            return value._replace(reader="loss")
+        return value._replace(chunk=value.chunk + 1)
+    if value.reader == "loss":
+        return value._replace(reader="backward")
+    if value.reader == "backward":
+        if value.chunk == 0:
+            return value._replace(reader="embed_back")
+        return value._replace(chunk=value.chunk - 1)
+    return None
 
 
 def _units_of_passes(schedule: Schedule) -> dict[str, np.ndarray]:
+    """Returns the table [ticks, stages] of each pass that occurs, in their order within a tick."""
+
     def of_chunk(units: np.ndarray, chunk: int) -> np.ndarray:
         chunks = schedule.chunks[schedule.round(units), np.arange(schedule.stages)]
         return np.where(chunks == chunk, units, IDLE)
@@ -190,16 +255,24 @@ def _units_of_passes(schedule: Schedule) -> dict[str, np.ndarray]:
         "backward": schedule.backward,
         "embed_back": of_chunk(schedule.backward, 0),
     }
-    if schedule.weights is not None:  # all stages meet for the loss, so it ends the tick
-        weights = {"weights": schedule.weights}  # in a tick with an F, it frees the slot for that
-        units = weights | units if schedule.has_slow_backward else units | weights
-        units["loss"] = units.pop("loss")
+    if schedule.weights is not None:
+        if schedule.has_slow_backward:  # W shares a tick with an F, and frees the slot for it
+            units = {"weights": schedule.weights} | units
+        else:
+            units["weights"] = schedule.weights
+        units["loss"] = units.pop("loss")  # all stages meet for the loss, so it ends the tick
     units = {name: table for name, table in units.items() if (table != IDLE).any()}
     if schedule.skips_idle or any(phase.forward and phase.backward for phase in schedule.phases):
         return units
-    # If F and B never meet, every pass gets ticks of its own. The ends then run in no idle tick.
-    rows = {name: table[(table != IDLE).any(axis=1)] for name, table in units.items()}
-    return {
-        name: np.concatenate([np.where(each == name, rows[each], IDLE) for each in rows])
-        for name in rows
-    }
+    return _one_pass_after_another(units)
+
+
+def _one_pass_after_another(units: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Gives every pass ticks of its own, which is possible if F and B never meet. In lockstep, the
+    ends of the model then run in no idle tick."""
+    busy_rows = {name: table[(table != IDLE).any(axis=1)] for name, table in units.items()}
+    tables = {}
+    for name in units:
+        blocks = [np.where(other == name, rows, IDLE) for other, rows in busy_rows.items()]
+        tables[name] = np.concatenate(blocks)
+    return tables
