@@ -8,28 +8,40 @@ Residuals that depend only on parameters and `given` arguments are derived again
 matmuls that the gradient of the input does not need, and all that depends on them. B has the rest,
 so it leaves only the factors of those matmuls. A scan over layers becomes two scans. No operation
 runs twice. A custom kernel, a branch or a `shard_map` is not split, and usually belongs to B.
+
+    the backward pass of y = tanh(x @ w)     B, which keeps x and g     W
+    g  = dy * (1 - y * y)                    g  = dy * (1 - y * y)
+    dw = x.T @ g                                                        dw = x.T @ g
+    dx = g @ w.T                             dx = g @ w.T
+
+A value is *urgent* if the gradient of the input depends on it, and *late* if W computes it.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from itertools import compress
-from operator import or_
-from typing import Any, NamedTuple
+from itertools import compress, zip_longest
+from typing import Any, NamedTuple, TypeVar, cast
 
 import jax
-from jax.extend.core import Literal
+from jax.core import ShapedArray
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.dimensions.rules import Atom
 from research.parallel.mesh import AXES, platform
-from research.parallel.rewriting import as_function, needed_for, scan_inputs
+from research.parallel.rewriting import CALLS, as_function, needed_for, scan_inputs
 from research.parallel.side_effects import pure_program
 
 MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 BARRIER = "optimization_barrier"
-Values = list[Any]
+Values = list[Tree]
 """Arrays, with None in the place of those that a pass does not have."""
+_Name = object
+"""What a `_Step` reads or writes: an atom, None for nothing, or the split of an inner program. The
+last one stands for all that its first part keeps for its second part."""
+_Item = TypeVar("_Item")
 
 
 class TwoPasses:
@@ -37,76 +49,91 @@ class TwoPasses:
 
     def __init__(
         self,
-        linearize: Callable[..., tuple[Tree, Any]],
+        linearize: Callable[..., tuple[Tree, Tree]],
         *arguments: Tree,
         given: tuple[jax.Array, ...] = (),
     ):
         """`arguments` are examples of the arrays that change between iterations. `given` are
         examples of further arguments, which both passes receive."""
-        closed, shapes = pure_program(linearize, *arguments, *given)
-        self.result = shapes[0]
+        program, (result, backward) = pure_program(linearize, *arguments, *given)
+        self.result = result
         """The shapes of the result."""
-        jaxpr, count = closed.jaxpr, len(jax.tree.leaves(arguments))
-        inputs, constant = jaxpr.invars[:count], []
-        changing = set(inputs)
-        for equation in jaxpr.eqns:
-            if any(_among(changing, equation.invars)):
-                changing.update(equation.outvars)
-            else:
-                constant.append(equation)
-        self._structures: Any = [*map(jax.tree.structure, shapes)]
-        size = self._structures[0].num_leaves
-        self._outputs, self._residuals = jaxpr.outvars[:size], jaxpr.outvars[size:]
-        self._saved = [*dict.fromkeys(compress(self._residuals, _among(changing, self._residuals)))]
-        self.shapes: list[Any] = [each.aval for each in self._saved]
+        self._result_structure: Any = jax.tree.structure(result)
+        # A function of `jax.vjp` is a tree, whose leaves are the residuals.
+        self._backward_structure: Any = jax.tree.structure(backward)
+
+        jaxpr = program.jaxpr
+        num_arguments = len(jax.tree.leaves(arguments))
+        inputs = jaxpr.invars[:num_arguments]
+        given_inputs = jaxpr.invars[num_arguments:]
+        self._num_results = len(jax.tree.leaves(result))
+        results = jaxpr.outvars[: self._num_results]
+        residuals = jaxpr.outvars[self._num_results :]
+
+        changing, constant_equations = _follow_inputs(jaxpr, inputs)
+        saved = list(dict.fromkeys(compress(residuals, _among(changing, residuals))))
+        self.shapes: list[ShapedArray] = [variable.aval for variable in saved]
         """The shapes of the residuals."""
-        self.unchanged = [inputs.index(each) if each in inputs else None for each in self._saved]
+        self.unchanged = [inputs.index(v) if v in inputs else None for v in saved]
         """For each residual that is an argument, its position among their arrays."""
-        self._forward = as_function(
-            closed, jaxpr.eqns, jaxpr.invars, [*self._outputs, *self._saved]
-        )
-        known = [*self._saved, *jaxpr.invars[count:]]
-        self._complete = as_function(
-            closed, needed_for(constant, self._residuals), known, self._residuals
+        self._forward = as_function(program, jaxpr.eqns, jaxpr.invars, [*results, *saved])
+        self._all_residuals = as_function(
+            program, needed_for(constant_equations, residuals), [*saved, *given_inputs], residuals
         )
 
     def forward(self, *arguments: Tree) -> tuple[Tree, list[jax.Array]]:
         """Returns the result, and the residuals, which have the `shapes`."""
-        outputs, size = self._forward(*jax.tree.leaves(arguments)), len(self._outputs)
-        return self._structures[0].unflatten(outputs[:size]), [*outputs[size:]]
+        outputs = self._forward(*jax.tree.leaves(arguments))
+        result = self._result_structure.unflatten(outputs[: self._num_results])
+        return result, list(outputs[self._num_results :])
 
     def backward(self, residuals: list[jax.Array], gradient: Tree, *given: jax.Array) -> Tree:
         """Returns the gradients of the forward pass that gave the `residuals`."""
-        return self._structures[1].unflatten(self._complete(*residuals, *given))(gradient)
+        backward = self._backward_structure.unflatten(self._all_residuals(*residuals, *given))
+        return backward(gradient)
+
+
+def _follow_inputs(jaxpr: Jaxpr, inputs: Sequence[Var]) -> tuple[set[Var], list[JaxprEqn]]:
+    """Returns the variables that depend on some `inputs`, and the equations that do not."""
+    dependent = set(inputs)
+    independent = []
+    for equation in jaxpr.eqns:
+        if any(_among(dependent, equation.invars)):
+            dependent.update(equation.outvars)
+        else:
+            independent.append(equation)
+    return dependent, independent
 
 
 def delay_weights(
     backward: Callable[..., tuple[Tree, Tree]], *arguments: Tree
-) -> tuple[Tree, Callable[[Any], Tree]]:
+) -> tuple[Tree, Callable[[Tree], Tree]]:
     """Runs B of `backward(*arguments)`, which returns the gradients of the weights and the input.
 
     Returns these with None for all that W computes, and W as a function for `TwoPasses`.
     """
     program, shapes = pure_program(backward, *arguments)
     structure: Any = jax.tree.structure(shapes)
-    weights, inputs = (len(jax.tree.leaves(each)) for each in shapes)
-    leaves = jax.tree.leaves(arguments)
-    split = _Split(program, [False] * weights + [True] * inputs, [False] * len(leaves))
-    results, kept = split.first(leaves)
+    of_weights, of_input = map(jax.tree.leaves, shapes)
+    urgent = [False] * len(of_weights) + [True] * len(of_input)
+    inputs = jax.tree.leaves(arguments)
+    split = _Split(program, urgent, late_inputs=[False] * len(inputs))
+    results, kept = split.first(inputs)
 
-    def of_weights(leaves: Values, kept: Values, _: Any) -> Tree:
-        return structure.unflatten(split.second(leaves, kept))[0]
+    def weights_pass(inputs: Values, kept: Values, _: None) -> Tree:
+        gradients, _ = structure.unflatten(split.second(inputs, kept))
+        return gradients
 
-    later = jax.tree_util.Partial(of_weights, _only(split.reads, leaves), kept)
+    later = jax.tree_util.Partial(weights_pass, _only(split.reads, inputs), kept)
     return structure.unflatten(results), later
 
 
 class _Step(NamedTuple):
-    """A function from some variables of a program to others. None stands for no variable."""
+    """A function from some values of a program to others."""
 
-    function: Callable[..., Sequence[Any]]
-    invars: Sequence[Any]
-    outvars: Sequence[Any]
+    function: Callable[..., Sequence[Tree]]
+    reads: Sequence[_Name]
+    writes: Sequence[_Name]
 
 
 class _Split:
@@ -117,26 +144,34 @@ class _Split:
 
     def __init__(
         self,
-        program: Any,
+        program: Jaxpr | ClosedJaxpr,
         urgent: Sequence[bool],
         late_inputs: Sequence[bool],
         late_outputs: Sequence[bool] = (),
     ):
-        self._jaxpr = jaxpr = getattr(program, "jaxpr", program)
+        jaxpr = _jaxpr_of(program)
+        self._jaxpr = jaxpr
         self._constants = dict(zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True))
         self._first: list[_Step] = []
         self._second: list[_Step] = []
-        needed, late = _urgent(jaxpr, urgent), {*compress(jaxpr.invars, late_inputs)}
-        for each in jaxpr.eqns:
-            results = self._add(each, _among(needed, each.outvars), _among(late, each.invars))
-            late.update(compress(each.outvars, results))
-        self.late = _either(_among(late, jaxpr.outvars), late_outputs)
+
+        urgent_variables = _urgent_variables(jaxpr, urgent)
+        late_variables = set(compress(jaxpr.invars, late_inputs))
+        for equation in jaxpr.eqns:
+            are_late = self._add(
+                equation,
+                urgent=_among(urgent_variables, equation.outvars),
+                late=_among(late_variables, equation.invars),
+            )
+            late_variables.update(compress(equation.outvars, are_late))
+        self.late = _either(_among(late_variables, jaxpr.outvars), late_outputs)
         """Whether the second part returns each output."""
-        read = _variables(each for step in self._second for each in step.invars)
-        read |= _variables(compress(jaxpr.outvars, self.late))
-        self.reads = _among(read, jaxpr.invars)
+
+        read_later = _variables(name for step in self._second for name in step.reads)
+        read_later |= _variables(compress(jaxpr.outvars, self.late))
+        self.reads = _among(read_later, jaxpr.invars)
         """Whether the second part reads each input."""
-        self._kept = [each for step in self._first for each in step.outvars if each in read]
+        self._kept = [name for step in self._first for name in step.writes if name in read_later]
 
     def first(self, inputs: Values) -> tuple[Values, Values]:
         """Returns the early outputs, and what the second part needs besides inputs."""
@@ -149,153 +184,237 @@ class _Split:
         known = self._run(self._second, inputs, dict(zip(self._kept, kept, strict=True)))
         return _values(known, _only(self.late, self._jaxpr.outvars))
 
-    def _run(self, steps: list[_Step], inputs: Values, known: dict[Any, Any]) -> dict[Any, Any]:
-        known |= self._constants | dict(zip(self._jaxpr.invars, inputs, strict=True))
-        for function, reads, writes in steps:
-            known.update(zip(writes, function(*_values(known, reads)), strict=True))
+    def _run(
+        self, steps: list[_Step], inputs: Values, known: dict[_Name, Tree]
+    ) -> dict[_Name, Tree]:
+        known.update(self._constants.items())
+        known.update(zip(self._jaxpr.invars, inputs, strict=True))
+        for step in steps:
+            results = step.function(*_values(known, step.reads))
+            known.update(zip(step.writes, results, strict=True))
         return known
 
-    def _add(self, equation: Any, urgent: list[bool], late: list[bool]) -> list[bool]:
-        """Adds an equation whose inputs are `late` or not. Returns which outputs are late."""
-        name, inputs, outputs = equation.primitive.name, equation.invars, equation.outvars
-        if name == BARRIER and any(late):
-            barrier = _in_context(equation, lambda *x: jax.lax.optimization_barrier(x))
-            self._first.append(_Step(barrier, _without(late, inputs), _without(late, outputs)))
-            self._second.append(_Step(barrier, _only(late, inputs), _only(late, outputs)))
+    def _add(self, equation: JaxprEqn, urgent: list[bool], late: list[bool]) -> list[bool]:
+        """Adds an equation with `urgent` outputs and `late` inputs. Returns its late outputs."""
+        if equation.primitive.name == BARRIER and any(late):
+            self._add_barrier(equation, late)
             return late
-        if (body := _body(equation)) is not None and (any(late) or not all(urgent)):
-            inner: Any = (
-                _SplitScan(equation, urgent, late) if name == "scan" else _Split(body, urgent, late)
-            )
+        if _has_body(equation) and (any(late) or not all(urgent)):
+            inner: _Split | _SplitScan
+            if equation.primitive.name == "scan":
+                inner = _SplitScan(equation, urgent, late)
+            else:
+                inner = _Split(_body(equation), urgent, late)
             if any(inner.late) or any(late):
-
-                def run_first(*values: Any) -> Values:
-                    results, kept = inner.first([*values])
-                    return [kept, *results]
-
-                first = _in_context(equation, run_first)
-                second = _in_context(equation, lambda kept, *x: inner.second([*x], kept))
-                written = [inner, *_without(inner.late, outputs)]  # `inner` names what it keeps
-                self._first.append(_Step(first, _without(late, inputs), written))
-                read = [inner, *_only(inner.reads, inputs)]
-                self._second.append(_Step(second, read, _only(inner.late, outputs)))
+                self._add_in_parts(equation, inner, late)
                 return inner.late
-        # A buffer cannot keep factors that are on the own mesh of a model.
-        is_ours = jax_internals.mesh_of(equation).axis_names[len(AXES) :] == ()
-        waits = any(late) or (name in MATMULS and is_ours and not any(urgent))
-        reads = [*dict.fromkeys(each for each in inputs if not isinstance(each, Literal))]
-        step = _Step(as_function(self._jaxpr, [equation], reads, outputs, {}), reads, outputs)
-        if waits and _transposes_a_factor(equation):
-            step = _Step(_in_context(equation, partial(_on_rows, equation.params)), inputs, outputs)
-        (self._second if waits else self._first).append(step)
-        return [waits] * len(outputs)
+        is_late = any(late) or (not any(urgent) and _is_worth_delaying(equation))
+        self._add_whole(equation, is_late)
+        return [is_late] * len(equation.outvars)
+
+    def _add_barrier(self, equation: JaxprEqn, late: list[bool]) -> None:
+        """Adds a barrier to each part. A single one would make all of its operands late."""
+        barrier = _in_context(equation, lambda *values: jax.lax.optimization_barrier(values))
+        inputs = equation.invars
+        outputs = equation.outvars
+        self._first.append(_Step(barrier, _without(late, inputs), _without(late, outputs)))
+        self._second.append(_Step(barrier, _only(late, inputs), _only(late, outputs)))
+
+    def _add_in_parts(
+        self, equation: JaxprEqn, inner: "_Split | _SplitScan", late: list[bool]
+    ) -> None:
+        """Adds the two parts of a call or a scan."""
+
+        def run_first(*inputs: Tree) -> Values:
+            results, kept = inner.first(list(inputs))
+            return [kept, *results]
+
+        def run_second(kept: Tree, *inputs: Tree) -> Values:
+            return inner.second(list(inputs), kept)
+
+        first = _Step(
+            _in_context(equation, run_first),
+            reads=_without(late, equation.invars),
+            writes=[inner, *_without(inner.late, equation.outvars)],
+        )
+        second = _Step(
+            _in_context(equation, run_second),
+            reads=[inner, *_only(inner.reads, equation.invars)],
+            writes=_only(inner.late, equation.outvars),
+        )
+        self._first.append(first)
+        self._second.append(second)
+
+    def _add_whole(self, equation: JaxprEqn, is_late: bool) -> None:
+        outputs = equation.outvars
+        if is_late and _transposes_a_factor(equation):
+            function = _in_context(equation, partial(_on_rows, equation.params))
+            step = _Step(function, equation.invars, outputs)
+        else:
+            inputs = list(dict.fromkeys(v for v in equation.invars if not isinstance(v, Literal)))
+            step = _Step(as_function(self._jaxpr, [equation], inputs, outputs, {}), inputs, outputs)
+        steps = self._second if is_late else self._first
+        steps.append(step)
+
+
+class _Iteration(NamedTuple):
+    """What an iteration of a scan's first part keeps for the same iteration of its second part."""
+
+    kept: Values
+    carry: Values  # the early values that the second part reads
 
 
 class _SplitScan:
     """A `_Split` of a scan: one scan for each part of its body."""
 
-    def __init__(self, scan: Any, urgent: list[bool], late: list[bool]):
-        self._carry = carry = _carry_of(scan)
-        self._size, self._options = carry.stop - carry.start, scan.params
-        urgent, late = _urgent_in_body(scan, urgent), [*late]
+    def __init__(self, scan: JaxprEqn, urgent: list[bool], late: list[bool]):
+        carry = _carry_of(scan)
+        self._carry = carry
+        self._num_carried = carry.stop - carry.start
+        self._options = {name: scan.params[name] for name in ("length", "reverse", "unroll")}
+
+        urgent = _urgent_in_body(scan, urgent)
+        late = list(late)
         while True:  # a carry that is late in one iteration is so in all
-            self._body = body = _Split(_body(scan), urgent, late, late[carry])
-            if late[carry] == body.late[: self._size]:
+            self._body = _Split(_body(scan), urgent, late, late_outputs=late[carry])
+            self._late_carry = self._body.late[: self._num_carried]
+            if late[carry] == self._late_carry:
                 break
-            late[carry] = body.late[: self._size]
-        self.late, self.reads = body.late, [*body.reads]
-        self.reads[carry] = late[carry]
+            late[carry] = self._late_carry
+        self.late: list[bool] = self._body.late
+        self.reads: list[bool] = list(self._body.reads)
+        self.reads[carry] = self._late_carry  # an early carry comes with each `_Iteration`
 
-    def first(self, inputs: Values) -> tuple[Values, Any]:
-        def step(values: Values, _: Any) -> tuple[Values, Any]:
+    def first(self, inputs: Values) -> tuple[Values, Tree]:
+        def step(values: Values, _: None) -> tuple[Values, _Iteration]:
             results, kept = self._body.first(values)
-            return results, (kept, _only(self._body.reads, values)[self._carry])
+            read_later = _only(self._body.reads, values)
+            return results, _Iteration(kept, read_later[self._carry])
 
-        inputs[self._carry] = _without(self.late[: self._size], inputs[self._carry])
+        inputs[self._carry] = _without(self._late_carry, inputs[self._carry])
         return self._scan(step, inputs, None)
 
-    def second(self, inputs: Values, kept: Any) -> Values:
-        def step(values: Values, kept: Any) -> tuple[Values, None]:
-            pairs = zip(values[self._carry], kept[1], strict=True)
+    def second(self, inputs: Values, kept: Tree) -> Values:
+        def step(values: Values, iteration: _Iteration) -> tuple[Values, None]:
+            pairs = zip(values[self._carry], iteration.carry, strict=True)
             values[self._carry] = [early if late is None else late for late, early in pairs]
-            return self._body.second(values, kept[0]), None
+            return self._body.second(values, iteration.kept), None
 
-        return self._scan(step, inputs, kept)[0]
+        outputs, _ = self._scan(step, inputs, kept)
+        return outputs
 
-    def _scan(self, step: Callable[..., Any], inputs: Values, given: Any) -> tuple[Values, Any]:
-        def body(carry: Values, row: Any) -> Any:
-            results, others = step([*inputs[: self._carry.start], *carry, *row[0]], row[1])
-            return results[: self._size], (results[self._size :], others)
+    def _scan(
+        self, step: Callable[..., tuple[Values, Tree]], inputs: Values, iterations: Tree
+    ) -> tuple[Values, Tree]:
+        """Runs `step` as the scan's body. It gets a row of `iterations`, and returns a new row."""
+        constants = inputs[: self._carry.start]
+        stacks = inputs[self._carry.stop :]
 
-        options = {name: self._options[name] for name in ("length", "reverse", "unroll")}
-        rows = inputs[self._carry.stop :], given
-        carry, (stacked, others) = jax.lax.scan(body, inputs[self._carry], rows, **options)
-        return [*carry, *stacked], others
+        def body(carry: Values, sliced: tuple[Values, Tree]) -> tuple[Values, Tree]:
+            rows, iteration = sliced
+            results, iteration = step([*constants, *carry, *rows], iteration)
+            return results[: self._num_carried], (results[self._num_carried :], iteration)
+
+        carry, (stacked, iterations) = jax.lax.scan(
+            body, inputs[self._carry], (stacks, iterations), **self._options
+        )
+        return [*carry, *stacked], iterations
 
 
-def _transposes_a_factor(equation: Any) -> bool:
+# The matmuls of W -------------------------------------------------------------------------------
+
+
+def _is_worth_delaying(equation: JaxprEqn) -> bool:
+    """Returns whether this is a matmul whose factors a buffer can keep. It cannot keep those on
+    the mesh of a model with explicit sharding, which has further axes."""
+    if equation.primitive.name not in MATMULS:
+        return False
+    return len(jax_internals.mesh_of(equation).axis_names) <= len(AXES)
+
+
+def _transposes_a_factor(equation: JaxprEqn) -> bool:
     """Returns whether this is a CPU's matmul that sums over several leading dimensions, such as
     examples and tokens, which no mesh axis splits. XLA would make a transposed copy for it."""
     if equation.primitive.name != "dot_general" or platform() != "cpu":
         return False
     (left, right), (batch, _) = equation.params["dimension_numbers"]
+    sums_leading = len(left) > 1 and list(left) == list(right) == list(range(len(left)))
     mesh = jax.sharding.get_abstract_mesh()
     is_whole = all(size == 1 or axis in mesh.manual_axes for axis, size in mesh.shape.items())
-    return is_whole and not batch and len(left) > 1 and [*left] == [*right] == [*range(len(left))]
+    return sums_leading and is_whole and not batch
 
 
-def _on_rows(settings: dict[str, Any], *factors: jax.Array) -> list[jax.Array]:
+def _on_rows(settings: dict[str, Any], left: jax.Array, right: jax.Array) -> list[jax.Array]:
     """Returns the result of such a matmul, with the summed dimensions joined into one."""
-    left, right = (
-        jax.lax.collapse(x, 0, len(settings["dimension_numbers"][0][0])) for x in factors
-    )
-    joined: Any = settings | {"dimension_numbers": (((0,), (0,)), ((), ()))}
-    return [jax.lax.dot_general(left, right, **joined)]
+    (summed, _), _ = settings["dimension_numbers"]
+    left = jax.lax.collapse(left, 0, len(summed))
+    right = jax.lax.collapse(right, 0, len(summed))
+    settings = settings | {"dimension_numbers": (((0,), (0,)), ((), ()))}
+    return [jax.lax.dot_general(left, right, **settings)]
 
 
-def _body(equation: Any) -> Any:
-    """Returns the program of a call or a scan, or None."""
-    is_call = equation.primitive.name in ("scan", "jit", "remat2", "closed_call")
-    return (equation.params.get("jaxpr") or equation.params["call_jaxpr"]) if is_call else None
+# What is urgent ---------------------------------------------------------------------------------
 
 
-def _carry_of(equation: Any) -> slice:
-    """Returns the positions of a scan's carry among its inputs."""
-    if equation.primitive.name != "scan":
-        return slice(0, 0)
-    fixed, carry, _ = scan_inputs(equation, equation.invars)
-    return slice(len(fixed), len(fixed) + len(carry))
-
-
-def _urgent(program: Any, outputs: Sequence[bool]) -> set[Any]:
+def _urgent_variables(jaxpr: Jaxpr, outputs: Sequence[bool]) -> set[_Name]:
     """Returns the variables on which the chosen `outputs` depend."""
-    jaxpr = getattr(program, "jaxpr", program)
-    needed = _variables(compress(jaxpr.outvars, outputs))
+    urgent = _variables(compress(jaxpr.outvars, outputs))
     for equation in reversed(jaxpr.eqns):
-        if any(reads := _among(needed, equation.outvars)):
-            if (body := _body(equation)) is not None:
-                reads = _urgent_inputs(body, _urgent_in_body(equation, reads))
-            elif equation.primitive.name != BARRIER:
-                reads = [True] * len(equation.invars)
-            needed |= _variables(compress(equation.invars, reads))
-    return needed
+        results = _among(urgent, equation.outvars)
+        if not any(results):
+            continue
+        if _has_body(equation):
+            operands = _urgent_inputs(_body(equation), _urgent_in_body(equation, results))
+        elif equation.primitive.name == BARRIER:
+            operands = results  # each result is one operand
+        else:
+            operands = [True] * len(equation.invars)
+        urgent |= _variables(compress(equation.invars, operands))
+    return urgent
 
 
-def _urgent_inputs(program: Any, outputs: Sequence[bool]) -> list[bool]:
-    return _among(_urgent(program, outputs), getattr(program, "jaxpr", program).invars)
+def _urgent_inputs(program: Jaxpr | ClosedJaxpr, outputs: Sequence[bool]) -> list[bool]:
+    jaxpr = _jaxpr_of(program)
+    return _among(_urgent_variables(jaxpr, outputs), jaxpr.invars)
 
 
-def _urgent_in_body(equation: Any, outputs: list[bool]) -> list[bool]:
+def _urgent_in_body(equation: JaxprEqn, outputs: list[bool]) -> list[bool]:
     """Returns the urgent `outputs`, and the carries that the next iteration needs for them."""
     carry = _carry_of(equation)
     if all(outputs[: carry.stop - carry.start]):
         return outputs
-    more = _either(outputs, _urgent_inputs(_body(equation), outputs)[carry])
-    return outputs if more == outputs else _urgent_in_body(equation, more)
+    with_carries = _either(outputs, _urgent_inputs(_body(equation), outputs)[carry])
+    return outputs if with_carries == outputs else _urgent_in_body(equation, with_carries)
 
 
-def _in_context(equation: Any, function: Callable[..., Any]) -> Callable[..., Any]:
-    def call(*arguments: Any) -> Any:
+# Equations and their values ---------------------------------------------------------------------
+
+
+def _has_body(equation: JaxprEqn) -> bool:
+    return equation.primitive.name in ("scan", *CALLS)
+
+
+def _body(equation: JaxprEqn) -> Jaxpr | ClosedJaxpr:
+    """Returns the program of a call or a scan."""
+    return equation.params.get("jaxpr") or equation.params["call_jaxpr"]
+
+
+def _jaxpr_of(program: Jaxpr | ClosedJaxpr) -> Jaxpr:
+    return cast(Jaxpr, getattr(program, "jaxpr", program))
+
+
+def _carry_of(equation: JaxprEqn) -> slice:
+    """Returns the positions of a scan's carry among its inputs."""
+    if equation.primitive.name != "scan":
+        return slice(0, 0)
+    constants, carry, _ = scan_inputs(equation, equation.invars)
+    return slice(len(constants), len(constants) + len(carry))
+
+
+def _in_context(equation: JaxprEqn, function: Callable[..., Tree]) -> Callable[..., Tree]:
+    """Returns `function`, which runs under the mesh and the named scopes of an `equation`."""
+
+    def call(*arguments: Tree) -> Tree:
         scopes = jax_internals.scopes_of(equation)
         with (
             jax_internals.context_of(equation),
@@ -306,25 +425,32 @@ def _in_context(equation: Any, function: Callable[..., Any]) -> Callable[..., An
     return call
 
 
-def _variables(atoms: Iterable[Any]) -> set[Any]:
-    return {each for each in atoms if not isinstance(each, Literal | None)}
+def _variables(names: Iterable[_Name]) -> set[_Name]:
+    return {name for name in names if not isinstance(name, Literal | None)}
 
 
-def _among(variables: set[Any], atoms: Iterable[Any]) -> list[bool]:
-    return [not isinstance(each, Literal) and each in variables for each in atoms]
+def _among(variables: set[Var] | set[_Name], atoms: Iterable[Atom]) -> list[bool]:
+    """Returns whether each atom is one of the `variables`. A literal cannot be hashed."""
+    return [not isinstance(atom, Literal) and atom in variables for atom in atoms]
 
 
-def _values(known: dict[Any, Any], atoms: Iterable[Any]) -> Values:
-    return [x.val if isinstance(x, Literal) else x and known[x] for x in atoms]
+def _values(known: dict[_Name, Tree], names: Iterable[_Name]) -> Values:
+    def value_of(name: _Name) -> Tree:
+        if isinstance(name, Literal):
+            return name.val
+        return None if name is None else known[name]
+
+    return list(map(value_of, names))
 
 
-def _either(flags: list[bool], first: Sequence[bool]) -> list[bool]:
-    return [*map(or_, flags, first), *flags[len(first) :]]
+def _either(flags: list[bool], leading: Sequence[bool]) -> list[bool]:
+    """Returns `flags`, of which the first ones are also set where `leading` is."""
+    return [flag or other for flag, other in zip_longest(flags, leading, fillvalue=False)]
 
 
-def _only(flags: Sequence[bool], items: Sequence[Any]) -> Values:
+def _only(flags: Sequence[bool], items: Sequence[_Item]) -> list[_Item | None]:
     return [item if flag else None for flag, item in zip(flags, items, strict=True)]
 
 
-def _without(flags: Sequence[bool], items: Sequence[Any]) -> Values:
+def _without(flags: Sequence[bool], items: Sequence[_Item]) -> list[_Item | None]:
     return _only([not flag for flag in flags], items)
