@@ -1,77 +1,116 @@
-"""Compares traced layers. Those with the same operations are of one kind, and compile once."""
+"""Compares traced layers. Those with the same operations are of one kind, and compile once.
 
-from collections.abc import Sequence
+The *form* of a program has numbers in the place of its variables, and bytes in that of its arrays:
+
+    layer 0          layer 1          the form of both
+    a = x @ w0       b = y @ w1       dot_general [0, 1]
+    y = tanh(a)      z = tanh(b)      tanh [2]
+"""
+
+from collections.abc import Hashable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Literal
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.typing import ArrayLike
 
 from research.hosts.system import jax_internals
+from research.parallel.dimensions.rules import Atom
 from research.parallel.rewriting import CUSTOM, derivative_of
 
+Form = object
+"""A value that serves only to be compared with `==`."""
 
-def type_of_value(variable: Any) -> Any:
-    """Returns the shape, the type and the explicit sharding of a variable."""
-    aval = variable.aval
-    return aval.shape, aval.dtype, tuple(aval.sharding.spec) if any(aval.sharding.spec) else ()
+
+def type_of_value(variable: Atom) -> Hashable:
+    """Returns the shape, the dtype and the explicit sharding of a variable, for comparisons."""
+    aval: Any = variable.aval  # JAX annotates it with a base class that has no shape
+    spec = tuple(aval.sharding.spec)
+    return aval.shape, aval.dtype, (spec if any(spec) else ())
 
 
 def form_of(
-    equations: Sequence[Any], inputs: Any, outputs: Any, is_derivative: bool = False
-) -> Any:
-    """Returns a value that is equal for two programs only if they compute the same."""
-    numbers = {each: number for number, each in enumerate(inputs)}
+    equations: Sequence[JaxprEqn],
+    inputs: Sequence[Var],
+    outputs: Sequence[Atom],
+    is_derivative: bool = False,
+) -> Form:
+    """Returns a value that is equal for two programs only if they compute the same.
 
-    def of_atom(atom: Any) -> Any:
-        return (
-            (_bytes(atom.val), type_of_value(atom)) if isinstance(atom, Literal) else numbers[atom]
-        )
+    If the program `is_derivative`, its custom derivatives are left out: they could nest for ever.
+    """
+    numbers = {variable: number for number, variable in enumerate(inputs)}
 
-    def of_setting(value: Any) -> Any:
-        if hasattr(value, "eqns"):
-            jaxpr, constants = getattr(value, "jaxpr", value), getattr(value, "consts", ())
-            own = form_of(
-                jaxpr.eqns, [*jaxpr.constvars, *jaxpr.invars], jaxpr.outvars, is_derivative
-            )
-            return own, list(map(_bytes, constants))
-        if type(value).__name__ in ("GridMapping", "BlockMapping"):  # with Pallas' index maps
-            return {name: of_setting(getattr(value, name)) for name in value.__dataclass_fields__}
-        if type(value) in (tuple, list):
-            return list(map(of_setting, value))
-        return _bytes(value) if isinstance(value, np.ndarray | jax.Array) else value
+    def form_of_atom(atom: Atom) -> Form:
+        if isinstance(atom, Literal):
+            return _form_of_array(atom.val), type_of_value(atom)
+        return numbers[atom]
 
-    form: list[Any] = [list(map(type_of_value, inputs))]
+    form: list[Form] = [list(map(type_of_value, inputs))]
     for equation in equations:
-        settings = equation.params
-        if equation.primitive.name in CUSTOM:
-            derivative = None if is_derivative else _form_of_derivative(equation)
-            settings = {"call": settings["call_jaxpr"], "derivative": derivative}
-        elif equation.primitive.name == "custom_vmap_call":
-            settings = settings | {"rule": jax_internals.batching_rule_of(equation)}
-        elif equation.primitive.name == "run_scoped":  # its constants are the equation's inputs
-            body = settings["jaxpr"]
-            own = form_of(body.eqns, [*body.constvars, *body.invars], body.outvars, is_derivative)
-            settings = settings | {"jaxpr": own}
-        settings = {name: of_setting(value) for name, value in settings.items()}
-        form.append((equation.primitive, settings, list(map(of_atom, equation.invars))))
-        for each in equation.outvars:
-            numbers[each] = len(numbers)
-    return form, list(map(of_atom, outputs))
+        settings = {
+            name: _form_of_setting(value, is_derivative)
+            for name, value in _comparable_settings(equation, is_derivative).items()
+        }
+        form.append((equation.primitive, settings, list(map(form_of_atom, equation.invars))))
+        for variable in equation.outvars:
+            numbers[variable] = len(numbers)
+    return form, list(map(form_of_atom, outputs))
 
 
-def _form_of_derivative(equation: Any) -> Any:
+def _comparable_settings(equation: JaxprEqn, is_derivative: bool) -> dict[str, object]:
+    """Returns the parameters of an `equation`, without functions that are new in every trace."""
+    name = equation.primitive.name
+    settings = equation.params
+    if name in CUSTOM:
+        derivative = None if is_derivative else _form_of_derivative(equation)
+        return {"call": settings["call_jaxpr"], "derivative": derivative}
+    if name == "custom_vmap_call":
+        return settings | {"rule": jax_internals.batching_rule_of(equation)}
+    if name == "run_scoped":  # its constants are the equation's inputs
+        return settings | {"jaxpr": _form_of_jaxpr(settings["jaxpr"], is_derivative)}
+    return settings
+
+
+def _form_of_setting(value: Any, is_derivative: bool) -> Form:
+    if hasattr(value, "eqns"):
+        return _form_of_program(value, is_derivative)
+    if type(value).__name__ in ("GridMapping", "BlockMapping"):  # with Pallas' index maps
+        return {
+            name: _form_of_setting(getattr(value, name), is_derivative)
+            for name in value.__dataclass_fields__
+        }
+    if type(value) in (tuple, list):
+        return [_form_of_setting(entry, is_derivative) for entry in value]
+    if isinstance(value, np.ndarray | jax.Array):
+        return _form_of_array(value)
+    return value
+
+
+def _form_of_derivative(equation: JaxprEqn) -> Form:
     """Returns the form of a custom derivative, whose Python functions cannot be compared."""
-    if (traced := derivative_of(equation)) is None:
+    traced = derivative_of(equation)
+    if traced is None:
         return object()  # equal to no other one
-    jaxpr = traced.jaxpr
-    form = form_of(jaxpr.eqns, [*jaxpr.constvars, *jaxpr.invars], jaxpr.outvars, is_derivative=True)
-    return form, list(map(_bytes, traced.consts))
+    return _form_of_program(traced, is_derivative=True)
 
 
-def _bytes(value: Any) -> Any:
-    is_hidden = isinstance(value, jax.core.Tracer) or jnp.issubdtype(
-        jnp.result_type(value), jax.dtypes.prng_key
-    )
-    return id(value) if is_hidden else np.asarray(value).tobytes()
+def _form_of_program(program: Jaxpr | ClosedJaxpr, is_derivative: bool) -> Form:
+    """Returns the form of a `program` and of the values of its constants."""
+    form = _form_of_jaxpr(getattr(program, "jaxpr", program), is_derivative)
+    return form, list(map(_form_of_array, getattr(program, "consts", ())))
+
+
+def _form_of_jaxpr(jaxpr: Jaxpr, is_derivative: bool) -> Form:
+    return form_of(jaxpr.eqns, [*jaxpr.constvars, *jaxpr.invars], jaxpr.outvars, is_derivative)
+
+
+def _form_of_array(value: ArrayLike) -> Form:
+    """Returns the bytes of an array. NumPy cannot read a tracer or a key: it equals only itself."""
+    if isinstance(value, jax.core.Tracer):
+        return id(value)
+    if jnp.issubdtype(jnp.result_type(value), jax.dtypes.prng_key):
+        return id(value)
+    return np.asarray(value).tobytes()
