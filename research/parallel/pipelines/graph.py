@@ -1,5 +1,15 @@
 """The traced program of a model as one list of operations, each with the number of its layer.
 
+    before                               after                layer
+    x = table[tokens]                    x = table[tokens]    None
+    z = scan(tanh(x @ w), x, stack)      a = x @ w0           0
+                                         y = tanh(a)          0
+                                         b = y @ w1           1
+                                         z = tanh(b)          1
+
+Calls around layers are inlined, and each row of a stack becomes a variable. Literals become
+constants, so an operation reads only variables.
+
 A Flax model names the operations of each layer (`layer_scope`), and a scan has them in its body. A
 plain function has neither. There, a layer ends where the fewest values are alive.
 """
@@ -9,17 +19,21 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import combinations, pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
+from jax.core import AbstractValue, ShapedArray
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
+from jax.sharding import AbstractMesh
 
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.analysis.repeated_layers import Repeated
+from research.parallel.dimensions.rules import Atom
 from research.parallel.embedding_lookup import OWN_MODULE
+from research.parallel.remat import Policy
 from research.parallel.rewriting import CALLS, is_float, scan_inputs, shape_of
 from research.parallel.side_effects import pure_program, with_effects
 
@@ -28,7 +42,7 @@ SMALL = 16
 """Number of values up to which integers without parameters, such as keys, belong to no layer."""
 
 
-def layer_scope(number: int) -> AbstractContextManager[Any]:
+def layer_scope(number: int) -> AbstractContextManager[object]:
     """Returns the context in which the operations of layer `number` are traced."""
     return jax.named_scope(f"{_SCOPE}{number}")
 
@@ -36,8 +50,15 @@ def layer_scope(number: int) -> AbstractContextManager[Any]:
 class Operation(NamedTuple):
     """An equation of a traced program."""
 
-    equation: Any
+    equation: Any  # a `JaxprEqn` without literals, which JAX has no type for
     scope: int | None  # number of the layer in whose call it was traced
+
+
+class FurtherLayers(NamedTuple):
+    """Layers among the shared parameters, such as an encoder's, which get remat but no stages."""
+
+    policy: Policy
+    lists: Sequence[Repeated]
 
 
 class Graph:
@@ -56,97 +77,77 @@ class Graph:
         others: Tree,
         num_frozen: int = 0,
     ):
-        stack = jax.tree.map(lambda w: jnp.broadcast_to(w, (count, *w.shape)), layer)
-        layers = stack if is_stacked else [layer] * count
+        stacked = jax.tree.map(lambda w: jnp.broadcast_to(w, (count, *w.shape)), layer)
+        layers = stacked if is_stacked else [layer] * count
         self._traced, shapes = pure_program(function, layers, others, allowed=("io_callback",))
-        self._is_of_user = any(OWN_MODULE in jax_internals.scopes_of(e) for e in self._traced.eqns)
+        self._is_of_user = any(
+            OWN_MODULE in jax_internals.scopes_of(equation) for equation in self._traced.eqns
+        )
         self.result: Any = jax.tree.structure(shapes)
-        self.constants: dict[Var, Any] = {}
-        self.remat: dict[str, Any] | None = None
-        """The options of a `jax.checkpoint` that was around layers."""
-        inputs, leaves = self._traced.jaxpr.invars, jax.tree.leaves(layer)
+        """The tree structure of the function's result."""
+
+        inputs = self._traced.jaxpr.invars
+        leaves = jax.tree.leaves(layer)
         size = len(leaves)
+        self.parameters: list[list[Var]]
+        """The weights of each layer."""
+        self.stacks: dict[Var, Sequence[Var]] = {}
+        """The weights of each layer in a stack of weights."""
         if is_stacked:
             self.parameters = [[Var(jax.typeof(w)) for w in leaves] for _ in range(count)]
+            columns = zip(*self.parameters, strict=True)
+            self.stacks = dict(zip(inputs, columns, strict=False))
+            self.others = inputs[size:]
         else:
             self.parameters = [inputs[j * size : (j + 1) * size] for j in range(count)]
-        self.layer_of = {w: j for j, own in enumerate(self.parameters) for w in own}
-        columns = zip(inputs, zip(*self.parameters, strict=True), strict=False)
-        self.stacks: dict[Var, Sequence[Var]] = dict(columns) if is_stacked else {}
-        self.trained = {w for own in self.parameters for w in own[: size - num_frozen]}
+            self.others = inputs[size * count :]
+        self._shared = set(self.others[: len(jax.tree.leaves(others[0]))])
+        self.layer_of = {w: j for j, weights in enumerate(self.parameters) for w in weights}
+        self.trained = {w for weights in self.parameters for w in weights[: size - num_frozen]}
         """The parameters of the layers that get a gradient, and their stacks."""
         self.trained.update(stack for stack, rows in self.stacks.items() if rows[0] in self.trained)
-        self.others = inputs[size if is_stacked else size * count :]
-        self.rows: dict[Var, Sequence[Var]] = {}
-        """The part of each layer in a stacked result of the layers."""
-        self._shared = {*self.others[: len(jax.tree.leaves(others[0]))]}
-        self.further_layers: tuple[Any, Sequence[Repeated]] | None = None
-        """A policy of remat for the layers among the shared parameters, and their lists."""
+        self.further_layers: FurtherLayers | None = None
+
+        # `flatten` fills these.
         self.operations: list[Operation] = []
         self.outputs: list[Var] = []
+        self.constants: dict[Var, Any] = {}
+        self.rows: dict[Var, Sequence[Var]] = {}
+        """The part of each layer in a stacked result of the layers."""
+        self.remat: dict[str, Any] | None = None
+        """The options of a `jax.checkpoint` that was around layers."""
 
     def flatten(self, unrolls: bool) -> None:
         """Lists the operations. If it `unrolls`, each iteration of a scan becomes a layer."""
-        self.operations, self._unrolls, self._has_scopes = [], unrolls, False
+        self.operations = []
+        self._unrolls = unrolls
+        self._has_scopes = False
         self.outputs = self._add_program(self._traced, self._traced.jaxpr.invars, None)
-        self._of_first_layer = [each for each in self.operations if each.scope == 0]
-        results = [
-            *self.outputs,
-            *(row for each in self.outputs for row in self.rows.get(each, ())),
-        ]
+        self._of_first_layer = [operation for operation in self.operations if operation.scope == 0]
+
+        rows = [row for output in self.outputs for row in self.rows.get(output, ())]
+        results = [*self.outputs, *rows]
         self.operations = needed_operations(self.operations, results, keeps_effects=True)
-        if unrolls and not self._has_scopes and len(self.parameters) > 1:
-            equations = [each.equation for each in self.operations]
-            if passes := _passes(equations, self.layer_of, self.others):
+
+        is_plain_function = unrolls and not self._has_scopes
+        if is_plain_function and len(self.parameters) > 1:
+            equations = _equations(self.operations)
+            if passes := _find_passes(equations, self.layer_of, self.others):
                 self.operations = _with_scopes(equations, passes)
+
         if self.further_layers is not None:
-            self._checkpoint(*self.further_layers)
+            for layers in self.further_layers.lists:
+                self._checkpoint_list(layers, self.further_layers.policy)
+            self._checkpoint_scans(self.further_layers.policy)
 
-    def _checkpoint(self, policy: Any, lists: Sequence[Repeated]) -> None:
-        """Puts a checkpoint around each layer in some `lists` and in the scans over shared
-        parameters. Their leaves count among the `others`."""
-        for layers in lists:
-            numbers = {self.others[n]: j for own in layers.columns for j, n in enumerate(own)}
-            passes = _passes([each.equation for each in self.operations], numbers, self.others)
-            if len(passes) != 1:
-                continue
-            [bounds] = passes
-            limits = [bounds.start, *(end + 1 for end in bounds.ends)]
-            for start, end in reversed([*pairwise(limits)]):
-                own, later = self.operations[start:end], self.operations[end:]
-                if all(each.scope is None for each in own) and not self._reads_layers(own):
-                    self.operations[start:end] = [self._as_checkpoint(policy, own, later)]
-        for number, (each, scope) in enumerate(self.operations):
-            if each.primitive.name == "scan" and not self._reads_layers([Operation(each, scope)]):
-                body, stacks = each.params["jaxpr"], scan_inputs(each, each.invars)[2]
-                is_plain = all(inner.primitive.name != "remat2" for inner in body.eqns)
-                if scope is None and is_plain and not self._shared.isdisjoint(stacks):
-                    again = jax.checkpoint(jaxpr_as_fun(body), policy=policy, prevent_cse=False)
-                    with jax_internals.context_of(each):
-                        options = {**each.params, "jaxpr": jax.make_jaxpr(again)(*body.in_avals)}
-                    self.operations[number] = Operation(each.replace(params=options), scope)
-
-    def _reads_layers(self, operations: list[Operation]) -> bool:
-        return any(v in self.layer_of or v in self.stacks for v in inputs_of(operations, ()))
-
-    def _as_checkpoint(
-        self, policy: Any, own: list[Operation], later: list[Operation]
-    ) -> Operation:
-        read, inputs = {*inputs_of(later, self.outputs)}, inputs_of(own, ())
-        outputs = [v for each in own for v in each.equation.outvars if v in read]
-
-        def run(*values: Any) -> list[Any]:
-            return self.evaluate(own, dict(zip(inputs, values, strict=True)), outputs)
-
-        [call] = jax.make_jaxpr(jax.checkpoint(run, policy=policy))(*map(shape_of, inputs)).eqns
-        return Operation(call.replace(invars=[*inputs], outvars=outputs), None)
-
-    def body_of(self, scan: Any, inputs: Sequence[Var]) -> tuple[list[Operation], list[Var]]:
+    def body_of(self, scan: JaxprEqn, inputs: Sequence[Var]) -> tuple[list[Operation], list[Var]]:
         """Returns the operations and the outputs of one iteration of a `scan` over the layers."""
-        outer, self.operations = self.operations, [*self._of_first_layer]
+        outer = self.operations
+        self.operations = list(self._of_first_layer)  # such as a cast of the weights
         with jax_internals.context_of(scan):
             outputs = self._add_program(scan.params["jaxpr"], inputs, 0)
-        body, self.operations = self.operations, outer
+        body = self.operations
+        self.operations = outer
         return body, outputs
 
     def operations_of(
@@ -161,283 +162,501 @@ class Graph:
         return operations, outputs
 
     def evaluate(
-        self, operations: list[Operation], known: dict[Var, Any], outputs: Sequence[Var]
-    ) -> list[Any]:
+        self, operations: list[Operation], known: dict[Var, jax.Array], outputs: Sequence[Var]
+    ) -> list[jax.Array]:
         """Returns the `outputs` of `operations`, whose inputs are `known` or constants."""
         inputs = inputs_of(operations, outputs)
-        equations = [each.equation for each in operations]
-        effects = frozenset(effect for each in equations for effect in each.effects)
+        equations = _equations(operations)
+        effects = frozenset(effect for equation in equations for effect in equation.effects)
         jaxpr = self._traced.jaxpr.replace(
             constvars=[], invars=inputs, outvars=list(outputs), eqns=equations, effects=effects
         )
-        values = (known[each] if each in known else self.constants[each] for each in inputs)
-        mesh, run = jax.sharding.get_abstract_mesh(), jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
+        run = jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
         if self._is_of_user:
             run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
-        # A literal has no mesh, and gets that of the operation which reads it.
-        readers = {v: jax_internals.mesh_of(each) for each in equations for v in each.invars}
-        meshes = [_mesh_of(each) for each in inputs]
-        meshes = [readers.get(v, m) if m.empty else m for v, m in zip(inputs, meshes, strict=True)]
-        others = (jax_internals.mesh_of(each) for each in equations)
-        if not any(_are_different(other, mesh) for other in (*meshes, *others)):
+        values = [known[v] if v in known else self.constants[v] for v in inputs]
+
+        mesh = jax.sharding.get_abstract_mesh()
+        input_meshes = _meshes_of_inputs(inputs, equations)
+        meshes = [*input_meshes, *map(jax_internals.mesh_of, equations)]
+        if not any(_are_different(other, mesh) for other in meshes):
             return list(run(*values))
-        return _as_one_operation(
-            lambda *values: [_on_mesh(y, mesh) for y in run(*map(_on_mesh, values, meshes))]
-        )(*map(jnp.asarray, values))
+
+        # A model with explicit sharding computes on a mesh of its own.
+        def on_mesh_of_model(*values: jax.Array) -> list[jax.Array]:
+            results = run(*map(_on_mesh, values, input_meshes))
+            return [_on_mesh(result, mesh) for result in results]
+
+        return _as_one_operation(on_mesh_of_model)(*map(jnp.asarray, values))
+
+    # Listing the operations ---------------------------------------------------------------------
 
     def _add_program(
-        self, program: Any, inputs: Sequence[Var], scope: int | None, is_model: bool = True
+        self,
+        program: Jaxpr | ClosedJaxpr,
+        inputs: Sequence[Var],
+        scope: int | None,
+        is_model: bool = True,
     ) -> list[Var]:
+        """Adds the equations of a `program` with new variables, and returns its outputs."""
         jaxpr = getattr(program, "jaxpr", program)
-        names = dict(zip(jaxpr.invars, inputs, strict=True))
+        renamed = dict(zip(jaxpr.invars, inputs, strict=True))
         for variable, value in zip(jaxpr.constvars, getattr(program, "consts", ()), strict=True):
-            names[variable] = self._constant(variable.aval, value)
+            renamed[variable] = self._constant(variable.aval, value)
 
-        def read(atom: Any) -> Var:
-            return self._constant(atom.aval, atom.val) if isinstance(atom, Literal) else names[atom]
+        def read(atom: Atom) -> Var:
+            if isinstance(atom, Literal):
+                return self._constant(atom.aval, atom.val)
+            return renamed[atom]
 
         for equation in jaxpr.eqns:
-            own = _scope_of(equation) if scope is None else scope
-            self._has_scopes |= own is not None and is_model
-            outputs = self._add(equation, list(map(read, equation.invars)), own)
-            names.update(zip(equation.outvars, outputs, strict=True))
+            layer = _scope_of(equation) if scope is None else scope
+            if is_model and layer is not None:
+                self._has_scopes = True
+            outputs = self._add_equation(equation, list(map(read, equation.invars)), layer)
+            renamed.update(zip(equation.outvars, outputs, strict=True))
         return list(map(read, jaxpr.outvars))
 
-    def _constant(self, aval: Any, value: Any) -> Var:
-        self.constants[variable := Var(aval)] = value
-        return variable
-
-    def _add(self, equation: Any, inputs: list[Var], scope: int | None) -> list[Var]:
-        name, reads_stack = equation.primitive.name, any(each in self.stacks for each in inputs)
+    def _add_equation(self, equation: JaxprEqn, inputs: list[Var], scope: int | None) -> list[Var]:
+        """Adds an `equation`, or the operations inside it, and returns its outputs."""
+        name = equation.primitive.name
+        reads_stack = any(variable in self.stacks for variable in inputs)
         if name in CALLS:
-            inner = equation.params.get("jaxpr") or equation.params["call_jaxpr"]
-            layers = {self.layer_of[each] for each in inputs if each in self.layer_of}
-            if reads_stack or len(layers) > 1 or _has_scopes(inner):
+            body = equation.params.get("jaxpr") or equation.params["call_jaxpr"]
+            layers = {self.layer_of[variable] for variable in inputs if variable in self.layer_of}
+            is_around_layers = reads_stack or len(layers) > 1 or _has_scopes(body)
+            if is_around_layers:
                 if name == "remat2":
                     self.remat = {"policy": equation.params["policy"]}
-                return self._add_program(inner, inputs, scope)
-        if name == "scan" and reads_stack and (unrolled := self._unrolled(equation, inputs)):
+                return self._add_program(body, inputs, scope)
+        if name == "scan" and reads_stack and (unrolled := self._unroll(equation, inputs)):
             return unrolled
         if rows := self._selected_rows(equation, inputs):
             return rows
-        outputs: list[Any] = [Var(each.aval) for each in equation.outvars]
-        self.operations.append(Operation(equation.replace(invars=inputs, outvars=outputs), scope))
+
+        outputs = [Var(variable.aval) for variable in equation.outvars]
+        renamed = equation.replace(invars=list(inputs), outvars=outputs)
+        self.operations.append(Operation(renamed, scope))
         if name in ("reshard", "convert_element_type") and reads_stack:
-            aval = outputs[0].aval
-            change: Any = partial(jax.lax.convert_element_type, new_dtype=aval.dtype)
-            if name == "reshard":
-                change = partial(_on_mesh, mesh=aval.sharding.mesh, origin=_mesh_of(inputs[0]))
-            layers_before = enumerate(self.stacks[inputs[0]])
-            with jax_internals.context_of(equation):
-                self.stacks[outputs[0]] = [self._call(change, [w], j) for j, w in layers_before]
-        if name in ("slice", "dynamic_slice", "dynamic_update_slice") and self._unrolls:
-            self._follow_row(equation, inputs, outputs[0], scope)
+            self._convert_rows(equation, inputs[0], outputs[0])
+        if name in ("slice", "dynamic_slice") and self._unrolls:
+            self._follow_read(equation, inputs, outputs[0])
+        if name == "dynamic_update_slice" and self._unrolls:
+            self._follow_write(equation, inputs, outputs[0], scope)
         return outputs
 
-    def _selected_rows(self, equation: Any, inputs: list[Var]) -> list[Var]:
-        """Returns the rows that an operation takes out of a stack, if it does so."""
-        name, options = equation.primitive.name, equation.params
-        if name not in ("unstack", "squeeze") or inputs[0] not in self.stacks | self.rows:
-            return []
-        takes_rows = options.get("axis") == 0 or options.get("dimensions") == (0,)
-        return [*(self.stacks | self.rows)[inputs[0]]] * takes_rows
-
-    def _follow_row(self, equation: Any, inputs: list[Any], result: Any, scope: int | None) -> None:
-        """Notes the row that a Python loop reads from a stack, or writes into one."""
-        (stack, *others), writes = inputs, "update" in equation.primitive.name
-        row, shape = (others.pop(0) if writes else result).aval, stack.aval.shape
-        starts = equation.params.get("start_indices") or [*map(self.constants.get, others)]
-        is_static = all(isinstance(start, int | np.integer | np.ndarray) for start in starts)
-        if not is_static or row.shape != (1, *shape[1:]) or shape[0] != len(self.parameters):
-            return
-        number = min(max(int(starts[0]), 0), shape[0] - 1)
-        if not writes:
-            for known in (known for known in (self.stacks, self.rows) if stack in known):
-                known[result] = [known[stack][number]]
-        elif scope is not None and stack not in self.stacks:
-            rows = [*(self.rows.get(stack) or (self._row(stack, j) for j in range(shape[0])))]
-            rows[number] = self._row(inputs[1], 0, scope)
-            self.rows[result] = rows
-
-    def _row(self, stack: Var, number: int, scope: int | None = None) -> Var:
-        select = partial(jax.lax.index_in_dim, index=number, keepdims=False)
-        return self._call(select, [stack], scope)
-
-    def _unrolled(self, scan: Any, inputs: list[Any]) -> list[Var] | None:
-        """Adds each iteration of a scan as a layer. Returns None if it is no scan over layers."""
-        body, length = scan.params["jaxpr"], scan.params["length"]
-        fixed, carry, stacks = scan_inputs(scan, inputs)
-        is_over_layers = length == len(self.parameters) and self.stacks.keys().isdisjoint(fixed)
-        if not (self._unrolls and is_over_layers and self.stacks.keys().isdisjoint(carry)):
-            return None
-        carried, ys = len(carry), {}
-        parts = self.stacks | self.rows  # a second call reads the buffers of the first one
-        with jax_internals.context_of(scan):
-            for j in range(length)[:: -1 if scan.params["reverse"] else 1]:
-                xs = [parts[x][j] if x in parts else self._row(x, j) for x in stacks]
-                outputs = self._add_program(body, [*fixed, *carry, *xs], j)
-                carry, ys[j] = outputs[:carried], outputs[carried:]
-            columns = zip(*(ys[j] for j in range(length)), strict=True)
-            rows = {self._call(lambda *y: jnp.stack(y), each, None): each for each in columns}
-        self.rows |= rows
-        return [*carry, *rows]
-
-    def _call(self, function: Callable[..., Any], inputs: Sequence[Var], scope: int | None) -> Var:
-        traced = jax.make_jaxpr(function)(*(shape_of(each) for each in inputs))
+    def _add_call(
+        self, function: Callable[..., jax.Array], inputs: Sequence[Var], scope: int | None
+    ) -> Var:
+        """Adds the operations of `function(*inputs)`, and returns its result."""
+        traced = jax.make_jaxpr(function)(*map(shape_of, inputs))
         return self._add_program(traced, inputs, scope, is_model=False)[0]
+
+    def _constant(self, aval: AbstractValue, value: object) -> Var:
+        variable = Var(aval)
+        self.constants[variable] = value
+        return variable
+
+    # Following the rows of stacks ---------------------------------------------------------------
+
+    def _unroll(self, scan: JaxprEqn, inputs: list[Var]) -> list[Var] | None:
+        """Adds each iteration of a scan as a layer. Returns None if it is no scan over layers."""
+        length = scan.params["length"]
+        constants, carry, stacks = scan_inputs(scan, inputs)
+        reads_whole_stack = any(variable in self.stacks for variable in (*constants, *carry))
+        if not self._unrolls or length != len(self.parameters) or reads_whole_stack:
+            return None
+
+        num_carried = len(carry)
+        rows_of = self.stacks | self.rows  # a second call reads the buffers of the first one
+        order = reversed(range(length)) if scan.params["reverse"] else range(length)
+        results: dict[int, list[Var]] = {}
+        stacked: dict[Var, Sequence[Var]] = {}
+        with jax_internals.context_of(scan):
+            for j in order:
+                rows = [rows_of[x][j] if x in rows_of else self._add_row(x, j) for x in stacks]
+                outputs = self._add_program(scan.params["jaxpr"], [*constants, *carry, *rows], j)
+                carry = outputs[:num_carried]
+                results[j] = outputs[num_carried:]
+            for column in zip(*(results[j] for j in range(length)), strict=True):
+                stack = self._add_call(lambda *rows: jnp.stack(rows), column, None)
+                stacked[stack] = column
+        self.rows |= stacked
+        return [*carry, *stacked]
+
+    def _selected_rows(self, equation: JaxprEqn, inputs: list[Var]) -> list[Var]:
+        """Returns the rows that an operation takes out of a stack, if it does so."""
+        if equation.primitive.name not in ("unstack", "squeeze"):
+            return []
+        options = equation.params
+        if options.get("axis") != 0 and options.get("dimensions") != (0,):
+            return []
+        rows_of = self.stacks | self.rows
+        return list(rows_of.get(inputs[0], ()))
+
+    def _convert_rows(self, equation: JaxprEqn, stack: Var, result: Var) -> None:
+        """Repeats the cast or the resharding of a whole `stack` in each layer, for its row."""
+        convert: Callable[..., jax.Array]
+        if equation.primitive.name == "reshard":
+            convert = partial(_on_mesh, mesh=_mesh_of(result), origin=_mesh_of(stack))
+        else:
+            convert = partial(jax.lax.convert_element_type, new_dtype=_aval(result).dtype)
+        rows = self.stacks[stack]
+        with jax_internals.context_of(equation):
+            self.stacks[result] = [self._add_call(convert, [row], j) for j, row in enumerate(rows)]
+
+    def _follow_read(self, equation: JaxprEqn, inputs: list[Var], result: Var) -> None:
+        """Notes the row that a Python loop reads, as in `stack[j]`."""
+        stack, *starts = inputs
+        number = self._row_number(equation, stack, result, starts)
+        if number is None:
+            return
+        for rows_of in (self.stacks, self.rows):
+            if stack in rows_of:
+                rows_of[result] = [rows_of[stack][number]]
+
+    def _follow_write(
+        self, equation: JaxprEqn, inputs: list[Var], result: Var, scope: int | None
+    ) -> None:
+        """Notes the row that a layer writes into a stack of buffers."""
+        stack, update, *starts = inputs
+        number = self._row_number(equation, stack, update, starts)
+        if number is None or scope is None or stack in self.stacks:
+            return
+        rows = list(self.rows.get(stack, ()))
+        if not rows:
+            rows = [self._add_row(stack, j) for j in range(len(self.parameters))]
+        rows[number] = self._add_row(update, 0, scope)
+        self.rows[result] = rows
+
+    def _row_number(
+        self, equation: JaxprEqn, stack: Var, part: Var, starts: list[Var]
+    ) -> int | None:
+        """Returns the layer whose row of a `stack` is this `part`, if the trace tells it."""
+        indexes = equation.params.get("start_indices") or list(map(self.constants.get, starts))
+        if not all(isinstance(index, int | np.integer | np.ndarray) for index in indexes):
+            return None
+        shape = _aval(stack).shape
+        if _aval(part).shape != (1, *shape[1:]) or shape[0] != len(self.parameters):
+            return None
+        return min(max(int(indexes[0]), 0), shape[0] - 1)  # as XLA clamps a dynamic slice
+
+    def _add_row(self, stack: Var, number: int, scope: int | None = None) -> Var:
+        select = partial(jax.lax.index_in_dim, index=number, keepdims=False)
+        return self._add_call(select, [stack], scope)
+
+    # Remat for the layers among the shared parameters -------------------------------------------
+
+    def _checkpoint_list(self, layers: Repeated, policy: Policy) -> None:
+        """Puts a checkpoint around each of some `layers`, whose leaves count among the `others`."""
+        layer_of = {
+            self.others[leaf]: j for column in layers.columns for j, leaf in enumerate(column)
+        }
+        passes = _find_passes(_equations(self.operations), layer_of, self.others)
+        if len(passes) != 1:
+            return
+        [bounds] = passes
+        limits = [bounds.start, *(end + 1 for end in bounds.ends)]
+        # The last layer comes first, so that the positions of the others stay valid.
+        for start, end in reversed(list(pairwise(limits))):
+            layer = self.operations[start:end]
+            has_scope = any(operation.scope is not None for operation in layer)
+            if not has_scope and not self._reads_layers(layer):
+                later = self.operations[end:]
+                self.operations[start:end] = [self._as_checkpoint(layer, later, policy)]
+
+    def _checkpoint_scans(self, policy: Policy) -> None:
+        """Puts a checkpoint around the body of each scan over shared parameters that has none."""
+        for position, operation in enumerate(self.operations):
+            scan = operation.equation
+            if scan.primitive.name != "scan":
+                continue
+            if operation.scope is not None or self._reads_layers([operation]):
+                continue
+            body = scan.params["jaxpr"]
+            _, _, stacks = scan_inputs(scan, scan.invars)
+            has_remat = any(equation.primitive.name == "remat2" for equation in body.eqns)
+            if has_remat or self._shared.isdisjoint(stacks):
+                continue
+            with_remat = jax.checkpoint(jaxpr_as_fun(body), policy=policy, prevent_cse=False)
+            with jax_internals.context_of(scan):
+                new_body = jax.make_jaxpr(with_remat)(*body.in_avals)
+            new_scan = scan.replace(params={**scan.params, "jaxpr": new_body})
+            self.operations[position] = Operation(new_scan, None)
+
+    def _reads_layers(self, operations: list[Operation]) -> bool:
+        return any(v in self.layer_of or v in self.stacks for v in inputs_of(operations, ()))
+
+    def _as_checkpoint(
+        self, layer: list[Operation], later: list[Operation], policy: Policy
+    ) -> Operation:
+        """Returns a `layer` as one call of `jax.checkpoint`, with the results that are read."""
+        read_later = set(inputs_of(later, self.outputs))
+        inputs = inputs_of(layer, ())
+        outputs = [v for equation in _equations(layer) for v in equation.outvars if v in read_later]
+
+        def run(*values: jax.Array) -> list[jax.Array]:
+            return self.evaluate(layer, dict(zip(inputs, values, strict=True)), outputs)
+
+        [call] = jax.make_jaxpr(jax.checkpoint(run, policy=policy))(*map(shape_of, inputs)).eqns
+        return Operation(call.replace(invars=list(inputs), outvars=outputs), None)
 
 
 def needed_operations(
     operations: list[Operation], outputs: Iterable[Var], keeps_effects: bool = False
 ) -> list[Operation]:
     """Returns the `operations` on which the `outputs` depend, and possibly those that print."""
-    needed, kept = set(outputs), []
-    for each in reversed(operations):
-        is_needed = not needed.isdisjoint(each.equation.outvars)
-        if is_needed or (keeps_effects and any(with_effects([each.equation]))):
-            needed.update(each.equation.invars)
-            kept.append(each)
+    needed: set[Atom] = set(outputs)
+    kept = []
+    for operation in reversed(operations):
+        equation = operation.equation
+        is_needed = not needed.isdisjoint(equation.outvars)
+        if is_needed or (keeps_effects and any(with_effects([equation]))):
+            needed.update(equation.invars)
+            kept.append(operation)
     return kept[::-1]
 
 
 def inputs_of(operations: list[Operation], outputs: Sequence[Var]) -> list[Var]:
     """Returns the values that `operations` do not compute, in the order of their first use."""
-    made = {variable for each in operations for variable in each.equation.outvars}
-    read = (*(variable for each in operations for variable in each.equation.invars), *outputs)
-    return [variable for variable in dict.fromkeys(read) if variable not in made]
+    equations = _equations(operations)
+    computed = {variable for equation in equations for variable in equation.outvars}
+    operands = [variable for equation in equations for variable in _operands(equation)]
+    return [v for v in dict.fromkeys([*operands, *outputs]) if v not in computed]
+
+
+def _equations(operations: Iterable[Operation]) -> list[JaxprEqn]:
+    return [operation.equation for operation in operations]
+
+
+def _operands(equation: JaxprEqn) -> list[Var]:
+    """Returns the inputs of an equation of a `Graph`, which has no literals."""
+    return cast(list[Var], equation.invars)
+
+
+def _aval(atom: Atom) -> ShapedArray:
+    return cast(ShapedArray, atom.aval)
+
+
+def _scope_of(equation: JaxprEqn) -> int | None:
+    match = re.search(rf"{_SCOPE}(\d+)", jax_internals.scopes_of(equation))
+    return int(match[1]) if match else None
+
+
+def _has_scopes(program: Jaxpr | ClosedJaxpr | None) -> bool:
+    """Returns whether a `program`, or a call in it, has an operation in a `layer_scope`."""
+    for equation in getattr(program, "eqns", ()):
+        if _scope_of(equation) is not None:
+            return True
+        if equation.primitive.name in CALLS and _has_scopes(equation.params.get("jaxpr")):
+            return True
+    return False
+
+
+# The layers of a plain function -----------------------------------------------------------------
+#
+# A *position* is an index into the list of equations. A layer *uses* its parameters where they meet
+# a value that follows from the other arguments. Between the last use of one layer and the first use
+# of the next, the boundary is where a pipeline would send the least.
+
+_Uses = list[list[int]]
+"""For each layer, the positions at which one pass through the layers uses its parameters."""
+
+
+class _Dataflow(NamedTuple):
+    """How the values of a plain function follow from its layers' parameters."""
+
+    passes: list[_Uses]
+    layer_of: dict[Var, int]  # for the values that follow from layers' parameters alone
+    activations: dict[Var, int]  # the position that computes each one, from the first layer on
 
 
 class _Bounds(NamedTuple):
-    """The places of one pass through a plain function's layers, among its equations."""
+    """The positions of one pass through a plain function's layers."""
 
     start: int
-    ends: list[int]
-    layer_of: dict[Var, int]  # for the values that follow from one layer's parameters alone
-    made: dict[Var, int]  # the place of each activation, from the first layer on
+    ends: list[int]  # the last position of each layer
+    dataflow: _Dataflow
 
 
-def _passes(
+def _find_passes(
     equations: list[JaxprEqn], parameters: dict[Var, int], others: Iterable[Var]
 ) -> list[_Bounds]:
     """Returns the bounds of the layers with these `parameters`, if they run one after another.
 
     A function may pass through them several times, as DPO does for a policy and its reference.
     """
-    layer_of, of_data = dict(parameters), {*others} - parameters.keys()
-    count = len({*parameters.values()})
-    passes: list[list[list[int]]] = []  # for each pass and layer, the equations that use it
-    made: dict[Var, int] = {}
-    last_use: dict[Var | Literal, int] = {}
-    for number, equation in enumerate(equations):
-        layers = {layer_of[each] for each in equation.invars if each in layer_of}
-        last_use.update(dict.fromkeys(equation.invars, number))
-        if of_data.isdisjoint(equation.invars):
-            layer_of.update(dict.fromkeys(equation.outvars, min(layers)) if layers else {})
-            continue
-        of_data.update(equation.outvars)
-        for layer in layers:
-            if not passes or (layer == 0 and passes[-1][-1]):
-                passes.append([[] for _ in range(count)])
-            passes[-1][layer].append(number)
-        if layers or not made.keys().isdisjoint(equation.invars):
-            made.update(dict.fromkeys(equation.outvars, number))
-    in_turn = [uses for uses_of_layers in passes for uses in uses_of_layers]
-    if not all(in_turn) or any(before[-1] >= after[0] for before, after in pairwise(in_turn)):
+    dataflow = _follow_parameters(equations, parameters, others)
+    if not _run_in_turn(dataflow.passes):
         return []
+    alive = _sizes_alive(equations, dataflow.activations)
+    passes = [_bounds_of(equations, uses, dataflow, alive) for uses in dataflow.passes]
+    return passes if _are_independent(equations, passes) else []
+
+
+def _follow_parameters(
+    equations: list[JaxprEqn], parameters: dict[Var, int], others: Iterable[Var]
+) -> _Dataflow:
+    num_layers = len(set(parameters.values()))
+    layer_of = dict(parameters)
+    from_others = set(others) - parameters.keys()
+    passes: list[_Uses] = []
+    activations: dict[Var, int] = {}
+    for position, equation in enumerate(equations):
+        layers = {layer_of[variable] for variable in _operands(equation) if variable in layer_of}
+        if from_others.isdisjoint(equation.invars):
+            if layers:  # a cast or a transpose of weights counts as weights
+                layer_of.update(dict.fromkeys(equation.outvars, min(layers)))
+            continue
+        from_others.update(equation.outvars)
+        for layer in layers:
+            # A new pass begins when the first layer follows the last one.
+            if not passes or (layer == 0 and passes[-1][-1]):
+                passes.append([[] for _ in range(num_layers)])
+            passes[-1][layer].append(position)
+        if layers or not activations.keys().isdisjoint(equation.invars):
+            activations.update(dict.fromkeys(equation.outvars, position))
+    return _Dataflow(passes, layer_of, activations)
+
+
+def _run_in_turn(passes: list[_Uses]) -> bool:
+    """Returns whether each pass uses all layers, and finishes one before it begins the next."""
+    layers = [positions for uses in passes for positions in uses]
+    return all(layers) and all(before[-1] < after[0] for before, after in pairwise(layers))
+
+
+def _sizes_alive(equations: list[JaxprEqn], activations: dict[Var, int]) -> np.ndarray:
+    """Returns for each position the total size of the `activations` that are read after it."""
+    last_use = {v: position for position, equation in enumerate(equations) for v in equation.invars}
     changes = np.zeros(len(equations) + 1)
-    for variable, number in made.items():
-        changes[number] += (size := getattr(variable.aval, "size", 0))
-        changes[last_use.get(variable, -1)] -= size
-    alive, places = np.cumsum(changes), sorted({*made.values()}, reverse=True)
+    for variable, position in activations.items():
+        size = getattr(variable.aval, "size", 0)
+        changes[position] += size
+        changes[last_use.get(variable, -1)] -= size  # what no equation reads lives to the end
+    return np.cumsum(changes)
 
-    def like_neighbor(own: int, other: int, limit: int, step: int) -> int:
-        """Returns how far an outer layer has the operations that its neighbor has up to `limit`."""
-        while other != limit and 0 <= own + step < len(equations):
-            if equations[own + step].primitive != equations[other + step].primitive:
-                break
-            own, other = own + step, other + step
-        return own
 
-    def bounds(uses: list[list[int]]) -> _Bounds:
-        ends = [
-            min((n for n in places if before[-1] <= n < after[0]), key=alive.__getitem__)
-            for before, after in pairwise(uses)
-        ]
-        start = like_neighbor(uses[0][0], uses[1][0], ends[0] + 1, -1)
-        ends.append(like_neighbor(uses[-1][-1], uses[-2][-1], ends[-1], 1))
-        return _Bounds(start, ends, layer_of, made)
+def _bounds_of(
+    equations: list[JaxprEqn], uses: _Uses, dataflow: _Dataflow, alive: np.ndarray
+) -> _Bounds:
+    """Returns the bounds of one pass. Among equally small boundaries, the latest one wins."""
+    positions = sorted(set(dataflow.activations.values()), reverse=True)
+    ends = []
+    for before, after in pairwise(uses):
+        candidates = [position for position in positions if before[-1] <= position < after[0]]
+        ends.append(min(candidates, key=lambda position: alive[position]))
+    # No use bounds the outer layers. They imitate their neighbors, so that all are of one kind.
+    start = _extend_like_neighbor(equations, uses[0][0], uses[1][0], limit=ends[0] + 1, step=-1)
+    end = _extend_like_neighbor(equations, uses[-1][-1], uses[-2][-1], limit=ends[-1], step=1)
+    return _Bounds(start, [*ends, end], dataflow)
 
-    found = [*map(bounds, passes)]
-    return found if _are_independent(equations, found) else []
+
+def _extend_like_neighbor(
+    equations: list[JaxprEqn], position: int, neighbor: int, limit: int, step: int
+) -> int:
+    """Returns how far an outer layer has the primitives that its neighbor has up to `limit`."""
+    while neighbor != limit and 0 <= position + step < len(equations):
+        if equations[position + step].primitive != equations[neighbor + step].primitive:
+            break
+        position += step
+        neighbor += step
+    return position
 
 
 def _are_independent(equations: list[JaxprEqn], passes: list[_Bounds]) -> bool:
     """Returns whether no pass reads what follows from the last layer of an earlier one."""
     for earlier, later in combinations(passes, 2):
-        last_layer = equations[earlier.ends[-2] + 1 : earlier.ends[-1] + 1]
-        reached = {v for equation in last_layer for v in equation.outvars if v in earlier.made}
-        for number in range(earlier.ends[-1] + 1, later.ends[-1] + 1):
-            if not reached.isdisjoint(equations[number].invars):
-                if number >= later.start:
-                    return False
-                reached.update(equations[number].outvars)
         if later.start <= earlier.ends[-1]:
             return False
+        last_layer = equations[earlier.ends[-2] + 1 : earlier.ends[-1] + 1]
+        results = {variable for equation in last_layer for variable in equation.outvars}
+        reached = results & earlier.dataflow.activations.keys()
+        for position in range(earlier.ends[-1] + 1, later.ends[-1] + 1):
+            if not reached.isdisjoint(equations[position].invars):
+                if position >= later.start:
+                    return False
+                reached.update(equations[position].outvars)
     return True
 
 
 def _with_scopes(equations: list[JaxprEqn], passes: list[_Bounds]) -> list[Operation]:
-    def scope(number: int, equation: Any) -> int | None:
-        current = next((bounds for bounds in passes if number <= bounds.ends[-1]), passes[-1])
-        start, ends, layer_of, made = current
-        results = equation.outvars
-        if results and results[0] in layer_of:
-            return layer_of[results[0]]
-        is_key = results and all(v.aval.size <= SMALL and not is_float(v) for v in results)
-        is_row = equation.primitive.name == "slice" and results[0].aval.shape[0] == 1
-        is_row = is_row and equation.invars[0].aval.shape[0] == len(ends)
-        is_given = (is_key or is_row) and results[0] not in made  # or the layers would differ
-        is_inside = start <= number <= ends[-1] and not is_given
-        return int(np.searchsorted(ends, number)) if is_inside else None
-
-    return [Operation(each, scope(number, each)) for number, each in enumerate(equations)]
+    """Returns the `equations` with the numbers of their layers."""
+    operations = []
+    for position, equation in enumerate(equations):
+        bounds = next((bounds for bounds in passes if position <= bounds.ends[-1]), passes[-1])
+        operations.append(Operation(equation, _layer_at(position, equation, bounds)))
+    return operations
 
 
-def _scope_of(equation: Any) -> int | None:
-    match = re.search(rf"{_SCOPE}(\d+)", jax_internals.scopes_of(equation))
-    return int(match[1]) if match else None
+def _layer_at(position: int, equation: JaxprEqn, bounds: _Bounds) -> int | None:
+    layer_of = bounds.dataflow.layer_of
+    if equation.outvars and equation.outvars[0] in layer_of:
+        return layer_of[equation.outvars[0]]
+    if _prepares_argument(equation, bounds) or not bounds.start <= position <= bounds.ends[-1]:
+        return None
+    return int(np.searchsorted(bounds.ends, position))
 
 
-def _has_scopes(program: Any) -> bool:
-    return any(
-        _scope_of(each) is not None
-        or (each.primitive.name in CALLS and _has_scopes(each.params.get("jaxpr")))
-        for each in getattr(program, "eqns", ())
-    )
+def _prepares_argument(equation: JaxprEqn, bounds: _Bounds) -> bool:
+    """Returns whether an `equation` computes a layer's key, or takes its row of an array.
+
+    Inside the layers, these equations would make them differ.
+    """
+    results = equation.outvars
+    if not results or results[0] in bounds.dataflow.activations:
+        return False
+    if all(_aval(result).size <= SMALL and not is_float(result) for result in results):
+        return True
+    if equation.primitive.name != "slice":
+        return False
+    is_one_row = _aval(results[0]).shape[0] == 1
+    return is_one_row and _aval(equation.invars[0]).shape[0] == len(bounds.ends)
 
 
-def _mesh_of(variable: Any) -> Any:
-    return variable.aval.sharding.mesh
+# Models with a mesh of their own ----------------------------------------------------------------
 
 
-def _are_different(first: Any, second: Any) -> bool:
+def _mesh_of(variable: Var) -> AbstractMesh:
+    return _aval(variable).sharding.mesh
+
+
+def _meshes_of_inputs(inputs: list[Var], equations: list[JaxprEqn]) -> list[AbstractMesh]:
+    """Returns the mesh of each input. A literal has none, and gets that of its last reader."""
+    of_reader = {
+        variable: jax_internals.mesh_of(equation)
+        for equation in equations
+        for variable in equation.invars
+    }
+    meshes = []
+    for variable in inputs:
+        mesh = _mesh_of(variable)
+        meshes.append(of_reader.get(variable, mesh) if mesh.empty else mesh)
+    return meshes
+
+
+def _are_different(first: AbstractMesh, second: AbstractMesh) -> bool:
     return not (first.empty or second.empty) and first.axis_names != second.axis_names
 
 
-def _as_one_operation(function: Callable[..., Any]) -> Callable[..., Any]:
+def _as_one_operation(function: Callable[..., list[jax.Array]]) -> Callable[..., list[jax.Array]]:
     """Returns `function`, whose backward pass computes it again. So a scan keeps none of its inner
     values, which JAX refuses if they are on another mesh."""
     # Without the checkpoint, a scan would move what is the same in all layers out of its loop.
     whole = jax.custom_vjp(jax.checkpoint(function, prevent_cse=False))
-    whole.defvjp(
-        lambda *inputs: (whole(*inputs), inputs),
-        lambda inputs, gradients: jax.vjp(function, *inputs)[1](gradients),
-    )
+
+    def forward(*inputs: jax.Array) -> tuple[list[jax.Array], Tree]:
+        return whole(*inputs), inputs
+
+    def backward(inputs: Tree, gradients: list[jax.Array]) -> Tree:
+        _, pull_back = jax.vjp(function, *inputs)
+        return pull_back(gradients)
+
+    whole.defvjp(forward, backward)
     return whole
 
 
-def _on_mesh(value: Any, mesh: Any, origin: Any = None) -> Any:
-    """Moves `value` to or from the own mesh of a model with explicit sharding."""
+def _on_mesh(value: jax.Array, mesh: AbstractMesh, origin: AbstractMesh | None = None) -> jax.Array:
+    """Moves `value` to or from the mesh of a model with explicit sharding."""
     if not _are_different(origin or jax.typeof(value).sharding.mesh, mesh):
         return value
     with jax.sharding.use_abstract_mesh(mesh):
