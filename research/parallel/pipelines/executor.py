@@ -25,11 +25,12 @@ The names of scopes tell `research.cost` how often a loop or a branch runs.
 import re
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import ShapedArray
 
 from research.base import Tree
 from research.parallel.layout import is_split, partition_spec
@@ -39,6 +40,7 @@ from research.parallel.pipelines.pipeline import (
     Gradients,
     StageContext,
     StagedModel,
+    Sums,
     add,
     add_gradient,
     as_activations,
@@ -61,6 +63,36 @@ class Carry(NamedTuple):
     gradients: Gradients
     reports: dict[str, Tree]  # sums that the layers and the loss report
     buffers: Tree  # with the changes that this stage has made
+
+
+class _Place(NamedTuple):
+    """The buffer in which an array waits between B and W."""
+
+    owner: str  # the pass, "forward" or "backward", among whose residuals it is
+    number: int
+
+    def slot(self, task: Task) -> jax.Array:
+        return task.saved if self.owner == "forward" else task.kept
+
+
+class _Turn(NamedTuple):
+    """Results of a pass."""
+
+    carry: Carry
+    message: Tree  # for another stage; None unless the pass runs layers
+
+
+class _LayerInputs(NamedTuple):
+    """Inputs of a chunk of layers that get no gradient."""
+
+    microbatch: jax.Array
+    frozen: Tree
+    first_layer: jax.Array
+    buffers: Tree
+
+
+_Linearized = tuple[Tree, Callable[[Tree], Tree] | None]
+"""The results of a part of the model, and its backward pass if it has one."""
 
 
 def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
@@ -86,142 +118,201 @@ def may_hang(program: str) -> bool:
     """
     computations = dict(re.findall(r"^%([\w.-]+) \((.*?)^\}$", program, re.M | re.S))
     reached = re.findall(r'body=%([\w.-]+).*/alone/runs_\w+/while"', program)
-    for name in reached:
+    if not reached:  # the passes cannot be found, so nothing shows that they are safe
+        return True
+    for name in reached:  # the list grows by the computations that these call
         text = computations.pop(name, "")
         if re.search(r" collective-permute(-start)?\(", text):
             return True
         reached += computations.keys() & re.findall(r"%([\w.-]+)", text)
-    return not reached
+    return False
 
 
 class _Stage:
     """The passes of one stage. Each reads a value `x`, and returns the new `Carry` and a value."""
 
     def __init__(self, model: StagedModel, context: StageContext):
-        self.model, self.context, self.ticks = model, context, Ticks(context.schedule)
-        self.skips, self.trains = context.schedule.skips_idle, "backward" in self.ticks.units
-        self.layout, first = as_shares if model.splits_tokens else as_activations, jnp.int32(0)
-        self.embedding = TwoPasses(self._linearized_embedding, first)
-        self.x = x = zeros(self.embedding.result[0])
-        self.layers = TwoPasses(self._linearized_layers, first, x, context.buffers, given=(first,))
-        self.head = TwoPasses(self._loss_and_gradients, first, x, context.buffers)
-        self.shapes = {"embed": self.embedding.shapes, "forward": self.layers.shapes}
-        if "weights" in self.ticks.units:
+        self.model = model
+        self.context = context
+        self.ticks = Ticks(context.schedule)
+        self.skips_idle = context.schedule.skips_idle
+        self.trains = "backward" in self.ticks.units
+        self.delays_weights = "weights" in self.ticks.units
+        self.layer_layout = as_shares if model.splits_tokens else as_activations
+
+        # Each part of the model is traced once, with examples of its arguments.
+        index = jnp.int32(0)  # of a microbatch or a round
+        self.embedding = TwoPasses(self._linearized_embedding, index)
+        embedded, _ = self.embedding.result
+        self.example = zeros(embedded)
+        """Zeros with the shapes of a value."""
+        arguments = (index, self.example, context.buffers)
+        self.layers = TwoPasses(self._linearized_layers, *arguments, given=(index,))
+        self.head = TwoPasses(self._loss_and_gradients, *arguments)
+        self.residual_shapes = {"embed": self.embedding.shapes, "forward": self.layers.shapes}
+        if self.delays_weights:
+            residuals = zeros(self.layers.shapes)
+            gradient = (self.example, jnp.float32(1))
             split = partial(delay_weights, self._through_layers)
-            arguments = zeros(self.layers.shapes), (x, jnp.float32(1))
-            self.split = TwoPasses(split, *arguments, given=(first,))
-            self.places, self.shapes["backward"] = _places(self.split, self.layers.shapes)
+            self.split = TwoPasses(split, residuals, gradient, given=(index,))
+            """B as its forward pass, and W as its backward pass."""
+            self.places, further_shapes = _places(self.split, self.layers.shapes)
+            self.residual_shapes["backward"] = further_shapes
 
     def start(self) -> Carry:
+        """Returns the state before the first tick."""
+
         def slots(name: str, shapes: Tree) -> Tree:
             size = self.ticks.sizes[name]
             return jax.tree.map(lambda x: jnp.zeros((size, *x.shape), x.dtype), shapes)
 
-        context, gradients = self.context, Gradients((), ())
+        gradients = Gradients((), ())
         if self.trains:
-            gradients = empty_sums(Gradients(context.layers, context.shared))
-        saved = {name: slots(name, shapes) for name, shapes in self.shapes.items()}
-        reports = zeros(
-            {"forward": self.layers.result[1].report, "loss": self.head.result[1].report}
-        )
-        return Carry(slots("values", self.x), saved, gradients, reports, context.buffers)
+            gradients = empty_sums(Gradients(self.context.layers, self.context.shared))
+        saved = {name: slots(name, shapes) for name, shapes in self.residual_shapes.items()}
+        _, layer_sums = self.layers.result
+        _, loss_sums = self.head.result
+        reports = zeros({"forward": layer_sums.report, "loss": loss_sums.report})
+        return Carry(slots("values", self.example), saved, gradients, reports, self.context.buffers)
 
-    def tick(self, loop: range, names: list[str], carry: Carry, tick: jax.Array) -> Any:
-        results = {}
+    def tick(
+        self, loop: range, names: list[str], carry: Carry, tick: jax.Array
+    ) -> tuple[Carry, None]:
+        """Runs the passes with these `names` in one `tick` of a `loop`, and exchanges messages."""
+        messages = {}
         for name in names:
             with jax.named_scope(f"pass_{name}"):
-                tick, (carry, results[name]) = self._in_turn(name, carry, tick)
+                tick, turn = self._in_turn(name, carry, tick)
+            carry = turn.carry
+            messages[name] = turn.message
         for route, slots in self.ticks.arrivals.items():
-            if (receivers := self.ticks.receivers(route, loop)).any():
-                received = _exchange(results[route.sender], route, receivers, tick - loop.start)
+            receivers = self.ticks.receivers(route, loop)
+            if receivers.any():
+                received = _exchange(messages[route.sender], route, receivers, tick - loop.start)
                 slot = jnp.asarray(slots)[tick, self.context.stage]
                 carry = carry._replace(values=_stored(carry.values, as_shares(received), slot))
         return carry, None
 
-    def _in_turn(self, name: str, carry: Carry, tick: jax.Array) -> tuple[jax.Array, Any]:
+    def _in_turn(self, name: str, carry: Carry, tick: jax.Array) -> tuple[jax.Array, _Turn]:
         """Runs a pass, if this stage has to. Returns `tick`, and the results of the pass.
 
         The returned tick depends on the pass. Otherwise XLA may let a stage wait for a message
         before it runs its own pass, so that neighbors work one after the other.
         """
-        tasks, stage = self.ticks.tasks[name].copy(), self.context.stage
-        of_layers = name in ("forward", "backward")
-        layout = self.layout if of_layers else as_activations
-        if is_shared := name == "loss" and self.model.loss_axis is not None:
-            tasks[..., :2] = tasks[..., :2].max(axis=1, keepdims=True)  # is_busy, microbatch
+        tasks = self.ticks.tasks[name].copy()  # [ticks, stages, fields of a task]
+        columns = Task(*np.moveaxis(tasks, -1, 0))  # views of `tasks`
+        is_shared = name == "loss" and self.model.loss_axis is not None
+        if is_shared:  # all stages join the last one
+            for column in (columns.is_busy, columns.microbatch):
+                column[:] = column.max(axis=1, keepdims=True)
 
-        def turn(tick: jax.Array, state: tuple[Carry, Tree]) -> tuple[Carry, Tree]:
-            task = Task(*jnp.asarray(tasks)[tick, stage])
-            task = task._replace(is_busy=self.skips or task.is_busy > 0)
-            x = _resharded(at(state[0].values, task.source), as_shares, layout)
-            carry, value = getattr(self, f"_{name}")(state[0], task, x)
-            if value is not None:
-                value = _resharded(value, layout, as_shares)
-                for slot in [task.target, *[EXAMPLE] * (name == "embed" and not self.skips)]:
-                    carry = carry._replace(values=_stored(carry.values, value, slot))
-            return carry, None if state[1] is None else value
+        no_message = as_shares(self.example) if _runs_layers(name) else None
+        if not self.skips_idle:
+            return tick, self._run_pass(name, tasks, carry, tick)
 
-        state = carry, as_shares(self.x) if of_layers else None
-        if not self.skips:
-            return tick, turn(tick, state)
-        turns = tasks[..., 0]
-        count = jnp.asarray(turns)[tick, stage]
-        end = tick + count
-        with jax.named_scope(f"{'' if is_shared else 'alone/'}runs_{turns.sum()}_of_{turns.size}"):
-            after, state = jax.lax.while_loop(
-                lambda now: now[0] < end, lambda now: (now[0] + 1, turn(*now)), (tick, state)
-            )
-        return after - count, state
+        num_turns = jnp.asarray(columns.is_busy)[tick, self.context.stage]  # 0 or 1
+        end = tick + num_turns
+
+        def is_due(state: tuple[jax.Array, _Turn]) -> jax.Array:
+            now, _ = state
+            return now < end
+
+        def take_turn(state: tuple[jax.Array, _Turn]) -> tuple[jax.Array, _Turn]:
+            now, before = state
+            return now + 1, self._run_pass(name, tasks, before.carry, now)
+
+        scope = f"runs_{columns.is_busy.sum()}_of_{columns.is_busy.size}"
+        with jax.named_scope(scope if is_shared else f"alone/{scope}"):  # see `may_hang`
+            after, turn = jax.lax.while_loop(is_due, take_turn, (tick, _Turn(carry, no_message)))
+        return after - num_turns, turn
+
+    def _run_pass(self, name: str, tasks: np.ndarray, carry: Carry, tick: jax.Array) -> _Turn:
+        """Reads the value of this stage's task, runs the pass, and stores the new value."""
+        passes = {
+            "embed": self._embed,
+            "forward": self._forward,
+            "loss": self._loss,
+            "backward": self._backward,
+            "weights": self._weights,
+            "embed_back": self._embed_back,
+        }
+        task = Task(*jnp.asarray(tasks)[tick, self.context.stage])
+        # A stage that skips idle passes is busy here, and Python's True spares it the selections.
+        task = task._replace(is_busy=True if self.skips_idle else task.is_busy > 0)
+        layout = self.layer_layout if _runs_layers(name) else as_activations
+        x = _resharded(at(carry.values, task.source), as_shares, layout)
+        carry, value = passes[name](carry, task, x)
+        if value is None:
+            return _Turn(carry, None)
+
+        value = _resharded(value, layout, as_shares)
+        values = _stored(carry.values, value, task.target)
+        if name == "embed" and not self.skips_idle:
+            values = _stored(values, value, EXAMPLE)
+        return _Turn(carry._replace(values=values), value if _runs_layers(name) else None)
 
     # The passes -----------------------------------------------------------------------------------
 
     def _embed(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, Tree]:
-        (x, _), residuals = self.embedding.forward(task.microbatch)
-        return _with_saved(carry, "embed", residuals, task.saved), x
+        (embedded, _), residuals = self.embedding.forward(task.microbatch)
+        return _with_saved(carry, "embed", residuals, task.saved), embedded
 
     def _forward(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, Tree]:
-        arguments = task.microbatch, x, carry.buffers, task.round
-        ((y, _), sums), residuals = self.layers.forward(*arguments)
+        result, residuals = self.layers.forward(task.microbatch, x, carry.buffers, task.round)
+        (y, _), sums = result
         carry = self._with_sums(carry, "forward", sums, task)
         return _with_saved(carry, "forward", residuals, task.saved), y
 
     def _loss(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, Tree]:
-        arguments = task.microbatch, x, carry.buffers
-        ((shared, gradient), sums), _ = self.head.forward(*arguments)
+        result, _ = self.head.forward(task.microbatch, x, carry.buffers)
+        (of_shared, of_x), sums = result
         carry = self._with_sums(carry, "loss", sums, task)
-        return self._added(carry, task, None, shared), gradient
+        return self._added(carry, task, None, of_shared), of_x
 
     def _backward(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, Tree]:
         residuals = _loaded(carry.saved["forward"], task.saved)
-        gradient = x, jnp.float32(1)
-        if "weights" not in self.ticks.units:
+        gradient = (x, jnp.float32(1))  # of the layers' output, and of their term of the objective
+        if self.delays_weights:
+            (of_weights, of_x), kept = self.split.forward(residuals, gradient, task.round)
+            carry = self._with_kept(carry, task, kept)
+        else:
             of_weights, of_x = self._through_layers(residuals, gradient, task.round)
-            return self._added(carry, task, *of_weights), of_x
-        (of_weights, of_x), kept = self.split.forward(residuals, gradient, task.round)
-        saved = {name: [*buffers] for name, buffers in carry.saved.items()}
-        for (name, number), array, old in zip(self.places, kept, self.split.unchanged, strict=True):
-            if (name, number) != ("forward", old):
-                saved[name][number] = _stored(saved[name][number], array, _slot(name, task))
-        return self._added(carry._replace(saved=saved), task, *of_weights), of_x
+        of_layers, of_shared = of_weights
+        return self._added(carry, task, of_layers, of_shared), of_x
 
     def _weights(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, None]:
         kept = [
-            _loaded(carry.saved[name][number], _slot(name, task)) for name, number in self.places
+            _loaded(carry.saved[place.owner][place.number], place.slot(task))
+            for place in self.places
         ]
-        kept = [_split_by_rows(array, self.x) for array in kept]
-        return self._added(carry, task, *self.split.backward(kept, None, task.round)), None
+        kept = [_split_by_rows(array, self.example) for array in kept]
+        of_layers, of_shared = self.split.backward(kept, None, task.round)
+        return self._added(carry, task, of_layers, of_shared), None
 
     def _embed_back(self, carry: Carry, task: Task, x: Tree) -> tuple[Carry, None]:
         residuals = _loaded(carry.saved["embed"], task.saved)
-        return self._added(
-            carry, task, None, *self.embedding.backward(residuals, _cotangent(x))
-        ), None
+        [of_shared] = self.embedding.backward(residuals, _cotangent(x))
+        return self._added(carry, task, None, of_shared), None
 
-    def _through_layers(self, residuals: list[jax.Array], gradient: Tree, number: jax.Array) -> Any:
+    def _through_layers(
+        self, residuals: list[jax.Array], gradient: Tree, number: jax.Array
+    ) -> tuple[Tree, Tree]:
+        """Returns the gradients of the weights and of the input of the chunk in round `number`."""
         of_weights, of_x = self.layers.backward(residuals, _cotangent(gradient), number)
-        return of_weights, _as_value(of_x, self.x)
+        return of_weights, _as_value(of_x, self.example)
 
-    def _with_sums(self, carry: Carry, name: str, sums: Any, task: Task) -> Carry:
+    def _with_kept(self, carry: Carry, task: Task, kept: list[jax.Array]) -> Carry:
+        """Stores the arrays that B has `kept` for W."""
+        saved = {name: list(buffers) for name, buffers in carry.saved.items()}
+        for place, array, residual in zip(self.places, kept, self.split.unchanged, strict=True):
+            is_there_already = place.owner == "forward" and place.number == residual
+            if not is_there_already:
+                buffers = saved[place.owner]
+                buffers[place.number] = _stored(buffers[place.number], array, place.slot(task))
+        return carry._replace(saved=saved)
+
+    def _with_sums(self, carry: Carry, name: str, sums: Sums, task: Task) -> Carry:
+        """Adds the report of a pass, and takes its buffers unless it saw only padding."""
         report = add(carry.reports[name], zero_unless(task.is_busy, sums.report))
         is_empty = jnp.all(self.context.microbatch(task.microbatch).get("padding", False))
         keep = partial(jnp.where, task.is_busy & ~is_empty)
@@ -234,70 +325,89 @@ class _Stage:
         An idle stage selects them away here: they need not be 0 for a cotangent of 0.
         """
 
-        def plus(add: Any, terms: Tree, sums: Tree) -> Tree:
+        def accumulate(add_leaf: Callable[..., jax.Array], terms: Tree, totals: Tree) -> Tree:
             return jax.tree.map_with_path(
-                lambda path, term, total: total if term is None else add(path, total, term),
-                *(zero_unless(task.is_busy, terms), sums),
+                lambda path, term, total: total if term is None else add_leaf(path, total, term),
+                zero_unless(task.is_busy, terms),
+                totals,
                 is_leaf=lambda node: node is None,
             )
 
-        def to_round(_: Any, total: jax.Array, term: jax.Array) -> jax.Array:
+        def add_to_round(_: object, total: jax.Array, term: jax.Array) -> jax.Array:
             if len(total) == 1:
                 return total + term[None]
             return _stored(total, at(total, task.round) + term, task.round)
 
-        sums = map(plus, (to_round, add_gradient), (layers, shared), carry.gradients)
-        return carry._replace(gradients=Gradients(*sums))
+        gradients = Gradients(
+            layers=accumulate(add_to_round, layers, carry.gradients.layers),
+            shared=accumulate(add_gradient, shared, carry.gradients.shared),
+        )
+        return carry._replace(gradients=gradients)
 
     # The parts of the model, with their backward passes -------------------------------------------
 
-    def _linearized_embedding(self, microbatch: jax.Array) -> Any:
-        def embed(microbatch: jax.Array, shared: Tree) -> Any:
-            return as_activations(self.model.embed(shared, self.context.microbatch(microbatch))), ()
+    def _linearized_embedding(self, microbatch: jax.Array) -> _Linearized:
+        def embed(microbatch: jax.Array, shared: Tree) -> tuple[Tree, Tree]:
+            x = self.model.embed(shared, self.context.microbatch(microbatch))
+            return as_activations(x), ()
 
         return self._linearized(embed, microbatch, self.context.shared)
 
     def _linearized_layers(
         self, microbatch: jax.Array, x: Tree, buffers: Tree, number: jax.Array
-    ) -> Any:
-        def run(others: Tree, weights: Tree, x: Tree) -> Any:
-            (microbatch, frozen, first, buffers), (layers, shared) = others, weights
-            batch, x = self.context.microbatch(microbatch), self.layout(x)
-            y, sums = self.model.run(shared, (layers, frozen), x, batch, first, buffers)
+    ) -> _Linearized:
+        def run(inputs: _LayerInputs, weights: Tree, x: Tree) -> tuple[Tree, Sums]:
+            layers, shared = weights
+            batch = self.context.microbatch(inputs.microbatch)
+            x = self.layer_layout(x)
+            y, sums = self.model.run(
+                shared, (layers, inputs.frozen), x, batch, inputs.first_layer, inputs.buffers
+            )
             return (y, sums.objective), sums
 
         layers, frozen = self.context.round_layers(number)
-        others = microbatch, frozen, self.context.first_layer(number), buffers
-        return self._linearized(run, others, (layers, self.context.shared), x)
+        inputs = _LayerInputs(microbatch, frozen, self.context.first_layer(number), buffers)
+        return self._linearized(run, inputs, (layers, self.context.shared), x)
 
-    def _linearized(self, function: Callable[..., Any], others: Tree, *arguments: Tree) -> Any:
-        """Returns the two results of `function(others, *arguments)`, and the backward pass of the
-        first one."""
+    def _linearized(
+        self, function: Callable[..., tuple[Tree, Tree]], inputs: Tree, *arguments: Tree
+    ) -> _Linearized:
+        """Returns the two results of `function(inputs, *arguments)`, and the backward pass from the
+        first one to the `arguments`."""
 
-        def again(others: Tree, arguments: Tree, gradient: Tree) -> Any:
-            return jax.vjp(partial(function, others), *arguments, has_aux=True)[1](gradient)
+        def recompute(inputs: Tree, arguments: Tree, gradient: Tree) -> Tree:
+            _, backward, _ = jax.vjp(partial(function, inputs), *arguments, has_aux=True)
+            return backward(gradient)
 
         if not self.trains:
-            return function(others, *arguments), None
-        if self.context.schedule.recomputes:
-            return function(others, *arguments), jax.tree_util.Partial(again, others, arguments)
-        result, backward, sums = jax.vjp(partial(function, others), *arguments, has_aux=True)
+            return function(inputs, *arguments), None
+        if self.context.schedule.recomputes:  # the only residuals are then the function's inputs
+            return function(inputs, *arguments), jax.tree_util.Partial(recompute, inputs, arguments)
+        result, backward, sums = jax.vjp(partial(function, inputs), *arguments, has_aux=True)
         return (result, sums), backward
 
-    def _loss_and_gradients(self, microbatch: jax.Array, y: Tree, buffers: Tree) -> Any:
-        model, context = self.model, self.context
+    def _loss_and_gradients(self, microbatch: jax.Array, y: Tree, buffers: Tree) -> _Linearized:
+        """Returns the gradients with the loss, so that no logits wait for a backward pass."""
+        context = self.context
+        axis = self.model.loss_axis
 
-        def objective(shared: Tree, y: Tree) -> Any:
-            part = distribute(as_activations(y), context, model.loss_axis)
-            own, batch = context.own(model.loss_axis), context.microbatch(microbatch)
-            sums = model.loss(shared, part, batch, own, buffers)
+        def objective(shared: Tree, y: Tree) -> tuple[jax.Array, Sums]:
+            part = distribute(as_activations(y), context, axis)
+            batch = context.microbatch(microbatch)
+            sums = self.model.loss(shared, part, batch, context.selector(axis), buffers)
             return sums.objective, sums
 
         if not self.trains:
-            return ((None, None), objective(context.shared, y)[1]), None
+            _, sums = objective(context.shared, y)
+            return ((None, None), sums), None
         gradients = jax.grad(objective, (0, 1), has_aux=True, allow_int=True)
         (of_shared, of_y), sums = gradients(context.shared, y)
         return ((of_shared, _as_value(of_y, y)), sums), None
+
+
+def _runs_layers(name: str) -> bool:
+    """Returns whether a pass is F or B. Only their results may go to another stage."""
+    return name in ("forward", "backward")
 
 
 def _cotangent(values: Tree) -> Tree:
@@ -312,26 +422,36 @@ def _as_value(cotangent: Tree, like: Tree) -> Tree:
     return jax.tree.map(lambda g, x: g if has_gradient(x) else jnp.zeros_like(x), cotangent, like)
 
 
-def _places(split: TwoPasses, residuals: list[Any]) -> tuple[list[tuple[str, int]], list[Any]]:
+def _places(
+    split: TwoPasses, residuals: list[ShapedArray]
+) -> tuple[list[_Place], list[ShapedArray]]:
     """Returns the buffer of each array that B leaves for W, and the shapes of further buffers.
 
     If possible, an array takes the place of a residual that only B has read. XLA for CPUs would
     then copy the whole buffer.
     """
-    free = {n: (x.shape, x.dtype) for n, x in enumerate(residuals) if n not in split.unchanged}
-    free = {} if platform() == "cpu" else free
-    places, further = [], list[Any]()
-    for x, number in zip(split.shapes, split.unchanged, strict=True):
-        if number is None or number >= len(residuals):
-            number = next((n for n in free if free[n] == (x.shape, x.dtype)), None)
-        places.append(("backward", len(further)) if number is None else ("forward", number))
-        further += [x] * (number is None)
-        free = {n: free[n] for n in free if n != number}
+    free = []
+    if platform() != "cpu":
+        free = [number for number in range(len(residuals)) if number not in split.unchanged]
+
+    def take_free_buffer(array: ShapedArray) -> int | None:
+        for number in free:
+            if residuals[number].shape == array.shape and residuals[number].dtype == array.dtype:
+                free.remove(number)
+                return number
+        return None
+
+    places = []
+    further: list[ShapedArray] = []
+    for array, argument in zip(split.shapes, split.unchanged, strict=True):
+        is_residual = argument is not None and argument < len(residuals)
+        number = argument if is_residual else take_free_buffer(array)
+        if number is None:
+            places.append(_Place("backward", len(further)))
+            further.append(array)
+        else:
+            places.append(_Place("forward", number))
     return places, further
-
-
-def _slot(name: str, task: Task) -> jax.Array:
-    return task.saved if name == "forward" else task.kept
 
 
 def _loaded(buffers: Tree, slot: jax.Array) -> Tree:
@@ -351,17 +471,20 @@ def _split_by_rows(array: jax.Array, activations: Tree) -> jax.Array:
     shapes = [x.shape for x in jax.tree.leaves(activations) if x.ndim > 1]
     if array.shape[1:] not in shapes or not is_split("batch"):
         return array
-    mesh, free = jax.sharding.get_abstract_mesh(), [jax.P.UNCONSTRAINED] * (array.ndim - 2)
+    mesh = jax.sharding.get_abstract_mesh()
+    free = [jax.P.UNCONSTRAINED] * (array.ndim - 2)
     rows = partition_spec((None, "batch"), array.shape[:2], mesh, strict=False)
     return jax.lax.with_sharding_constraint(array, jax.P(*rows, *free))
 
 
 def _resharded(x: Tree, before: Callable[[Tree], Tree], after: Callable[[Tree], Tree]) -> Tree:
     # Of two constraints in a row, XLA follows only the second, also in the layers before them.
-    return after(jax.lax.optimization_barrier(before(x)) if is_split("heads") else x)
+    if is_split("heads"):
+        x = jax.lax.optimization_barrier(before(x))
+    return after(x)
 
 
-def _stored(buffers: Tree, arrays: Tree, slot: Any) -> Tree:
+def _stored(buffers: Tree, arrays: Tree, slot: jax.Array | int) -> Tree:
     store = partial(
         jax.lax.dynamic_update_index_in_dim, index=slot, axis=0, allow_negative_indices=False
     )
@@ -376,23 +499,32 @@ def _exchange(message: Tree, route: Route, receivers: np.ndarray, turn: jax.Arra
     """Returns the message that arrives, if this stage is among `receivers[turn]`."""
 
     def send(receives: np.ndarray, message: Tree) -> Tree:
-        links = [((s - route.shift) % len(receives), s) for s in np.flatnonzero(receives).tolist()]
-        return as_shares(jax.lax.ppermute(as_shares(message), "stage", links) if links else message)
+        stages = len(receives)
+        links = [((s - route.shift) % stages, s) for s in np.flatnonzero(receives).tolist()]
+        if links:
+            message = jax.lax.ppermute(as_shares(message), "stage", links)
+        return as_shares(message)
 
+    # The links of a `ppermute` are static, so each set of receivers gets a branch.
     patterns, numbers, runs = np.unique(receivers, axis=0, return_inverse=True, return_counts=True)
     number = jnp.asarray(numbers.reshape(-1), jnp.int32)[turn]
     with jax.named_scope(f"runs_{'_'.join(map(str, runs))}_of_{len(receivers)}"):
-        return jax.lax.switch(number, [partial(send, each) for each in patterns], message)
+        return jax.lax.switch(number, [partial(send, pattern) for pattern in patterns], message)
 
 
 def _moved(layers: Tree, senders: np.ndarray) -> Tree:
     """Returns `layers` [rounds, ...], of which stage s gets round r from `senders[r, s]`."""
-    stays = (senders == np.arange(senders.shape[1])).all(axis=1)
-
-    def move(array: jax.Array, number: int) -> jax.Array:
-        links = [(int(sender), stage) for stage, sender in enumerate(senders[number])]
-        return array if stays[number] else jax.lax.ppermute(array, "stage", links)
-
+    stays = (senders == np.arange(senders.shape[1])).all(axis=1)  # [rounds]
     if stays.all():
         return layers
-    return jax.tree.map(lambda w: jnp.stack([*map(move, w, range(len(w)))]), layers)
+
+    def move_round(chunk: jax.Array, number: int) -> jax.Array:
+        if stays[number]:
+            return chunk
+        links = [(int(sender), stage) for stage, sender in enumerate(senders[number])]
+        return jax.lax.ppermute(chunk, "stage", links)
+
+    def move(rounds: jax.Array) -> jax.Array:
+        return jnp.stack([move_round(chunk, number) for number, chunk in enumerate(rounds)])
+
+    return jax.tree.map(move, layers)

@@ -1,5 +1,11 @@
 """A pure function in three parts: the input of its layers, some layers, and the rest with the loss.
 
+    before                       after
+    x = table[tokens]            embed    x = table[tokens]
+    for w in layers:             run      x = scan(block, x, the layers of one chunk)
+        x = block(x, w)
+    loss = total(x @ head)       loss     total(select(x) @ head), for one stage's tokens
+
 Pipeline stages compute these parts, and `in_a_scan` joins them on any other mesh.
 
 All stages share the work after the last layer, or a large vocabulary makes the last one the
@@ -10,7 +16,7 @@ examples sends more, because `fsdp` splits the examples too.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -28,7 +34,7 @@ from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import is_split, num_parts
 from research.parallel.mesh import platform
 from research.parallel.pipelines.cutting import Cut, cut
-from research.parallel.pipelines.graph import Graph
+from research.parallel.pipelines.graph import FurtherLayers, Graph
 from research.parallel.pipelines.pipeline import (
     Batch,
     Own,
@@ -41,7 +47,7 @@ from research.parallel.pipelines.pipeline import (
 from research.parallel.remat import REMAT_POLICIES
 
 Leave = Callable[[Tree, Tree, Batch, Own, Tree], Tree]
-"""`leave(shared, x, batch, own, buffers)` returns a stage's share of the function's result."""
+"""`leave(shared, x, batch, select, buffers)` returns a stage's share of the function's result."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +65,7 @@ class Layered:
     scan: LayerScan
     stored: Tree = None
     """The shapes and shardings of the stacks (None: the layers gather their own weights)."""
-    own_examples: Callable[[Batch, Own], Batch | None] = lambda batch, own: None
+    own_examples: Callable[[Batch, Own], Batch | None] = lambda batch, select: None
     """Returns a stage's part of a microbatch, if its examples can be computed separately."""
     head: Leave | None = None
     """The function after its scan over the layers, for some of the tokens, if it is known."""
@@ -70,91 +76,102 @@ class Layered:
     def cut(self, layer: Tree, others: tuple[Tree, Batch, Tree]) -> Cut:
         """Returns the function, cut at layers with the arrays of `layer`."""
         has_stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1
-        repeats = (
+        # Remat and dummy passes would repeat a layer's effects.
+        may_repeat = (
             self.scan.remat != "auto" or has_stages or is_split("embed") or platform() != "cpu"
         )
-        num_frozen = len(jax.tree.leaves(layer[1]))
+        _, frozen = layer
+        num_frozen = len(jax.tree.leaves(frozen))
         graph = Graph(self.function, layer, self.count, self.is_stacked, others, num_frozen)
         if self.scan.remat in REMAT_POLICIES and self.further_lists is not None:
-            graph.further_layers = REMAT_POLICIES[self.scan.remat], self.further_lists
-        return cut(graph, others, self.name, not repeats)
+            policy = REMAT_POLICIES[self.scan.remat]
+            graph.further_layers = FurtherLayers(policy, self.further_lists)
+        return cut(graph, others, self.name, not may_repeat)
 
 
 def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple[Tree, Tree]:
     """Returns the result of the function, with its terms added up. The `layers` [count, ...] run in
     a scan. The shared parameters among the `others` are `stored` with these shardings."""
-    (shared, batch, buffers), parts = others, model.cut(at(layers, 0), others)
-    shared, _ = gather_arrays(shared, stored, parts.types_in_use()[1], ())
+    shared, batch, buffers = others
+    parts = model.cut(at(layers, 0), others)
+    _, shared_dtypes = parts.types_in_use()
+    shared, _ = gather_arrays(shared, stored, shared_dtypes, ())
     if model.scan.remat == "full" and is_split("heads") and not parts.states_sharding():
         model = replace(model, scan=replace(model.scan, saves_shares=True))
+
     x = as_activations(parts.enter((shared, batch, buffers)))
-    x, sums = _run(model, parts, False, shared, layers, x, batch, jnp.int32(0), buffers)
+    x, sums = _run_layers(model, parts, shared, layers, x, batch, jnp.int32(0), buffers)
     (terms, report), buffers = parts.leave(x, (shared, batch, sums.buffers))
     return (sums.objective + _total(terms), joined(sums.report, report)), buffers
 
 
-def on_stage(model: Layered, place: StageContext, is_worth_sharing: bool) -> StagedModel:
+def on_stage(model: Layered, context: StageContext, is_worth_sharing: bool) -> StagedModel:
     """Returns the three parts, for the microbatches of a device."""
-    batch, layer = place.microbatch(0), at((place.layers, place.frozen), (0, 0))
+    microbatch = context.microbatch(0)
+    layer = at((context.layers, context.frozen), (0, 0))
 
     def cut_for(batch: Batch) -> Cut:
-        return model.cut(layer, (place.shared, batch, place.buffers))
+        return model.cut(layer, (context.shared, batch, context.buffers))
 
-    whole = cut_for(batch)
-    axis, leave = (
-        None,
-        lambda shared, x, batch, _, buffers: whole.leave(x, (shared, batch, buffers)),
-    )
-    if model.head and whole.keeps_scan:
-        axis, leave = 1, model.head
-    elif is_worth_sharing and not place.buffers:
-        if by_tokens := _by_tokens(whole, place):
-            axis, leave = 1, by_tokens
-        elif by_examples := _by_examples(model, whole, cut_for, place):
-            axis, leave = 0, by_examples
+    parts = cut_for(microbatch)
+    rest = _choose_rest(model, parts, cut_for, context, is_worth_sharing)
 
-    def loss(*arguments: Any) -> Sums:
-        (terms, report), buffers = leave(*arguments)
+    def embed(shared: Tree, batch: Batch) -> Tree:
+        return parts.enter((shared, batch, context.buffers))
+
+    def loss(shared: Tree, x: Tree, batch: Batch, select: Own, buffers: Tree) -> Sums:
+        (terms, report), buffers = rest.leave(shared, x, batch, select, buffers)
         return Sums(_total(terms), report, buffers)
 
-    is_padded = model.count % place.schedule.chunks.size > 0
-    run = partial(_run, model, whole, is_padded)
+    is_padded = model.count % context.schedule.chunks.size > 0
     return StagedModel(
-        lambda *two: whole.enter((*two, place.buffers)), run, loss, axis, model.scan.splits_tokens
+        embed=embed,
+        run=partial(_run_layers, model, parts, is_padded=is_padded),
+        loss=loss,
+        loss_axis=rest.axis,
+        splits_tokens=model.scan.splits_tokens,
     )
 
 
 def joined(of_layers: Tree, of_rest: Tree) -> Tree:
     """Returns a report from the parts that the layers and the rest have returned."""
-    found = dict(jax.tree.leaves_with_path(of_rest))
-    return jax.tree.map_with_path(found.get, of_layers, is_leaf=lambda node: node is None)
+    by_path = dict(jax.tree.leaves_with_path(of_rest))
+    return jax.tree.map_with_path(
+        lambda path, of_layer: by_path.get(path, of_layer),
+        of_layers,
+        is_leaf=lambda node: node is None,
+    )
 
 
-def _run(
+def _run_layers(
     model: Layered,
     parts: Cut,
-    is_padded: bool,
     shared: Tree,
     layers: tuple[Tree, Tree],
     x: Tree,
     batch: Batch,
     first: jax.Array,
     buffers: Tree,
+    is_padded: bool = False,
 ) -> tuple[Tree, Sums]:
     """Returns `x` after the `layers` from number `first` on, and their share of the result."""
-    size, others = len(jax.tree.leaves(layers)[0]), (shared, batch, buffers)
-    function = parts.layer_function(others, size, is_padded)
+    num_layers = len(jax.tree.leaves(layers)[0])
+    others = (shared, batch, buffers)
+    function = parts.layer_function(others, num_layers, is_padded)
 
     def layer(x: Tree, row: tuple[Tree, jax.Array], frozen: Tree) -> tuple[Tree, Tree]:
-        weights = row[0], frozen
+        parameters, position = row
+        weights = (parameters, frozen)
         if model.stored is not None:
-            weights, x = gather_arrays(weights, model.stored, parts.types_in_use()[0], x)
-        return function(x, weights, first, row[1])
+            layer_dtypes, _ = parts.types_in_use()
+            weights, x = gather_arrays(weights, model.stored, layer_dtypes, x)
+        return function(x, weights, first, position)
 
     scan = model.scan
-    if scan.remat == "auto" and parts.graph.remat:
+    if scan.remat == "auto" and parts.graph.remat:  # the model's checkpoint has been inlined
         scan = replace(scan, remat=parts.graph.remat)
-    y, written = scan(layer, x, (layers[0], jnp.arange(size)), layers[1])
+    parameters, frozen = layers
+    y, written = scan(layer, x, (parameters, jnp.arange(num_layers)), frozen)
     (terms, report), _ = parts.report(others, written, first)
     return y, Sums(_total(terms), report, parts.write(buffers, written, first))
 
@@ -164,32 +181,71 @@ def _total(terms: Tree) -> jax.Array:
     return sum(jax.tree.leaves(terms), jnp.zeros(())).astype(jnp.float32)
 
 
+# How the stages share the rest ------------------------------------------------------------------
+
+
+class _Rest(NamedTuple):
+    """The function after the last layer, as a stage computes it."""
+
+    leave: Leave
+    axis: int | None  # see `StagedModel.loss_axis`
+
+
+def _choose_rest(
+    model: Layered,
+    whole: Cut,
+    cut_for: Callable[[Batch], Cut],
+    context: StageContext,
+    is_worth_sharing: bool,
+) -> _Rest:
+    """Returns the rest for a stage's tokens, else for its examples, else for a whole microbatch."""
+    if model.head and whole.keeps_scan:
+        return _Rest(model.head, axis=1)
+    # Each stage would change the buffers by its own part of the microbatch.
+    if is_worth_sharing and not context.buffers:
+        if by_tokens := _by_tokens(whole, context):
+            return _Rest(by_tokens, axis=1)
+        if by_examples := _by_examples(model, whole, cut_for, context):
+            return _Rest(by_examples, axis=0)
+
+    def leave(shared: Tree, x: Tree, batch: Batch, _: Own, buffers: Tree) -> Tree:
+        return whole.leave(x, (shared, batch, buffers))
+
+    return _Rest(leave, axis=None)
+
+
 def _by_examples(
-    model: Layered, whole: Cut, cut_for: Callable[[Batch], Cut], place: StageContext
+    model: Layered, whole: Cut, cut_for: Callable[[Batch], Cut], context: StageContext
 ) -> Leave | None:
-    batch = place.microbatch(0)
-    if any(shape[:1] != jax.tree.leaves(batch)[0].shape[:1] for shape in whole.shapes):
+    """Returns the rest for a stage's examples, if all that the layers send has a row for each."""
+    microbatch = context.microbatch(0)
+    if any(sizes[:1] != jax.tree.leaves(microbatch)[0].shape[:1] for sizes in whole.shapes):
         return None
-    if (rows := model.own_examples(batch, place.own(0))) is None:
+    examples = model.own_examples(microbatch, context.selector(0))
+    if examples is None:
         return None
-    part, count = cut_for(rows), len(jax.tree.leaves(rows)[0])
-    if part.shapes != [(count, *shape[1:]) for shape in whole.shapes]:
+    # A first dimension may equal the number of examples by chance. A second trace shows that.
+    part = cut_for(examples)
+    num_examples = len(jax.tree.leaves(examples)[0])
+    if part.shapes != [(num_examples, *sizes[1:]) for sizes in whole.shapes]:
         return None
-    return lambda shared, x, batch, own, buffers: part.leave(
-        x, (shared, model.own_examples(batch, own), buffers)
-    )
+
+    def leave(shared: Tree, x: Tree, batch: Batch, select: Own, buffers: Tree) -> Tree:
+        return part.leave(x, (shared, model.own_examples(batch, select), buffers))
+
+    return leave
 
 
-def _by_tokens(whole: Cut, place: StageContext) -> Leave | None:
+def _by_tokens(whole: Cut, context: StageContext) -> Leave | None:
     """Returns the rest for a stage's tokens, if the table of dimensions proves that it only adds
     up what it computes for each token. Targets, masks and positions need no description: a stage
     takes its tokens from all else that the rest reads."""
-    stages = place.schedule.stages
-    lengths = {sizes[1] if sizes[2:] else 0 for sizes in whole.shapes}
-    length = lengths.pop() if len(lengths) == 1 else 0
+    stages = context.schedule.stages
+    length = _num_tokens(whole)
     if length <= stages or length % (stages * num_parts("sequence")):
         return None
-    if (program := _sums_over_tokens(whole, length)) is None:
+    program = _sums_over_tokens(whole, length)
+    if program is None:
         return None
 
     size = length // stages
@@ -204,36 +260,46 @@ def _by_tokens(whole: Cut, place: StageContext) -> Leave | None:
     operations, outputs = whole.graph.operations_of(traced, inputs)
     read = variables(value.atom for value in program.inputs)
 
-    def own_tokens(array: jax.Array, form: Fact) -> jax.Array:
+    def select_tokens(array: jax.Array, form: Fact) -> jax.Array:
         if not isinstance(form, Split):
             return array
         sizes, axis = unfolded(jnp.shape(array), form, length)
-        own = place.own(axis)(jnp.reshape(array, sizes))
-        return own.reshape(shape_of_part(jnp.shape(array), form, size, length))
+        part = context.selector(axis)(jnp.reshape(array, sizes))
+        return part.reshape(shape_of_part(jnp.shape(array), form, size, length))
 
     def leave(shared: Tree, x: Tree, batch: Batch, _: Own, buffers: Tree) -> Tree:
         received = whole.received(x)
         free = whole.free((shared, batch, buffers), (v for v in read if v not in received))
-        values = [place.own(0)(jnp.arange(length))]
+        values = [context.selector(0)(jnp.arange(length))]
         for variable, value in zip(read, program.inputs, strict=True):
-            is_sent = variable in received
-            values.append(received[variable] if is_sent else own_tokens(free[variable], value.form))
+            if variable in received:  # the last stage has sent only this stage's tokens
+                values.append(received[variable])
+            else:
+                values.append(select_tokens(free[variable], value.form))
         known = dict(zip(inputs, values, strict=True))
         sums = iter(whole.graph.evaluate(operations, known, outputs))
-        return whole.graph.result.unflatten([each and next(sums) for each in whole.results])
+        leaves = [None if result is None else next(sums) for result in whole.results]
+        return whole.graph.result.unflatten(leaves)
 
     return leave
 
 
+def _num_tokens(whole: Cut) -> int:
+    """Returns n if all that the layers send has a shape [rows, n, features, ...], and else 0."""
+    lengths = {sizes[1] if len(sizes) > 2 else 0 for sizes in whole.shapes}
+    return lengths.pop() if len(lengths) == 1 else 0
+
+
 def _sums_over_tokens(whole: Cut, length: int) -> Program | None:
     """Returns the program of some tokens' shares in the results, or None if these are no sums."""
-    if (operations := whole.after_layers()) is None:
+    operations = whole.after_layers()
+    if operations is None:
         return None
     proof = Proof(Options(length, follows_sums=True, allows_extremes=False))
     proof.facts.update(dict.fromkeys(whole.sent, Split(1)))
     for equation, _ in operations:
-        proof.add(proof.prove(equation, [*map(proof.fact, equation.invars)]))
-    results = [*filter(None, whole.results)]
+        proof.add(proof.prove(equation, list(map(proof.fact, equation.invars))))
+    results = [result for result in whole.results if result is not None]
     if any(proof.fact(result) not in (None, Reduction.SUM) for result in results):
         return None
     return proof.program([Value(result, Reduction.SUM) for result in results])

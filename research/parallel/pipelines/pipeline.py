@@ -7,12 +7,13 @@ Gradients are reduced only after the last tick. `executor` has what a device doe
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
 from jax.sharding import PartitionSpec as P
+from jax.tree_util import KeyPath
 
 from research.base import Tree
 from research.parallel.layout import constrain, into_microbatches
@@ -48,8 +49,8 @@ class StagedModel(NamedTuple):
     """`run(shared, layers, activations, microbatch, first, buffers)` applies some layers, which
     begin with number `first`. `layers` are their parameters and their frozen weights."""
     loss: Callable[[Tree, Tree, Batch, Own, Tree], Sums]
-    """`loss(shared, activations, microbatch, own, buffers)` returns the loss of this stage's part
-    of a microbatch. `own` selects this part in other arrays, such as the targets."""
+    """`loss(shared, activations, microbatch, select, buffers)` returns the loss of this stage's
+    part of a microbatch. `select` takes this part of other arrays, such as the targets."""
     loss_axis: int | None = 1
     """Dimension along which the stages share the loss: 0 for examples, 1 for tokens (None: the last
     stage computes all of it)."""
@@ -68,20 +69,22 @@ class StageContext(NamedTuple):
     batch: Batch  # leaves [microbatches, rows, ...]
     buffers: Tree = ()  # that training changes, such as the statistics of BatchNorm
 
-    def microbatch(self, number: Any) -> Batch:
+    def microbatch(self, number: jax.Array | int) -> Batch:
         return at(self.batch, number)
 
-    def round_layers(self, number: Any) -> tuple[Tree, Tree]:
+    def round_layers(self, number: jax.Array | int) -> tuple[Tree, Tree]:
         """Returns the layers that this stage runs in round `number`, and their frozen weights."""
-        number = 0 if self.schedule.rounds == 1 else number
+        if self.schedule.rounds == 1:
+            number = 0  # a static index needs no dynamic slice of the weights
         return at((self.layers, self.frozen), number)
 
-    def first_layer(self, number: Any) -> jax.Array:
+    def first_layer(self, number: jax.Array | int) -> jax.Array:
         """Returns the number, in the whole model, of the first layer of a round."""
-        count = jax.tree.leaves((self.layers, self.frozen))[0].shape[1]
-        return jnp.asarray(self.schedule.chunks, jnp.int32)[number, self.stage] * count
+        layers_per_round = jax.tree.leaves((self.layers, self.frozen))[0].shape[1]
+        chunk = jnp.asarray(self.schedule.chunks, jnp.int32)[number, self.stage]
+        return chunk * layers_per_round
 
-    def own(self, axis: int | None) -> Own:
+    def selector(self, axis: int | None) -> Own:
         """Returns the function that selects this stage's part along `axis`, in arrays that all
         stages have."""
 
@@ -98,8 +101,11 @@ def as_activations(x: Tree) -> Tree:
     """Returns `x` [rows, ...] with the sharding of activations, which a buffer of them takes on."""
 
     def sharded(array: jax.Array) -> jax.Array:
-        axes = ("sequence", None) if array.ndim == 3 else (None,) * (array.ndim - 1)
-        return constrain(array, "batch", *axes) if array.ndim else array
+        if array.ndim == 0:
+            return array
+        if array.ndim == 3:  # [rows, tokens, features]
+            return constrain(array, "batch", "sequence", None)
+        return constrain(array, "batch", *[None] * (array.ndim - 1))
 
     return jax.tree.map(sharded, x)
 
@@ -108,10 +114,13 @@ def as_shares(x: Tree) -> Tree:
     """Returns activations that `tensor` splits too, by tokens or else by their last dimension."""
 
     def split(array: jax.Array) -> jax.Array:
-        if array.ndim == 3 and can_split(array.shape[1]):
+        if array.ndim < 2:
+            return array
+        if array.ndim != 3:
+            return constrain(array, "batch", *[None] * (array.ndim - 2), "tensor")
+        if can_split(array.shape[1]):
             return constrain(array, "batch", TOKENS, None)
-        middle = ("sequence",) if array.ndim == 3 else (None,) * (array.ndim - 2)
-        return constrain(array, "batch", *middle, "tensor") if array.ndim > 1 else array
+        return constrain(array, "batch", "sequence", "tensor")
 
     return jax.tree.map(split, x)
 
@@ -129,10 +138,13 @@ def distribute(x: Tree, context: StageContext, axis: int | None) -> Tree:
 
 
 def _distribute(context: StageContext, axis: int, x: jax.Array) -> jax.Array:
-    stages, last = context.schedule.stages, int(context.schedule.owners[-1])
+    stages = context.schedule.stages
+    last = int(context.schedule.owners[-1])  # the stage with the last layer
     parts = jnp.unstack(_split_parts(x, stages, axis), axis=axis + 1)
     part = parts[last]
-    for receiver in (stage for stage in range(stages) if stage != last):
+    for receiver in range(stages):
+        if receiver == last:
+            continue
         received = jax.lax.ppermute(parts[receiver], "stage", [(last, receiver)])
         part = jnp.where(context.stage == receiver, received, part)
     return part
@@ -143,9 +155,10 @@ def _split_parts(array: jax.Array, stages: int, axis: int) -> jax.Array:
 
     If it does not divide, the last entry is repeated: at zeros, a loss might not be finite.
     """
-    if rest := -array.shape[axis] % stages:
+    padding = -array.shape[axis] % stages
+    if padding:
         last = jax.lax.slice_in_dim(array, array.shape[axis] - 1, None, axis=axis)
-        array = jnp.concatenate([array, *[last] * rest], axis)
+        array = jnp.concatenate([array, *[last] * padding], axis)
     shape = array.shape
     return array.reshape(*shape[:axis], shape[axis] // stages, stages, *shape[axis + 1 :])
 
@@ -163,11 +176,17 @@ def empty_sums(parameters: Tree) -> Tree:
     return jax.tree.map(lambda w: jnp.zeros(w.shape, jnp.promote_types(w.dtype, "f4")), parameters)
 
 
-def at(tree: Tree, index: Any) -> Tree:
-    """Returns entry `index` of each array."""
-    select = partial(jax.lax.dynamic_index_in_dim, keepdims=False, allow_negative_indices=False)
-    is_traced = isinstance(index, jax.Array)
-    return jax.tree.map(lambda leaf: select(leaf, index) if is_traced else leaf[index], tree)
+def at(tree: Tree, index: jax.Array | int | tuple[int, ...]) -> Tree:
+    """Returns entry `index` of each array. A traced `index` must not be negative."""
+
+    def select(leaf: jax.Array) -> jax.Array:
+        if not isinstance(index, jax.Array):
+            return leaf[index]
+        return jax.lax.dynamic_index_in_dim(
+            leaf, index, keepdims=False, allow_negative_indices=False
+        )
+
+    return jax.tree.map(select, tree)
 
 
 def add(first: Tree | None, second: Tree) -> Tree:
@@ -175,7 +194,7 @@ def add(first: Tree | None, second: Tree) -> Tree:
     return second if first is None else jax.tree.map(jnp.add, first, second)
 
 
-def add_gradient(path: tuple[Any, ...], total: jax.Array, term: jax.Array) -> jax.Array:
+def add_gradient(path: KeyPath, total: jax.Array, term: jax.Array) -> jax.Array:
     """Returns `total` with the gradient of one more microbatch. An `OVERWRITTEN` variable keeps the
     largest one, so that a scale fits all microbatches."""
     if jax.tree_util.DictKey(OVERWRITTEN) in path:
@@ -189,6 +208,7 @@ def unless_dummy(is_real: jax.Array, function: Callable[[], Tree]) -> Tree:
     A cotangent of 0 would not do: a `custom_vjp` may add to it, and 0 · ∞ is NaN.
     """
     traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    # The arrays that the function closes over become inputs, so that each can be guarded.
     program = traced.jaxpr.replace(constvars=[], invars=traced.jaxpr.constvars)
     inputs = (
         _selected(is_real, x) if isinstance(x, jax.core.Tracer) and has_gradient(x) else x
@@ -200,12 +220,17 @@ def unless_dummy(is_real: jax.Array, function: Callable[[], Tree]) -> Tree:
 
 @jax.custom_jvp
 def _selected(is_real: jax.Array, x: jax.Array) -> jax.Array:
+    """Returns `x`, whose derivative is 0 unless it `is_real`."""
     return x
 
 
 @_selected.defjvp
-def _selected_jvp(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
-    return primals[1], jnp.where(primals[0], tangents[1], 0)
+def _selected_jvp(
+    primals: tuple[jax.Array, ...], tangents: tuple[jax.Array, ...]
+) -> tuple[jax.Array, jax.Array]:
+    is_real, x = primals
+    _, tangent = tangents
+    return x, jnp.where(is_real, tangent, 0)
 
 
 def has_gradient(array: jax.Array) -> bool:
@@ -239,8 +264,8 @@ def on_current_mesh(weights: jax.Array) -> jax.Array:
     JAX would else convert each layer's slice inside of the loop over layers, and save all of them
     for the backward pass: a second copy of the model.
     """
-    own, mesh = jax.typeof(weights).sharding.mesh, jax.sharding.get_abstract_mesh()
-    if own.empty or own.manual_axes == mesh.manual_axes:
+    mesh = jax.typeof(weights).sharding.mesh
+    if mesh.empty or mesh.manual_axes == jax.sharding.get_abstract_mesh().manual_axes:
         return weights
     return jax.lax.with_sharding_constraint(weights, jax.P(*[jax.P.UNCONSTRAINED] * weights.ndim))
 
@@ -248,9 +273,10 @@ def on_current_mesh(weights: jax.Array) -> jax.Array:
 def changed_on_any_stage(old: jax.Array, of_stages: jax.Array) -> jax.Array:
     """Returns a buffer with the entries that one of the stages has changed, [stages, ...]."""
     new = old
-    for own in of_stages:
-        is_changed = (own != old) & ((own == own) | (old == old))  # NaN differs from itself
-        new = jnp.where(is_changed, own, new)
+    for of_stage in of_stages:
+        # NaN differs from itself, but an entry that stays NaN has not changed.
+        is_changed = (of_stage != old) & ((of_stage == of_stage) | (old == old))
+        new = jnp.where(is_changed, of_stage, new)
     return new
 
 
@@ -272,7 +298,9 @@ def on_stages(
     """
     count = schedule.microbatches
     mesh = jax.sharding.get_abstract_mesh()
-    manual = {"stage", "data"} - {*mesh.manual_axes} if by_device else {"stage"}
+    manual = {"stage"}
+    if by_device:
+        manual = {"stage", "data"} - set(mesh.manual_axes)
     data_axes = ("data",) if "data" in manual and mesh.shape["data"] > 1 else ()
 
     def local(

@@ -6,7 +6,6 @@ and gradients back. If the chunks do not divide them, each stage stores a part o
 """
 
 from dataclasses import replace
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -48,7 +47,8 @@ class Stages:
 
         Raises UserError if the number of stages does not fit `microbatches`.
         """
-        stages, config = mesh.shape["stage"], config.on(mesh.devices.flat[0].platform)
+        stages = mesh.shape["stage"]
+        config = config.on(mesh.devices.flat[0].platform)
         schedule = config.build(stages, microbatches, has_full_remat)
         stored = schedule.chunks if is_arranged else None
         self.schedule = replace(schedule, stored=stored)
@@ -78,26 +78,31 @@ class Stages:
         """
         shared, batch, buffers = others
         schedule = self._safe_schedule(by_device) if backward else self._forward_schedule
-        in_layers, in_ends = (sum(w.size for w in jax.tree.leaves(x)) for x in (layers[0], shared))
-        is_small = schedule.skips_idle and SMALL_ENDS * in_layers > schedule.stages * in_ends
+        parameters, frozen = layers
+        # Stages that skip idle passes would have to wait for each other to share the loss.
+        has_small_ends = SMALL_ENDS * _size(parameters) > schedule.stages * _size(shared)
+        is_worth_sharing = not (schedule.skips_idle and has_small_ends)
 
-        def on_device(place: StageContext) -> tuple[Gradients, Any]:
-            place = place._replace(buffers=jax.tree.map(on_current_mesh, buffers))
-            parts = on_stage(model, place, not is_small)
-            self.shares_loss = parts.loss_axis is not None if backward else self.shares_loss
-            return executor.run(parts, place)
+        def on_device(context: StageContext) -> tuple[Gradients, Tree]:
+            context = context._replace(buffers=jax.tree.map(on_current_mesh, buffers))
+            parts = on_stage(model, context, is_worth_sharing)
+            if backward:
+                self.shares_loss = parts.loss_axis is not None
+            return executor.run(parts, context)
 
-        gradients, (*reports, new) = on_stages(
-            on_device, schedule, *layers, shared, batch, by_device
+        gradients, (layer_report, loss_report, buffers_of_stages) = on_stages(
+            on_device, schedule, parameters, frozen, shared, batch, by_device
         )
-        return gradients, joined(*reports), jax.tree.map(changed_on_any_stage, buffers, new)
+        report = joined(layer_report, loss_report)
+        return gradients, report, jax.tree.map(changed_on_any_stage, buffers, buffers_of_stages)
 
     def accepts(self, program: str) -> bool:
         """Returns whether stages can skip the passes of a compiled `program`. If not, it warns, and
         later traces are in lockstep."""
         if not executor.may_hang(program):
             return True
-        asked, self.schedule = self.schedule, self._in_lockstep()
+        asked = self.schedule
+        self.schedule = self._in_lockstep()
         warn_once(
             f"the schedule {asked.name} is replaced by {self.schedule.name} in lockstep, in which "
             "idle stages compute too: on this mesh, a pass has a collective-permute, which waits "
@@ -107,21 +112,23 @@ class Stages:
         return False
 
     def _in_lockstep(self) -> Schedule:
-        own = self.schedule
-        table = in_lockstep(own.name, own.stages, own.microbatches, own.rounds)
-        return replace(table, recomputes=own.recomputes, stored=own.stored)
+        asked = self.schedule
+        lockstep = in_lockstep(asked.name, asked.stages, asked.microbatches, asked.rounds)
+        return replace(lockstep, recomputes=asked.recomputes, stored=asked.stored)
 
     def _safe_schedule(self, by_device: bool) -> Schedule:
         """Returns the schedule for the current trace. If XLA partitions the passes, stages skip
         them only in a program that is checked."""
-        mesh, own = jax.sharding.get_abstract_mesh(), ("stage", "data")[: 1 + by_device]
-        if self.schedule.skips_idle and any(mesh.shape[a] > 1 for a in {*mesh.auto_axes} - {*own}):
+        mesh = jax.sharding.get_abstract_mesh()
+        manual_axes = {"stage", "data"} if by_device else {"stage"}
+        is_partitioned = any(mesh.shape[axis] > 1 for axis in set(mesh.auto_axes) - manual_axes)
+        if self.schedule.skips_idle and is_partitioned:
             if self.checks is None:
                 return self._in_lockstep()
             self.checks.append(self.schedule)
         return self.schedule
 
-    def in_rounds(self, stack: jax.Array, stored: Any) -> jax.Array:
+    def in_rounds(self, stack: jax.Array, stored: jax.ShapeDtypeStruct) -> jax.Array:
         """Returns a `stack` [layers, ...] in rounds. Copies of its last layer keep the padding
         finite. `stored` has its shape and sharding."""
         if not self.gathers_layers and self.schedule.rounds == 1:
@@ -129,14 +136,18 @@ class Stages:
         padded = jnp.concatenate([stack, *[stack[-1:]] * self.padding])
         return _as_stored(padded.reshape(self.schedule.rounds, -1, *stack.shape[1:]), stored)
 
-    def in_order(self, rounds: jax.Array, stored: Any) -> jax.Array:
+    def in_order(self, rounds: jax.Array, stored: jax.ShapeDtypeStruct) -> jax.Array:
         """Inverts `in_rounds`."""
         if not self.gathers_layers and self.schedule.rounds == 1:
             return rounds[0]
         return _as_stored(rounds, stored).reshape(-1, *rounds.shape[2:])[: self._count]
 
 
-def _as_stored(rounds: jax.Array, stored: Any) -> jax.Array:
+def _size(weights: Tree) -> int:
+    return sum(array.size for array in jax.tree.leaves(weights))
+
+
+def _as_stored(rounds: jax.Array, stored: jax.ShapeDtypeStruct) -> jax.Array:
     """Returns layers in `rounds` that `stage` splits like the `stored` ones. XLA then exchanges the
     parts of the layers, and gathers no stack."""
     free = jax.P.UNCONSTRAINED
