@@ -1,14 +1,25 @@
-"""Reads, replaces or removes single operations of a traced program, also in its loops and calls."""
+"""Reads, replaces or removes single operations of a traced program, also in its loops and calls.
+
+A rewrite gets one equation at a time, and returns the equations that replace it. For example:
+
+    b = exp a              b = exp a
+    c = square b     ->    c = mul b b
+    d = neg c              d = neg c
+
+`call_rewritten` and `with_rewrites` apply rewrites to a function. `inlined` and `as_call` build the
+new equations from a Python function. The other functions answer questions about a program.
+"""
 
 import operator
 import os
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import compress, takewhile
-from typing import Any, NamedTuple
+from itertools import compress
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
+from jax.core import ShapedArray
 from jax.extend.core import (
     ClosedJaxpr,
     Jaxpr,
@@ -21,18 +32,26 @@ from jax.extend.core import (
 from jax.interpreters.partial_eval import dce_jaxpr
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
+from research.base import Tree
 from research.errors import user_place
 from research.hosts.system import jax_internals
 from research.parallel.surroundings import AROUND
 
 JAX = jax.__path__[0] + os.sep
+"""The folder of JAX's source files."""
 PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
+"""The folder of this package's source files."""
 CALLS = ("jit", "remat2", "closed_call")
+"""Primitives that run their body once, on their own operands."""
 CUSTOM = ("custom_jvp_call", "custom_vjp_call")
+"""Primitives of functions that have a custom derivative."""
 LINEAR = {
     *("add", "add_any", "sub", "neg", "reduce_sum", "stop_gradient", "sharding_constraint"),
     *("reshape", "squeeze", "broadcast_in_dim", "transpose", "slice", "concatenate", "stack"),
 }
+"""Primitives that are linear in all their operands together."""
+
+Atom = Var | Literal
 Nesting = tuple[tuple[Jaxpr, JaxprEqn], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
 Rewrite = Callable[[JaxprEqn, Nesting], list[JaxprEqn] | None]
@@ -48,137 +67,310 @@ class Note(NamedTuple):
     is_replaced: bool
 
 
-def call_rewritten(function: Callable[[], Any], *rewrites: Rewrite, axes: Any = None) -> Any:
-    """Returns `function()`, computed by its program after these `rewrites`, in their order. They
-    have to remove any collectives over the further `axes`, which are pairs of name and size."""
+# Applying rewrites
+
+
+def call_rewritten(
+    function: Callable[[], Tree],
+    *rewrites: Rewrite,
+    axes: Sequence[tuple[str, int]] | None = None,
+) -> Tree:
+    """Returns `function()`, computed by its program after these `rewrites`, in their order.
+
+    The rewrites have to remove any collectives over the further `axes`: pairs of name and size.
+    """
     if not rewrites:
         return function()
-    traced, shapes = jax.make_jaxpr(function, return_shape=True, axis_env=axes)()
+    program, shapes = jax.make_jaxpr(function, return_shape=True, axis_env=axes)()
     for rewrite in rewrites:
-        traced = _rewritten(traced, rewrite, ())
-    return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(traced)())
+        program = rewritten_program(program, rewrite)
+    return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(program)())
 
 
 def with_rewrites(
-    function: Callable[[], Any], parameters: Any, rewrites: Sequence[Rewrite], notes: list[Note]
-) -> Callable[[], Any]:
+    function: Callable[[], Tree], parameters: Tree, rewrites: Sequence[Rewrite], notes: list[Note]
+) -> Callable[[], Tree]:
     """Returns `function` after these `rewrites`.
 
     The `parameters` that it closes over are the inputs of the program that the rewrites see.
     """
     if not rewrites:
         return function
-    as_traced, shapes = jax.make_jaxpr(function, return_shape=True)()
-    traced = without_closures(as_traced)
-    values = dict(zip(traced.jaxpr.constvars, traced.consts, strict=True))
-    known = set(map(id, jax.tree.leaves(parameters)))
-    inputs = {each: values.pop(each) for each in [*values] if id(values[each]) in known}
-    jaxpr = traced.jaxpr.replace(constvars=[*values], invars=[*inputs])
-    program = written = ClosedJaxpr(jaxpr, [*values.values()])
+    traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    self_contained = without_closures(traced)
+    original, inputs = _with_parameters_as_inputs(self_contained, parameters)
+    program = original
     for rewrite in rewrites:
-        program = _rewritten(program, rewrite, ())
-    if program is written and traced is not as_traced:
-        return function  # with the user's own rules
-    for equation in _closed_derivatives(jaxpr):
-        text = "nothing is rewritten, because a custom derivative closes over a traced array"
-        notes[:] = notes if program is written else [Note(text, place_of(equation), False)]
+        program = rewritten_program(program, rewrite)
+
+    is_changed = program is not original
+    had_closures = self_contained is not traced
+    if had_closures and not is_changed:
+        return function  # which keeps the user's own rules of differentiation
+    obstacle = next(_closed_derivatives(original.jaxpr), None)
+    if obstacle is not None:
+        if is_changed:
+            # The notes so far report replacements that will not run.
+            text = "nothing is rewritten, because a custom derivative closes over a traced array"
+            notes[:] = [Note(text, place_of(obstacle), is_replaced=False)]
         return function
-    run = partial(jaxpr_as_fun(program), *inputs.values())
+    run = partial(jaxpr_as_fun(program), *inputs)
     return lambda: jax.tree.unflatten(jax.tree.structure(shapes), run())
 
 
+def _with_parameters_as_inputs(
+    program: ClosedJaxpr, parameters: Tree
+) -> tuple[ClosedJaxpr, list[jax.Array]]:
+    """Returns a program that takes its constant `parameters` as inputs, and the values of these."""
+    parameter_ids = set(map(id, jax.tree.leaves(parameters)))
+    inputs = {}
+    constants = {}
+    for variable, value in zip(program.jaxpr.constvars, program.consts, strict=True):
+        if id(value) in parameter_ids:
+            inputs[variable] = value
+        else:
+            constants[variable] = value
+    jaxpr = program.jaxpr.replace(constvars=[*constants], invars=[*inputs])
+    return ClosedJaxpr(jaxpr, [*constants.values()]), [*inputs.values()]
+
+
 def rewritten_program(program: ClosedJaxpr, rewrite: Rewrite) -> ClosedJaxpr:
-    """Returns a program after one `rewrite`, which also gets the equations of loops and calls."""
+    """Returns a program after one `rewrite`, which also gets the equations of loops and calls.
+
+    It returns the same object if the rewrite replaces nothing.
+    """
     return _rewritten(program, rewrite, ())
 
 
-def without_closures(program: Any) -> Any:
-    """Returns a freshly traced program, whose custom derivatives get the traced arrays that their
-    rules close over as operands. JAX calls a rule only later, when these tracers are dead."""
-    return _rewritten(program, _with_closure, ())
+def _rewritten(value: Any, rewrite: Rewrite, outer: Nesting) -> Any:
+    """Returns a program, or any parameter of an equation, with the programs in it rewritten."""
+    if type(value) is tuple:  # the branches of a condition
+        return tuple(_rewritten(branch, rewrite, outer) for branch in value)
+    # In newer versions of JAX, both classes are one, and a program is its own `jaxpr`.
+    if isinstance(value, ClosedJaxpr) and value.jaxpr is not value:
+        jaxpr = _rewritten(value.jaxpr, rewrite, outer)
+        return value if jaxpr is value.jaxpr else value.replace(jaxpr=jaxpr)
+    if not isinstance(value, Jaxpr):
+        return value
+
+    equations: list[JaxprEqn] = []
+    is_changed = False
+    for equation in value.eqns:
+        nesting = (*outer, (value, equation))
+        updated = _with_rewritten_bodies(equation, rewrite, nesting)
+        replacement = rewrite(updated, nesting)
+        equations += [updated] if replacement is None else replacement
+        if updated is not equation or replacement is not None:
+            is_changed = True
+    return value.replace(eqns=equations) if is_changed else value
 
 
-def _with_closure(equation: Any, nesting: Nesting) -> list[Any] | None:
-    if equation.primitive.name not in CUSTOM or is_from(
-        call := equation.params["call_jaxpr"], JAX, PACKAGE
-    ):
+def _with_rewritten_bodies(equation: JaxprEqn, rewrite: Rewrite, nesting: Nesting) -> JaxprEqn:
+    """Returns a loop or a call with its bodies rewritten, or the same object if none changes."""
+    params = {name: _rewritten(value, rewrite, nesting) for name, value in equation.params.items()}
+    # Tuples are always new objects, so only their elements show a change.
+    after = jax.tree.leaves(params)
+    before = jax.tree.leaves(dict(equation.params))
+    if any(map(operator.is_not, after, before)):
+        return equation.replace(params=params)
+    return equation
+
+
+# Custom derivatives
+
+
+def without_closures(program: ClosedJaxpr) -> ClosedJaxpr:
+    """Returns a freshly traced program in which no custom derivative closes over a traced array.
+
+    JAX calls a rule only later, when these tracers are dead. So they become operands:
+
+        s = exp t                               s = exp t
+        y = f x     # its rule reads s    ->    y = f x s
+    """
+    return rewritten_program(program, _closure_as_operands)
+
+
+def _closure_as_operands(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+    """Replaces a user's custom derivative with one that takes its closure as further operands."""
+    if equation.primitive.name not in CUSTOM or not _is_of_user(equation):
         return None
-    if (rule := derivative_of(equation)) is None:
+    derivative = derivative_of(equation)
+    if derivative is None:
         return None
-    program, atoms = nesting[-1][0], [*map(jax_internals.variable_of, rule.consts)]
-    earlier = takewhile(lambda each: each is not nesting[-1][1], program.eqns)
-    known = {*program.constvars, *program.invars, *(v for each in earlier for v in each.outvars)}
-    closed = {n: x for n, x in enumerate(atoms) if isinstance(x, Literal) or x in known}
-    if not closed:
+    closure = _closure_of(derivative, *nesting[-1])
+    if not closure:
         return None
-    size, fixed = len(equation.invars), equation.params.get("num_consts", 0)
-    constants = [None if n in closed else value for n, value in enumerate(rule.consts)]
 
-    def backward(inputs: Any, cotangents: Any) -> tuple[Any, ...]:
-        values = dict(enumerate(constants)) | dict(zip(closed, inputs[size:], strict=True))
-        given = dict(zip(rule.jaxpr.constvars, values.values(), strict=True))
-        run = as_function(rule, rule.eqns, rule.jaxpr.invars, rule.jaxpr.outvars, given)
-        found = iter(run(*inputs[:size], *compress(cotangents, map(is_float, equation.outvars))))
-        own = (next(found) if is_float(each) else None for each in equation.invars[fixed:])
-        return (*[None] * fixed, *own, *[None] * len(closed))
-
-    function = jax.custom_vjp(lambda *inputs: jaxpr_as_fun(call)(*inputs[:size]))
-    function.defvjp(lambda *inputs: (function(*inputs), inputs), backward)
-    [new] = inlined(equation, function, [*equation.invars, *closed.values()], equation.outvars)
+    function = _taking_closure(equation, derivative, closure)
+    operands = [*equation.invars, *closure.values()]
+    [replacement] = inlined(equation, function, operands, equation.outvars)
     # The user's own program tells all later passes that the rule is theirs.
-    inputs = [*call.jaxpr.invars, *(Var(each.aval) for each in closed.values())]
-    own = ClosedJaxpr(call.jaxpr.replace(invars=inputs), call.consts)
-    return [new.replace(params={**new.params, "call_jaxpr": own})]
+    call = equation.params["call_jaxpr"]
+    inputs = [*call.jaxpr.invars, *(Var(atom.aval) for atom in closure.values())]
+    body = ClosedJaxpr(call.jaxpr.replace(invars=inputs), call.consts)
+    return [replacement.replace(params={**replacement.params, "call_jaxpr": body})]
 
 
-def _closed_derivatives(jaxpr: Any) -> Iterator[Any]:
+def _closure_of(derivative: ClosedJaxpr, program: Jaxpr, equation: JaxprEqn) -> dict[int, Atom]:
+    """Returns the constants of a `derivative` that `program` knows before `equation`, by number."""
+    defined = {*program.constvars, *program.invars}
+    for earlier in program.eqns:
+        if earlier is equation:
+            break
+        defined.update(earlier.outvars)
+    atoms = map(jax_internals.variable_of, derivative.consts)
+    return {
+        number: atom
+        for number, atom in enumerate(atoms)
+        if isinstance(atom, Literal) or atom in defined
+    }
+
+
+def _taking_closure(
+    equation: JaxprEqn, derivative: ClosedJaxpr, closure: Mapping[int, Atom]
+) -> Callable[..., Tree]:
+    """Returns the function of `equation` as a `custom_vjp` of its operands and its `closure`."""
+    call = equation.params["call_jaxpr"]
+    num_operands = len(equation.invars)
+    num_constants = equation.params.get("num_consts", 0)
+    jaxpr = derivative.jaxpr
+
+    def backward(inputs: Sequence[jax.Array], cotangents: Sequence[jax.Array]) -> Tree:
+        values = list(derivative.consts)
+        for number, value in zip(closure, inputs[num_operands:], strict=True):
+            values[number] = value
+        constants = dict(zip(jaxpr.constvars, values, strict=True))
+        run = as_function(derivative, jaxpr.eqns, jaxpr.invars, jaxpr.outvars, constants)
+        float_cotangents = compress(cotangents, map(is_float, equation.outvars))
+        float_gradients = iter(run(*inputs[:num_operands], *float_cotangents))
+        gradients = [
+            next(float_gradients) if is_float(operand) else None
+            for operand in equation.invars[num_constants:]
+        ]
+        return (*[None] * num_constants, *gradients, *[None] * len(closure))
+
+    function = jax.custom_vjp(lambda *inputs: jaxpr_as_fun(call)(*inputs[:num_operands]))
+    function.defvjp(lambda *inputs: (function(*inputs), inputs), backward)
+    return function
+
+
+def _closed_derivatives(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
     """Yields the custom derivatives that JAX cannot compute after their trace has ended."""
     for equation in jaxpr.eqns:
         if equation.primitive.name not in CUSTOM:
             for body in jaxprs_in_params(equation.params):
                 yield from _closed_derivatives(body)
-        elif not is_from(equation.params["call_jaxpr"], JAX, PACKAGE):
-            traced = derivative_of(equation)
-            if traced is None or any(isinstance(x, jax.core.Tracer) for x in traced.consts):
+        elif _is_of_user(equation):
+            derivative = derivative_of(equation)
+            if derivative is None or _closes_over_tracer(derivative):
                 yield equation
 
 
-def is_from(program: Any, *folders: str) -> bool:
-    """Returns whether the function of a traced program is defined in one of these `folders`."""
-    source = getattr(program, "jaxpr", program).debug_info.func_src_info or ""
-    return any(folder in source for folder in folders)
+def _closes_over_tracer(program: ClosedJaxpr) -> bool:
+    return any(isinstance(constant, jax.core.Tracer) for constant in program.consts)
 
 
-def inlined(
-    equation: Any, function: Callable[..., Any], inputs: Sequence[Any], outputs: Sequence[Any] = ()
-) -> list[Any]:
-    """Returns the equations of `outputs = function(*inputs)`, with the scopes and the source line
-    of `equation`. Without `outputs`, the results are new variables."""
-    with jax_internals.context_of(equation):
-        jaxpr = jax.make_jaxpr(lambda *x: function(*x))(*(each.aval for each in inputs)).jaxpr
-    names = dict(zip([*jaxpr.invars, *jaxpr.outvars], [*inputs, *outputs], strict=False))
+def _is_of_user(custom_call: JaxprEqn) -> bool:
+    return not is_from(custom_call.params["call_jaxpr"], JAX, PACKAGE)
 
-    def renamed(atoms: Any) -> list[Any]:
-        return [names.get(each, each) if isinstance(each, Var) else each for each in atoms]
 
-    source = jax_internals.source_of(equation)
+def derivative_of(equation: JaxprEqn) -> ClosedJaxpr | None:
+    """Returns the program from the operands and the cotangents of a custom derivative to the
+    gradients. It is None if JAX cannot trace it."""
+    # New variables, because an operand may be a literal or may occur twice.
+    inputs = [Var(operand.aval) for operand in equation.invars]
+    alone = equation.params["call_jaxpr"].jaxpr.replace(
+        constvars=[],
+        invars=inputs,
+        outvars=equation.outvars,
+        eqns=[equation.replace(invars=[*inputs])],
+    )
+    num_constants = equation.params.get("num_consts", 0)
+
+    def derivative(operands: list[jax.Array], cotangents: list[jax.Array]) -> list[jax.Array]:
+        def floats(*varying: jax.Array) -> list[jax.Array]:
+            results = jaxpr_as_fun(ClosedJaxpr(alone, []))(*operands[:num_constants], *varying)
+            return [*compress(results, map(is_float, equation.outvars))]
+
+        _, pullback = jax.vjp(floats, *operands[num_constants:])
+        gradients = pullback(cotangents)
+        return [gradient for gradient in gradients if gradient.dtype != jax.dtypes.float0]
+
+    try:
+        with jax_internals.context_of(equation):
+            cotangents = [shape_of(result) for result in equation.outvars if is_float(result)]
+            trace = jax.make_jaxpr(derivative, axis_env=_axes_of_collectives())
+            return trace([*map(shape_of, inputs)], cotangents)
+    except Exception:  # a user's rule may raise anything
+        return None
+
+
+def _axes_of_collectives() -> list[tuple[str, int]]:
+    """Returns the names and sizes of the axes that a rule inside a `shard_map` may use."""
+    mesh = jax.sharding.get_abstract_mesh()
     return [
-        e.replace(renamed(e.invars), renamed(e.outvars), source_info=source) for e in jaxpr.eqns
+        (axis, mesh.shape[axis]) for axis in mesh.manual_axes if axis not in AROUND.now.unbound_axes
     ]
 
 
-def as_call(equation: Any, function: Callable[..., Any]) -> Any:
+def is_custom_gradient(equation: JaxprEqn) -> bool:
+    """Returns whether `equation` is a `custom_vjp` whose gradient need not be linear in its
+    cotangent. Those of JAX and of this package are linear."""
+    return equation.primitive.name == "custom_vjp_call" and _is_of_user(equation)
+
+
+def has_custom_gradient(equation: JaxprEqn) -> bool:
+    """Returns whether `equation` is or contains such a `custom_vjp`."""
+    if is_custom_gradient(equation):
+        return True
+    bodies = jaxprs_in_params(equation.params)
+    return any(has_custom_gradient(inner) for body in bodies for inner in body.eqns)
+
+
+# Between functions and equations
+
+
+def inlined(
+    equation: JaxprEqn,
+    function: Callable[..., Tree],
+    inputs: Sequence[Atom],
+    outputs: Sequence[Atom] = (),
+) -> list[JaxprEqn]:
+    """Returns the equations of `outputs = function(*inputs)`, with the scopes and the source line
+    of `equation`. Without `outputs`, the results are new variables."""
+    with jax_internals.context_of(equation):
+        # JAX caches traces by function. A new lambda gets variables that no other call shares.
+        trace = jax.make_jaxpr(lambda *x: function(*x))
+        jaxpr = trace(*(atom.aval for atom in inputs)).jaxpr
+    outer_atoms = dict(zip([*jaxpr.invars, *jaxpr.outvars], [*inputs, *outputs], strict=False))
+
+    def renamed(atoms: Sequence[Atom]) -> list[Any]:
+        return [outer_atoms.get(atom, atom) if isinstance(atom, Var) else atom for atom in atoms]
+
+    source = jax_internals.source_of(equation)
+    return [
+        inner.replace(renamed(inner.invars), renamed(inner.outvars), source_info=source)
+        for inner in jaxpr.eqns
+    ]
+
+
+def as_call(equation: JaxprEqn, function: Callable[..., Tree]) -> JaxprEqn:
     """Returns an equation that computes the results of `equation` by `function`."""
     with jax_internals.context_of(equation):
-        [call] = jax.make_jaxpr(jax.jit(function))(*(each.aval for each in equation.invars)).eqns
+        trace = jax.make_jaxpr(jax.jit(function))
+        [call] = trace(*(operand.aval for operand in equation.invars)).eqns
     return equation.replace(primitive=call.primitive, params=call.params)
 
 
 def as_function(
-    program: Any, equations: Sequence[Any], inputs: Any, outputs: Any, constants: Any = None
-) -> Callable[..., Any]:
+    program: Jaxpr | ClosedJaxpr,
+    equations: Sequence[JaxprEqn],
+    inputs: Iterable[Atom],
+    outputs: Iterable[Atom],
+    constants: Mapping[Var, Tree] | None = None,
+) -> Callable[..., Tree]:
     """Returns some `equations` as a function, with these `constants` (None: the program's)."""
-    jaxpr = getattr(program, "jaxpr", program)
+    jaxpr = _jaxpr_of(program)
     if constants is None:
         constants = dict(zip(jaxpr.constvars, program.consts, strict=True))
     part = jaxpr.replace(
@@ -186,12 +378,19 @@ def as_function(
         invars=[*constants, *inputs],
         outvars=[*outputs],
         eqns=[*equations],
-        effects=frozenset(effect for each in equations for effect in each.effects),
+        effects=frozenset(effect for equation in equations for effect in equation.effects),
     )
     return partial(jaxpr_as_fun(ClosedJaxpr(part, [])), *constants.values())
 
 
-def equations_of(jaxpr: Any) -> Iterator[Any]:
+def _jaxpr_of(program: Jaxpr | ClosedJaxpr) -> Jaxpr:
+    return getattr(program, "jaxpr", program)
+
+
+# What depends on what
+
+
+def equations_of(jaxpr: Jaxpr | ClosedJaxpr) -> Iterator[Any]:
     """Yields the equations of a traced program, with those of its loops and calls."""
     for equation in jaxpr.eqns:
         yield equation
@@ -200,144 +399,142 @@ def equations_of(jaxpr: Any) -> Iterator[Any]:
                 yield from equations_of(value)
 
 
-def pruned(jaxpr: Any, outputs: Sequence[bool] | None = None, **options: Any) -> tuple[Any, Any]:
+def pruned(
+    jaxpr: Jaxpr, outputs: Sequence[bool] | None = None, **options: bool | Sequence[bool]
+) -> tuple[Jaxpr, list[bool]]:
     """Returns the part of `jaxpr` that these `outputs` need (None: all), and the inputs it uses."""
     needed = [True] * len(jaxpr.outvars) if outputs is None else list(outputs)
     with use_abstract_mesh(AbstractMesh((), ())):  # a `shard_map` in it may have other devices
         return dce_jaxpr(jaxpr, needed, **options)
 
 
-def needed_for(equations: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:
+def needed_for(equations: Sequence[JaxprEqn], outputs: Sequence[Atom]) -> list[JaxprEqn]:
     """Returns the `equations` on which the `outputs` depend. Unlike `pruned`, it drops effects."""
-    needed, kept = {each for each in outputs if isinstance(each, Var)}, []
+    needed = {output for output in outputs if isinstance(output, Var)}
+    kept = []
     for equation in reversed(equations):
         if not needed.isdisjoint(equation.outvars):
-            needed.update(each for each in equation.invars if isinstance(each, Var))
+            needed.update(operand for operand in equation.invars if isinstance(operand, Var))
             kept.append(equation)
     return kept[::-1]
 
 
-def connected(equations: Sequence[Any], given: Iterable[Any], backward: bool = False) -> set[Var]:
-    """Returns the floats that a derivative leads to from the `given` ones, or a gradient."""
-    reached, order = {v for v in given if isinstance(v, Var) and is_float(v)}, -1 if backward else 1
-    for each in equations[::order]:
-        sources, targets = (each.invars, each.outvars)[::order]
-        flags = [isinstance(v, Var) and v in reached for v in sources]
-        if not any(flags) or each.primitive.name == "stop_gradient":
+def connected(
+    equations: Sequence[JaxprEqn], given: Iterable[Atom], backward: bool = False
+) -> set[Var]:
+    """Returns the floats to which a derivative flows from the `given` ones.
+
+    With `backward`, it follows a gradient from results to operands.
+    """
+    reached = _float_variables(given)
+    for equation in reversed(equations) if backward else equations:
+        sources, targets = _sources_and_targets(equation, backward)
+        is_reached = _are_among(sources, reached)
+        if not any(is_reached) or equation.primitive.name == "stop_gradient":
             continue
-        if each.primitive.name in CALLS:
-            [body] = jaxprs_in_params(each.params)
-            inputs, outputs = (body.invars, body.outvars)[::order]
-            inner = connected(body.eqns, compress(inputs, flags), backward)
-            targets = compress(targets, (isinstance(v, Var) and v in inner for v in outputs))
-        reached.update(v for v in targets if isinstance(v, Var) and is_float(v))
+        if equation.primitive.name in CALLS:
+            # A call connects only those operands and results that its body connects.
+            [body] = jaxprs_in_params(equation.params)
+            body_sources, body_targets = _sources_and_targets(body, backward)
+            reached_in_body = connected(body.eqns, compress(body_sources, is_reached), backward)
+            targets = [*compress(targets, _are_among(body_targets, reached_in_body))]
+        reached |= _float_variables(targets)
     return reached
 
 
-def is_linear(equation: Any, terms: set[Var], zeros: Container[Var] = ()) -> bool:
+def _sources_and_targets(
+    node: Jaxpr | JaxprEqn, backward: bool
+) -> tuple[Sequence[Atom], Sequence[Atom]]:
+    if backward:
+        return node.outvars, node.invars
+    return node.invars, node.outvars
+
+
+def _float_variables(atoms: Iterable[Atom]) -> set[Var]:
+    return {atom for atom in atoms if isinstance(atom, Var) and is_float(atom)}
+
+
+def _are_among(atoms: Sequence[Atom], variables: set[Var]) -> list[bool]:
+    return [isinstance(atom, Var) and atom in variables for atom in atoms]
+
+
+# Single equations and variables
+
+
+def is_linear(equation: JaxprEqn, terms: set[Var], zeros: Container[Var] = ()) -> bool:
     """Returns whether `equation` is linear in the `terms`, so that they can be added afterwards."""
-    name, flags = equation.primitive.name, [each in terms for each in equation.invars]
-    if name in ("mul", "div"):
-        return flags == [True, False] or (name == "mul" and flags == [False, True])
+    name = equation.primitive.name
+    is_term = [operand in terms for operand in equation.invars]
+    if name == "mul":
+        return is_term in ([True, False], [False, True])
+    if name == "div":
+        return is_term == [True, False]
     if name == "convert_element_type":
         return is_float(equation.outvars[0])
-    return name in LINEAR and all(each in terms or each in zeros for each in equation.invars)
+    if name not in LINEAR:
+        return False
+    # Any other operand would be counted once for each term.
+    return all(operand in terms or operand in zeros for operand in equation.invars)
 
 
-def scan_inputs(scan: Any, inputs: Sequence[Any]) -> tuple[Any, Any, Any]:
+class ScanInputs(NamedTuple):
+    """The three slices of a sequence that has one entry for each operand of a scan."""
+
+    constants: Any
+    carry: Any
+    """The entries of the first carry."""
+    stacks: Any
+    """The entries of the arrays from which each iteration gets one row."""
+
+
+def scan_inputs(scan: JaxprEqn, inputs: Sequence[object]) -> ScanInputs:
     """Returns the `inputs` of a scan in three parts: constants, the first carry, and stacks."""
+    # Only a stack has another rank inside the body than outside.
     body = scan.params["jaxpr"]
-    whole, carried = (
-        sum(a.aval.ndim == b.ndim for a, b in zip(*pair, strict=True))
-        for pair in ((scan.invars, body.in_avals), (scan.outvars, body.out_avals))
+    first_stack = _count_equal_ranks(scan.invars, body.in_avals)
+    num_carried = _count_equal_ranks(scan.outvars, body.out_avals)
+    first_carry = first_stack - num_carried
+    return ScanInputs(
+        constants=inputs[:first_carry],
+        carry=inputs[first_carry:first_stack],
+        stacks=inputs[first_stack:],
     )
-    return inputs[: whole - carried], inputs[whole - carried : whole], inputs[whole:]
 
 
-def place_of(equation: Any) -> str | None:
+def _count_equal_ranks(atoms: Sequence[Atom], types: Sequence[ShapedArray]) -> int:
+    pairs = zip(map(_type_of, atoms), types, strict=True)
+    return sum(1 for outer, inner in pairs if outer.ndim == inner.ndim)
+
+
+def is_from(program: Jaxpr | ClosedJaxpr, *folders: str) -> bool:
+    """Returns whether the function of a traced program is defined in one of these `folders`."""
+    source = _jaxpr_of(program).debug_info.func_src_info or ""
+    return any(folder in source for folder in folders)
+
+
+def place_of(equation: JaxprEqn) -> str | None:
     """Returns the user's file and line that have traced `equation`."""
     frames = jax_internals.frames_of(equation)
     return user_place((frame.file_name, frame.line_num) for frame in frames)
 
 
-def caller_of(equation: Any) -> str:
+def caller_of(equation: JaxprEqn) -> str:
     """Returns the file that has called JAX for `equation`, or an empty text."""
     files = (frame.file_name for frame in jax_internals.frames_of(equation))
     return next((file for file in files if not file.startswith(JAX)), "")
 
 
-def is_custom_gradient(equation: Any) -> bool:
-    """Returns whether `equation` is a `custom_vjp` whose gradient need not be linear in its
-    cotangent. Those of JAX and of this package are linear."""
-    if equation.primitive.name != "custom_vjp_call":
-        return False
-    return not is_from(equation.params["call_jaxpr"], JAX, PACKAGE)
-
-
-def has_custom_gradient(equation: Any) -> bool:
-    """Returns whether `equation` is or contains such a `custom_vjp`."""
-    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
-    return is_custom_gradient(equation) or any(map(has_custom_gradient, inner))
-
-
-def is_float(variable: Any) -> bool:
+def is_float(variable: Atom) -> bool:
     """Returns whether JAX differentiates values of this variable's type."""
-    return jnp.issubdtype(variable.aval.dtype, jnp.inexact)
+    return jnp.issubdtype(_type_of(variable).dtype, jnp.inexact)
 
 
-def shape_of(variable: Any) -> jax.ShapeDtypeStruct:
-    """Returns the shape, the type and the explicit sharding of a variable."""
-    aval = variable.aval
+def shape_of(variable: Atom) -> jax.ShapeDtypeStruct:
+    """Returns the shape, the dtype and the explicit sharding of a variable."""
+    aval = _type_of(variable)
     sharding = aval.sharding if any(aval.sharding.spec) else None
     return jax.ShapeDtypeStruct(aval.shape, aval.dtype, sharding=sharding)
 
 
-def derivative_of(equation: Any) -> Any:
-    """Returns the program from the operands and the cotangents of a custom derivative to the
-    gradients. It is None if JAX cannot trace it."""
-    inputs, call = [Var(each.aval) for each in equation.invars], equation.params["call_jaxpr"]
-    alone = call.jaxpr.replace(
-        constvars=[],
-        invars=inputs,
-        outvars=equation.outvars,
-        eqns=[equation.replace(invars=inputs)],
-    )
-    fixed = equation.params.get("num_consts", 0)
-
-    def derivative(operands: list[Any], cotangents: list[Any]) -> Any:
-        def floats(*varying: Any) -> list[Any]:
-            results = jaxpr_as_fun(ClosedJaxpr(alone, []))(*operands[:fixed], *varying)
-            return [*compress(results, map(is_float, equation.outvars))]
-
-        gradients = jax.vjp(floats, *operands[fixed:])[1](cotangents)
-        return [each for each in gradients if each.dtype != jax.dtypes.float0]
-
-    try:
-        with jax_internals.context_of(equation):
-            cotangents = [*map(shape_of, filter(is_float, equation.outvars))]
-            mesh = jax.sharding.get_abstract_mesh()  # in a `shard_map`, it may have collectives
-            visible = (axis for axis in mesh.manual_axes if axis not in AROUND.now.unbound_axes)
-            axes = [(axis, mesh.shape[axis]) for axis in visible]
-            return jax.make_jaxpr(derivative, axis_env=axes)([*map(shape_of, inputs)], cotangents)
-    except Exception:
-        return None
-
-
-def _rewritten(program: Any, rewrite: Rewrite, outer: Nesting) -> Any:
-    if type(program) is tuple:  # the branches of a condition
-        return tuple(_rewritten(branch, rewrite, outer) for branch in program)
-    if isinstance(program, ClosedJaxpr) and program.jaxpr is not program:
-        inner = _rewritten(program.jaxpr, rewrite, outer)
-        return program if inner is program.jaxpr else program.replace(jaxpr=inner)
-    if not isinstance(program, Jaxpr):
-        return program
-    equations, is_changed = list[Any](), False
-    for equation in program.eqns:
-        nesting = (*outer, (program, equation))
-        params = {name: _rewritten(x, rewrite, nesting) for name, x in equation.params.items()}
-        is_new = any(map(operator.is_not, *map(jax.tree.leaves, (params, dict(equation.params)))))
-        updated = equation.replace(params=params) if is_new else equation
-        replacement = rewrite(updated, nesting)
-        equations += [updated] if replacement is None else replacement
-        is_changed = is_changed or is_new or replacement is not None
-    return program.replace(eqns=equations) if is_changed else program
+def _type_of(array: Atom) -> ShapedArray:
+    return cast(ShapedArray, array.aval)
