@@ -1,11 +1,16 @@
 """Converts between a module's own tree of parameters and the state, which stacks its lists.
 
+    the module's tree                    the state
+    layers/0/kernel  [64, 256]
+    layers/1/kernel  [64, 256]    <->    layers/kernel  [3, 64, 256]
+    layers/2/kernel  [64, 256]
+
 Names, masks and random draws belong to the module's tree. `layers/2/kernel` is found there, and
 only then becomes a row of the stored array `layers/kernel`.
 """
 
-from collections.abc import Callable, Mapping
-from functools import partial, reduce
+from collections.abc import Callable, Container, Hashable, Iterable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -17,6 +22,8 @@ from research.parallel.layout import axes_of_spec, spread
 from research.parallel.stacked_layers import LayerOrder, Position, arranged, layer_at, positions
 
 Path = tuple[Any, ...]
+FlatTree = dict[Path, Tree]
+"""The parts of a nested dict, by their paths."""
 
 
 class Name(str):
@@ -40,25 +47,30 @@ class Rows(NamedTuple):
         """The position of each of the `paths`."""
         return positions(self.sizes, self.order)
 
-    def axis(self, stack: Any) -> int:
+    def axis(self, stack: jax.Array | jax.ShapeDtypeStruct) -> int:
         """Returns the first dimension of layers. Those before it count clients or models."""
         return max(stack.ndim - len(self.sizes) - self.rank, 0)
 
-    def layer(self, position: Position, stack: Any) -> Any:
+    def layer(self, position: Position, stack: Tree) -> Tree:
         """Returns a layer of `stack`. Every pipeline stage has a part of an abstract one."""
-        start, end = self.axis(stack), self.axis(stack) + len(self.sizes)
+        start = self.axis(stack)
         if not isinstance(stack, jax.ShapeDtypeStruct):
             return layer_at(stack, position, start)
-        shape, sharding = stack.shape[:start] + stack.shape[end:], stack.sharding
+        end = start + len(self.sizes)
+        shape = stack.shape[:start] + stack.shape[end:]
+        sharding = stack.sharding
         if isinstance(sharding, jax.NamedSharding):
+            # The mesh axes that have split the layers now split the layer's own dimensions.
             spec = tuple(sharding.spec)
-            others, axes = spec[:start] + spec[end:], axes_of_spec(jax.P(*spec[start:end]))
-            sharding = sharding.update(spec=spread(others, shape, axes, sharding.mesh))
+            layer_spec = spec[:start] + spec[end:]
+            freed_axes = axes_of_spec(jax.P(*spec[start:end]))
+            sharding = sharding.update(spec=spread(layer_spec, shape, freed_axes, sharding.mesh))
         return stack.update(shape=shape, sharding=sharding)
 
     def stack(self, *layers: jax.Array) -> jax.Array:
         """Inverts `layer`."""
-        shape, axis = layers[0].shape, max(layers[0].ndim - self.rank, 0)
+        shape = layers[0].shape
+        axis = max(layers[0].ndim - self.rank, 0)
         rows = arranged(jnp.stack(layers, axis), self.order, axis)
         return rows.reshape(*shape[:axis], *self.sizes, *shape[axis:])
 
@@ -69,9 +81,13 @@ class StackedLists:
     `joins` says that a run takes each stack for one array, as those up to version 0.7 did.
     """
 
-    def __init__(self, stacks: Mapping[Path, Rows] = {}, own: Any = (), joins: bool = False):
-        self.stacks, self.joins = stacks, joins
+    def __init__(
+        self, stacks: Mapping[Path, Rows] = {}, own: Iterable[Path] = (), joins: bool = False
+    ):
+        self.stacks = stacks
+        self.joins = joins
         self.owners = {layer: path for path, rows in stacks.items() for layer in rows.paths}
+        """The path of the stack that holds each of the module's stacked arrays."""
         self.all_names = frozenset(map(_text, own))
 
     def names(self, path: Path) -> list[str]:
@@ -82,58 +98,76 @@ class StackedLists:
         if keys not in self.owners:
             return [_text(path)]
         name = Name(_text(path))
-        name.stored, name.model = _text(self.owners[keys]), self.all_names
+        name.stored = _text(self.owners[keys])
+        name.model = self.all_names
         return [name]
 
-    def mask(self, is_chosen: Callable[[str], Any], path: Path) -> Any:
-        """Returns whether the array at `path` is chosen by its name: a bool, or for only some
-        layers of a stack an array [layers, 1, ...]."""
+    def mask(self, is_chosen: Callable[[str], object], path: Path) -> Tree:
+        """Returns whether the array at `path` is chosen by its name.
+
+        The result is a bool, or an array [layers, 1, ...] if only some layers are chosen.
+        """
         chosen = np.array([bool(is_chosen(name)) for name in self.names(path)])
-        if chosen.all() == chosen.any():
+        if chosen.all() or not chosen.any():
             return bool(chosen[0])
         rows = self.stacks[keys_of(path)]
-        chosen = chosen[[*rows.order]] if rows.order else chosen  # padding stays 0 anyway
+        if rows.order:
+            chosen = chosen[[*rows.order]]  # padding stays 0, whether it is chosen or not
         return chosen.reshape(*rows.sizes, *[1] * rows.rank)
 
-    def differ_in(self, choice: Callable[[str], Any]) -> bool:
+    def differ_in(self, choice: Callable[[str], Hashable]) -> bool:
         """Returns whether two layers of a stack have another `choice(name)`."""
         return any(len({*map(choice, self.names(path))}) > 1 for path in self.stacks)
 
-    def listed(self, tree: Tree, layer: Callable[..., Any] = Rows.layer) -> Tree:
+    def listed(self, tree: Tree, layer: Callable[..., Tree] = Rows.layer) -> Tree:
         """Returns `tree` with the module's layout in all parts that are like the parameters."""
 
-        def split(flat: Any) -> None:
+        def split(flat: FlatTree) -> None:
             for path in [path for path in flat if path in self.stacks]:
-                rows, stack = self.stacks[path], flat.pop(path)
-                for own, position in zip(rows.paths, rows.positions, strict=True):
-                    flat[own] = jax.tree.map(partial(layer, rows, position), stack)
+                rows = self.stacks[path]
+                stack = flat.pop(path)
+                for layer_path, position in zip(rows.paths, rows.positions, strict=True):
+                    flat[layer_path] = jax.tree.map(partial(layer, rows, position), stack)
 
         return _in_parts(split, self.stacks, tree)
 
-    def stacked(self, tree: Tree, stack: Callable[..., Any] = Rows.stack) -> Tree:
+    def stacked(self, tree: Tree, stack: Callable[..., Tree] = Rows.stack) -> Tree:
         """Inverts `listed`. A part keeps the module's layout if its layers have unequal arrays."""
 
-        def join(flat: Any) -> None:
-            found = {self.owners[own] for own in flat if own in self.owners}
-            stacks = {path: rows for path, rows in self.stacks.items() if path in found}
-            forms = {own: _form(part) for own, part in flat.items() if own in self.owners}
-            pairs = ((rows.paths[0], own) for rows in stacks.values() for own in rows.paths)
-            if all(own in forms and forms[own] == forms[first] for first, own in pairs):
-                for path, rows in stacks.items():
-                    flat[path] = jax.tree.map(partial(stack, rows), *map(flat.pop, rows.paths))
+        def join(flat: FlatTree) -> None:
+            forms = {path: _form(part) for path, part in flat.items() if path in self.owners}
+            stack_paths = {self.owners[path] for path in forms}
+            stacks = {path: rows for path, rows in self.stacks.items() if path in stack_paths}
+            if not all(_can_stack(rows, forms) for rows in stacks.values()):
+                return
+            for path, rows in stacks.items():
+                layers = [flat.pop(layer_path) for layer_path in rows.paths]
+                flat[path] = jax.tree.map(partial(stack, rows), *layers)
 
         return _in_parts(join, self.owners, tree)
 
-    def unstacking(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def unstacking(self, function: Callable[..., Tree]) -> Callable[..., Tree]:
         """Returns a `function` of trees like the module's as one of stored trees."""
         if self.joins or not self.stacks:
             return function
         return lambda *trees: self.stacked(function(*self.listed(trees)))
 
 
-def _form(tree: Tree) -> Any:
+class _Form(NamedTuple):
+    """What trees must have in common to be stacked."""
+
+    structure: Hashable
+    shapes: list[tuple[int, ...]]
+
+
+def _form(tree: Tree) -> _Form:
     leaves, structure = jax.tree.flatten(tree)
-    return structure, [*map(np.shape, leaves)]
+    return _Form(structure, [np.shape(leaf) for leaf in leaves])
+
+
+def _can_stack(rows: Rows, forms: Mapping[Path, _Form]) -> bool:
+    """Returns whether all layers of a stack are among the `forms`, and have the same one."""
+    return all(path in forms and forms[path] == forms[rows.paths[0]] for path in rows.paths)
 
 
 def keys_of(path: Path) -> Path:
@@ -145,27 +179,44 @@ def _text(path: Path) -> str:
     return jax.tree_util.keystr(path, simple=True, separator="/")
 
 
-def _in_parts(change: Callable[[Any], None], known: Mapping[Path, Any], tree: Tree) -> Tree:
-    """Applies `change` to each nested dict in `tree` that has `known` paths, as a flat dict."""
+def _in_parts(change: Callable[[FlatTree], None], known: Container[Path], tree: Tree) -> Tree:
+    """Applies `change` to each nested dict in `tree` that has `known` paths, as a flat dict.
 
-    def flatten(node: Any, path: Path = ()) -> dict[Path, Any]:
-        if path in known or not (isinstance(node, dict) and node):
-            return {path: node}
-        return {p: x for key in node for p, x in flatten(node[key], (*path, key)).items()}
+    The state of Adam, for example, has two such parts: one for each moment.
+    """
 
-    def is_part(node: Any) -> bool:
-        return isinstance(node, dict) and any(path in known for path in flatten(node))
+    def is_part(node: Tree) -> bool:
+        return isinstance(node, dict) and any(path in known for path in _flattened(node, known))
 
-    def changed(node: Any) -> Any:
+    def changed(node: Tree) -> Tree:
         if not is_part(node):
             return node
-        change(flat := flatten(node))
-        nested: Tree = {}
-        for (*parents, name), part in flat.items():
-            reduce(lambda inner, key: inner.setdefault(key, {}), parents, nested)[name] = part
-        return nested
+        flat = _flattened(node, known)
+        change(flat)
+        return _nested(flat)
 
     return jax.tree.map(changed, tree, is_leaf=is_part)
+
+
+def _flattened(node: Tree, known: Container[Path], path: Path = ()) -> FlatTree:
+    """Returns the parts of a nested dict. Empty dicts and those at `known` paths stay whole."""
+    if path in known or not isinstance(node, dict) or not node:
+        return {path: node}
+    flat: FlatTree = {}
+    for key in node:
+        flat |= _flattened(node[key], known, (*path, key))
+    return flat
+
+
+def _nested(flat: FlatTree) -> Tree:
+    """Inverts `_flattened`."""
+    root: Tree = {}
+    for (*parents, name), part in flat.items():
+        node = root
+        for key in parents:
+            node = node.setdefault(key, {})
+        node[name] = part
+    return root
 
 
 NO_LISTS = StackedLists()
