@@ -348,7 +348,7 @@ class Sharded:
 
         Raises RunError with the first array that differs by more than rounding explains.
         """
-        result, gradients = self._jitted_value_and_grad(parameters, batch, *others, **named)
+        result, gradients = self.value_and_grad(parameters, batch, *others, **named)
         is_float32 = not self._has_16_bits and self.mesh.devices.flat[0].platform == "cpu"
         cause = difference_from_one_device(
             self._loss,
