@@ -52,7 +52,7 @@ def test_a_run_traces_its_steps_and_logs_its_utilization(monkeypatch, tmp_path, 
     report = capsys.readouterr().out
     rows = report.partition("measured in steps 3 to 5")[2].splitlines()
     for part in parts:  # measured and estimated
-        assert len(re.findall(r"\d m?s\b", next(row for row in rows if part in row))) == 2
+        assert len(re.findall(r"\d [mµ]?s\b", next(row for row in rows if part in row))) == 2
     assert "mesh data 8" in report
 
 
