@@ -64,7 +64,10 @@ def test_the_manual_uses_only_public_names():
         if file.suffix == ".ipynb":
             text = "\n".join("".join(cell["source"]) for cell in json.loads(text)["cells"])
         describes_internals = file.name in ("CONTRIBUTING.md", "structure.md", "upgrading.md")
-        if paths := internal_paths(text, with_prose=not describes_internals):
+        paths = internal_paths(text, with_prose=not describes_internals)
+        if file.name == "CONTRIBUTING.md":  # its guide shows a new file of the package itself
+            paths = {path for path in paths if not path.startswith("research.parallel.rewrit")}
+        if paths:
             found[file.name] = paths
     assert not found
 
