@@ -40,7 +40,7 @@ GROUPS = {
         "data": ("CONFIG", "show or write the schema of the data"),
         "check": ("CONFIG", "find mistakes that change results on several devices"),
         "doctor": ("[FOLDER]", "test hosts, devices, network and disk of a cluster"),
-        "inspect": ("CONFIG", "show a step's memory and collectives, or a RUN's trace"),
+        "inspect": ("CONFIG", "show a step's memory and collectives, or a trace"),
         "plan": ("CONFIG", "find the fastest mesh for a number of GPUs"),
         "evaluate": ("RUN", "compute metrics on the test split, or on a new file"),
         "predict": ("RUN", "predict classes or values for a new file or folder"),
