@@ -83,7 +83,7 @@ def test_the_first_of_equal_logits_is_the_predicted_class() -> None:
 
 
 def test_the_single_pass_of_gpus_takes_extreme_logits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("research.losses.cross_entropy.platform", lambda: "gpu")
+    monkeypatch.setattr("research.parallel.kernels.log_normalizer.platform", lambda: "gpu")
     logits = np.float32([[-np.inf, -np.inf, 1, 2], [500, -500, 500, 0], [-900, -901, -902, -900]])
     targets = np.array([3, 1, 3])
     totals = cross_entropy(logits, targets)
