@@ -67,7 +67,9 @@ def right(model: str) -> dict[str, Tree]:
         raise ValueError("the gradients are zero or not finite, so their agreement shows nothing")
     # A loss that cannot be divided runs as a whole, which is right but is no pipeline.
     verdict = "right" if has_pipeline(step.jaxpr) else "no pipeline"
-    warnings = [line for line in printed.getvalue().splitlines() if line.startswith("warning")]
+    # A warning names a line of the collection, whose folder differs between machines.
+    lines = re.sub(r"\S*/build/public_models/[^/]+/", "", printed.getvalue()).splitlines()
+    warnings = [line for line in lines if line.startswith("warning")]
     return {"verdict": verdict, "blocks": blocks, "warnings": warnings}
 
 
