@@ -494,7 +494,8 @@ def _by_origin(found: list[Collective], program: Program) -> tuple[dict[str, Any
             computation, computation.instructions[collective.instruction]
         )
         source = collective.source
-        operation = "backward " * ("transpose(" in source) + source.split("/")[-1]
+        direction = "backward " if "transpose(" in source else ""
+        operation = direction + source.split("/")[-1]
         key = {
             "collective": collective.kind,
             "axes": " × ".join(collective.axes),

@@ -35,7 +35,7 @@ _KEY = re.compile(r"""\['(.*?)'\](?=$|[\[.])|\["(.*?)"\](?=$|[\[.])|(\w+)""", re
 
 @dataclass(frozen=True)
 class Origin:
-    """What the user knows an instruction by. Each text may be empty."""
+    """The user's names for an instruction. Each text may be empty."""
 
     line: str = ""  # `file:number` in the user's code
     parameter: str = ""  # or another argument of the step; `*` stands for the number of a layer

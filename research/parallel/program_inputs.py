@@ -38,7 +38,7 @@ class _Constant(NamedTuple):
     """A float32 constant of a program that depends on the settings."""
 
     varied: float
-    """Its value with other settings, which tells it from equal constants of another origin."""
+    """The value with other settings, which tells equal constants of different origins apart."""
     value: float
 
 

@@ -68,7 +68,7 @@ class Weight(NamedTuple):
     """An array that may get a rule."""
 
     paths: Sequence[str]
-    """Its path, and further ones that a rule may match instead, such as that of its stack."""
+    """The weight's path, and further paths that a rule may match, such as that of its stack."""
     shape: tuple[int, ...]
     may_skip: bool = False
     """Whether it skips a rule with too many names. A rule for the parameters may match the end of

@@ -154,7 +154,7 @@ class StackedLists:
 
 
 class _Form(NamedTuple):
-    """What trees must have in common to be stacked."""
+    """The properties that trees must have in common to be stacked."""
 
     structure: Hashable
     shapes: list[tuple[int, ...]]

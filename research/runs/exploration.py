@@ -115,7 +115,8 @@ def _of_meshes(experiment: Experiment, topology: str | None, changes: dict[str, 
 
     if not (isinstance(changes.get("mesh"), list | tuple) and changes["mesh"]):
         return one(experiment.replace(**changes))
-    meshes, results = changes.pop("mesh"), list[Compared]()
+    meshes = changes.pop("mesh")
+    results: list[Compared] = []
     experiment = replace(experiment.replace(**changes), mesh=MeshConfig())
     for mesh in meshes:
         try:

@@ -62,7 +62,8 @@ def _inspect(
     step: Any, sharded: Sharded, arguments: tuple[Tree, ...], is_moved: bool = False
 ) -> ShardInspection:
     passes, settings = sharded._passes, sharded._settings
-    like_weights, others = list[Tree](), list[Tree]()
+    like_weights: list[Tree] = []
+    others: list[Tree] = []
 
     def placed(leaf: Tree, sharding: jax.NamedSharding) -> Tree:
         """Shapes and arrays on no mesh get the sharding that they have after a step."""

@@ -117,7 +117,7 @@ def _joined(layers: Repeated, other: Repeated) -> Iterator[Repeated]:
 
 
 class _Origin(NamedTuple):
-    """What a value has to do with the layers."""
+    """The relation of a value to the layers."""
 
     layer: int
     """The last layer on which it depends."""

@@ -323,7 +323,7 @@ class _OfScan(Cut):
 
     @cached_property
     def _for_layers(self) -> "_Sources":
-        """What every stage computes for its layers and their terms."""
+        """The values that every stage computes for its layers and their terms."""
         factors = {*inputs_of(self._terms, ())} - self._of_rows
         read = {*self._constants, *self._stacks, *factors}
         return _Sources.of(self.rest, read - self.graph.stacks.keys() - self._stacked_buffers)

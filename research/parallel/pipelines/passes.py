@@ -39,7 +39,7 @@ BARRIER = "optimization_barrier"
 Values = list[Tree]
 """Arrays, with None in the place of those that a pass does not have."""
 _Name = object
-"""What a `_Step` reads or writes: an atom, None for nothing, or the split of an inner program. The
+"""An input or output of a `_Step`: an atom, None for nothing, or the split of an inner program. The
 last one stands for all that its first part keeps for its second part."""
 _Item = TypeVar("_Item")
 
@@ -258,7 +258,7 @@ class _Split:
 
 
 class _Iteration(NamedTuple):
-    """What an iteration of a scan's first part keeps for the same iteration of its second part."""
+    """The values that an iteration of a scan's first part keeps for that of its second part."""
 
     kept: Values
     carry: Values  # the early values that the second part reads

@@ -52,7 +52,7 @@ class _Mask(NamedTuple):
 
     term: Term
     fill: float | None
-    """What it selects or adds at hidden keys (None: not always the same)."""
+    """The score that the mask selects or adds at hidden keys (None: not always the same)."""
     may_see: np.ndarray
     must_see: np.ndarray
 

@@ -21,7 +21,8 @@ FrontEnd = Literal["command", "python", "shard"]
 
 def answer(inspection: Inspection, front_end: FrontEnd) -> Answer:
     """Returns the answers to the four questions, with settings as `front_end` spells them."""
-    gpu, time = hardware_of(inspection.device), inspection.time
+    gpu = hardware_of(inspection.device)
+    time = inspection.time
     if gpu is None or time is None:
         return _without_rates(inspection, front_end)
     step = f"about {time_text(time.total)} with {mesh_text(inspection.mesh)}, by an estimate"
@@ -57,7 +58,8 @@ def _without_rates(inspection: Inspection, front_end: FrontEnd) -> Answer:
 
 def _fit(inspection: Inspection, gpu: Hardware) -> str:
     memory = inspection.memory
-    needed, usable = size_text(memory.total), size_text(gpu.usable_memory)
+    needed = size_text(memory.total)
+    usable = size_text(gpu.usable_memory)
     if memory.total > gpu.usable_memory:
         state = memory.parameters + memory.gradients + memory.optimizer
         return (
@@ -96,7 +98,8 @@ def _after(subject: str) -> str:
 
 def _suggestion(inspection: Inspection, gpu: Hardware, front_end: FrontEnd) -> str:
     assert inspection.time is not None
-    total, needed = inspection.time.total, inspection.memory.total
+    total = inspection.time.total
+    needed = inspection.memory.total
     change = best_change(inspection, gpu)
     if change is None and needed > gpu.usable_memory:
         return "more devices or a smaller batch: no other setting is known to save memory here"

@@ -78,7 +78,8 @@ class InspectionView(Inspection):
         return model_placement([(self.mesh, self.placed)])
 
     def __repr__(self) -> str:
-        memory, sent = size_text(self.memory.total), size_text(_sent(self))
+        memory = size_text(self.memory.total)
+        sent = size_text(_sent(self))
         return f"<Inspection of {mesh_text(self.mesh)}: a device holds {memory} and sends {sent}>"
 
     def __str__(self) -> str:
@@ -113,7 +114,8 @@ def report(
     inspection: Inspection, front_end: FrontEnd, width: int = WIDTH, has_pictures: bool = False
 ) -> Group:
     """Returns the report for rich with `width` characters, or with pictures for `as_html`."""
-    memory, sent = size_text(inspection.memory.total), size_text(_sent(inspection))
+    memory = size_text(inspection.memory.total)
+    sent = size_text(_sent(inspection))
     folds: dict[str, list[object]] = {
         "Model and settings": [_heading(inspection)],
         "Time, by your lines": [inspection.time and _time(inspection)],

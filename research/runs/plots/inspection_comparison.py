@@ -76,7 +76,8 @@ class MeshComparison:
         if inspections and not fitting:
             sentences["fits"] = "none of these steps: `comparison[0]` suggests a change"
         if times:
-            best, first = min(times, key=times.__getitem__), next(iter(times))
+            best = min(times, key=times.__getitem__)
+            first = next(iter(times))
             sentences["fastest"] = f"{best}: about {time_text(times[best])}, by an estimate"
             if best != first:
                 gain = 1 - times[best] / times[first]

@@ -1,4 +1,4 @@
-"""What an adapter makes of a public model: a loss, its parameters and a batch."""
+"""The training problem of a public model: a loss, its parameters and a batch."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
