@@ -20,10 +20,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import combinations, product
 from statistics import median_low
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+from jax.sharding import Mesh
 
+from research.base.plain_text import listed
+from research.base.spelling import setting
+from research.errors import UserError
+from research.parallel import layout
+from research.parallel.axis_names import name_parts
 from research.parallel.dimensions.rules import Dimension, Rule, rule_of, shape
 from research.parallel.layout import Axes, Name
 from research.parallel.rewriting import Atom, scan_inputs
@@ -44,6 +50,72 @@ LARGE_TABLE = 2**24
 CALLS = ("jit", "closed_call", "remat2", "custom_jvp_call", "custom_vjp_call", "scan", "cond")
 """Primitives whose bodies the analysis follows."""
 _LAYER_NUMBER = re.compile(r"(?<=[._])\d+(?=\.)")
+
+
+class Unplaced(NamedTuple):
+    """A weight with the axes that its rule or its annotation states."""
+
+    name: str
+    shape: Sequence[int]
+    axes: Axes | None
+    tree: int = 0
+    """The number of its model. A teacher has its own annotations, or none."""
+    is_frozen: bool = False
+
+
+def unnamed_axes(stated: Iterable[Axes | None], mesh: Mesh) -> set[str]:
+    """Returns those of `expert` and `tensor` that the mesh has, and no `stated` name leads to."""
+    names = name_parts(tuple(name for axes in stated for name in axes or ()))
+    named = layout.rule_of(names).mesh_axes
+    return {axis for axis in ("expert", "tensor") if mesh.shape[axis] > 1 and axis not in named}
+
+
+def with_derived_axes(jaxpr: Jaxpr, weights: Sequence[Unplaced], mesh: Mesh) -> list[Axes | None]:
+    """Returns the axes of the `weights`, with `expert` and `tensor` in each tree that lacks them.
+
+    They are the first inputs of `jaxpr`, and frozen ones come last. Raises UserError if `tensor`
+    would split nothing.
+    """
+    unnamed = {
+        tree: unnamed_axes((weight.axes for weight in weights if weight.tree == tree), mesh)
+        for tree in {weight.tree for weight in weights}
+    }
+    wanted = set[str]().union(*unnamed.values())
+    dimensions: dict[str, list[int | None]] = {}
+    if "expert" in wanted:
+        dimensions["expert"] = expert_dimensions(jaxpr, len(weights))
+    if "tensor" in wanted:
+        taken = dimensions.get("expert", [])
+        dimensions["tensor"] = _tensor_dimensions(jaxpr, weights, mesh.shape["tensor"], taken)
+
+    axes = [weight.axes for weight in weights]
+    for axis, of_weights in dimensions.items():
+        for number, (weight, dimension) in enumerate(zip(weights, of_weights, strict=False)):
+            if axis in unnamed[weight.tree]:
+                axes[number] = with_axis(axis, axes[number], len(weight.shape), dimension)
+    if "tensor" in wanted and "tensor" in unnamed_axes(axes, mesh):
+        raise _nothing_to_split(weights, mesh.shape["tensor"])
+    return axes
+
+
+def _tensor_dimensions(
+    jaxpr: Jaxpr, weights: Sequence[Unplaced], devices: int, taken: Sequence[int | None]
+) -> list[int | None]:
+    split = split_dimensions(jaxpr, len(weights), devices, taken)
+    num_trained = sum(not weight.is_frozen for weight in weights)
+    if {*split} == {None} and num_trained < len(weights):  # a frozen matrix can tie all dimensions
+        return split_dimensions(jaxpr, num_trained, devices, taken)
+    return split
+
+
+def _nothing_to_split(weights: Sequence[Unplaced], devices: int) -> UserError:
+    by_size = sorted(weights, key=lambda weight: -math.prod(weight.shape))
+    largest = listed([f"{weight.name} {list(weight.shape)}" for weight in by_size], 3)
+    return UserError(
+        f"{setting('mesh.tensor', devices)} finds no matmul to split, and would replicate "
+        f"{largest}: make their sizes multiples of {devices}, give {setting('sharding.rules')}, or "
+        f"use {setting('mesh.fsdp')}"
+    )
 
 
 def split_dimensions(
@@ -105,7 +177,7 @@ def axes_in_mixtures(jaxpr: Jaxpr) -> dict[Var, list[Axes]]:
     return axes
 
 
-def with_axis(name: str, axes: Axes | None, ndim: int, dimension: int | None) -> Any:
+def with_axis(name: str, axes: Axes | None, ndim: int, dimension: int | None) -> Axes | None:
     """Returns the `axes` of an array's last dimensions, with `name` added to this `dimension`."""
     if dimension is None:
         return axes

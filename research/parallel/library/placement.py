@@ -14,8 +14,8 @@ from jax.sharding import NamedSharding
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.analysis.repeated_layers import find_layers
-from research.parallel.axis_names import STAGE_NAMES, for_all_dimensions, name_parts, resolve_axes
-from research.parallel.derived_rules import expert_dimensions, split_dimensions, with_axis
+from research.parallel.axis_names import STAGE_NAMES, for_all_dimensions, resolve_axes
+from research.parallel.derived_rules import Unplaced, unnamed_axes, with_derived_axes
 from research.parallel.layout import Annotated, Axes, Name, array_shardings, axes_of_spec, rule_of
 from research.parallel.library.blocks import Blocks
 from research.parallel.library.frozen_weights import Leaf, Weights
@@ -109,46 +109,18 @@ class Placement:
         return {number for layers in lists if layers.is_stacked for number in layers.leaves}
 
     def _with_derived_axes(self, axes: list[Axes | None]) -> list[Axes | None]:
-        experts: list[int | None] = []
-        if open_weights := self._without("expert", axes):
-            experts = expert_dimensions(self.jaxpr, len(axes))
-            if len(open_weights) == len(axes) and {*experts} == {None}:
-                raise UserError(
-                    f"`expert` = {self.mesh.shape['expert']} finds no mixture of experts: multiply "
-                    "by weights [experts, inputs, outputs] with `ragged_dot` or `einsum`, give "
-                    "`rules`, or use `fsdp`"
-                )
-            axes = self._with_axis("expert", axes, experts, open_weights)
-        if open_weights := self._without("tensor", axes):
-            devices = self.mesh.shape["tensor"]
-            split = split_dimensions(self.jaxpr, len(axes), devices, experts)
-            if self.frozen and {*split} == {None}:  # a frozen matrix can tie all dimensions
-                split = split_dimensions(self.jaxpr, len(self.trained), devices, experts)
-            if len(open_weights) == len(axes) and {*split} == {None}:
-                raise UserError(
-                    f"`tensor` = {devices} finds no matmul to split: make the sizes of the weights "
-                    f"multiples of {devices}, give `rules`, or use `fsdp`"
-                )
-            axes = self._with_axis("tensor", axes, split, open_weights)
+        weights = [
+            Unplaced(leaf.name, leaf.shape, stated, leaf.argument, number >= len(self.trained))
+            for number, (leaf, stated) in enumerate(zip(self._weights, axes, strict=True))
+        ]
+        axes = with_derived_axes(self.jaxpr, weights, self.mesh)
+        if "expert" in unnamed_axes(axes, self.mesh):
+            raise UserError(
+                f"`expert` = {self.mesh.shape['expert']} finds no mixture of experts: multiply "
+                "by weights [experts, inputs, outputs] with `ragged_dot` or `einsum`, give "
+                "`rules`, or use `fsdp`"
+            )
         return axes
-
-    def _without(self, axis: str, axes: list[Axes | None]) -> set[int]:
-        """Returns the weights of the trees that do not name this `axis`, if the mesh has it."""
-        numbers: set[int] = set()
-        for tree in self._trees():
-            names = name_parts(tuple(name for number in tree for name in axes[number] or ()))
-            if axis not in rule_of(names).mesh_axes:
-                numbers.update(tree)
-        return numbers if self.mesh.shape[axis] > 1 else set()
-
-    def _with_axis(
-        self, axis: str, axes: list[Axes | None], dimensions: list[int | None], chosen: set[int]
-    ) -> list[Axes | None]:
-        result = [*axes]
-        for number, (leaf, dimension) in enumerate(zip(self._weights, dimensions, strict=False)):
-            if number in chosen:
-                result[number] = with_axis(axis, axes[number], len(leaf.shape), dimension)
-        return result
 
     def _possible_axes(self, leaf: Leaf, axes: Axes) -> Axes:
         """Returns `axes` without the mesh axes that cannot split their dimension, and warns."""
