@@ -10,6 +10,8 @@ gradients over `fsdp`, and all-reduces of activations over `tensor`.
 Stages 1 and 2 of ZeRO are a placement around any way to compute a gradient, in every family:
 
     `gathered` → gradient → `scattered_once` → the family's exchange → `apply_update`
+
+`research.parallel.step` has the passes of a gradient in their order.
 """
 
 import operator
@@ -36,11 +38,16 @@ from research.learner.gradient_average import (
     without_gradients,
     zeros_if_fixed,
 )
-from research.learner.model_parts import layered, nothing_changes, only_changed, with_changed
+from research.learner.model_parts import (
+    nothing_changes,
+    only_changed,
+    with_changed,
+    with_cut_blocks,
+)
 from research.learner.objectives import Turns, evaluation_keys, totals_of
 from research.learner.pipelined import Pipelined
 from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
-from research.learner.rewrites import notes_of, rewritten
+from research.learner.rewrites import notes_of, rewrite_settings
 from research.learner.state import Batch, Gradient, StepMetrics, Sums, TrainState
 from research.learner.traits import Traits
 from research.losses import CrossEntropy, Loss, Objective, Totals
@@ -58,18 +65,16 @@ from research.models.wrapping.any_module import (
     with_overwritten,
 )
 from research.models.wrapping.lora import merged
-from research.models.wrapping.pipeline_stages import find_scanned, split_at, user_class
+from research.models.wrapping.pipeline_stages import find_scanned, user_class
 from research.optimizers import trained_parameters, with_parameter_layout
 from research.parallel.fsdp import gather_once, placed_like
-from research.parallel.gradient import Division, summed_gradient
-from research.parallel.layout import constrain, into_microbatches
+from research.parallel.layout import constrain
 from research.parallel.optimizer_sharding import placed_state
-from research.parallel.pipelines.parts import in_a_scan
-from research.parallel.pipelines.pipeline import on_current_mesh
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewriting import Note
 from research.parallel.row_keys import RowKeys
 from research.parallel.stacked_lists import Path
+from research.parallel.step import Division, SummedFunction, Weights, summed_gradient, summed_report
 
 
 class Learner(PlacedModel):
@@ -194,10 +199,9 @@ class Learner(PlacedModel):
         batch = self._with_keys(batch, constrain(keys, "batch"), train=True)
         division = self._division(len(rows))
         on_stages = self._pipelined_gradient if self.pipeline else None
-        parameters = self.gathered(parameters, self._takes_narrow_weights)
         # The "gradient" of a float8 layer's scales is their new value.
         parameters = parameters | self.structure.overwritten(buffers)
-        total, (sums, buffers) = summed_gradient(
+        total, sums, buffers = summed_gradient(
             self.objective, on_stages, division, parameters, buffers, batch
         )
         total, buffers = with_overwritten(total, buffers)
@@ -212,15 +216,16 @@ class Learner(PlacedModel):
     def _division(self, rows: int) -> Division:
         """Returns how microbatches and devices divide a batch with this number of `rows`."""
         in_bucket = self.zero == 3 and self._sends_bucket and rows % self.mesh.size == 0
-        shards = self.shards
-        if self.pipeline is None:
-            shards = shards | self.structure.overwritten(self.abstract_model.buffers)
+        scales = self.structure.overwritten(self.abstract_model.buffers)
         has_whole_gradients = self.zero < 3 or self.mesh.shape["data"] > 1
         return Division(
             microbatches=self.microbatches,
             zero=self.zero,
-            shards=shards,
+            stored=self.abstract_model.parameters | scales,
+            sent=self.sent_shards | scales,
+            shards=self.shards if self.pipeline else self.shards | scales,
             by_device=has_whole_gradients and self.accumulates_by_device,
+            keeps_sent_dtypes=self._takes_narrow_weights,
             in_bucket=in_bucket,
         )
 
@@ -236,8 +241,7 @@ class Learner(PlacedModel):
         ZeRO. If `narrow`, they keep the types in which they have traveled."""
         if self.zero == 3:
             return parameters
-        whole = gather_once(parameters, self.abstract_model.parameters, self.sent_shards)
-        return whole if narrow else jax.tree.map(lambda w, s: w.astype(s.dtype), whole, self.shards)
+        return gather_once(parameters, self.abstract_model.parameters, self.sent_shards, narrow)
 
     def _with_keys(self, batch: Batch, keys: jax.Array, train: bool) -> Batch:
         """Returns `batch` with the `keys` of its examples, and with `row_keys` if it needs them."""
@@ -275,25 +279,22 @@ class Learner(PlacedModel):
         if self.scans_blocks:
             return self._forward_in_a_scan(parameters, buffers, batch, train)
 
-        def forward() -> tuple[Sums, Tree]:
-            module = self.module(parameters, buffers)
-            return Sums(*totals_of(self.loss, module, batch, train)), buffers_of(module)
+        def function(weights: Weights, batch: Batch, buffers: Tree) -> Tree:
+            module = self.module(weights.trained, buffers)
+            return ((), Sums(*totals_of(self.loss, module, batch, train))), buffers_of(module)
 
-        return rewritten(forward, self.structure, (parameters, self.frozen.values))
+        model = SummedFunction(function, rewrite_settings(self.structure), self.frozen.values)
+        (_, sums), buffers = model(parameters, buffers, batch)
+        return sums, buffers
 
     def _forward_in_a_scan(
         self, parameters: Tree, buffers: Tree, batch: Batch, train: bool
     ) -> tuple[Sums, Tree]:
         """Is `_forward`, with the blocks cut out of the module's program and run in a scan."""
         changes = self.traits.changes if train and buffers else nothing_changes(buffers)
-        model = layered(self.structure, self.loss, self.shards, buffers, changes, train)
-        layers, shared = split_at(parameters, self._blocks)
-        frozen_layers, _ = split_at(self.frozen.values, self._blocks)
-        _, shared_shards = split_at(self.shards, self._blocks)
-        stacks = jax.tree.map(on_current_mesh, (layers, frozen_layers))
-        changed = jax.tree.map(on_current_mesh, only_changed(buffers, changes))
+        model = with_cut_blocks(self.structure, self.loss, self.shards, buffers, changes, train)
         with located(user_class(self.shapes)):
-            (_, report), changed = in_a_scan(model, stacks, (shared, batch, changed), shared_shards)
+            (_, report), changed = model(parameters, only_changed(buffers, changes), batch)
         return Sums(*report), with_changed(buffers, changes, changed)
 
     def _evaluated(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
@@ -404,11 +405,9 @@ class Learner(PlacedModel):
             if "keys" not in batch and (self.loss.uses_key or not self.structure.is_model):
                 batch = self._with_keys(batch, evaluation_keys(batch), train=False)
             return self.pipeline.totals(parameters, buffers, batch)
-        if self.evaluates_microbatches and num_rows(batch) % self.microbatches == 0:
-            parts = jax.tree.map(lambda rows: into_microbatches(rows, self.microbatches), batch)
-            totals = jax.lax.map(lambda part: self._evaluated(parameters, buffers, part), parts)
-            return jax.tree.map(jnp.sum, totals)
-        return self._evaluated(parameters, buffers, batch)
+        is_divided = self.evaluates_microbatches and num_rows(batch) % self.microbatches == 0
+        evaluated = partial(self._evaluated, parameters, buffers)
+        return summed_report(evaluated, batch, self.microbatches if is_divided else 1)
 
     def totals_of_each(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         """Returns the totals of each example, [batch] each.

@@ -1,9 +1,8 @@
 """Turns a Flax module and an objective into the pure function that a scan or a pipeline cuts.
 
-The engine in `parallel/` knows no modules. It gets a function of the repeated layers, and of all
-other arrays:
+The engine in `parallel/` knows no modules. It gets a `SummedFunction`:
 
-    totals_of(loss, module, batch)      ->      function(layers, (shared, batch, changed buffers))
+    totals_of(loss, module, batch)      ->      function(weights, batch, changed buffers)
 
 The function builds the module again from these arrays, and calls it as it is written.
 """
@@ -20,7 +19,7 @@ from flax import nnx
 
 from research.base import Tree
 from research.learner.objectives import totals_of
-from research.learner.rewrites import rewritten
+from research.learner.rewrites import rewrite_settings
 from research.learner.state import Batch
 from research.losses import Objective, TargetLoss
 from research.losses.cross_entropy import totals_of_head
@@ -31,46 +30,35 @@ from research.models.stacks.blocks import change_settings, find_blocks, layer_sc
 from research.models.wrapping.any_module import Structure, arrange, buffers_of
 from research.models.wrapping.pipeline_stages import (
     has_own_parts,
-    join_at,
-    split_at,
     stack_of,
     staged_layers,
 )
 from research.parallel.analysis.repeated_layers import outer_lists
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import path_text
-from research.parallel.pipelines.parts import Layered
+from research.parallel.pipelines.parts import Layers
 from research.parallel.pipelines.pipeline import Own, on_current_mesh
-from research.parallel.stacked_lists import keys_of
+from research.parallel.stacked_lists import Path, keys_of
+from research.parallel.stacks import join_at, split_at
+from research.parallel.step import SummedFunction, Weights
 
 
-def layered(
+def with_cut_blocks(
     structure: Structure, loss: Objective, shards: Tree, buffers: Tree, changes: Tree, train: bool
-) -> Layered:
+) -> SummedFunction:
     """Returns the function of a module whose parameters are stored like the abstract `shards`.
 
     It takes those of the `buffers` that have `changes`, and reports the totals and the extras.
     """
-    shapes = structure.shapes()
-    path, num_layers = staged_layers(shapes) or ((), 0)
-    stack = stack_of(shapes)
-    _, shared_frozen = split_at(structure.weights.values, path)
+    layers = _layers(structure, loss, shards, buffers)
     step = current_step()
 
-    def joined(layers: Tree, shared: Tree, frozen: Tree) -> tuple[Tree, Tree]:
-        """Returns all parameters and all frozen weights. `layers` has both for the blocks."""
-        if stack.members:  # a list of pairs
-            trained_layers, frozen_layers = zip(*layers, strict=True)
-            return stack.joined(trained_layers, shared), stack.joined(frozen_layers, frozen)
-        trained_stack, frozen_stack = layers
-        return join_at(trained_stack, shared, path), join_at(frozen_stack, frozen, path)
-
-    def as_written(layers: Tree, shared: Tree, batch: Batch, changed: Tree) -> Tree:
+    def function(weights: Weights, batch: Batch, changed: Tree) -> Tree:
         # These arrays come from outside of the stages' `shard_map`, whose mesh has manual axes.
-        all_buffers, frozen, now = jax.tree.map(on_current_mesh, (buffers, shared_frozen, step))
-        parameters, weights = joined(layers, shared, frozen)
-        module = structure.merge(parameters, with_changed(all_buffers, changes, changed), weights)
-        if blocks := find_blocks(module).get(path):
+        all_buffers, now = jax.tree.map(on_current_mesh, (buffers, step))
+        all_buffers = with_changed(all_buffers, changes, changed)
+        module = structure.merge(weights.trained, all_buffers, weights.frozen)
+        if blocks := find_blocks(module).get(layers.stack.path):
             change_settings(blocks, is_cut=True)
         with at_step(now):
             compute = _in_own_parts if has_own_parts(module) else totals_of
@@ -80,43 +68,63 @@ def layered(
         report = totals._replace(metrics=metrics), extras._replace(statistics=statistics)
         return (terms, report), only_changed(buffers_of(module), changes)
 
-    def function(layers: Tree, others: tuple[Tree, Batch, Tree]) -> Tree:
-        shared, _, _ = others
-        weights = layers, shared, shared_frozen
-        return rewritten(partial(as_written, layers, *others), structure, weights)
-
-    def head(shared: Tree, x: Tree, batch: Batch, own: Own, _: Tree) -> Tree:
-        # The head reads no layer, so their shapes suffice.
-        layer_shapes, _ = split_at(nnx.to_pure_dict(structure.parameters), path)
-        frozen_shapes, _ = split_at(nnx.to_pure_dict(structure.frozen), path)
-        parameters = join_at(layer_shapes, shared, path)
-        weights = join_at(frozen_shapes, shared_frozen, path)
-        module = structure.merge(parameters, buffers, weights)
-        rows = _own_tokens(partial(arrange, module), batch, own)
-        with jax.named_scope("loss"):
-            totals = totals_of_head(loss, module, x[0], rows)  # type: ignore[arg-type]
-        return (totals.loss, (totals,)), ()
-
-    scan = LayerScan(structure.compute.remat or "auto")
-    stored = None
-    if blocks := find_blocks(shapes).get(path):  # our `Blocks` gather their own weights
-        scan = layer_scan_of(blocks)
-    elif not has_own_parts(shapes):
-        stored = tuple(split_at(tree, path)[0] for tree in (shards, structure.weights.abstract))
-    model = Layered(
-        function=function,
-        name=path_text(path),
-        count=num_layers,
-        is_stacked=not stack.members,
-        scan=scan,
-        stored=stored,
-        head=head if reads_single_tokens(shapes, loss) else None,
+    return SummedFunction(
+        function,
+        rewrite_settings(structure),
+        frozen=structure.weights.values,
+        layers=layers,
+        shards=Weights(shards, structure.weights.abstract),
     )
-    if structure.compute.remat is None or shards is None:
-        return model
-    _, shared_shards = split_at(shards, path)
-    by_path = dict(jax.tree.leaves_with_path(shared_shards))
-    return replace(model, further_lists=outer_lists([*map(keys_of, by_path)], [*by_path.values()]))
+
+
+def _layers(structure: Structure, loss: Objective, shards: Tree, buffers: Tree) -> Layers:
+    """Returns the blocks of a module, and how they run."""
+    module = structure.shapes()
+    path, count = staged_layers(module) or ((), 0)
+    remat = structure.compute.remat
+    our_blocks = find_blocks(module).get(path)
+
+    further_lists = None
+    if remat is not None:
+        shared = dict(jax.tree.leaves_with_path(split_at(shards, path).shared))
+        further_lists = outer_lists([*map(keys_of, shared)], [*shared.values()])
+    head = None
+    if reads_single_tokens(module, loss):
+        head = partial(_head, structure, loss, path, structure.weights.values, buffers)
+    return Layers(
+        stack=replace(stack_of(module), path=path),
+        name=path_text(path),
+        count=count,
+        scan=layer_scan_of(our_blocks) if our_blocks else LayerScan(remat or "auto"),
+        gather_own_weights=bool(our_blocks) or has_own_parts(module),
+        head=head,
+        further_lists=further_lists,
+    )
+
+
+def _head(
+    structure: Structure,
+    loss: Objective,
+    path: Path,
+    frozen: Tree,
+    buffers: Tree,
+    shared: Tree,
+    x: Tree,
+    batch: Batch,
+    own: Own,
+    _: Tree,
+) -> Tree:
+    """Returns the loss of one stage's tokens, given their activations `x` after the last block."""
+    # The head reads no layer, so their shapes suffice.
+    trained_layers = split_at(nnx.to_pure_dict(structure.parameters), path).layers
+    frozen_layers = split_at(nnx.to_pure_dict(structure.frozen), path).layers
+    parameters = join_at(trained_layers, shared, path)
+    frozen = join_at(frozen_layers, split_at(frozen, path).shared, path)
+    module = structure.merge(parameters, buffers, frozen)
+    rows = _own_tokens(partial(arrange, module), batch, own)
+    with jax.named_scope("loss"):
+        totals = totals_of_head(loss, module, x[0], rows)  # type: ignore[arg-type]
+    return (totals.loss, (totals,)), ()
 
 
 def reads_single_tokens(module: nnx.Module, loss: Objective) -> bool:

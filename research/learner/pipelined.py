@@ -14,11 +14,11 @@ from research.errors import UserError, located, place_of_class
 from research.learner.analysis import Analysis
 from research.learner.model_parts import (
     is_own,
-    layered,
     nothing_changes,
     only_changed,
     reads_single_tokens,
     with_changed,
+    with_cut_blocks,
 )
 from research.learner.objectives import Turns
 from research.learner.state import Batch, Gradient, Sums
@@ -28,8 +28,6 @@ from research.models.model import num_rows
 from research.models.stacks.blocks import find_blocks, settings_of
 from research.models.wrapping.pipeline_stages import (
     has_own_parts,
-    join_at,
-    split_at,
     stack_of,
     staged_layers,
     user_class,
@@ -68,7 +66,7 @@ class Pipelined(Stages):
         blocks = find_blocks(self._module).get(self._path)
         remat = self._structure.compute.remat or (blocks and settings_of(blocks).remat)
         super().__init__(
-            config, mesh, microbatches, num_layers, remat == "full", is_arranged=is_arranged
+            config, mesh, microbatches, num_layers, remat == "full", is_arranged, stores_rounds=True
         )
 
     def _check_loss(self, mesh: Mesh) -> None:
@@ -125,35 +123,17 @@ class Pipelined(Stages):
     ) -> Gradient:
         """Returns the same as `gradients` for one objective. Without the `backward` pass, the
         gradient is None."""
-        frozen = self._structure.weights
-        layers, shared = split_at(parameters, self._path)
-        stacks = layers, self._layers_of(frozen.values)
-        layer_shards = self._layers_of(self._shards or parameters)
-        # The schedule needs [rounds, layers, ...]. The state may already have that layout.
-        is_in_rounds = self.schedule.rounds > 1 and not self.gathers_layers
-        if not is_in_rounds:
-            stored = layer_shards, self._layers_of(frozen.abstract)
-            stacks = jax.tree.map(self.in_rounds, stacks, stored)
-
         changes = (train and self._changes) or nothing_changes(buffers)
-        model = layered(self._structure, loss, self._shards, buffers, changes, train)
-        model = replace(model, own_examples=self._own_examples)
-        others = shared, batch, only_changed(buffers, changes)
+        shards = self._shards or parameters
+        model = with_cut_blocks(self._structure, loss, shards, buffers, changes, train)
+        assert model.layers is not None
+        model = replace(model, layers=replace(model.layers, own_examples=self._own_examples))
+        changed = only_changed(buffers, changes)
         with located(user_class(self._module)):
-            (of_layers, of_shared), report, changed = self.run(
-                model, stacks, others, self.separates_examples, backward
+            gradients, (report, changed) = model.on_stages(
+                self, parameters, changed, batch, self.separates_examples, backward
             )
-
-        results = Sums(*report), with_changed(buffers, changes, changed)
-        if not backward:
-            return None, results
-        if not is_in_rounds:
-            of_layers = jax.tree.map(self.in_order, of_layers, layer_shards)
-        return join_at(of_layers, of_shared, self._path), results
-
-    def _layers_of(self, tree: Tree) -> Tree:
-        layers, _ = split_at(tree, self._path)
-        return layers
+        return gradients, (Sums(*report), with_changed(buffers, changes, changed))
 
     def _own_examples(self, batch: Batch, own: Own) -> Batch | None:
         """Returns a stage's part of a microbatch, if the stages can share the loss by examples."""

@@ -40,6 +40,7 @@ from research.models.wrapping.pipeline_stages import (
     check_stages,
     into_rounds,
     out_of_rounds,
+    stack_blocks,
     stack_of,
     staged_layers,
     staged_path,
@@ -47,12 +48,12 @@ from research.models.wrapping.pipeline_stages import (
 from research.parallel.checked_programs import CheckedProgram, Compilation
 from research.parallel.fsdp import placed_like, without_fsdp
 from research.parallel.layout import abstract, partition_spec, unused_axes
-from research.parallel.library.sharded_loss import partitionable
 from research.parallel.mesh import describe
 from research.parallel.program_inputs import ProgramInputs
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.stacked_layers import LayerOrder, across_stages, order_for
 from research.parallel.stacked_lists import Path
+from research.parallel.step import partitionable
 
 
 class Compiler(Compilation):
@@ -341,7 +342,7 @@ class PlacedModel:
 
     def to_pipeline_layout(self, parameters: Tree) -> Tree:
         """Returns the model's `parameters` in the layout of the state. Inverts `in_order`."""
-        stacked = self.stack.stacked(parameters)
+        stacked = stack_blocks(self.stack, parameters)
         return into_rounds(stacked, self._rounds, self._blocks, self.order)
 
     @property

@@ -13,14 +13,15 @@ from research.learner.state import Batch, TrainState
 from research.losses import Objective
 from research.models.wrapping.any_module import Structure
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
-from research.parallel.rewriting import Note, Rewrite, with_rewrites
+from research.parallel.rewriting import Note, with_rewrites
 
 Result = TypeVar("Result")
 
 
-def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
+def rewrite_settings(structure: Structure) -> RewriteSettings:
+    """Returns the rewrites that `--compute` asks for."""
     compute = structure.compute
-    settings = RewriteSettings(
+    return RewriteSettings(
         bfloat16=bool(compute.dtype and compute.own_matmuls),
         float8=compute.dtype == "float8",
         attention=compute.fused_attention,
@@ -29,13 +30,13 @@ def _rewrites(structure: Structure, notes: list[Note]) -> list[Rewrite]:
         general_patterns=compute.general_patterns,
         bfloat16_attention=compute.bfloat16_attention,
     )
-    return rewrites_for(settings, notes)
 
 
 def rewritten(forward: Callable[[], Result], structure: Structure, weights: Tree) -> Result:
     """Returns `forward()` after the rewrites. It builds its module from these `weights`."""
     notes = list[Note]()
-    return with_rewrites(forward, weights, _rewrites(structure, notes), notes)()
+    rewrites = rewrites_for(rewrite_settings(structure), notes)
+    return with_rewrites(forward, weights, rewrites, notes)()
 
 
 def notes_of(model: PlacedModel, loss: Objective, rows: int) -> list[Note]:
@@ -49,6 +50,6 @@ def notes_of(model: PlacedModel, loss: Objective, rows: int) -> list[Note]:
         with_rewrites(forward, (state.parameters, model.frozen.values), rewrites, notes)
 
     with errors_as_warnings("the rewritten patterns are not listed"), jax.set_mesh(model.mesh):
-        if rewrites := _rewrites(model.structure, notes):
+        if rewrites := rewrites_for(rewrite_settings(model.structure), notes):
             model.jit(trace).eval_shape(model.abstract_model, model.specification.batch(rows))
     return notes

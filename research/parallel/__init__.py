@@ -3,6 +3,6 @@
 Models do not depend on the devices. `MeshConfig` arranges the devices in a mesh. `LAYOUT` maps the
 logical axes of arrays to mesh axes, and XLA's partitioner inserts the communication.
 
-Start with `layout.py`. `library/sharded_loss.py` applies the transformations of `research.shard` in
-their order. A run does not go through that file: `research/learner/` composes its step.
+Start with `layout.py`. `step.py` applies all transformations of a model in their order, for a run
+(`research/learner/`) and for `research.shard` (`library/`).
 """

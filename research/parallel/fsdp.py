@@ -79,9 +79,10 @@ def placed_like(arrays: Tree, abstract: Tree) -> Tree:
     )
 
 
-def gather_once(parameters: Tree, stored: Tree, shards: Tree) -> Tree:
+def gather_once(parameters: Tree, stored: Tree, shards: Tree, keeps_dtypes: bool) -> Tree:
     """Returns `parameters`, which are placed like the abstract `stored` ones, gathered over `fsdp`.
-    They travel in the types of the abstract `shards`."""
+    They are sent in the dtypes of the abstract `shards`, and converted back unless it
+    `keeps_dtypes`."""
 
     def converted(parameter: jax.Array, shard: Any) -> jax.Array:
         if parameter.dtype == shard.dtype:
@@ -102,7 +103,10 @@ def gather_once(parameters: Tree, stored: Tree, shards: Tree) -> Tree:
         return placed_like(array, after)
 
     sent = jax.tree.map(converted, parameters, shards)
-    return jax.tree.map(gathered, sent, stored, without_fsdp(shards))
+    whole = jax.tree.map(gathered, sent, stored, without_fsdp(shards))
+    if keeps_dtypes:
+        return whole
+    return jax.tree.map(lambda array, before: array.astype(before.dtype), whole, stored)
 
 
 def gather_again_in_backward(function: Any) -> Any:

@@ -7,11 +7,8 @@ each device a shard of any such sum.
 """
 
 from collections.abc import Callable
-from contextlib import nullcontext
-from dataclasses import dataclass
 from functools import partial
 from itertools import compress
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -26,62 +23,16 @@ from research.parallel.pipelines.pipeline import Batch, add_gradient, at
 
 Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Tree, Tree]]]
 """`objective(parameters, buffers, batch)`: the sum to differentiate, and (sums, new buffers)."""
+Gradient = tuple[Tree, tuple[Tree, Tree]]
+"""The gradient of an objective, and (sums, new buffers), as `jax.grad` returns them."""
+GradientFunction = Callable[[Tree, Tree, Batch], Gradient]
+"""`gradient(parameters, buffers, batch)`."""
 
 LARGEST_IN_BUCKET = 2**18
 """Number of values above which copying an array costs more than a message of its own."""
 
 
-@dataclass(frozen=True)
-class Division:
-    """How microbatches and devices divide the work on a gradient."""
-
-    microbatches: int
-    zero: int
-    """Stage of ZeRO."""
-    shards: Tree
-    """The shapes and shardings of the gradients."""
-    by_device: bool
-    """Whether a device can add up the gradients of its microbatches before it sends them."""
-    in_bucket: bool = False
-    """Whether devices along `data` add their gradients in one message."""
-
-
-def summed_gradient(
-    objective: Objective,
-    on_stages: Callable[[Tree, Tree, Batch], Any] | None,
-    division: Division,
-    *arguments: Tree,
-) -> tuple[Tree, tuple[Tree, Tree]]:
-    """Returns the same as `batch_gradient(objective, parameters, buffers, batch)`. A pipeline
-    computes it `on_stages`. In stages 1 and 2 of ZeRO, the parameters are whole over `fsdp`."""
-    count, shards, is_whole = division.microbatches, division.shards, division.zero < 3
-
-    def pipelined(*arguments: Tree) -> Any:
-        with whole_parameters() if is_whole else nullcontext():
-            return on_stages(*arguments)  # type: ignore[misc]
-
-    gradient: Callable[..., Any]
-    if on_stages is not None:
-        gradient = pipelined
-    elif is_whole:
-        gradient = partial(scattered_gradient, objective, microbatches=count, shards=shards)
-    else:
-        has_data = jax.sharding.get_abstract_mesh().shape.get("data", 1) > 1
-        gradient = partial(
-            accumulated_gradient,
-            objective,
-            microbatches=count,
-            by_device=division.in_bucket or (division.by_device and has_data),
-            in_bucket=division.in_bucket,
-        )
-    if is_whole and division.by_device:
-        return scattered_once(gradient, shards, *arguments)
-    return gradient(*arguments)
-
-
-def batch_gradient(
-    objective: Objective, parameters: Tree, buffers: Tree, batch: Batch
-) -> tuple[Tree, tuple[Tree, Tree]]:
+def batch_gradient(objective: Objective, parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
     """Returns the gradient of the objective summed over `batch`, and (sums, updated buffers)."""
     return jax.grad(objective, has_aux=True)(parameters, buffers, batch)
 
@@ -94,7 +45,7 @@ def accumulated_gradient(
     microbatches: int,
     by_device: bool,
     in_bucket: bool = False,
-) -> tuple[Tree, tuple[Tree, Tree]]:
+) -> Gradient:
     """Returns the same as `batch_gradient`, with the memory of one microbatch.
 
     XLA's partitioner would reduce the gradients of every microbatch over `data`. To reduce them
@@ -104,13 +55,11 @@ def accumulated_gradient(
     """
     manual_axes = {"data"} if by_device else set()
 
-    def sum_gradients(
-        parameters: Tree, buffers: Tree, batch: Batch
-    ) -> tuple[Tree, tuple[Tree, Tree]]:
+    def sum_gradients(parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
         gradient = partial(batch_gradient, objective, parameters)
         gradients, (sums, buffers) = _accumulated(gradient, buffers, batch, microbatches)
         if manual_axes:
-            add: Any = bucketed_sum if in_bucket else sum_of_devices
+            add = bucketed_sum if in_bucket else sum_of_devices
             gradients, sums = add((gradients, sums), "data")
         return gradients, (sums, buffers)
 
@@ -142,8 +91,8 @@ def bucketed_sum(tree: Tree, axis: str) -> Tree:
 
 
 def _accumulated(
-    gradient: Callable[[Tree, Batch], Any], buffers: Tree, batch: Batch, microbatches: int
-) -> tuple[Tree, tuple[Tree, Tree]]:
+    gradient: Callable[[Tree, Batch], Gradient], buffers: Tree, batch: Batch, microbatches: int
+) -> Gradient:
     """Returns the sums of `gradient(buffers, rows)` over the microbatches, and the last buffers."""
     if microbatches == 1:
         return gradient(buffers, batch)
@@ -151,7 +100,7 @@ def _accumulated(
     shapes = jax.eval_shape(lambda rows: gradient(buffers, rows), at(split_batch, 0))
     gradients, (sums, _) = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
 
-    def accumulate(carry: Any, rows: Batch) -> tuple[Any, None]:
+    def accumulate(carry: tuple[Tree, Tree], rows: Batch) -> tuple[tuple[Tree, Tree], None]:
         total, buffers = carry
         gradients, (sums, buffers) = gradient(buffers, rows)
         with jax.named_scope("accumulation"):
@@ -170,13 +119,13 @@ def scattered_gradient(
     batch: Batch,
     microbatches: int,
     shards: Tree,
-) -> tuple[Tree, tuple[Tree, Tree]]:
+) -> Gradient:
     """Returns the same as `accumulated_gradient` for `parameters` that are whole over `fsdp`, in
     the types of the abstract `shards`. Every backward pass scatters its gradients, unless it runs
     within `scattered_once`."""
     is_local = "fsdp" in jax.sharding.get_abstract_mesh().manual_axes
 
-    def gradient(buffers: Tree, rows: Batch) -> Any:
+    def gradient(buffers: Tree, rows: Batch) -> Gradient:
         with whole_parameters():
             gradients, others = batch_gradient(objective, parameters, buffers, rows)
         gradients = gradients if is_local else placed_like(gradients, shards)
@@ -186,8 +135,8 @@ def scattered_gradient(
 
 
 def scattered_once(
-    gradient: Callable[..., Any], shards: Tree, parameters: Tree, others: Tree, batch: Batch
-) -> tuple[Tree, tuple[Any, Tree]]:
+    gradient: GradientFunction, shards: Tree, parameters: Tree, others: Tree, batch: Batch
+) -> Gradient:
     """Returns `gradient(parameters, others, batch)`: gradients, and (sums, buffers).
 
     Each device computes whole gradients of its own examples, in any way. They are then reduced and
@@ -196,7 +145,7 @@ def scattered_once(
     mesh = jax.sharding.get_abstract_mesh()
     axes = tuple(axis for axis in ("data", "fsdp") if mesh.shape[axis] > 1)
 
-    def of_device(*arguments: Tree) -> Any:
+    def of_device(*arguments: Tree) -> Gradient:
         with whole_parameters():
             gradients, (sums, buffers) = gradient(*arguments)
         return jax.tree.map(lambda g: g[None], gradients), (jax.lax.psum(sums, axes), buffers)
@@ -211,17 +160,19 @@ def scattered_once(
     return jax.tree.map(partial(_scattered_sum, axes), parts, shards), rest
 
 
-def _scattered_sum(axes: tuple[str, ...], parts: jax.Array, shard: Any) -> jax.Array:
+def _scattered_sum(
+    axes: tuple[str, ...], parts: jax.Array, shard: jax.ShapeDtypeStruct
+) -> jax.Array:
     """Returns the sum of `parts` [devices along `axes`, ...], sharded like `shard`."""
     spec = [None if "data" in axes_of_dimension(e) else e for e in shard.sharding.spec]
 
-    def add(own: jax.Array) -> jax.Array:
+    def add(local: jax.Array) -> jax.Array:
         if "fsdp" not in spec:
-            return sum_of_devices(own[0], axes)
+            return sum_of_devices(local[0], axes)
         part = jax.lax.psum_scatter(
-            summable(own[0]), "fsdp", scatter_dimension=spec.index("fsdp"), tiled=True
+            summable(local[0]), "fsdp", scatter_dimension=spec.index("fsdp"), tiled=True
         )
-        return jax.lax.psum(part, axes[:-1]).astype(own.dtype)
+        return jax.lax.psum(part, axes[:-1]).astype(local.dtype)
 
     whole = P(axes, *(None if entry == "fsdp" else entry for entry in spec))
     free = {*jax.sharding.get_abstract_mesh().auto_axes}

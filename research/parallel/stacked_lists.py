@@ -1,12 +1,8 @@
-"""Converts between a module's own tree of parameters and the state, which stacks its lists.
-
-    the module's tree                    the state
-    layers/0/kernel  [64, 256]
-    layers/1/kernel  [64, 256]    <->    layers/kernel  [3, 64, 256]
-    layers/2/kernel  [64, 256]
+"""Finds a module's parameters among the rows of a state, whose lists a `Stack` has joined.
 
 Names, masks and random draws belong to the module's tree. `layers/2/kernel` is found there, and
-only then becomes a row of the stored array `layers/kernel`.
+only then becomes row 2 of the stored array `layers/kernel`. The same holds for all trees that
+contain the parameters' shapes, such as the state of an optimizer, or the models of many clients.
 """
 
 from collections.abc import Callable, Container, Hashable, Iterable, Mapping
@@ -193,7 +189,7 @@ def _in_parts(change: Callable[[FlatTree], None], known: Container[Path], tree: 
             return node
         flat = _flattened(node, known)
         change(flat)
-        return _nested(flat)
+        return nested(flat)
 
     return jax.tree.map(changed, tree, is_leaf=is_part)
 
@@ -208,8 +204,8 @@ def _flattened(node: Tree, known: Container[Path], path: Path = ()) -> FlatTree:
     return flat
 
 
-def _nested(flat: FlatTree) -> Tree:
-    """Inverts `_flattened`."""
+def nested(flat: FlatTree) -> Tree:
+    """Returns the nested dict with these parts."""
     root: Tree = {}
     for (*parents, name), part in flat.items():
         node = root

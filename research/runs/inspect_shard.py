@@ -97,7 +97,7 @@ def _inspect(
     stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
     gathered = bytes_per_device(without_fsdp(passes.stored)) - stored if settings.zero < 3 else 0
     held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
-    parts = passes.stages, settings.zero, passes.scan.remat == "full", held, seconds
+    parts = passes.stages, settings.zero, settings.remat == "full", held, seconds
     inspection, _, sent = read_step(compiled, sharded.mesh, weights, *parts)
 
     rows = _rows_of_batch(sharded, others)
@@ -107,7 +107,7 @@ def _inspect(
         microbatches=settings.microbatches,
         zero=settings.zero,
         remat=settings.remat,
-        has_blocks=passes.stacks.layers is not None or has_repeated_blocks(inspection),
+        has_blocks=passes.layers is not None or has_repeated_blocks(inspection),
         may_narrow=settings.dtype is None,
     )
     stated = vars(settings) | {"mesh": None, "rules": dict(settings.rules)}
@@ -167,8 +167,8 @@ def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
     """Returns the lines about the passes, like those of a run."""
     passes = sharded._passes
     lines = {"sharding": describe_sharding(weights), "precision": sharded._settings.dtype}
-    if layers := passes.stacks.layers:
-        scan = f"run in a scan, with remat {passes.scan.remat}"
-        lines["blocks"] = f"{layers.length} of `{layers.name}` {scan}"
+    if layers := passes.layers:
+        scan = f"run in a scan, with remat {layers.scan.remat}"
+        lines["blocks"] = f"{layers.count} of `{layers.name}` {scan}"
     lines["rewritten"] = "; ".join(f"{note.text} at {note.place}" for note in sharded.notes)
     return {name: line for name, line in lines.items() if line}

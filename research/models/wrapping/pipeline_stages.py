@@ -3,23 +3,21 @@
 `--pipeline.blocks` leaves a user's module as it is. Only the state differs: a `Stack` joins the
 parameters of the blocks into arrays [layers, ...], so it has `layers.kernel` for `layers.0.kernel`,
 and `Block.kernel` for Linen's `Block_0.kernel`. The parameters of a scan are stacked already.
-Blocks that differ in a repeating group, such as dense and expert layers in turn, are one layer.
-The state then has `layers.0_of_2.kernel` for even blocks, and `layers.1_of_2.kernel` for odd ones.
 
 With several rounds, the state stores the staged blocks as [rounds, layers per round, ...], so that
 every stage has a part of each round. A `LayerOrder` gives each stage the layers that it computes.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import cycle
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from flax import linen, nnx
-from flax.nnx.traversals import flatten_mapping, unflatten_mapping
+from flax.nnx.traversals import flatten_mapping
 
 from research.base import Tree
 from research.errors import UserError, located
@@ -46,105 +44,54 @@ from research.parallel.analysis.repeated_layers import (
 from research.parallel.layout import path_text
 from research.parallel.pipelines.graph import layer_scope
 from research.parallel.stacked_layers import LayerOrder, arranged, rows_of
-from research.parallel.stacked_lists import Rows, StackedLists
+from research.parallel.stacks import Stack, is_below
 
 
-@dataclass(frozen=True)
-class Stack:
-    """The blocks at the paths `members` of a module, whose parameters the state has at `path`."""
+def stack_blocks(stack: Stack, tree: Tree) -> Tree:
+    """Returns `stack.stacked(tree)` for a nested dict, or for a state of Flax with its annotations.
 
-    path: Path = ()
-    members: tuple[Path, ...] = ()
-    group: tuple[Path, ...] = ((),)
-    """For each block of a repeating group, the place of its parameters below `path`."""
-    name: str = ""
-    """The user's name of a slice, such as `layers[1:4]`."""
-
-    def stacked(self, tree: Tree) -> Tree:
-        """Returns a nested dict or a state of Flax with the blocks' arrays as [layers, ...].
-
-        Raises UserError if the blocks have different arrays.
-        """
-        if not self.members:
-            return tree
-        flat: dict[Any, Any] = flatten_mapping(tree)
-        blocks: list[dict[Path, Any]] = [
-            {key[len(member) :]: flat.pop(key) for key in list(flat) if _is_below(key, member)}
-            for member in self.members
-        ]
-        self._check_equal(blocks)
-        for position, place in enumerate(self.group):
-            alike = blocks[position :: len(self.group)]
-            for key, first in alike[0].items():
-                array = jnp.stack([jax.tree.leaves(block[key])[0] for block in alike])
-                leaf = jax.tree.unflatten(jax.tree.structure(first), [array])
-                if isinstance(leaf, nnx.Variable):
-                    leaf.set_metadata(stacked=leaf.get_metadata("stacked", 0) + 1, staged=True)
-                flat[*self.path, *place, *key] = leaf
-        nested = unflatten_mapping(flat)
-        return nnx.State(nested) if isinstance(tree, nnx.State) else nested
-
-    def listed(self, tree: Tree) -> Tree:
-        """Inverts `stacked`, for a nested dict."""
-        if not self.members:
-            return tree
-        layers, rest = split_at(tree, self.path)
-        leaves, structure = jax.tree.flatten(layers)
-        blocks = zip(*map(jnp.unstack, leaves), strict=True)
-        return self.joined([jax.tree.unflatten(structure, block) for block in blocks], rest)
-
-    def joined(self, blocks: Sequence[Tree], rest: Tree) -> Tree:
-        """Returns the nested dict of the module, from those of its `blocks` and the `rest`."""
-        if len(self.group) > 1:
-            blocks = [split_at(group, place)[0] for group in blocks for place in self.group]
-        for member, block in zip(self.members, blocks, strict=False):
-            rest = join_at(block, rest, member)
-        return rest
-
-    def stored_path(self, path: Path) -> Path:
-        """Returns the path under which the state has the module's parameter at `path`."""
-        for member, place in zip(self.members, cycle(self.group)):
-            if _is_below(path, member):
-                return (*self.path, *place, *path[len(member) :])
-        return path
-
-    def alike(self, path: Path) -> list[Path]:
-        """Returns the paths of the module's parameters that are stacked with the one at `path`."""
-        number, size = self.members.index(path[: len(self.members[0])]), len(self.group)
-        return [(*each, *path[len(each) :]) for each in self.members[number % size :: size]]
-
-    def lists(self, own: Tree, stored: Tree, joins: bool, order: LayerOrder = ()) -> StackedLists:
-        """Returns where the `stored` parameters have the module's `own` ones."""
-        own, stored, stacks = flatten_mapping(own), flatten_mapping(stored), {}
-        for path, w in own.items():
-            if (place := self.stored_path(path)) != path and place not in stacks:
-                sizes = stored[place].shape[: stored[place].ndim - w.ndim]
-                stacks[place] = Rows(self.alike(path), w.ndim, sizes, order)
-        return StackedLists(stacks, own, joins)
-
-    def _check_equal(self, blocks: list[dict[Path, Any]]) -> None:
-        def form(block: dict[Path, Any], key: Path) -> str:
-            leaves = jax.tree.leaves(block.get(key))
-            return ", ".join(f"{w.dtype}{list(w.shape)}" for w in leaves) or "missing or shared"
-
-        for number, (member, block) in enumerate(zip(self.members, blocks, strict=True)):
-            first, expected = (
-                self.members[number % len(self.group)],
-                blocks[number % len(self.group)],
-            )
-            for key in expected | block:
-                if form(block, key) != form(expected, key):
-                    raise UserError(
-                        f"the blocks are unequal: {path_text((*member, *key))} is "
-                        f"{form(block, key)}, but {path_text((*first, *key))} is "
-                        f"{form(expected, key)}: give each block its own parameters of the same "
-                        f"shapes, or name only equal ones, as in {path_text(self.path)}[1:]; "
-                        "without --pipeline.blocks, the run searches for those that repeat"
-                    )
+    Raises UserError if the blocks have different arrays.
+    """
+    if not stack.members:
+        return tree
+    _check_equal(stack, tree)
+    stacked = stack.stacked(tree, _stack_variables)
+    return nnx.State(stacked) if isinstance(tree, nnx.State) else stacked
 
 
-def _is_below(path: Path, parent: Path) -> bool:
-    return tuple(path[: len(parent)]) == parent
+def _stack_variables(column: list[Tree]) -> Tree:
+    """Returns the stack of some arrays, or of variables, with the metadata of the first one."""
+    array = jnp.stack([jax.tree.leaves(variable)[0] for variable in column])
+    stack = jax.tree.unflatten(jax.tree.structure(column[0]), [array])
+    if isinstance(stack, nnx.Variable):
+        stack.set_metadata(stacked=stack.get_metadata("stacked", 0) + 1, staged=True)
+    return stack
+
+
+def _check_equal(stack: Stack, tree: Tree) -> None:
+    """Raises UserError unless each block has the arrays of the first block of its kind."""
+    flat = flatten_mapping(tree)
+
+    def form(path: Path) -> str:
+        leaves = jax.tree.leaves(flat.get(path))
+        return ", ".join(f"{w.dtype}{list(w.shape)}" for w in leaves) or "missing or shared"
+
+    keys = {
+        member: [path[len(member) :] for path in flat if is_below(path, member)]
+        for member in stack.members
+    }
+    for member, first in zip(stack.members, cycle(stack.members[: len(stack.group)])):
+        for key in (*keys[first], *keys[member]):
+            actual = (*member, *key)
+            expected = (*first, *key)
+            if form(actual) != form(expected):
+                raise UserError(
+                    f"the blocks are unequal: {path_text(actual)} is {form(actual)}, but "
+                    f"{path_text(expected)} is {form(expected)}: give each block its own "
+                    "parameters of the same shapes, or name only equal ones, as in "
+                    f"{path_text(stack.path)}[1:]; without --pipeline.blocks, the run searches for "
+                    "those that repeat"
+                )
 
 
 def stack_of(module: nnx.Module) -> Stack:
@@ -159,7 +106,7 @@ def numbering_blocks(module: nnx.Module) -> Iterator[None]:
     nodes = dict(nnx.iter_graph(module)) if members else {}
     with ExitStack() as stack:
         for path, node in nodes.items():
-            if isinstance(node, nnx.bridge.ToNNX) and _is_below(members[0][:-1], path):
+            if isinstance(node, nnx.bridge.ToNNX) and is_below(members[0][:-1], path):
                 inner = tuple(member[len(path) :] for member in members)
                 stack.enter_context(intercepting(node, _linen_call, inner, size))
             elif path in members and callable(node):
@@ -288,23 +235,6 @@ def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
             )
 
 
-def split_at(tree: Tree, path: Path) -> tuple[Tree, Tree]:
-    """Returns the part of a nested dict at `path` (empty if there is none), and the rest."""
-    rest = dict(tree)
-    part = rest.pop(path[0], {})
-    if path[1:]:
-        part, siblings = split_at(part, path[1:])
-        rest |= {path[0]: siblings} if siblings else {}
-    return part, rest
-
-
-def join_at(part: Tree, rest: Tree, path: Path) -> Tree:
-    """Inverts `split_at`."""
-    if isinstance(part, dict) and not part:
-        return rest
-    return rest | {path[0]: join_at(part, rest.get(path[0], {}), path[1:]) if path[1:] else part}
-
-
 def into_rounds(
     parameters: Tree, rounds: int, blocks: Path = (LAYERS,), order: LayerOrder = ()
 ) -> Tree:
@@ -406,7 +336,7 @@ def _named_blocks(module: Any, name: str) -> Blocks | None:
             group = tuple((f"{(first + number) % size}_of_{size}",) for number in range(size))
             stack = replace(stack, group=group)
         _check_stack(stack, paths, node)
-        jax.eval_shape(stack.stacked, nnx.to_pure_dict(parameters))
+        _check_equal(stack, nnx.to_pure_dict(parameters))
         module.to_nnx__stack = stack  # a wrapper of Linen takes other attributes for variables
     elif num_scanned(node):
         mark_scanned(node, path)
@@ -447,7 +377,7 @@ def _check_stack(stack: Stack, paths: list[Path], container: Any) -> None:
             "own parameters: create each block separately, or leave out --pipeline.blocks"
         )
     for path in paths:
-        if _is_below(path, stack.path) and stack.stored_path(path) == path:
+        if is_below(path, stack.path) and stack.stored_path(path) == path:
             raise UserError(
                 f"{path_text(path)} is no parameter of one of the blocks {path_text(stack.path)}: "
                 "rename it or the blocks"

@@ -9,33 +9,40 @@ from research.base import Tree
 from research.errors import UserError
 from research.parallel.analysis.repeated_layers import Repeated
 from research.parallel.library.frozen_weights import Shape, Weights
-from research.parallel.library.trees import Stacked, Stacks, names_of
+from research.parallel.library.trees import LAYERS, Nesting, names_of
 from research.parallel.library.user_loss import Others
-from research.parallel.stacked_lists import Path
+from research.parallel.stacked_lists import Path, nested
+from research.parallel.stacks import join_at, split_at
 
 
 class FrozenLayers(NamedTuple):
     """The further arguments of a call, with the frozen halves of the layers in stacks."""
 
     others: Others
-    stacks: Stacks
+    nesting: Nesting
     """Which leaves of the `others` belong to the layers."""
-    stored: list[jax.ShapeDtypeStruct]
+    stored: Tree
     """The shapes and shardings of the stacks."""
 
-    def stacked(self) -> list[jax.Array]:
-        """Returns the stack [layers, ...] of each frozen array of a layer."""
-        return self.stacks.stacked(jax.tree.leaves(self.others)).layers
+    def stacked(self) -> Tree:
+        """Returns the stack [layers, ...] of each frozen array of a layer, in a nested dict."""
+        return _only_layers(self.nesting.stacked(jax.tree.leaves(self.others)))
 
-    def others_with(self, columns: list[Tree]) -> Others:
-        """Returns the further arguments with these `columns` in the place of the stacks."""
-        if not columns:
+    def others_with(self, layers: Tree) -> Others:
+        """Returns the further arguments with these `layers`: the `stacked` ones, but listed."""
+        if not layers:
             return self.others
         leaves, structure = jax.tree.flatten(self.others)
         # A cut cannot tell that what it closes over has no gradient. It would send the cotangents
         # of a reference model from stage to stage.
-        shared = jax.lax.stop_gradient(self.stacks.shared(leaves))
-        return jax.tree.unflatten(structure, self.stacks.listed(Stacked(columns, shared)))
+        shared = jax.lax.stop_gradient(self.nesting.shared(leaves))
+        paths = self.nesting.shared(self.nesting.paths)
+        tree = nested(dict(zip(paths, shared, strict=True))) | layers
+        return jax.tree.unflatten(structure, self.nesting.flattened(tree))
+
+
+def _only_layers(tree: Tree) -> Tree:
+    return join_at(split_at(tree, LAYERS).layers, {}, LAYERS)
 
 
 def frozen_layers(
@@ -51,7 +58,7 @@ def frozen_layers(
     """
     leaves = jax.tree.leaves(others)
     if layers is None:
-        return FrozenLayers(others, Stacks(None, len(leaves)), [])
+        return FrozenLayers(others, Nesting.of(None, len(leaves)), {})
     places = _places(others, fixed_paths)
     free = {place: number for number, place in enumerate(places)}
     numbers: dict[int, int] = {}
@@ -69,8 +76,8 @@ def frozen_layers(
             f"the call lacks the frozen blocks `{layers.name}`: pass them with the paths and "
             "shapes that `shard` got, or call `shard` again for another model"
         )
-    stacks = Stacks(frozen, len(leaves))
-    return FrozenLayers(others, stacks, stacks.stacked(stored).layers)
+    nesting = Nesting.of(frozen, len(leaves))
+    return FrozenLayers(others, nesting, _only_layers(nesting.stacked(stored)))
 
 
 class _Place(NamedTuple):

@@ -13,11 +13,10 @@ from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn_once
-from research.parallel.analysis.repeated_layers import Repeated
+from research.parallel.analysis.repeated_layers import Repeated, outer_lists
 from research.parallel.axis_names import name_parts
 from research.parallel.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.fsdp import placed_like
-from research.parallel.gradient import Division
 from research.parallel.layer_scan import LayerScan
 from research.parallel.layout import (
     LAYOUT,
@@ -50,16 +49,17 @@ from research.parallel.library.sharded_loss import (
     Outcome,
     ShardedLoss,
     has_sequence,
-    partitionable,
 )
 from research.parallel.library.tree_shardings import TreeShardings
-from research.parallel.library.trees import Stacks, hide_static, restore_static, shapes_of
+from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
 from research.parallel.library.user_loss import UserLoss, user_constraints
 from research.parallel.mesh import describe
+from research.parallel.pipelines.parts import Layers
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import agree_on_kernels
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.rewriting import Note, equations_of
+from research.parallel.step import Division, partitionable
 
 
 class Sharded:
@@ -107,13 +107,23 @@ class Sharded:
         self._compilation = Compilation()
         self._compilation.pipeline = _stages(blocks.layers, settings)
         trained = {number: number for number in range(len(weights.trained))}
-        stacks = Stacks(blocks.layers and blocks.layers.renumbered(trained), len(trained))
-        shards = stacks.stacked(self._trees.shards)
+        nesting = Nesting.of(blocks.layers and blocks.layers.renumbered(trained), len(trained))
+        layers = None
+        if blocks.layers is not None:
+            shared_paths = nesting.shared(loss.weight_paths)
+            layers = Layers(
+                stack=nesting.stack,
+                name=blocks.layers.name,
+                count=blocks.layers.length,
+                scan=LayerScan(settings.remat or "auto"),
+                further_lists=outer_lists(shared_paths, nesting.shared(example.weights)),
+            )
+        shards = nesting.stacked(self._trees.shards)
         self._passes = ShardedLoss(
             loss=loss,
             stored=self._trees.stored,
-            stacks=stacks,
-            further_lists=stacks.further_lists(loss.weight_paths, example.weights),
+            nesting=nesting,
+            layers=layers,
             frozen_layers=partial(
                 frozen_layers,
                 blocks.layers,
@@ -121,8 +131,14 @@ class Sharded:
                 fixed_paths=loss.fixed_paths,
                 sharding_of=self._trees.in_a_step,
             ),
-            division=Division(settings.microbatches, settings.zero, shards, by_device=False),
-            scan=LayerScan(settings.remat or "auto"),
+            division=Division(
+                microbatches=settings.microbatches,
+                zero=settings.zero,
+                stored=nesting.stacked(self._trees.stored),
+                sent=shards,
+                shards=shards,
+                by_device=False,
+            ),
             stages=self._compilation.pipeline,
             rewrites=settings.rewrites,
             notes=self.notes,
@@ -144,8 +160,8 @@ class Sharded:
             lines["batch"] += f", in {settings.microbatches} microbatches"
         if self.mesh.shape["context"] > 1:
             lines["sequences"] = "split over context"
-        if layers := self._passes.stacks.layers:
-            lines["blocks"] = f"{layers.length} of `{layers.name}`"
+        if layers := self._passes.layers:
+            lines["blocks"] = f"{layers.count} of `{layers.name}`"
             if stages := self._passes.stages:
                 lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
             if settings.remat is not None:

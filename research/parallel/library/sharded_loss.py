@@ -1,15 +1,6 @@
-"""The transformations of a user's loss, in their order. `learner/` applies them for runs.
+"""Turns any loss into a sum over parts of the batch, which `parallel/step.py` computes on a mesh.
 
-divide     before the microbatches | in them | after them              microbatches/
-gather     stages 1 and 2 of ZeRO get whole parameters                 fsdp.py
-rewrite    precision and kernels                                       rewrites/
-cut        before the layers | a layer | after them                    pipelines/cutting.py
-run        the layers in a scan with remat, or on stages               pipelines/parts.py
-add up     the gradients of microbatches and devices                   gradient.py
-guard      operations that XLA cannot partition                        `partitionable`
-compile    XLA's options, and the check for deadlocks                  checked_programs.py
-
-`ShardedLoss` does the first one. It turns any loss into a sum over parts of the batch:
+A run's loss is a sum and a count already. A user's loss is divided by `microbatches/`:
 
     loss = sum(errors(weights, batch) * mask) / sum(mask)
 
@@ -18,13 +9,13 @@ compile    XLA's options, and the check for deadlocks                  checked_p
     loss  = total / count                                      after them
 
 The gradient of the loss is then that of Σ total of a part · ∂loss/∂total. The last factor is the
-cotangent. `_Sum` computes such a sum and its gradient, with the steps from "gather" to "add up".
-`sharded.py` puts the last two steps around it.
+cotangent. It is known in advance here, since the loss is linear in the total. Otherwise, as for a
+contrastive loss, it takes a first forward pass.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial, wraps
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -33,26 +24,30 @@ from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.hosts.group.log import warn_once
-from research.parallel.analysis.repeated_layers import Repeated
-from research.parallel.embedding_lookup import OWN_MODULE, whole_tables
-from research.parallel.fsdp import gather_once, placed_like
-from research.parallel.fused_attention import local_attention
-from research.parallel.gradient import Division, summed_gradient
-from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import constrain, into_microbatches, num_parts
+from research.parallel.embedding_lookup import OWN_MODULE
+from research.parallel.fsdp import placed_like
+from research.parallel.gradient import GradientFunction
+from research.parallel.layout import constrain, num_parts
 from research.parallel.library.batch_sums import BatchSums, ForParts
 from research.parallel.library.frozen_layers import FrozenLayers
-from research.parallel.library.trees import Stacked, Stacks, abstract_value
+from research.parallel.library.trees import LAYERS, Nesting, abstract_value
 from research.parallel.library.user_loss import Arguments, Others, UserLoss
-from research.parallel.mesh import platform
 from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import Request, plan_for
-from research.parallel.pipelines.parts import Layered, in_a_scan
+from research.parallel.pipelines.parts import Layers
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewrites.order import RewriteSettings, rewrites_for
-from research.parallel.rewriting import Note, Rewrite, call_rewritten, place_of, with_rewrites
-from research.parallel.side_effects import manual_callbacks
+from research.parallel.rewrites.order import RewriteSettings
+from research.parallel.rewriting import Note, place_of
+from research.parallel.stacks import is_below
+from research.parallel.step import (
+    Division,
+    SummedFunction,
+    Weights,
+    add_notes,
+    summed_gradient,
+    summed_report,
+)
 
 ALONE = "each microbatch computes what may mix examples as if it were the batch"
 """The note of a loss whose layers mix examples, as BatchNorm does."""
@@ -79,16 +74,14 @@ class ShardedLoss:
     loss: UserLoss
     stored: list[jax.ShapeDtypeStruct]
     """The shapes and shardings of the weights."""
-    stacks: Stacks
-    """Which weights belong to the repeated layers."""
-    further_lists: list[Repeated]
-    """The lists of layers among the other weights."""
+    nesting: Nesting
+    """The place of each weight in the nested dict that a step takes."""
+    layers: Layers | None
+    """The repeated layers, if they run in a scan or on stages."""
     frozen_layers: Callable[[Others], FrozenLayers]
     """Finds the frozen weights of the layers, such as the base of LoRA, in a call."""
     division: Division
     """The number of microbatches, the stage of ZeRO, and the shardings of the gradients."""
-    scan: LayerScan
-    """What the layers save for the backward pass."""
     stages: Stages | None
     rewrites: RewriteSettings
     notes: list[Note]
@@ -129,17 +122,18 @@ class ShardedLoss:
 
         num_rows = len(jax.tree.leaves(arguments.batch)[0])
         frozen = self.frozen_layers(arguments.others)
-        whole = _Sum(self, of_batch, frozen, is_separable=False)  # no proof: examples may mix
-        return whole(arguments.weights, arguments.batch, num_rows, backward)
+        model = self._model(of_batch, frozen, is_separable=False)  # no proof: examples may mix
+        batch = _with_row_numbers(arguments.batch, num_rows)
+        return self._sum(model, arguments.weights, batch, backward, is_separable=False)
 
     def _request(self, arguments: Arguments) -> Request:
-        layers = self.stacks.layers
+        paths = enumerate(self.nesting.paths)
         return Request(
             self.loss,
             shapes=jax.tree.map(abstract_value, arguments),
             microbatches=self.division.microbatches,
             devices=num_parts("batch"),
-            blocks=frozenset(layers.leaves if layers else ()),
+            blocks=frozenset(number for number, path in paths if is_below(path, LAYERS)),
             mixes_alone=self.independent_examples is False,
         )
 
@@ -150,9 +144,10 @@ class ShardedLoss:
         if plan.alone_from is not None:
             self._tell_of_mixing(plan.alone_from)
         sums = BatchSums(request, plan)
-        self.add_notes(sums.notes())
+        add_notes(self.notes, sums.notes())
         given = sums.given(*arguments)  # what the parts read of all that runs before them
         frozen = self.frozen_layers(arguments.others)
+        is_separable = plan.alone_from is None
 
         def over_parts(cotangents: ForParts, backward: bool) -> Outcome:
             """Returns the totals of the parts, and the gradient of totals · `cotangents`."""
@@ -172,8 +167,9 @@ class ShardedLoss:
             # Each part gets its own rows of the arrays `by_row`, such as the mask, and all of the
             # others, such as the count.
             by_row = jax.tree.map(_as_batch, (given.by_row, cotangents.by_row))
-            total = _Sum(self, of_part, frozen, is_separable=plan.alone_from is None)
-            return total(arguments.weights, by_row, plan.count, backward)
+            model = self._model(of_part, frozen, is_separable)
+            batch = _with_row_numbers(by_row, plan.count)
+            return self._sum(model, arguments.weights, batch, backward, is_separable)
 
         if backward and sums.is_linear():
             totals = sums.zeros()  # the cotangents are the same for any totals
@@ -194,155 +190,91 @@ class ShardedLoss:
                 "network, so each microbatch computes the layers from here on as if it were the "
                 "batch: independent_examples=True keeps these results without this warning"
             )
-        self.add_notes([Note(ALONE, _place(equation), is_replaced=False)])
+        add_notes(self.notes, [Note(ALONE, _place(equation), is_replaced=False)])
 
-    def add_notes(self, notes: list[Note]) -> None:
-        """Keeps the new ones of the `notes`. A step is traced several times."""
-        self.notes.extend([note for note in dict.fromkeys(notes) if note not in self.notes])
+    def _model(self, of_part: OfPart, frozen: FrozenLayers, is_separable: bool) -> SummedFunction:
+        """Returns `of_part` as the function that a step rewrites and cuts. See `_sum` for
+        `is_separable`."""
 
+        def function(weights: Weights, part: Batch, buffers: Tree) -> Tree:
+            trained = self.nesting.flattened(weights.trained)
+            return of_part(trained, part, frozen.others_with(weights.frozen)), buffers
 
-@dataclass(frozen=True)
-class _Sum:
-    """A function that is summed over the microbatches, in a loop or in a pipeline."""
-
-    passes: ShardedLoss
-    of_part: OfPart
-    frozen: FrozenLayers
-    is_separable: bool
-    """Whether any group of examples may run by itself. Devices along `data` then add up their own
-    gradients before one all-reduce, and stages share the work after the last layer."""
-
-    def __call__(
-        self, weights: list[jax.Array], examples: Tree, num_rows: int, backward: bool
-    ) -> Outcome:
-        """Returns the sum of the reports, and the gradient of the sum of the terms."""
-        stacks = self.passes.stacks
-        division = replace(self.passes.division, by_device=self.is_separable)
-        batch = {"examples": examples, "rows": constrain(jnp.arange(num_rows), "batch")}
-        stored = stacks.stacked(self.passes.stored)
-        parameters = placed_like(stacks.stacked(weights), stored)
-        if division.zero < 3:
-            parameters = gather_once(parameters, stored, division.shards)
-        frozen = placed_like(self.frozen.stacked(), self.frozen.stored)
-        if not backward:
-            return Outcome(self._forward(frozen, parameters, batch), [])
-
-        on_stages = partial(self._on_stages, frozen, backward=True) if self.passes.stages else None
-        total, (report, _) = summed_gradient(
-            partial(self._objective, frozen), on_stages, division, parameters, NO_BUFFERS, batch
+        layers = self.layers
+        if layers is not None and is_separable:
+            layers = replace(layers, own_examples=_examples_of_stage)
+        return SummedFunction(
+            function,
+            self.rewrites,
+            frozen=placed_like(frozen.stacked(), frozen.stored),
+            layers=layers,
+            shards=Weights(self.division.shards, frozen.stored),
+            notes=self.notes,
         )
-        gradients = stacks.listed(placed_like(total, division.shards))
-        return Outcome(report, [g.astype(w.dtype) for g, w in zip(gradients, weights, strict=True)])
 
-    def _forward(self, frozen: list[jax.Array], parameters: Stacked, batch: Batch) -> Tree:
-        """Returns the sum of the reports."""
-        if self.passes.stages:
-            _, (report, _) = self._on_stages(frozen, parameters, NO_BUFFERS, batch, backward=False)
-            return report
-
-        def report_of(part: Batch) -> Tree:
-            _, (report, _) = self._objective(frozen, parameters, NO_BUFFERS, part)
-            return report
-
-        count = self.passes.division.microbatches
-        if count == 1:
-            return report_of(batch)
-        parts = jax.tree.map(lambda rows: into_microbatches(rows, count), batch)
-        return jax.tree.map(partial(jnp.sum, axis=0), jax.lax.map(report_of, parts))
-
-    def _objective(
-        self, frozen: list[jax.Array], parameters: Stacked, buffers: Tree, part: Batch
-    ) -> tuple[jax.Array, Tree]:
-        """Returns the scalar to differentiate for one microbatch, and (report, buffers)."""
-        layers = parameters.layers, [*map(on_current_mesh, frozen)]
-        rest = parameters.shared, part, buffers
-        if self.passes.stacks.layers is None:
-            (terms, report), _ = self._rewritten(layers, rest)
-        else:
-            # The scan gathers the shared weights, and scatters their gradients into these shards.
-            shared = self.passes.division.shards.shared
-            (terms, report), _ = in_a_scan(self._layered(), layers, rest, stored=shared)
-        return sum(jax.tree.leaves(terms), jnp.zeros(())), (report, buffers)
-
-    def _on_stages(
+    def _sum(
         self,
-        frozen: list[jax.Array],
-        parameters: Stacked,
-        buffers: Tree,
+        model: SummedFunction,
+        weights: list[jax.Array],
         batch: Batch,
         backward: bool,
-    ) -> tuple[Stacked, Tree]:
-        """Returns the gradients of the whole batch from the pipeline, and (report, buffers)."""
-        stages = self.passes.stages
-        assert stages is not None
-        shards = self.passes.division.shards.layers
-        # [layers, ...] -> [rounds, layers per round, ...], since a stage may have several chunks
-        layers = (
-            [*map(stages.in_rounds, parameters.layers, shards)],
-            [*map(stages.in_rounds, frozen, self.frozen.stored)],
+        is_separable: bool,
+    ) -> Outcome:
+        """Returns the sum of the reports over the parts, and the gradient of the sum of the terms.
+
+        `is_separable` says that any group of examples may run by itself. Devices along `data` then
+        add up their own gradients before one all-reduce, and stages share the work of the LM head.
+        """
+        division = replace(self.division, by_device=is_separable)
+        parameters = placed_like(self.nesting.stacked(weights), division.stored)
+        on_stages = None
+        if self.stages is not None:
+            on_stages = partial(
+                model.on_stages, self.stages, by_device=is_separable, backward=backward
+            )
+        if not backward:
+            return Outcome(_forward(model, on_stages, division, parameters, batch), [])
+
+        summed = summed_gradient(
+            model.objective, on_stages, division, parameters, NO_BUFFERS, batch
         )
-        rest = parameters.shared, batch, buffers
-        (of_layers, of_shared), report, _ = stages.run(
-            self._layered(), layers, rest, self.is_separable, backward
-        )
-        return Stacked([*map(stages.in_order, of_layers, shards)], of_shared), (report, buffers)
-
-    def _layered(self) -> Layered:
-        """Returns the function in the form that a scan or a pipeline cuts at its layers."""
-        stacks = self.passes.stacks
-        assert stacks.layers is not None
-        return Layered(
-            self._rewritten,
-            name=stacks.layers.name,
-            count=stacks.layers.length,
-            is_stacked=stacks.layers.is_stacked,
-            scan=self.passes.scan,
-            stored=(self.passes.division.shards.layers, self.frozen.stored),
-            own_examples=self._examples_of_stage,
-            further_lists=self.passes.further_lists,
-        )
-
-    def _rewritten(self, layers: Tree, rest: tuple[Tree, Batch, Tree]) -> tuple[Tree, Tree]:
-        """Returns the result of `of_part`, with kernels and mixed precision, and the buffers."""
-        shared, part, buffers = rest
-        if self.passes.stacks.is_listed:  # [layer][array] -> [array][layer]
-            columns = [*zip(*(arrays for arrays, _ in layers), strict=True)]
-            frozen_columns = [*zip(*(arrays for _, arrays in layers), strict=True)]
-        else:  # one pair of stacks
-            columns, frozen_columns = layers
-        weights = self.passes.stacks.listed(Stacked(columns, shared))
-        notes: list[Note] = []
-        rewrites = rewrites_for(self.passes.rewrites, notes)
-        function = partial(self.of_part, weights, part, self.frozen.others_with(frozen_columns))
-        result = with_rewrites(function, (weights, frozen_columns), rewrites, notes)()
-        self.passes.add_notes(notes)
-        return result, buffers
-
-    def _examples_of_stage(self, part: Batch, own: Own) -> Batch | None:
-        """Returns a stage's share of a microbatch, for the work after the last layer."""
-        num_stages = jax.sharding.get_abstract_mesh().shape["stage"]
-        if not self.is_separable or len(part["rows"]) % num_stages:
-            return None
-        return jax.tree.map(own, part)
+        stacked = placed_like(summed.gradients, division.shards)
+        gradients = self.nesting.flattened(self.nesting.stack.listed(stacked))
+        pairs = zip(gradients, weights, strict=True)
+        return Outcome(summed.report, [gradient.astype(weight.dtype) for gradient, weight in pairs])
 
 
-def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
-    """Returns `function`, in which XLA can partition all that a user has written. It `may_map`
-    callbacks, with a `shard_map`, if its mesh has several devices."""
+def _forward(
+    model: SummedFunction,
+    on_stages: GradientFunction | None,
+    division: Division,
+    parameters: Tree,
+    batch: Batch,
+) -> Tree:
+    """Returns the sum of the reports, without a backward pass."""
+    parameters = division.gathered(parameters)
+    if on_stages is not None:
+        _, (report, _) = on_stages(parameters, NO_BUFFERS, batch)
+        return report
 
-    @wraps(function)
-    def guarded(*arguments: Tree) -> Tree:
-        num_axes = sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes)
-        rewrites: list[Rewrite] = []
-        if may_map:
-            rewrites.append(manual_callbacks)
-        if num_axes >= 3:  # XLA fails at a split table beside one manual and two automatic axes
-            rewrites.append(whole_tables)
-        if platform() == "gpu":
-            rewrites.append(local_attention)
-        return call_rewritten(partial(function, *arguments), *rewrites)
+    def report_of(part: Batch) -> Tree:
+        (_, report), _ = model(parameters, NO_BUFFERS, part)
+        return report
 
-    return guarded
+    return summed_report(report_of, batch, division.microbatches)
+
+
+def _with_row_numbers(examples: Tree, num_rows: int) -> Batch:
+    """Returns a batch whose parts know their rows, as they must to draw their random numbers."""
+    return {"examples": examples, "rows": constrain(jnp.arange(num_rows), "batch")}
+
+
+def _examples_of_stage(part: Batch, select: Own) -> Batch | None:
+    """Returns a stage's share of a microbatch, for the work after the last layer."""
+    num_stages = jax.sharding.get_abstract_mesh().shape["stage"]
+    if len(part["rows"]) % num_stages:
+        return None
+    return jax.tree.map(select, part)
 
 
 def has_sequence(array: jax.Array) -> bool:

@@ -2,16 +2,17 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, cast
+from functools import reduce
+from operator import getitem
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import NamedSharding
 
 from research.base import Tree
-from research.parallel.analysis.repeated_layers import Repeated, outer_lists
-from research.parallel.stacked_lists import Path
+from research.parallel.analysis.repeated_layers import Repeated
+from research.parallel.stacked_lists import Path, nested
+from research.parallel.stacks import Stack, is_below
 
 ARRAYS = jax.Array | jax.ShapeDtypeStruct | np.ndarray | np.generic
 
@@ -72,61 +73,43 @@ def abstract_value(array: jax.Array) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
 
 
-class Stacked(NamedTuple):
-    """A model's weights, as a scan and the stages take them. They may be abstract."""
-
-    layers: list[Tree]
-    """For each array of a layer, its stack [layers, ...]."""
-    shared: list[Tree]
-    """All other weights."""
+LAYERS = ("layers",)
+SHARED = ("shared",)
 
 
-class Stacks:
-    """Converts between the list of a model's weights and their `Stacked` form."""
+@dataclass(frozen=True)
+class Nesting:
+    """The place of each array of a list in a nested dict, whose layers a `Stack` can join.
 
-    def __init__(self, layers: Repeated | None, num_weights: int):
-        self.layers = layers
-        self._num_weights = num_weights
-        self._columns = layers.columns if layers else []
-        self.is_listed = layers is not None and not layers.is_stacked
-        """Whether the user's tree has separate arrays for each layer."""
-        in_layers = layers.leaves if layers else set()
-        self._shared = [number for number in range(num_weights) if number not in in_layers]
+    A user's tree may have any types, and a layer may be spread over it, as with Haiku or LoRA. So
+    a step has its own dict: `layers/<layer>/<array of the layer>`, and `shared/<number>`.
+    """
 
-    def further_lists(
-        self, paths: list[Path], shapes: list[jax.ShapeDtypeStruct]
-    ) -> list[Repeated]:
-        """Returns the lists of layers among the shared ones of these weights."""
-        return outer_lists(self.shared(paths), self.shared(shapes))
+    paths: list[Path]
+    stack: Stack
 
-    def stacked(self, weights: Sequence[Tree]) -> Stacked:
-        """Returns the `weights`, which may be abstract, with their layers in stacks."""
-        stacks = [self._stack([weights[number] for number in column]) for column in self._columns]
-        return Stacked(stacks, self.shared(weights))
+    @classmethod
+    def of(cls, layers: Repeated | None, num_arrays: int) -> "Nesting":
+        paths: list[Path] = [(*SHARED, number) for number in range(num_arrays)]
+        if layers is None:
+            return cls(paths, Stack(LAYERS))
+        members: list[Path] = []
+        if not layers.is_stacked:
+            members = [(*LAYERS, layer) for layer in range(layers.length)]
+        for position, column in enumerate(layers.columns):
+            for parent, number in zip(members or [LAYERS], column, strict=True):
+                paths[number] = (*parent, position)
+        return cls(paths, Stack(LAYERS, tuple(members)))
 
-    def shared(self, weights: Sequence[Tree]) -> list[Tree]:
-        """Returns those of the `weights` that belong to no layer."""
-        return [weights[number] for number in self._shared]
+    def stacked(self, arrays: Sequence[Tree]) -> Tree:
+        """Returns the `arrays`, which may be abstract, as a dict with their layers in stacks."""
+        return self.stack.stacked(nested(dict(zip(self.paths, arrays, strict=True))))
 
-    def _stack(self, column: list[Tree]) -> Tree:
-        first = column[0]
-        if not self.is_listed:
-            return first
-        if not isinstance(first, jax.ShapeDtypeStruct):
-            return jnp.stack(column)
-        sharding = cast(NamedSharding, first.sharding)
-        of_stack = sharding.update(spec=jax.P(None, *sharding.spec))
-        return first.update(shape=(len(column), *first.shape), sharding=of_stack)
+    def flattened(self, tree: Tree) -> list[Tree]:
+        """Returns the list of the arrays in a dict whose layers are not stacked."""
+        return [reduce(getitem, path, tree) for path in self.paths]
 
-    def listed(self, weights: Stacked) -> list[jax.Array]:
-        """Inverts `stacked`. In the place of a stack, it also takes a sequence of its layers."""
-        by_number = dict(zip(self._shared, weights.shared, strict=True))
-        for column, stack in zip(self._columns, weights.layers, strict=True):
-            if not self.is_listed:
-                arrays = [stack]
-            elif isinstance(stack, jax.Array):
-                arrays = [*jnp.unstack(stack)]
-            else:
-                arrays = stack
-            by_number.update(zip(column, arrays, strict=True))
-        return [by_number[number] for number in range(self._num_weights)]
+    def shared(self, values: Sequence[Tree]) -> list[Tree]:
+        """Returns those of the `values`, one for each array, that belong to no layer."""
+        pairs = zip(self.paths, values, strict=True)
+        return [value for path, value in pairs if is_below(path, SHARED)]

@@ -45,26 +45,24 @@ from research.parallel.pipelines.pipeline import (
     at,
 )
 from research.parallel.remat import REMAT_POLICIES
+from research.parallel.stacks import Stack
 
 Leave = Callable[[Tree, Tree, Batch, Own, Tree], Tree]
 """`leave(shared, x, batch, select, buffers)` returns a stage's share of the function's result."""
 
 
 @dataclass(frozen=True)
-class Layered:
-    """A pure function with repeated layers."""
+class Layers:
+    """The repeated layers of a model, and how they run."""
 
-    function: Callable[[Tree, tuple[Tree, Batch, Tree]], Tree]
-    """`function(layers, (shared, batch, buffers))` returns ((terms, report), new buffers). The sum
-    of the terms is differentiated. A layer is a pair of parameters and frozen weights."""
+    stack: Stack
+    """Where the weights have them."""
     name: str
-    """The path of the layers, for messages."""
+    """Their path in the user's model, for messages."""
     count: int
-    is_stacked: bool
-    """Whether the function takes one pair of stacks [count, ...], rather than a list of pairs."""
     scan: LayerScan
-    stored: Tree = None
-    """The shapes and shardings of the stacks (None: the layers gather their own weights)."""
+    gather_own_weights: bool = False
+    """Whether the model itself all-gathers the weights of a layer over `fsdp`."""
     own_examples: Callable[[Batch, Own], Batch | None] = lambda batch, select: None
     """Returns a stage's part of a microbatch, if its examples can be computed separately."""
     head: Leave | None = None
@@ -73,20 +71,33 @@ class Layered:
     """The lists of layers among the shared parameters. They get remat too, and so do the scans over
     these parameters (None: neither)."""
 
+
+@dataclass(frozen=True)
+class Layered:
+    """A pure function that takes its repeated layers as an argument."""
+
+    function: Callable[[Tree, tuple[Tree, Batch, Tree]], Tree]
+    """`function(layers, (shared, batch, buffers))` returns ((terms, report), new buffers). The sum
+    of the terms is differentiated. A layer is a pair of parameters and frozen weights. The function
+    takes a list of them if their stack has members, and else one pair of stacks [count, ...]."""
+    layers: Layers
+    stored: Tree
+    """The shapes and shardings of the stacks (None: the layers gather their own weights)."""
+
     def cut(self, layer: Tree, others: tuple[Tree, Batch, Tree]) -> Cut:
         """Returns the function, cut at layers with the arrays of `layer`."""
+        layers = self.layers
+        remat = layers.scan.remat
         has_stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1
         # Remat and dummy passes would repeat a layer's effects.
-        may_repeat = (
-            self.scan.remat != "auto" or has_stages or is_split("embed") or platform() != "cpu"
-        )
+        may_repeat = remat != "auto" or has_stages or is_split("embed") or platform() != "cpu"
         _, frozen = layer
         num_frozen = len(jax.tree.leaves(frozen))
-        graph = Graph(self.function, layer, self.count, self.is_stacked, others, num_frozen)
-        if self.scan.remat in REMAT_POLICIES and self.further_lists is not None:
-            policy = REMAT_POLICIES[self.scan.remat]
-            graph.further_layers = FurtherLayers(policy, self.further_lists)
-        return cut(graph, others, self.name, not may_repeat)
+        is_stacked = not layers.stack.members
+        graph = Graph(self.function, layer, layers.count, is_stacked, others, num_frozen)
+        if remat in REMAT_POLICIES and layers.further_lists is not None:
+            graph.further_layers = FurtherLayers(REMAT_POLICIES[remat], layers.further_lists)
+        return cut(graph, others, layers.name, not may_repeat)
 
 
 def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple[Tree, Tree]:
@@ -96,8 +107,9 @@ def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple
     parts = model.cut(at(layers, 0), others)
     _, shared_dtypes = parts.types_in_use()
     shared, _ = gather_arrays(shared, stored, shared_dtypes, ())
-    if model.scan.remat == "full" and is_split("heads") and not parts.states_sharding():
-        model = replace(model, scan=replace(model.scan, saves_shares=True))
+    scan = model.layers.scan
+    if scan.remat == "full" and is_split("heads") and not parts.states_sharding():
+        model = replace(model, layers=replace(model.layers, scan=replace(scan, saves_shares=True)))
 
     x = as_activations(parts.enter((shared, batch, buffers)))
     x, sums = _run_layers(model, parts, shared, layers, x, batch, jnp.int32(0), buffers)
@@ -123,13 +135,13 @@ def on_stage(model: Layered, context: StageContext, is_worth_sharing: bool) -> S
         (terms, report), buffers = rest.leave(shared, x, batch, select, buffers)
         return Sums(_total(terms), report, buffers)
 
-    is_padded = model.count % context.schedule.chunks.size > 0
+    is_padded = model.layers.count % context.schedule.chunks.size > 0
     return StagedModel(
         embed=embed,
         run=partial(_run_layers, model, parts, is_padded=is_padded),
         loss=loss,
         loss_axis=rest.axis,
-        splits_tokens=model.scan.splits_tokens,
+        splits_tokens=model.layers.scan.splits_tokens,
     )
 
 
@@ -167,7 +179,7 @@ def _run_layers(
             weights, x = gather_arrays(weights, model.stored, layer_dtypes, x)
         return function(x, weights, first, position)
 
-    scan = model.scan
+    scan = model.layers.scan
     if scan.remat == "auto" and parts.graph.remat:  # the model's checkpoint has been inlined
         scan = replace(scan, remat=parts.graph.remat)
     parameters, frozen = layers
@@ -199,8 +211,8 @@ def _choose_rest(
     is_worth_sharing: bool,
 ) -> _Rest:
     """Returns the rest for a stage's tokens, else for its examples, else for a whole microbatch."""
-    if model.head and whole.keeps_scan:
-        return _Rest(model.head, axis=1)
+    if model.layers.head and whole.keeps_scan:
+        return _Rest(model.layers.head, axis=1)
     # Each stage would change the buffers by its own part of the microbatch.
     if is_worth_sharing and not context.buffers:
         if by_tokens := _by_tokens(whole, context):
@@ -221,7 +233,7 @@ def _by_examples(
     microbatch = context.microbatch(0)
     if any(sizes[:1] != jax.tree.leaves(microbatch)[0].shape[:1] for sizes in whole.shapes):
         return None
-    examples = model.own_examples(microbatch, context.selector(0))
+    examples = model.layers.own_examples(microbatch, context.selector(0))
     if examples is None:
         return None
     # A first dimension may equal the number of examples by chance. A second trace shows that.
@@ -231,7 +243,7 @@ def _by_examples(
         return None
 
     def leave(shared: Tree, x: Tree, batch: Batch, select: Own, buffers: Tree) -> Tree:
-        return part.leave(x, (shared, model.own_examples(batch, select), buffers))
+        return part.leave(x, (shared, model.layers.own_examples(batch, select), buffers))
 
     return leave
 

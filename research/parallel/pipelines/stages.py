@@ -42,8 +42,10 @@ class Stages:
         count: int,
         has_full_remat: bool,
         is_arranged: bool = False,
+        stores_rounds: bool = False,
     ):
         """`is_arranged` says that the stacks have the `order_for` the schedule's chunks.
+        `stores_rounds` says that they are [rounds, layers per round, ...] wherever that divides.
 
         Raises UserError if the number of stages does not fit `microbatches`.
         """
@@ -63,6 +65,7 @@ class Stages:
         """Whether each step collects the layers from all stages, and adds the padding."""
         self._forward_schedule = replace(config.forward(stages, microbatches), stored=stored)
         self._count = count
+        self._is_in_rounds = stores_rounds and schedule.rounds > 1 and not self.gathers_layers
 
     def run(
         self,
@@ -131,6 +134,8 @@ class Stages:
     def in_rounds(self, stack: jax.Array, stored: jax.ShapeDtypeStruct) -> jax.Array:
         """Returns a `stack` [layers, ...] in rounds. Copies of its last layer keep the padding
         finite. `stored` has its shape and sharding."""
+        if self._is_in_rounds:
+            return stack
         if not self.gathers_layers and self.schedule.rounds == 1:
             return stack[None]
         padded = jnp.concatenate([stack, *[stack[-1:]] * self.padding])
@@ -138,6 +143,8 @@ class Stages:
 
     def in_order(self, rounds: jax.Array, stored: jax.ShapeDtypeStruct) -> jax.Array:
         """Inverts `in_rounds`."""
+        if self._is_in_rounds:
+            return rounds
         if not self.gathers_layers and self.schedule.rounds == 1:
             return rounds[0]
         return _as_stored(rounds, stored).reshape(-1, *rounds.shape[2:])[: self._count]

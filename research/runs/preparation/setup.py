@@ -44,7 +44,7 @@ from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, reusing_shapes, with_sharding
 from research.models.wrapping.lora import AdaptedModel
-from research.models.wrapping.pipeline_stages import stack_of
+from research.models.wrapping.pipeline_stages import stack_blocks, stack_of
 from research.models.wrapping.tracing import outputs_of, trace_of
 from research.optimizers import SOAP, Adagrad, Muon, Optimizer, Shampoo
 from research.optimizers.matrix_parameters import MatrixChoice, hidden_matrices
@@ -368,7 +368,7 @@ def _describe(setup: Setup) -> tuple[Tree, Callable[[], dict[str, str]] | None, 
     layers = [node for _, node in nnx.iter_graph(module) if isinstance(node, nnx.Module)]
     packages = {type(layer).__module__.partition(".")[0] for layer in layers}
     is_built_in = isinstance(module, Model) and packages <= {"research", "flax"}
-    stored = jax.eval_shape(stack.stacked, parameters)
+    stored = jax.eval_shape(partial(stack_blocks, stack), parameters)
     lists = stack.lists(parameters, stored, setup.pipeline.joins_layers)
     return stored, None if is_built_in else by_use, lists
 

@@ -8,7 +8,7 @@ import jax
 import pytest
 
 from research.cost.hardware import GPUS
-from research.parallel import gradient
+from research.parallel import step
 from research.tools.cli.main import main
 from research.tools.doctor import devices, laws
 from research.tools.doctor.group import Member, join
@@ -71,14 +71,14 @@ def test_a_check_of_nothing_does_not_pass(research, tmp_path):
 
 
 def test_gradients_that_depend_on_the_mesh_fail_on_any_process(monkeypatch):
-    sound = gradient.accumulated_gradient
+    sound = step.accumulated_gradient
 
     def scaled(*arguments, **options):
         gradients, sums = sound(*arguments, **options)
         factor = 1.001 if jax.sharding.get_abstract_mesh().size > 1 else 1
         return jax.tree.map(lambda leaf: factor * leaf, gradients), sums
 
-    monkeypatch.setattr(gradient, "accumulated_gradient", scaled)
+    monkeypatch.setattr(step, "accumulated_gradient", scaled)
     monkeypatch.setattr(laws, "_trained", laws._trained.__wrapped__)
     wrong, group = laws.check("layout-diloco", None), join(None, "a", None, 0, Report())
     group.members[1] = Member("b", "")
