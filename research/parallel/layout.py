@@ -14,14 +14,15 @@ A dimension may also name a mesh axis itself, or a tuple of names.
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import numpy as np
-from jax.extend.core import jaxpr_as_fun
+from jax.extend.core import JaxprEqn, Literal, Var, jaxpr_as_fun
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 from jax.sharding import PartitionSpec as P
 
+from research.base import Tree
 from research.base.configuration import multiples_near
 from research.errors import UserError
 from research.parallel.mesh import AXES
@@ -45,7 +46,7 @@ LAYOUT: dict[str, Rule] = {
     # parameters, and the activations that they produce
     "embed": Rule(("fsdp",)),  # width of the model, in parameters only
     "heads": Rule(("tensor",), must_divide=True),
-    "key_value_heads": Rule(("tensor",)),  # may be fewer than the devices, and then unsplit
+    "key_value_heads": Rule(("tensor",)),  # may be fewer than the devices, and then replicated
     "mlp": Rule(("tensor",)),
     "vocab": Rule(("tensor",)),
     "head_dim": Rule(()),
@@ -54,6 +55,7 @@ LAYOUT: dict[str, Rule] = {
 }
 
 Name = str | tuple[str, ...] | None
+"""The logical axis or the mesh axes of one dimension (None: it is replicated)."""
 Axes = tuple[Name, ...]
 
 
@@ -79,7 +81,7 @@ def partition_spec(
 
     A dimension is split over the mesh axes of its rule, but each mesh axis splits only one
     dimension. If the size does not divide, the rule decides between an error (only if `strict`)
-    and an unsplit dimension.
+    and a replicated dimension.
 
     Raises UserError with the nearest sizes that divide.
     """
@@ -147,41 +149,54 @@ def constrain(array: jax.Array, *axes: Name) -> jax.Array:
     return jax.lax.with_sharding_constraint(array, spec)
 
 
+ScanBody = Callable[[Tree, Tree], tuple[Tree, Tree]]
+"""`layer(activations, row)` returns the new activations, and other results that are stacked."""
+
+
 def with_stated_sharding(
-    layer: Callable[[Any, Any], tuple[Any, Any]],
-    usual: Callable[[jax.Array], jax.Array],
-    may_state: bool = True,
-) -> Callable[[Any, Any], tuple[Any, Any]]:
+    layer: ScanBody, usual: Callable[[jax.Array], jax.Array], may_state: bool = True
+) -> ScanBody:
     """Returns the body `layer` of a scan, whose carried activations get the `usual` sharding,
     unless the layer's own constraint splits them over `tensor`."""
 
-    def sharded(x: Any, row: Any) -> tuple[Any, Any]:
+    def sharded(x: Tree, row: Tree) -> tuple[Tree, Tree]:
         if not (may_state and is_split("heads")):
             y, others = layer(x, row)
             return jax.tree.map(usual, y), others
         traced, shapes = jax.make_jaxpr(lambda: layer(x, row), return_shape=True)()
         y, others = jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(traced)())
-        sources = {id(v): equation for equation in traced.eqns for v in equation.outvars}
-        results = iter(traced.jaxpr.outvars)
+        sources = {result: equation for equation in traced.eqns for result in equation.outvars}
+        results = iter(traced.jaxpr.outvars)  # the leaves of `y` come first
 
         def as_stated(array: jax.Array) -> jax.Array:
-            terms: list[Any] = [next(results)]
-            for term in terms:  # of the residual stream
-                equation = sources.get(id(term))
-                if equation is None or term.aval.shape != array.shape:
-                    continue
-                if equation.primitive.name in ("add", "convert_element_type"):
-                    terms += equation.invars
-                elif equation.primitive.name == "sharding_constraint":
-                    spec = equation.params["sharding"].spec
-                    if "tensor" in jax.tree.leaves(tuple(spec)):
-                        return jax.lax.with_sharding_constraint(array, spec)
-                    break
-            return usual(array)
+            spec = _stated_tensor_spec(next(results), array.shape, sources)
+            return usual(array) if spec is None else jax.lax.with_sharding_constraint(array, spec)
 
         return jax.tree.map(as_stated, y), others
 
     return sharded
+
+
+def _stated_tensor_spec(
+    result: Var | Literal, shape: tuple[int, ...], sources: Mapping[Var, JaxprEqn]
+) -> PartitionSpec | None:
+    """Returns the nearest constraint on a term of the residual stream, if it names `tensor`.
+
+    `sources` has the equation that computes each variable.
+    """
+    terms = [result]
+    for term in terms:  # a breadth-first search: the list grows
+        if isinstance(term, Literal) or term not in sources:
+            continue
+        if getattr(term.aval, "shape", None) != shape:  # such as a bias
+            continue
+        equation = sources[term]
+        if equation.primitive.name in ("add", "convert_element_type"):
+            terms += equation.invars
+        elif equation.primitive.name == "sharding_constraint":
+            spec = equation.params["sharding"].spec
+            return spec if "tensor" in jax.tree.leaves(tuple(spec)) else None
+    return None
 
 
 def num_parts(name: str) -> int:
@@ -195,13 +210,25 @@ def is_split(name: str) -> bool:
     return num_parts(name) > 1
 
 
-Annotated = tuple[Sequence[int], Mapping[str, Any]]
-"""The shape of an array, and its metadata, such as its `axes`."""
+ArrayPath = tuple[Any, ...]
+"""The keys that lead to a variable: those of Flax, or those of `jax.tree_util`."""
+Metadata = Mapping[str, Any]
+"""The metadata of a variable. The layout reads these entries, all of which are optional:
+
+    axes           the names of its last dimensions
+    stated         whether the user has given these names
+    must_divide    whether a named dimension that does not divide is an error, as for stated names
+    stacked        the number of dimensions that count layers
+    rounds         the number of further dimensions before them, which count rounds of a pipeline
+    staged         whether `stage` may split a stack (default: True)
+"""
+Annotated = tuple[Sequence[int], Metadata]
+"""The shape of an array, and its metadata."""
 
 
 def array_shardings(
-    arrays: Mapping[tuple[Any, ...], Annotated], mesh: Mesh, split_unnamed: bool = False
-) -> dict[tuple[Any, ...], NamedSharding]:
+    arrays: Mapping[ArrayPath, Annotated], mesh: Mesh, split_unnamed: bool = False
+) -> dict[ArrayPath, NamedSharding]:
     """Returns the sharding of each of the `arrays` by its path.
 
     A variable with more dimensions than names is stacked over layers. With `split_unnamed`, `fsdp`
@@ -210,50 +237,67 @@ def array_shardings(
     Raises UserError if a dimension does not divide as the user has asked.
     """
     stated = [metadata["axes"] for _, metadata in arrays.values() if metadata.get("stated")]
+    # A user who names `fsdp` anywhere has decided about it for all annotated variables.
     states_fsdp = any("fsdp" in _mesh_axes(names) for names in stated)
 
-    def sharding(path: tuple[Any, ...], shape: Sequence[int], metadata: Any) -> NamedSharding:
+    def sharding(path: ArrayPath, shape: Sequence[int], metadata: Metadata) -> NamedSharding:
         names: Axes | None = metadata.get("axes")
-        is_open = names is None or (metadata.get("stated", False) and not states_fsdp)
+        leaves_fsdp_open = names is None or (metadata.get("stated", False) and not states_fsdp)
         if names is None:
             names = (None,) * (len(shape) - metadata.get("stacked", 0) - metadata.get("rounds", 0))
-        stacked = len(shape) - len(names)  # [layers, ...], or [rounds, layers per round, ...]
+        layer_shape = shape[len(shape) - len(names) :]
         if metadata.get("stated") or metadata.get("must_divide"):
-            _check_division(path, names, shape[stacked:], mesh)
-        if split_unnamed and is_open and not _is_depthwise(path, shape[stacked:]):
-            names = _with_fsdp(names, shape[stacked:], mesh)
-        leading: list[Name] = [None] * stacked
-        axis = max(stacked - metadata.get("stacked", 1), 0)
-        is_staged = stacked and metadata.get("staged", True)
-        if is_staged and shape[axis] % mesh.shape["stage"] == 0:
-            leading[axis] = "layers"
-        spec = partition_spec((*leading, *names), shape, mesh)
-        if is_staged and "layers" not in leading:  # each stage stores a part of every layer
-            free = [
-                1 if "fsdp" in axes_of_dimension(e) else n for e, n in zip(spec, shape, strict=True)
-            ]
-            spec = spread(tuple(spec), [1] * stacked + free[stacked:], ["stage"], mesh)
-        return NamedSharding(mesh, spec)
+            _check_division(path, names, layer_shape, mesh)
+        if split_unnamed and leaves_fsdp_open and not _is_depthwise(path, layer_shape):
+            names = _with_fsdp(names, layer_shape, mesh)
+        return NamedSharding(mesh, _spec_with_stages(names, shape, metadata, mesh))
 
     return {path: sharding(path, *annotated) for path, annotated in arrays.items()}
 
 
+def _spec_with_stages(
+    names: Axes, shape: Sequence[int], metadata: Metadata, mesh: Mesh
+) -> PartitionSpec:
+    """Returns the spec of an array whose last dimensions have these `names`.
+
+    Those before them are [layers], or [rounds, layers per round], and `stage` splits the layers.
+    """
+    num_leading = len(shape) - len(names)
+    leading: list[Name] = [None] * num_leading
+    if not (num_leading and metadata.get("staged", True)):
+        return partition_spec((*leading, *names), shape, mesh)
+    layer_dimension = max(num_leading - metadata.get("stacked", 1), 0)
+    if shape[layer_dimension] % mesh.shape["stage"] == 0:
+        leading[layer_dimension] = "layers"
+        return partition_spec((*leading, *names), shape, mesh)
+
+    # The layers do not divide, so each stage stores a part of every layer. A size of 1 keeps
+    # `stage` away from the leading dimensions, and from the one that `fsdp` splits.
+    spec = partition_spec((*leading, *names), shape, mesh)
+    sizes = [
+        1 if dimension < num_leading or "fsdp" in axes_of_dimension(entry) else size
+        for dimension, (entry, size) in enumerate(zip(spec, shape, strict=True))
+    ]
+    return spread(tuple(spec), sizes, ["stage"], mesh)
+
+
 def spread(
-    spec: Sequence[Any], shape: Sequence[int], axes: Sequence[str], mesh: Mesh | AbstractMesh
+    spec: Sequence[Name], shape: Sequence[int], axes: Sequence[str], mesh: Mesh | AbstractMesh
 ) -> PartitionSpec:
     """Returns `spec` with each of the mesh `axes` on the largest dimension that it divides."""
-    entries = [*map(axes_of_dimension, spec), *[()] * (len(shape) - len(spec))]
-    for axis in axes:
-        parts = [math.prod(mesh.shape[each] for each in (*entry, axis)) for entry in entries]
-        sizes = [
-            0 if size % count else size // count for size, count in zip(shape, parts, strict=True)
-        ]
-        if any(sizes):
-            entries[sizes.index(max(sizes))] += (axis,)
+    entries = [axes_of_dimension(entry) for entry in spec]
+    entries += [()] * (len(shape) - len(spec))
+    for new_axis in axes:
+        shard_sizes = []  # with the new axis, or 0 where it does not divide
+        for size, entry in zip(shape, entries, strict=True):
+            parts = math.prod(mesh.shape[axis] for axis in (*entry, new_axis))
+            shard_sizes.append(0 if size % parts else size // parts)
+        if any(shard_sizes):
+            entries[shard_sizes.index(max(shard_sizes))] += (new_axis,)
     return PartitionSpec(*(entry or None for entry in entries))
 
 
-def path_text(path: Sequence[Any]) -> str:
+def path_text(path: Sequence[object]) -> str:
     """Returns the path of a parameter as users write it, such as `blocks.mlp.up.kernel`."""
     return ".".join(str(getattr(part, "key", part)) for part in path)
 
@@ -262,7 +306,7 @@ def _mesh_axes(names: Axes) -> set[str]:
     return {axis for name in names for axis in rule_of(name).mesh_axes}
 
 
-def _is_depthwise(path: Sequence[Any], shape: Sequence[int]) -> bool:
+def _is_depthwise(path: ArrayPath, shape: Sequence[int]) -> bool:
     """Returns whether this is the kernel of a convolution with one input channel for each output.
     It is small. If `fsdp` split it, XLA would gather the batch rather than the kernel."""
     return path[-1] == "kernel" and len(shape) > 2 and shape[-2] == 1 and max(shape[:-1]) < 32
@@ -278,14 +322,15 @@ def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh) -> Axes:
     return tuple("embed" if number == largest else name for number, name in enumerate(names))
 
 
-def _check_division(path: Sequence[Any], names: Axes, shape: Sequence[int], mesh: Mesh) -> None:
+def _check_division(path: ArrayPath, names: Axes, shape: Sequence[int], mesh: Mesh) -> None:
     """Raises UserError if a dimension of a parameter does not divide over its mesh axes."""
     used: set[str] = set()
     for number, (name, size) in enumerate(zip(names, shape, strict=True)):
         split = tuple(a for a in _split_over(rule_of(name), mesh) if a not in used)
         used.update(split)
-        parts, product = math.prod(mesh.shape[a] for a in split), " × ".join(split)
-        if size % parts and name != "key_value_heads":
+        parts = math.prod(mesh.shape[axis] for axis in split)
+        if size % parts and name != "key_value_heads":  # these may be fewer than the devices
+            product = " × ".join(split)
             raise UserError(
                 f"dimension {number} of the parameter {path_text(path)} {list(shape)} does not "
                 f"divide over {product} = {parts}: make it {multiples_near(size, parts)}, give it "
@@ -293,7 +338,7 @@ def _check_division(path: Sequence[Any], names: Axes, shape: Sequence[int], mesh
             )
 
 
-def abstract(shapes: Any, shardings: Any) -> Any:
+def abstract(shapes: Tree, shardings: Tree) -> Tree:
     """Returns the tree of `shapes` as abstract arrays with these `shardings`."""
     return jax.tree.map(
         lambda leaf, sharding: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=sharding),
@@ -302,7 +347,7 @@ def abstract(shapes: Any, shardings: Any) -> Any:
     )
 
 
-def bytes_per_device(tree: Any) -> int:
+def bytes_per_device(tree: Tree) -> int:
     """Returns the bytes that one device stores of the arrays in `tree`.
 
     Without a sharding, the device stores the whole array.
@@ -324,7 +369,7 @@ def axes_of_spec(spec: PartitionSpec) -> tuple[str, ...]:
     return tuple(axis for entry in spec for axis in axes_of_dimension(entry))
 
 
-def unused_axes(tree: Any, mesh: Mesh, splits: Sequence[str] = ()) -> list[str]:
+def unused_axes(tree: Tree, mesh: Mesh, splits: Sequence[str] = ()) -> list[str]:
     """Returns the mesh axes that would only repeat work, because they split nothing.
 
     `data` and `fsdp` split the batch. `context` splits the sequence, if `splits`, the logical axes
@@ -461,7 +506,7 @@ def _axes_of_a_member(mesh: Mesh, batch: int, microbatches: int) -> tuple[tuple[
     axes = [a for a in LAYOUT["batch"].mesh_axes if a != "replica" and mesh.shape[a] > 1]
     parts = math.prod(mesh.shape[a] for a in axes) * microbatches
     if batch % parts:
-        product = " × ".join([*axes, *["microbatches"] * (microbatches > 1)])
+        product = " × ".join([*axes, "microbatches"] if microbatches > 1 else axes)
         raise UserError(
             f"a member's batch {batch} does not divide over {product} = {parts}: use --data.batch "
             f"{multiples_near(batch, parts)}"
@@ -474,38 +519,50 @@ class AxisShare(NamedTuple):
 
     arrays: int
     share: float  # of all weights
-    largest_unsplit: str  # a path, or empty
+    largest_unsplit: str  # path of the largest array that is replicated over the axis, or empty
 
 
 SMALL_SHARE = 0.25
 """Share of the weights below which a mesh axis that splits them gets a warning."""
 
 
-def shares_of_axes(*trees: Any) -> dict[str, AxisShare]:
+def shares_of_axes(*trees: Tree) -> dict[str, AxisShare]:
     """Returns the share of each mesh axis that splits an array of the `trees`.
 
     They are nested dicts of arrays, which may be abstract, with shardings.
     """
     leaves = {path_text(path[1:]): leaf for path, leaf in jax.tree.leaves_with_path(trees)}
     sizes = {name: math.prod(leaf.shape) for name, leaf in leaves.items()}
-    split: dict[str, set[str]] = {}
+    total_size = max(sum(sizes.values()), 1)
+    names_by_axis: dict[str, set[str]] = {}
     for name, leaf in leaves.items():
-        for axis in axes_of_spec(getattr(getattr(leaf, "sharding", None), "spec", jax.P())):
-            split.setdefault(axis, set()).add(name)
-    return {
-        axis: AxisShare(
-            len(names),
-            sum(sizes[name] for name in names) / max(sum(sizes.values()), 1),
-            max((name for name in leaves if name not in names), key=sizes.__getitem__, default=""),
+        sharding = getattr(leaf, "sharding", None)
+        for axis in axes_of_spec(getattr(sharding, "spec", P())):
+            names_by_axis.setdefault(axis, set()).add(name)
+
+    def share_of(split: set[str]) -> AxisShare:
+        replicated = (name for name in leaves if name not in split)
+        return AxisShare(
+            arrays=len(split),
+            share=sum(sizes[name] for name in split) / total_size,
+            largest_unsplit=max(replicated, key=sizes.__getitem__, default=""),
         )
-        for axis, names in split.items()
-    }
+
+    return {axis: share_of(names) for axis, names in names_by_axis.items()}
 
 
-def describe_sharding(parameters: Any) -> str | None:
+def describe_sharding(parameters: Tree) -> str | None:
     """Returns the `shares_of_axes` in a line, or None if no axis splits a parameter."""
-    parts, total = [], len(jax.tree.leaves(parameters))
-    for axis, (count, share, whole) in shares_of_axes(parameters).items():
-        text = f"{axis} splits {count} of {total} parameters ({share:.0%} of the weights"
-        parts.append(f"{text}; the largest unsplit is {whole})" if whole else f"{text})")
+    total = len(jax.tree.leaves(parameters))
+    parts = []
+    for axis, split in shares_of_axes(parameters).items():
+        details = f"{split.share:.0%} of the weights"
+        if split.largest_unsplit:
+            details += f"; the largest replicated one is {split.largest_unsplit}"
+        parts.append(f"{axis} splits {split.arrays} of {total} parameters ({details})")
     return ", ".join(parts) or None
+
+
+def sharding_of_array(array: jax.ShapeDtypeStruct) -> NamedSharding:
+    """Returns the sharding of an abstract array that the layout has placed on a mesh."""
+    return cast(NamedSharding, array.sharding)

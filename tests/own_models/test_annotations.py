@@ -145,7 +145,7 @@ def test_the_summary_says_what_is_split():
     # 8·12 + 12·16 of 16·8 + 8·12 + 12 + 12·16 + 16 weights
     assert describe_sharding(learner.abstract_state.parameters) == (
         "tensor splits 2 of 5 parameters (65% of the weights; "
-        "the largest unsplit is embed.embedding)"
+        "the largest replicated one is embed.embedding)"
     )
     assert describe_sharding(learner_of(net(), {"data": 2}).abstract_state.parameters) is None
 

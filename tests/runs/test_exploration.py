@@ -58,7 +58,7 @@ def test_an_own_step_names_the_line_of_its_largest_message_and_keeps_names_as_te
     html = research.inspect(
         *own_step(mesh={"tensor": 2}, rules={"up": (None, "tensor")})
     )._repr_html_()
-    assert "<img src=x" not in html and "the largest unsplit is &lt;img src=x" in html
+    assert "<img src=x" not in html and "the largest replicated one is &lt;img src=x" in html
     assert isinstance(found, Inspection) and len(repr(found)) < 100
 
 
