@@ -12,11 +12,11 @@ sequence also saves the transposition that XLA needs to gather along the second 
 import math
 from collections.abc import Callable
 from operator import itemgetter
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 
+from research.base import Tree
 from research.parallel.layout import constrain, into_microbatches, num_parts
 from research.parallel.surroundings import AROUND
 
@@ -39,21 +39,29 @@ def can_split(length: int) -> bool:
 
 
 def run_split(
-    layer: Callable[..., tuple[jax.Array, Any]], x: jax.Array, *others: jax.Array | None
-) -> tuple[jax.Array, Any]:
+    layer: Callable[..., tuple[jax.Array, Tree]], x: jax.Array, *others: jax.Array | None
+) -> tuple[jax.Array, Tree]:
     """Returns `layer(x, *others)`: a new `x` [batch, sequence, width], and sums over the batch.
 
     `others` are [batch, ...]. The layer calls `gather_tokens` before its matmuls, and
     `scatter_tokens` after them.
     """
     x = constrain(x, "batch", TOKENS, None)
-    rows = len(x) // num_parts("batch") if len(x) % num_parts("batch") == 0 else 1
-    count = rows if rows <= PIECES else math.gcd(rows, PIECES)
+    count = _num_pieces(len(x))
     pieces = jax.tree.map(lambda array: into_microbatches(array, count), (x, *others))
     with AROUND.changed(splits_tokens=True):
         results = [layer(*jax.tree.map(itemgetter(number), pieces)) for number in range(count)]
     outputs, sums = zip(*results, strict=True)
-    return jnp.stack(outputs, axis=1).reshape(x.shape), jax.tree.map(lambda *s: sum(s), *sums)
+    x = jnp.stack(outputs, axis=1).reshape(x.shape)  # undoes `into_microbatches`
+    return x, jax.tree.map(lambda *terms: sum(terms), *sums)
+
+
+def _num_pieces(batch: int) -> int:
+    """Returns the number of equal parts into which each device divides its examples."""
+    if batch % num_parts("batch"):
+        return 1
+    rows = batch // num_parts("batch")
+    return rows if rows <= PIECES else math.gcd(rows, PIECES)
 
 
 def gather_tokens(x: jax.Array) -> jax.Array:
@@ -76,5 +84,6 @@ def _scatter(x: jax.Array) -> jax.Array:
     return constrain(x, "batch", TOKENS, None)
 
 
+# The gradient of an all-gather is a reduce-scatter, and the other way around.
 _gather.defvjp(lambda x: (_gather(x), None), lambda _, gradient: (_scatter(gradient),))
 _scatter.defvjp(lambda x: (_scatter(x), None), lambda _, gradient: (_gather(gradient),))

@@ -52,13 +52,14 @@ a roll along this dimension.
 
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
+from research.base import Tree
 from research.parallel.layout import constrain, num_parts, partition_spec
 
 AXES = ("batch", "sequence", "heads", None)
@@ -79,51 +80,73 @@ def attend_locally(
     """
     mesh = jax.sharding.get_abstract_mesh()
     biases = () if bias is None else (bias.astype(jnp.float32),)  # devices add up its gradient
-    axes = {*mesh.axis_names} - {*mesh.manual_axes}
-    if not axes or mesh.size == 1:
+    automatic_axes = {*mesh.axis_names} - {*mesh.manual_axes}
+    if not automatic_axes or mesh.size == 1:
         return attend(query, key, value, *mask_inputs, *biases)
     spec = partition_spec(AXES, query.shape, mesh, strict=False)
-    mask_specs = jax.tree.map(
-        lambda f: jax.P(spec[0]) if f.ndim and len(f) > 1 else jax.P(), mask_inputs
-    )
-    key, value = (heads_for_all_devices(x) if spec[2] else x for x in (key, value))
+    batch_axes, _, head_axes, _ = spec
+
+    def mask_spec(mask_input: jax.Array) -> P:
+        differs_by_example = mask_input.ndim > 0 and len(mask_input) > 1
+        return P(batch_axes) if differs_by_example else P()
+
+    mask_specs = jax.tree.map(mask_spec, mask_inputs)
+    bias_specs = [P(None, head_axes)] * len(biases)
+    if head_axes:
+        key = heads_for_all_devices(key)
+        value = heads_for_all_devices(value)
     return jax.shard_map(
         attend,
-        in_specs=(spec, spec, spec, *mask_specs, *(jax.P(None, spec[2]) for _ in biases)),
+        in_specs=(spec, spec, spec, *mask_specs, *bias_specs),
         out_specs=spec,
-        axis_names=axes,
+        axis_names=automatic_axes,
         check_vma=False,
     )(query, key, value, *mask_inputs, *biases)
 
 
-def attend_by_heads(attend: Callable[..., jax.Array], *arguments: Any) -> jax.Array:
+def attend_by_heads(attend: Callable[..., jax.Array], *arguments: Tree) -> jax.Array:
     """Returns `attend_locally` for a split sequence. `attend` gets all tokens of some heads."""
-    parts = num_parts("sequence")
+    num_devices = num_parts("sequence")
 
-    def whole(x: jax.Array) -> jax.Array:
-        x = jnp.repeat(x, math.lcm(x.shape[2], parts) // x.shape[2], axis=2)
+    def with_all_tokens(x: jax.Array) -> jax.Array:
+        # [batch, sequence / n, heads, head_dim] -> [batch, sequence, heads / n, head_dim]
+        x = jnp.repeat(x, _copies_of_heads(x, num_devices), axis=2)
         return jax.lax.all_to_all(x, "context", split_axis=2, concat_axis=1, tiled=True)
 
-    def local(*arguments: Any) -> jax.Array:
-        attended = attend(*map(whole, arguments[:3]), *arguments[3:])
+    def on_device(
+        query: jax.Array, key: jax.Array, value: jax.Array, *mask_inputs: jax.Array | None
+    ) -> jax.Array:
+        attended = attend(*map(with_all_tokens, (query, key, value)), *mask_inputs)
         return jax.lax.all_to_all(attended, "context", split_axis=1, concat_axis=2, tiled=True)
 
-    return attend_locally(local, *arguments)
+    return attend_locally(on_device, *arguments)
 
 
 def heads_for_all_devices(x: jax.Array) -> jax.Array:
     """Returns keys or values with copies of their heads, if there are fewer heads than devices."""
-    copies = math.lcm(x.shape[2], num_parts("heads")) // x.shape[2]
+    copies = _copies_of_heads(x, num_parts("heads"))
     return x if copies == 1 else constrain(jnp.repeat(x, copies, axis=2), *AXES)
 
 
-LOW, HIGH = 0, 1
+def _copies_of_heads(x: jax.Array, num_devices: int) -> int:
+    """Returns the fewest copies of each head of `x` with which all devices get equally many."""
+    num_heads = x.shape[2]
+    return math.lcm(num_heads, num_devices) // num_heads
+
+
+# Ring attention -------------------------------------------------------------------------------
+
+LOW = 0
+HIGH = 1
+"""The positions of a device's two chunks along the dimension `half`."""
 BLOCK = 256
 """Rows of scores that are in memory at once, per head."""
 HIDDEN = -1e30
 """Score of a hidden key. It is finite, because a block may hide all keys from a row."""
 
 Earliest = jax.Array | None
+"""The first key that each query sees (None: the first one of all)."""
+State = TypeVar("State")
 
 # Queries have the shape [half, context, batch, key_value_heads, group, rows, features], keys and
 # values [half, context, batch, key_value_heads, rows, features]. A group of query heads shares one
@@ -184,73 +207,133 @@ class Rows(NamedTuple):
     inner: jax.Array  # [..., rows, 1] float32: rowsum(dO ∘ O)
 
 
+class _KeyValue(NamedTuple):
+    """Keys and values, or their gradients. They travel around the ring together."""
+
+    key: jax.Array
+    value: jax.Array
+
+
+class _Gradients(NamedTuple):
+    """Gradients of the inputs of attention, or one block's terms of them, in float32."""
+
+    query: jax.Array
+    key: jax.Array
+    value: jax.Array
+
+
+class _FirstKeys(NamedTuple):
+    """The first key that each row sees in a step's blocks, counted from the start of the chunk."""
+
+    low: Earliest  # low × low
+    high: Earliest  # high × high
+    across: Earliest  # high × low
+
+
+class _Residuals(NamedTuple):
+    """The arrays that the forward pass saves. The backward pass recomputes the scores."""
+
+    query: jax.Array
+    key: jax.Array
+    value: jax.Array
+    earliest: Earliest
+    out: jax.Array
+    log_normalizer: jax.Array
+
+
 @jax.custom_vjp
 def _ring(query: jax.Array, key: jax.Array, value: jax.Array, earliest: Earliest) -> jax.Array:
-    return _ring_forward(query, key, value, earliest)[0]
+    out, _ = _ring_forward(query, key, value, earliest)
+    return out
 
 
 def _ring_forward(
     query: jax.Array, key: jax.Array, value: jax.Array, earliest: Earliest
-) -> tuple[jax.Array, Any]:
-    *own, across = _first_keys(earliest, 0)
-    low, high = (_attend(*half, causal=True) for half in zip(query, key, value, own, strict=True))
-    high = _merge(high, _attend(query[HIGH], key[LOW], value[LOW], across))
+) -> tuple[jax.Array, _Residuals]:
+    # At step 0, a device attends to its own keys.
+    first = _first_keys(earliest, 0)
+    halves = zip(query, key, value, (first.low, first.high), strict=True)
+    low, high = (_attend(*half, causal=True) for half in halves)
+    high = _merge(high, _attend(query[HIGH], key[LOW], value[LOW], first.across))
 
-    def step(state: tuple[Part, Part], received: Any, s: jax.Array) -> tuple[Part, Part]:
+    def step(state: tuple[Part, Part], received: _KeyValue, s: jax.Array) -> tuple[Part, Part]:
         low, high = state
         key, value = received
-        *equal, across = _first_keys(earliest, s)
-        high = _merge(high, _attend(query[HIGH], key[LOW], value[LOW], across))
+        first = _first_keys(earliest, s)
+        high = _merge(high, _attend(query[HIGH], key[LOW], value[LOW], first.across))
+        # All devices run one program, so each selects the operands of low × low or high × high.
         choose = _chooser(query, s)
-        block = _attend(choose(*query), choose(*key), choose(*value), jax.tree.map(choose, *equal))
-        merged = _merge(jax.tree.map(choose, low, high), block)
+        chosen = _attend(
+            choose(*query),
+            choose(*key),
+            choose(*value),
+            jax.tree.map(choose, first.low, first.high),
+        )
+        merged = _merge(jax.tree.map(choose, low, high), chosen)
+        # The result replaces the chosen half.
         return jax.tree.map(choose, merged, low), jax.tree.map(choose, high, merged)
 
-    low, high = _run_ring(step, (low, high), (key, value))
+    low, high = _run_ring(step, (low, high), _KeyValue(key, value))
     out, log_normalizer = map(jnp.stack, zip(low, high, strict=True))
     out = out.astype(query.dtype)
-    return out, (query, key, value, earliest, out, log_normalizer)
+    return out, _Residuals(query, key, value, earliest, out, log_normalizer)
 
 
-def _ring_backward(saved: Any, gradient: jax.Array) -> tuple[Any, ...]:
+def _ring_backward(
+    saved: _Residuals, gradient: jax.Array
+) -> tuple[jax.Array, jax.Array, jax.Array, None]:
     query, key, value, earliest, out, log_normalizer = saved
     inner = jnp.sum(gradient.astype(jnp.float32) * out, axis=-1, keepdims=True)
     rows = Rows(query, gradient, log_normalizer, inner)
     low, high = (Rows(*half) for half in zip(*rows, strict=True))
 
-    *own, across = _first_keys(earliest, 0)
-    of_low, of_high = (
-        _gradients(*half, causal=True) for half in zip((low, high), key, value, own, strict=True)
-    )
-    first = _gradients(high, key[LOW], value[LOW], across)
-    d_query = jnp.stack([of_low[0], of_high[0] + first[0]])
-    d_key = jnp.stack([of_low[1] + first[1], of_high[1]])
-    d_value = jnp.stack([of_low[2] + first[2], of_high[2]])
-
-    def step(state: Any, received: Any, s: jax.Array) -> Any:
-        d_query, d_key_and_value = state
-        d_key, d_value = _send_next(d_key_and_value)  # to the device that now has key and value
+    def step(sums: _Gradients, received: _KeyValue, s: jax.Array) -> _Gradients:
+        # These sums follow their keys and values, which are one device ahead.
+        d_key, d_value = _send_next((sums.key, sums.value))
         key, value = received
         choose = _chooser(query, s)
-        *equal, across = _first_keys(earliest, s)
-        first = _gradients(high, key[LOW], value[LOW], across)
-        chosen = Rows(*(choose(*halves) for halves in rows))
-        second = _gradients(chosen, choose(*key), choose(*value), jax.tree.map(choose, *equal))
+        first = _first_keys(earliest, s)
+        across = _gradients(high, key[LOW], value[LOW], first.across)
+        chosen = _gradients(
+            Rows(*(choose(*halves) for halves in rows)),
+            choose(*key),
+            choose(*value),
+            jax.tree.map(choose, first.low, first.high),
+        )
 
-        def add(sums: jax.Array, first: jax.Array, half: int, second: jax.Array) -> jax.Array:
-            zeros = jnp.zeros_like(second)
-            halves = [choose(second, zeros), choose(zeros, second)]
-            halves[half] += first
-            return sums + jnp.stack(halves)
+        def both_halves(of_chosen: jax.Array, of_across: jax.Array, half: int) -> jax.Array:
+            """Returns the terms of both blocks, [half, ...]. high × low adds to this `half`."""
+            zeros = jnp.zeros_like(of_chosen)
+            halves = [choose(of_chosen, zeros), choose(zeros, of_chosen)]
+            halves[half] += of_across
+            return jnp.stack(halves)
 
-        d_query = add(d_query, first[0], HIGH, second[0])
-        d_key = add(d_key, first[1], LOW, second[1])
-        d_value = add(d_value, first[2], LOW, second[2])
-        return d_query, (d_key, d_value)
+        return _Gradients(
+            query=sums.query + both_halves(chosen.query, across.query, HIGH),
+            key=d_key + both_halves(chosen.key, across.key, LOW),
+            value=d_value + both_halves(chosen.value, across.value, LOW),
+        )
 
-    d_query, (d_key, d_value) = _run_ring(step, (d_query, (d_key, d_value)), (key, value))
-    d_key, d_value = _send_next((d_key.astype(key.dtype), d_value.astype(value.dtype)))
-    return d_query.astype(query.dtype), d_key, d_value, None
+    sums = _gradients_of_step_zero(low, high, key, value, earliest)
+    sums = _run_ring(step, sums, _KeyValue(key, value))
+    # One more step returns the sums to the device of their keys and values.
+    d_key, d_value = _send_next((sums.key.astype(key.dtype), sums.value.astype(value.dtype)))
+    return sums.query.astype(query.dtype), d_key, d_value, None
+
+
+def _gradients_of_step_zero(
+    low: Rows, high: Rows, key: jax.Array, value: jax.Array, earliest: Earliest
+) -> _Gradients:
+    """Returns the gradients [half, ...] from the three blocks with a device's own keys."""
+    first = _first_keys(earliest, 0)
+    halves = zip((low, high), key, value, (first.low, first.high), strict=True)
+    of_low, of_high = (_gradients(*half, causal=True) for half in halves)
+    across = _gradients(high, key[LOW], value[LOW], first.across)
+    return _Gradients(
+        query=jnp.stack([of_low.query, of_high.query + across.query]),
+        key=jnp.stack([of_low.key + across.key, of_high.key]),
+        value=jnp.stack([of_low.value + across.value, of_high.value]),
+    )
 
 
 _ring.defvjp(_ring_forward, _ring_backward)
@@ -259,27 +342,30 @@ _ring.defvjp(_ring_forward, _ring_backward)
 # The ring -------------------------------------------------------------------------------------
 
 
-def _run_ring(step: Callable[[Any, Any, jax.Array], Any], state: Any, sent: Any) -> Any:
+def _run_ring(
+    step: Callable[[State, _KeyValue, jax.Array], State], state: State, sent: _KeyValue
+) -> State:
     """Computes `state = step(state, received, s)` for s = 1 .. C-1.
 
     `received` is the part of `sent` from the device s places before this one. It is sent on while
     the current step computes.
     """
-    parts = jax.tree.leaves(sent)[0].shape[1]
+    parts = sent.key.shape[1]
     if parts == 1:
         return state
 
-    def body(carry: tuple[Any, Any], s: jax.Array) -> tuple[tuple[Any, Any], None]:
+    def body(carry: tuple[State, _KeyValue], s: jax.Array) -> tuple[tuple[State, _KeyValue], None]:
         state, received = carry
         next_received = _send_next(received)
         return (step(state, received, s), next_received), None
 
     sent, steps = _with_counter(sent, jnp.arange(1, parts - 1))
     (state, received), _ = jax.lax.scan(body, (state, _send_next(sent)), steps)
+    # The last step is outside of the loop, because it sends nothing on.
     return step(state, received, jnp.int32(parts - 1))
 
 
-def _with_counter(inputs: Any, counter: jax.Array) -> tuple[Any, jax.Array]:
+def _with_counter(inputs: Tree, counter: jax.Array) -> tuple[Tree, jax.Array]:
     """Returns the `inputs` of a loop, and its `counter`, which now depends on them.
 
     Masks follow from the counter, and are equal in all layers. Without this dependence, JAX
@@ -288,7 +374,7 @@ def _with_counter(inputs: Any, counter: jax.Array) -> tuple[Any, jax.Array]:
     return jax.lax.optimization_barrier((inputs, counter))
 
 
-def _send_next(tree: Any) -> Any:
+def _send_next(tree: Tree) -> Tree:
     """Sends all arrays to the next device of the ring."""
     return jax.tree.map(lambda x: _constrain(jnp.roll(x, 1, axis=1)), tree)
 
@@ -306,15 +392,20 @@ def _chooser(query: jax.Array, s: jax.Array) -> Callable[[jax.Array, jax.Array],
     return choose
 
 
-def _first_keys(earliest: Earliest, s: int | jax.Array) -> tuple[Earliest, Earliest, Earliest]:
-    """Returns the first key that each row sees at step s, counted from the start of the keys'
-    chunk, for the blocks low × low, high × high and high × low."""
+def _first_keys(earliest: Earliest, s: int | jax.Array) -> _FirstKeys:
+    """Returns the `earliest` positions relative to the chunks of keys that arrive at step s."""
     if earliest is None:
-        return None, None, None
-    parts, size = earliest.shape[1], earliest.shape[-2]
+        return _FirstKeys(None, None, None)
+    parts = earliest.shape[1]
+    chunk_size = earliest.shape[-2]
     sender = ((jnp.arange(parts) - s) % parts).reshape(-1, 1, 1, 1, 1, 1)
-    low, high = sender * size, (2 * parts - 1 - sender) * size
-    return earliest[LOW] - low, earliest[HIGH] - high, earliest[HIGH] - low
+    low_start = sender * chunk_size
+    high_start = (2 * parts - 1 - sender) * chunk_size
+    return _FirstKeys(
+        low=earliest[LOW] - low_start,
+        high=earliest[HIGH] - high_start,
+        across=earliest[HIGH] - low_start,
+    )
 
 
 def _constrain(x: jax.Array) -> jax.Array:
@@ -334,7 +425,7 @@ def _attend(
 ) -> Part:
     """Returns the attention of one block: one chunk of queries to one chunk of keys."""
 
-    def rows(_: None, block: tuple[Any, jax.Array]) -> tuple[None, Part]:
+    def of_rows(_: None, block: tuple[tuple[jax.Array, Earliest], jax.Array]) -> tuple[None, Part]:
         (query, first), start = block
         scores = _scores(query, key, first, start if causal else None)
         highest = jnp.max(scores, axis=-1, keepdims=True)
@@ -343,36 +434,40 @@ def _attend(
         out = _matmul("...grk,...kd->...grd", weights.astype(value.dtype), value) / total
         return None, Part(out, highest + jnp.log(total))
 
-    _, parts = jax.lax.scan(rows, None, _blocks((query, first)))
+    _, parts = jax.lax.scan(of_rows, None, _blocks((query, first)))
     return jax.tree.map(_join_blocks, parts)
 
 
 def _merge(first: Part, second: Part) -> Part:
     """Returns the attention of the same rows to the keys of both parts."""
     log_normalizer = jnp.logaddexp(first.log_normalizer, second.log_normalizer)
-    shares = [jnp.exp(part.log_normalizer - log_normalizer) for part in (first, second)]
-    return Part(shares[0] * first.out + shares[1] * second.out, log_normalizer)
+    first_share = jnp.exp(first.log_normalizer - log_normalizer)
+    second_share = jnp.exp(second.log_normalizer - log_normalizer)
+    return Part(first_share * first.out + second_share * second.out, log_normalizer)
 
 
 def _gradients(
     rows: Rows, key: jax.Array, value: jax.Array, first: Earliest, causal: bool = False
-) -> tuple[jax.Array, jax.Array, jax.Array]:
+) -> _Gradients:
     """Returns the contributions of a block to the gradients of queries, keys and values."""
     scale = 1 / math.sqrt(key.shape[-1])
 
-    def add_block(sums: Any, block: tuple[Any, jax.Array]) -> tuple[Any, jax.Array]:
-        ((query, gradient, log_normalizer, inner), first), start = block
+    def add_block(
+        sums: _KeyValue, block: tuple[tuple[Rows, Earliest], jax.Array]
+    ) -> tuple[_KeyValue, jax.Array]:
+        (rows, first), start = block
+        query, gradient, log_normalizer, inner = rows
         weights = jnp.exp(_scores(query, key, first, start if causal else None) - log_normalizer)
         d_weights = _matmul("...grd,...kd->...grk", gradient, value)
         d_scores = (weights * (d_weights - inner) * scale).astype(query.dtype)
         d_key = _matmul("...grk,...grd->...kd", d_scores, query)
         d_value = _matmul("...grk,...grd->...kd", weights.astype(gradient.dtype), gradient)
         d_query = _matmul("...grk,...kd->...grd", d_scores, key)
-        return (sums[0] + d_key, sums[1] + d_value), d_query
+        return _KeyValue(sums.key + d_key, sums.value + d_value), d_query
 
-    zeros = jnp.zeros_like(key, jnp.float32), jnp.zeros_like(value, jnp.float32)
+    zeros = _KeyValue(jnp.zeros_like(key, jnp.float32), jnp.zeros_like(value, jnp.float32))
     (d_key, d_value), d_query = jax.lax.scan(add_block, zeros, _blocks((rows, first)))
-    return _join_blocks(d_query), d_key, d_value
+    return _Gradients(_join_blocks(d_query), d_key, d_value)
 
 
 def _scores(
@@ -396,7 +491,7 @@ def _matmul(dimensions: str, left: jax.Array, right: jax.Array) -> jax.Array:
     return jnp.einsum(dimensions, left, right, preferred_element_type=jnp.float32)
 
 
-def _blocks(tree: Any) -> tuple[Any, jax.Array]:
+def _blocks(tree: Tree) -> tuple[Tree, jax.Array]:
     """Reshapes [..., rows, features] to [blocks, ..., BLOCK, features].
 
     Also returns the first row of each block. If `BLOCK` does not divide the rows, there is only one
