@@ -15,23 +15,28 @@ axes, some versions of XLA crash.
 A user's module has lookups of its own, such as `nnx.Embed`. Inside a `shard_map` that leaves two
 axes to the partitioner, XLA computes wrong groups of devices for a split table, and ends the
 process. `whole_tables` gathers the table there, as FSDP gathers any other weight. The same
-holds for the split logits from which a user's loss takes those of the targets.
+holds for the split logits from which a user's loss takes those of the targets:
+
+    rows = gather table indexes      ->    whole = sharding_constraint[replicated] table
+                                           rows = gather whole indexes
 """
 
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn, Var
 from jax.sharding import AbstractMesh
 from jax.sharding import PartitionSpec as P
 
 from research.hosts.system import jax_internals
+from research.parallel.dimensions.rules import shape
 from research.parallel.layout import axes_of_dimension, axes_of_spec, partition_spec
 from research.parallel.mesh import summable
-from research.parallel.rewriting import Nesting
+from research.parallel.rewriting import Atom, Nesting
 
 
 def take_rows(table: jax.Array, indexes: jax.Array) -> jax.Array:
@@ -51,8 +56,12 @@ def _take_locally(table: jax.Array, indexes: jax.Array) -> jax.Array:
 
 
 @_take_locally.defjvp
-def _take_locally_jvp(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
-    (table, indexes), (tangent, _) = primals, tangents
+def _take_locally_jvp(
+    primals: tuple[jax.Array, jax.Array], tangents: tuple[jax.Array, jax.Array]
+) -> tuple[jax.Array, jax.Array]:
+    table, indexes = primals
+    tangent, _ = tangents
+    # The transpose of this lookup is the sum over tokens, which thereby runs in float32.
     widened = tangent.astype(jnp.promote_types(table.dtype, jnp.float32))
     return _take_locally(table, indexes), jnp.take(widened, indexes, axis=0).astype(table.dtype)
 
@@ -78,22 +87,23 @@ def _split(table: jax.Array, indexes: jax.Array, mesh: AbstractMesh) -> _Split:
 
 @partial(jax.custom_vjp, nondiff_argnums=(2,))
 def _take(table: jax.Array, indexes: jax.Array, split: _Split) -> jax.Array:
-    dtype, table = table.dtype, summable(table)
+    dtype = table.dtype
+    table = summable(table)
 
     def local(part: jax.Array, table: jax.Array, indexes: jax.Array) -> jax.Array:
         row, is_local = _local_row(part, table.shape[0], indexes)
-        found = jnp.take(table, jnp.where(is_local, row, 0), axis=0)
-        return jax.lax.psum(jnp.where(is_local[..., None], found, 0), split.rows)
+        embeddings = jnp.take(table, jnp.where(is_local, row, 0), axis=0)
+        return jax.lax.psum(jnp.where(is_local[..., None], embeddings, 0), split.rows)
 
     rows = P(split.rows or None)
-    found = jax.shard_map(
+    embeddings = jax.shard_map(
         local,
         in_specs=(rows, rows, split.tokens),
         out_specs=P(*split.tokens, None),
         axis_names={*split.rows, *split.batch},
         check_vma=False,
     )(_part_numbers(split), table, indexes)
-    return found.astype(dtype)
+    return embeddings.astype(dtype)
 
 
 def _forward(
@@ -107,11 +117,13 @@ def _backward(
 ) -> tuple[jax.Array, None]:
     table, indexes = saved
     reduced = tuple(axis for axis in split.batch if axis not in split.features)
-    height, width = table.shape[0] // split.parts, table.shape[1]
+    height = table.shape[0] // split.parts
+    width = table.shape[1]
 
     def local(part: jax.Array, indexes: jax.Array, gradient: jax.Array) -> jax.Array:
         row, is_local = _local_row(part, height, indexes)
         sums = jnp.zeros((height, width), jnp.float32)
+        # The tokens of other parts point past the last row, and are dropped.
         sums = sums.at[jnp.where(is_local, row, height)].add(
             gradient.astype(jnp.float32), mode="drop"
         )
@@ -155,44 +167,72 @@ OWN_MODULE = "own_module"
 """Name of the `jax.named_scope` around a call of a user's module."""
 
 
-def whole_tables(equation: Any, nesting: Nesting) -> list[Any] | None:
+def whole_tables(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
     """Returns a lookup with a whole table, if XLA could not partition it."""
     if not equation.primitive.name.startswith(("gather", "scatter")):
         return None
-    is_own = any(OWN_MODULE in jax_internals.scopes_of(each) for _, each in nesting)
-    meshes = (jax_internals.mesh_of(each) for program, _ in nesting[::-1] for each in program.eqns)
-    if _is_lookup(equation, is_own) and (mesh := next((m for m in meshes if m.manual_axes), None)):
-        is_manual = [name in mesh.manual_axes for name, size in mesh.shape.items() if size > 1]
-        if any(is_manual) and is_manual.count(False) >= 2:
-            return _with_whole_table(equation)
+    is_of_user = any(OWN_MODULE in jax_internals.scopes_of(caller) for _, caller in nesting)
+    if not _is_lookup(equation, is_of_user):
+        return None
+    mesh = _innermost_manual_mesh(nesting)
+    if not mesh:
+        return None
+    is_manual = [axis in mesh.manual_axes for axis, size in mesh.shape.items() if size > 1]
+    if any(is_manual) and is_manual.count(False) >= 2:
+        return _with_whole_table(equation)
     return None
 
 
-def _is_lookup(equation: Any, is_own: bool) -> bool:
+def _innermost_manual_mesh(nesting: Nesting) -> AbstractMesh | None:
+    """Returns the mesh of the nearest `shard_map` around an operation, if there is one."""
+    for program, _ in reversed(nesting):
+        for equation in program.eqns:
+            mesh = jax_internals.mesh_of(equation)
+            if mesh.manual_axes:
+                return mesh
+    return None
+
+
+def _is_lookup(equation: JaxprEqn, is_of_user: bool) -> bool:
     """Returns whether `equation` gathers or scatters several rows in a user's module, or entries
     of each example anywhere, as `take_along_axis` does."""
     numbers = equation.params["dimension_numbers"]
-    rows = equation.outvars[0] if equation.primitive.name == "gather" else equation.invars[2]
-    are_entries = all(rows.aval.shape[n] == 1 for n in numbers[0])  # `vmap` leaves axes of size 1
-    is_lookup = (is_own and numbers[0]) or (are_entries and numbers.operand_batching_dims)
-    return bool(is_lookup) and math.prod(equation.invars[1].aval.shape[:-1]) > 1
+    _, indexes, *updates = equation.invars
+    rows: Atom
+    if equation.primitive.name == "gather":
+        rows = equation.outvars[0]
+        row_dimensions = numbers.offset_dims
+    else:
+        rows = updates[0]
+        row_dimensions = numbers.update_window_dims
+    # `vmap` leaves dimensions of size 1 in a lookup of single entries.
+    are_entries = all(shape(rows)[dimension] == 1 for dimension in row_dimensions)
+    takes_rows = is_of_user and bool(row_dimensions)
+    takes_entries_by_example = are_entries and bool(numbers.operand_batching_dims)
+    has_several_indexes = math.prod(shape(indexes)[:-1]) > 1
+    return (takes_rows or takes_entries_by_example) and has_several_indexes
 
 
-def _with_whole_table(equation: Any) -> list[Any]:
+def _with_whole_table(equation: JaxprEqn) -> list[JaxprEqn]:
     """Returns a gather after a constraint on its table, or a scatter of whole rows before one on
     its result."""
-    table, *others = equation.invars
+    table, indexes, *updates = equation.invars
     numbers = equation.params["dimension_numbers"]
 
-    def constraint(array: Any, is_whole: Callable[[int], bool]) -> Any:
-        spec = P(*(None if is_whole(axis) else P.UNCONSTRAINED for axis in range(array.aval.ndim)))
+    def constraint(array: Atom, is_whole: Callable[[int], bool]) -> JaxprEqn:
+        """Returns a constraint for the type of `array`. The caller connects it."""
+        dimensions = range(len(shape(array)))
+        spec = P(*(None if is_whole(dimension) else P.UNCONSTRAINED for dimension in dimensions))
         with jax_internals.context_of(equation):
             traced = jax.make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, spec))(array.aval)
         return traced.eqns[0]
 
-    whole = constraint(table, lambda axis: axis not in numbers.operand_batching_dims)
+    # Dimensions of examples may stay split: no index points along them.
+    on_table = constraint(table, lambda dimension: dimension not in numbers.operand_batching_dims)
     if equation.primitive.name == "gather":
-        return [whole.replace(invars=[table]), equation.replace(invars=[*whole.outvars, *others])]
-    rows = constraint(others[1], numbers.update_window_dims.__contains__).replace(invars=others[1:])
-    scatter = equation.replace(invars=[table, others[0], *rows.outvars], outvars=whole.invars)
-    return [rows, scatter, whole.replace(outvars=equation.outvars)]
+        gather = equation.replace(invars=[*on_table.outvars, indexes, *updates])
+        return [on_table.replace(invars=[table]), gather]
+    on_rows = constraint(updates[0], lambda dimension: dimension in numbers.update_window_dims)
+    scattered = cast(list[Var], on_table.invars)
+    scatter = equation.replace(invars=[table, indexes, *on_rows.outvars], outvars=scattered)
+    return [on_rows.replace(invars=updates), scatter, on_table.replace(outvars=equation.outvars)]

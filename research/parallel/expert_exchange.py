@@ -28,7 +28,7 @@ expert. XLA has it for GPUs and TPUs.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -46,6 +46,7 @@ FURTHER = 8
 
 Experts = Callable[[Tree, Tree, jax.Array], jax.Array]
 """`experts(rows, weights, sizes)` applies expert i of a device to the next `sizes[i]` rows."""
+State = TypeVar("State")
 
 
 class SortedAssignments(NamedTuple):
@@ -85,6 +86,7 @@ def _gather_forward(
 def _gather_backward(
     saved: tuple[jax.Array, ...], gradient: jax.Array
 ) -> tuple[jax.Array, None, None]:
+    # JAX would scatter and add. With the inverse, the gradient is a gather too.
     _, inverse = saved
     batch, rows, copies = inverse.shape
     flat = inverse.reshape(batch, rows * copies)
@@ -133,21 +135,27 @@ def apply_in_rounds(
     """
     counts = jax.lax.all_gather(counts, AXIS)
     loads = Loads(counts.reshape(len(counts), len(counts), -1), device)
-    there, back, sizes = _round(loads, 0, len(jax.tree.leaves(rows)[0]))
+    there, back, sizes = _round(loads, first=0, length=_num_rows(rows))
     received = jax.tree.map(lambda x: _exchange(x, there, back), rows)
     outputs = _exchange(experts(received, weights, sizes), back, there)
     return _further_rounds(experts, outputs, rows, weights, loads)
+
+
+def _num_rows(arrays: Tree) -> int:
+    return len(jax.tree.leaves(arrays)[0])
 
 
 def _round(loads: Loads, first: int | jax.Array, length: int) -> Round:
     """Returns the round in which each device takes `length` of its rows, from number `first` on."""
 
     def starts(counts: jax.Array) -> jax.Array:
+        """Returns the first row of each group in the buffer of a device, given [device, ...]."""
         flat = counts.reshape(len(counts), -1)
         return (jnp.cumsum(flat, axis=1) - flat).reshape(counts.shape)
 
     counts = loads.counts
-    # A receiver sorts its rows by expert, and then by sender.
+    # All tables are [sender, receiver, expert]. A receiver sorts its rows by expert, and then by
+    # sender. `arrival` is a group's start there, and negative if an earlier round has begun it.
     arrival = starts(counts.transpose(1, 2, 0)).transpose(2, 0, 1) - first
     at_receiver = jnp.clip(arrival, 0, length)
     sizes = jnp.clip(arrival + counts, 0, length) - at_receiver
@@ -159,11 +167,11 @@ def _round(loads: Loads, first: int | jax.Array, length: int) -> Round:
     def received(table: jax.Array) -> jax.Array:
         return table[:, loads.device].reshape(-1)
 
-    groups = jnp.sum(sizes[:, loads.device], axis=0)
+    rows_by_expert = jnp.sum(sizes[:, loads.device], axis=0)
     return Round(
-        Slices(sent(at_sender), sent(sizes), sent(at_receiver), received(sizes)),
-        Slices(received(at_receiver), received(sizes), received(at_sender), sent(sizes)),
-        groups.at[-1].add(length - jnp.sum(groups)),
+        there=Slices(sent(at_sender), sent(sizes), sent(at_receiver), received(sizes)),
+        back=Slices(received(at_receiver), received(sizes), received(at_sender), sent(sizes)),
+        sizes=rows_by_expert.at[-1].add(length - jnp.sum(rows_by_expert)),
     )
 
 
@@ -184,23 +192,32 @@ _exchange.defvjp(
 )
 
 
-def _loop(step: Callable[[Any, Tree, Round], Any], state: Any, rows: Tree, loads: Loads) -> Any:
+def _loop(
+    step: Callable[[State, Tree, Round], State], state: State, rows: Tree, loads: Loads
+) -> State:
     """Computes `state = step(state, received rows, round)` for each further round."""
-    count = len(jax.tree.leaves(rows)[0])
-    length = rows_of_further_round(count)
-    busiest = jnp.max(jnp.sum(loads.counts, axis=(0, 2)))
+    taken_in_first_round = _num_rows(rows)
+    length = rows_of_further_round(taken_in_first_round)
+    largest_load = jnp.max(jnp.sum(loads.counts, axis=(0, 2)))
     if platform() == "tpu":  # a collective may wait for all chips, also for those of other groups
         mesh = jax.sharding.get_abstract_mesh()
-        busiest = jax.lax.pmax(busiest, tuple(a for a in mesh.manual_axes if a != "replica"))
+        axes = tuple(axis for axis in mesh.manual_axes if axis != "replica")
+        largest_load = jax.lax.pmax(largest_load, axes)
 
-    def body(carry: tuple[jax.Array, Any]) -> tuple[jax.Array, Any]:
-        first, state = carry
-        now = _round(loads, first, length)
-        empty = jax.tree.map(lambda x: jnp.zeros((length, x.shape[1]), x.dtype), rows)
-        return first + length, step(state, _send(rows, empty, now.there), now)
+    def has_rows_left(carry: tuple[jax.Array, State]) -> jax.Array:
+        num_taken, _ = carry
+        return num_taken < largest_load
 
-    start = jnp.int32(count), state
-    return jax.lax.while_loop(lambda carry: carry[0] < busiest, body, start)[1]
+    def take_round(carry: tuple[jax.Array, State]) -> tuple[jax.Array, State]:
+        num_taken, state = carry
+        this_round = _round(loads, num_taken, length)
+        buffers = jax.tree.map(lambda x: jnp.zeros((length, x.shape[1]), x.dtype), rows)
+        return num_taken + length, step(state, _send(rows, buffers, this_round.there), this_round)
+
+    _, state = jax.lax.while_loop(
+        has_rows_left, take_round, (jnp.int32(taken_in_first_round), state)
+    )
+    return state
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(0,))
@@ -209,33 +226,59 @@ def _further_rounds(
 ) -> jax.Array:
     """Returns the `outputs` of the first round, with those of all other rows."""
 
-    def step(outputs: jax.Array, inputs: Tree, now: Round) -> jax.Array:
-        return _send(experts(inputs, weights, now.sizes), outputs, now.back)
+    def step(outputs: jax.Array, inputs: Tree, this_round: Round) -> jax.Array:
+        return _send(experts(inputs, weights, this_round.sizes), outputs, this_round.back)
 
     return _loop(step, outputs, rows, loads)
 
 
-def _forward(experts: Experts, outputs: jax.Array, *others: Any) -> tuple[jax.Array, Any]:
-    rows, weights, loads = others
-    return _further_rounds(experts, outputs, rows, weights, loads), others
+class _Residuals(NamedTuple):
+    """The inputs from which the backward pass computes the further rounds again."""
+
+    rows: Tree
+    weights: Tree
+    loads: Loads
 
 
-def _backward(experts: Experts, saved: Any, gradient: jax.Array) -> tuple[Any, ...]:
+class _Gradients(NamedTuple):
+    """Gradients so far, with None for arrays of integers. Those of the weights are float32."""
+
+    rows: Tree
+    weights: Tree
+
+
+def _forward(
+    experts: Experts, outputs: jax.Array, rows: Tree, weights: Tree, loads: Loads
+) -> tuple[jax.Array, _Residuals]:
+    outputs = _further_rounds(experts, outputs, rows, weights, loads)
+    return outputs, _Residuals(rows, weights, loads)
+
+
+def _backward(
+    experts: Experts, saved: _Residuals, gradient: jax.Array
+) -> tuple[jax.Array, Tree, Tree, None]:
     rows, weights, loads = saved
 
     def floats(tree: Tree) -> Tree:
         return jax.tree.map(lambda x: x if jnp.issubdtype(x.dtype, jnp.inexact) else None, tree)
 
-    def step(sums: Any, inputs: Tree, now: Round) -> Any:
-        outputs, backward = jax.vjp(lambda x, w: experts(x, w, now.sizes), inputs, weights)
-        of_outputs = _send(gradient, jnp.zeros_like(outputs), now.there)
-        of_inputs, of_weights = floats(backward(of_outputs))
-        return _send(of_inputs, sums[0], now.back), jax.tree.map(jnp.add, sums[1], of_weights)
+    def step(sums: _Gradients, inputs: Tree, this_round: Round) -> _Gradients:
+        outputs, pullback = jax.vjp(lambda x, w: experts(x, w, this_round.sizes), inputs, weights)
+        of_outputs = _send(gradient, jnp.zeros_like(outputs), this_round.there)
+        of_inputs, of_weights = floats(pullback(of_outputs))
+        return _Gradients(
+            rows=_send(of_inputs, sums.rows, this_round.back),
+            weights=jax.tree.map(jnp.add, sums.weights, of_weights),
+        )
 
-    zeros = jax.tree.map(lambda matrix: jnp.zeros(matrix.shape, jnp.float32), floats(weights))
-    of_rows, sums = _loop(step, (jax.tree.map(jnp.zeros_like, floats(rows)), zeros), rows, loads)
-    of_weights = jax.tree.map(lambda total, w: total.astype(w.dtype), sums, floats(weights))
-    return gradient, of_rows, of_weights, None  # the first round reads only its rows of `gradient`
+    zeros = _Gradients(
+        weights=jax.tree.map(lambda w: jnp.zeros(w.shape, jnp.float32), floats(weights)),
+        rows=jax.tree.map(jnp.zeros_like, floats(rows)),
+    )
+    sums = _loop(step, zeros, rows, loads)
+    of_weights = jax.tree.map(lambda total, w: total.astype(w.dtype), sums.weights, floats(weights))
+    # The first round gets all of `gradient`, because it reads only its own rows.
+    return gradient, sums.rows, of_weights, None
 
 
 _further_rounds.defvjp(_forward, _backward)
@@ -292,7 +335,8 @@ def _apply_padded(
     devices: int,
 ) -> jax.Array:
     """Computes `dispatch` with buffers for the worst case."""
-    (tokens, k), local_experts = experts.shape, len(by_expert.counts) // devices
+    tokens, k = experts.shape
+    local_experts = len(by_expert.counts) // devices
 
     def exchange(array: jax.Array) -> jax.Array:
         if devices == 1:
@@ -308,12 +352,14 @@ def _apply_padded(
     number = jnp.arange(max_rows)
     position = jnp.minimum(starts[:, None] + number, tokens * k - 1)
     is_used = number < num_sent[:, None]
-    # [devices · max_rows] assignment of each row, and [tokens · k] row of each assignment
+    # [devices · max_rows] assignment of each row. An index past the end gives a row of zeros.
     assignment = jnp.where(is_used, by_expert.assignments[position], tokens * k).reshape(-1)
     device = experts.ravel() // local_experts
+    # [tokens · k] row of each assignment
     row = device * max_rows + by_expert.positions - starts[device]
     rows = jax.tree.map(exchange, _take(x, assignment, row))
-    return _take(exchange(_apply_experts(rows, exchange(groups), weights, apply)), row, assignment)
+    outputs = _apply_experts(rows, exchange(groups), weights, apply)
+    return _take(exchange(outputs), row, assignment)
 
 
 def _apply_experts(rows: Tree, groups: jax.Array, weights: Tree, apply: Experts) -> jax.Array:
@@ -321,8 +367,10 @@ def _apply_experts(rows: Tree, groups: jax.Array, weights: Tree, apply: Experts)
 
     The rows of each sender are sorted by expert, and `groups` [senders, experts] has their numbers.
     """
-    (senders, count), length = groups.shape, len(jax.tree.leaves(rows)[0])
-    max_rows, block = length // senders, block_rows()
+    senders, count = groups.shape
+    length = _num_rows(rows)
+    max_rows = length // senders
+    block = block_rows()
     ends = jnp.cumsum(groups, axis=1)
     number = jnp.arange(max_rows)
     # [senders, max_rows]; `count` for rows that are not used
@@ -331,9 +379,11 @@ def _apply_experts(rows: Tree, groups: jax.Array, weights: Tree, apply: Experts)
 
     # Sort the rows of all senders by expert. Each group begins at a multiple of `block`, so there
     # are `total` slots for the rows.
-    sizes = -(-by_expert.counts // block) * block
+    sizes = -(-by_expert.counts // block) * block  # rounded up
     starts = jnp.cumsum(sizes) - sizes
-    total = -(-length // block) * block + count * block * (block > 1)
+    total = -(-length // block) * block
+    if block > 1:
+        total += count * block  # each group may end with a block that is almost empty
     # [rows] slot of each row
     expert_of_row = expert_of_row.reshape(-1)
     shift = jnp.append(starts - by_expert.starts, 0)[expert_of_row]
@@ -341,10 +391,11 @@ def _apply_experts(rows: Tree, groups: jax.Array, weights: Tree, apply: Experts)
     # [total] row in each slot
     number = jnp.arange(total)
     expert = jnp.minimum(jnp.sum(number[:, None] >= (starts + sizes), axis=-1), count - 1)
-    rank = number - starts[expert]
+    rank = number - starts[expert]  # within the expert's group
     position = jnp.clip(by_expert.starts[expert] + rank, 0, length - 1)
     row = jnp.where(rank < by_expert.counts[expert], by_expert.assignments[position], length)
 
     if block == 1:  # the kernels of accelerators take all rows, and the unused ones are zero
         sizes = sizes.at[-1].add(total - jnp.sum(sizes))
-    return _take(apply(_take(rows, row, slot), weights, sizes), slot, row)
+    outputs = apply(_take(rows, row, slot), weights, sizes)
+    return _take(outputs, slot, row)
