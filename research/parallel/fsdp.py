@@ -13,20 +13,31 @@ Stages 1 and 2 have whole parameters throughout a step: see `whole_parameters`. 
 P (n-1)/n bytes for them and as many for the gradients, which is as much as in data parallelism.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 import jax
+from jax.core import AbstractValue
+from jax.extend.core import Primitive
 from jax.sharding import NamedSharding, PartitionSpec
+from jax.tree_util import KeyPath
+from jax.typing import DTypeLike
 
 from research.base import Tree
 from research.base.spelling import setting
 from research.errors import UserError
 from research.hosts.system import jax_internals
-from research.parallel.layout import Axes, axes_of_dimension, constrain, is_split, path_text
-from research.parallel.surroundings import AROUND
+from research.parallel.layout import (
+    Axes,
+    axes_of_dimension,
+    constrain,
+    is_split,
+    path_text,
+    sharding_of_array,
+)
+from research.parallel.surroundings import AROUND, Surroundings
 
 DATA_MOVEMENT = {
     *("sharding_constraint", "convert_element_type", "reshape", "transpose", "squeeze"),
@@ -41,7 +52,7 @@ LARGE_LAYER = 2**22
 into a transposed array, and for whole stacks it needs room for both copies."""
 
 
-def whole_parameters() -> AbstractContextManager[Any]:
+def whole_parameters() -> AbstractContextManager[Surroundings]:
     """Traces a model whose parameters are gathered already. Its layers only scatter gradients."""
     return AROUND.changed(are_whole=True)
 
@@ -57,15 +68,16 @@ def without_fsdp(arrays: Tree) -> Tree:
     Raises UserError for a dimension that `fsdp` splits together with another axis.
     """
 
-    def gathered(path: Any, leaf: Any) -> Any:
-        spec = [None if entry == "fsdp" else entry for entry in leaf.sharding.spec]
+    def gathered(path: KeyPath, leaf: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
+        sharding = sharding_of_array(leaf)
+        spec = [None if entry == "fsdp" else entry for entry in sharding.spec]
         if shared := [axes for axes in map(axes_of_dimension, spec) if "fsdp" in axes]:
             raise UserError(
                 f"{setting('sharding.zero', 1)} and 2 need a dimension that `fsdp` splits alone, "
                 f"but {path_text(path)} has {'+'.join(shared[0])}: name only fsdp there, or use "
                 f"{setting('sharding.zero', 3)}"
             )
-        return leaf.update(sharding=NamedSharding(leaf.sharding.mesh, PartitionSpec(*spec)))
+        return leaf.update(sharding=NamedSharding(sharding.mesh, PartitionSpec(*spec)))
 
     return jax.tree.map_with_path(gathered, arrays)
 
@@ -83,29 +95,32 @@ def gather_once(parameters: Tree, stored: Tree, shards: Tree) -> Tree:
     """Returns `parameters`, which are placed like the abstract `stored` ones, gathered over `fsdp`.
     They travel in the types of the abstract `shards`."""
 
-    def converted(parameter: jax.Array, shard: Any) -> jax.Array:
+    def converted(parameter: jax.Array, shard: jax.ShapeDtypeStruct) -> jax.Array:
         if parameter.dtype == shard.dtype:
             return parameter
         # Without a barrier, XLA for GPUs sends float32, and converts afterwards.
         return jax.lax.optimization_barrier(placed_like(parameter.astype(shard.dtype), shard))
 
-    def gathered(array: jax.Array, before: Any, after: Any) -> jax.Array:
-        split, joined = tuple(before.sharding.spec), tuple(after.sharding.spec)
+    def gathered(
+        array: jax.Array, before: jax.ShapeDtypeStruct, after: jax.ShapeDtypeStruct
+    ) -> jax.Array:
+        split = tuple(sharding_of_array(before).spec)
+        joined = tuple(sharding_of_array(after).spec)
         is_stack = array.ndim > 2 and "fsdp" in split and split[0] is None
 
-        def layer(part: jax.Array) -> jax.Array:
+        def gather_layer(part: jax.Array) -> jax.Array:
             part = jax.lax.with_sharding_constraint(part, PartitionSpec(*split[1:]))
             return jax.lax.with_sharding_constraint(part, PartitionSpec(*joined[1:]))
 
         if is_stack and array.size >= LARGE_LAYER * len(array):
-            array = jax.lax.map(layer, array)
+            array = jax.lax.map(gather_layer, array)
         return placed_like(array, after)
 
     sent = jax.tree.map(converted, parameters, shards)
     return jax.tree.map(gathered, sent, stored, without_fsdp(shards))
 
 
-def gather_again_in_backward(function: Any) -> Any:
+def gather_again_in_backward(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns `function` with a backward pass that gathers the parameters again.
 
     All other intermediate results are saved in the forward pass. Saving gathered parameters as well
@@ -113,9 +128,9 @@ def gather_again_in_backward(function: Any) -> Any:
     other meshes, `function` is unchanged.
     """
     gathers = is_split("embed") and not are_whole()
-    if not gathers and jax.sharding.get_abstract_mesh().shape.get("stage", 1) == 1:
+    has_stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1
+    if not (gathers or has_stages):
         return function
-
     return jax.checkpoint(function, policy=LayerPolicy(_is_saved), prevent_cse=False)
 
 
@@ -126,24 +141,33 @@ class LayerPolicy:
     It saves no complex array, which JAX fails to do.
     """
 
-    def __init__(self, *policies: Any):
+    def __init__(self, *policies: Callable[..., bool]):
         jax_internals.nest_checkpoint_policies()
         self._policies = policies
 
-    def __call__(self, primitive: Any, *inputs: Any, **parameters: Any) -> Any:
+    def __call__(self, primitive: Primitive, *inputs: AbstractValue, **parameters: object) -> bool:
         """Returns the last policy's answer, which may be to offload, unless another one refuses."""
-        kinds = (getattr(getattr(each, "dtype", None), "kind", None) for each in inputs)
-        answer = "c" not in kinds and primitive.name not in ("complex", "fft")
+        if _is_complex(primitive, inputs):
+            return False
+        answer = True
         for policy in self._policies:
             answer = answer and policy(primitive, *inputs, **parameters)
         return answer
 
-    def within(self, inner: Any) -> "LayerPolicy":
+    def within(self, inner: Callable[..., bool] | None) -> "LayerPolicy":
         """Returns the policy inside a checkpoint with the policy `inner`."""
         return LayerPolicy(*self._policies, inner or jax.checkpoint_policies.nothing_saveable)
 
 
-def _is_saved(primitive: Any, *_: Any, **parameters: Any) -> bool:
+def _is_complex(primitive: Primitive, inputs: Sequence[AbstractValue]) -> bool:
+    """Returns whether an operation reads or makes complex numbers."""
+    dtypes = (getattr(aval, "dtype", None) for aval in inputs)
+    has_complex_input = any(getattr(dtype, "kind", None) == "c" for dtype in dtypes)
+    return has_complex_input or primitive.name in ("complex", "fft")
+
+
+def _is_saved(primitive: Primitive, *_: AbstractValue, **parameters: Any) -> bool:
+    """Returns whether an operation computes something, and does not only move data."""
     inner = parameters.get("call_jaxpr")
     if primitive.name == "custom_vjp_call" and inner is not None:
         return any(_is_saved(equation.primitive, **equation.params) for equation in inner.eqns)
@@ -164,16 +188,19 @@ def gather_parameter(parameter: jax.Array, axes: Axes) -> jax.Array:
     return _gather(parameter, axes)
 
 
-def gather_arrays(arrays: Tree, stored: Tree, types: Sequence[Any], x: Tree) -> tuple[Tree, Tree]:
+def gather_arrays(
+    arrays: Tree, stored: Tree, types: Sequence[DTypeLike], x: Tree
+) -> tuple[Tree, Tree]:
     """Returns the gathered `arrays` of a layer, and its input `x`. Their dimensions are split like
     the last ones of the abstract `stored` arrays, and they travel in these `types`."""
     if not is_split("embed"):
         return arrays, x
     if not are_whole():
+        # Tied to the layer's input, the gather cannot run long before the layer.
         arrays, x = jax.lax.optimization_barrier((arrays, x))
 
-    def gather(array: jax.Array, like: Any, dtype: Any) -> jax.Array:
-        spec = tuple(like.sharding.spec)[like.ndim - array.ndim :]
+    def gather(array: jax.Array, like: jax.ShapeDtypeStruct, dtype: DTypeLike) -> jax.Array:
+        spec = tuple(sharding_of_array(like).spec)[like.ndim - array.ndim :]
         if "fsdp" not in spec:
             return array
         axes = tuple("embed" if entry == "fsdp" else entry for entry in spec)
@@ -181,7 +208,8 @@ def gather_arrays(arrays: Tree, stored: Tree, types: Sequence[Any], x: Tree) -> 
         return gather_parameter(sent, axes).astype(array.dtype)
 
     leaves, structure = jax.tree.flatten(arrays)
-    return jax.tree.unflatten(structure, map(gather, leaves, jax.tree.leaves(stored), types)), x
+    gathered = map(gather, leaves, jax.tree.leaves(stored), types)
+    return jax.tree.unflatten(structure, gathered), x
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(1,))

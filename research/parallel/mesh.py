@@ -73,7 +73,8 @@ class MeshConfig:
         return math.prod(abs(size) for size in asdict(self).values())
 
     def _checked(self) -> dict[str, int]:
-        check(config := normalized(MeshConfig, self), "experiment.mesh")
+        config = normalized(MeshConfig, self)
+        check(config, "experiment.mesh")
         return asdict(config)
 
     def sizes(self, devices: int) -> dict[str, int]:
@@ -169,6 +170,8 @@ def summable(array: jax.Array) -> jax.Array:
 def sum_of_devices(tree: Tree, axes: str | tuple[str, ...]) -> Tree:
     """Returns `psum(tree, axes)` on every backend."""
     sums = jax.lax.psum(jax.tree.map(summable, tree), axes)
-    return jax.tree.map(
-        lambda s, x: s.astype(x.dtype) if x.dtype == jnp.bfloat16 else s, sums, tree
-    )
+
+    def in_original_dtype(total: jax.Array, term: jax.Array) -> jax.Array:
+        return total.astype(term.dtype) if term.dtype == jnp.bfloat16 else total
+
+    return jax.tree.map(in_original_dtype, sums, tree)

@@ -25,14 +25,13 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from itertools import product
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, use_abstract_mesh
 
 from research.base import Tree
-from research.parallel.layout import abstract, axes_of_dimension
+from research.parallel.layout import abstract, axes_of_dimension, sharding_of_array
 from research.parallel.stacked_lists import NO_LISTS, Path, StackedLists, keys_of
 
 
@@ -53,29 +52,34 @@ def moves_to_owners(
     `matrix` are the dimensions that have to be whole. `mesh` has the size of each mesh axis.
     """
     entries = (*spec, *[None] * len(shape))[: len(shape)]
-    split = [list(axes_of_dimension(entry)) for entry in entries]
+    axes_of = [list(axes_of_dimension(entry)) for entry in entries]  # by dimension, as of now
     moves: list[Move] = []
 
-    def move(axis: str, dimension: int, owners: int | None) -> None:
-        before = _spec(split)
-        split[dimension].remove(axis)
-        if owners is not None:
-            split[owners].append(axis)
-        moves.append(Move(axis, owners is None, before, _spec(split)))
+    def move(axis: str, source: int, target: int | None) -> None:
+        """Lets `axis` split the dimension `target` (None: no dimension) instead of `source`."""
+        before = _spec(axes_of)
+        axes_of[source].remove(axis)
+        if target is not None:
+            axes_of[target].append(axis)
+        moves.append(Move(axis, is_gather=target is None, before=before, after=_spec(axes_of)))
 
-    def of_matrix() -> list[tuple[str, int]]:
-        return [(axis, dimension) for dimension in matrix for axis in split[dimension]]
+    def dimensions_by_axis() -> dict[str, int]:
+        """Returns the mesh axes that still split a matrix, with the dimension that each splits."""
+        return {axis: dimension for dimension in matrix for axis in axes_of[dimension]}
 
+    # All-to-alls send less than all-gathers, so the largest axes get the first choice of layers.
     stacked = [dimension for dimension in range(len(shape)) if dimension not in matrix]
-    for axis, dimension in sorted(of_matrix(), key=lambda pair: -mesh[pair[0]]):
-        for other in stacked:
-            parts = math.prod(mesh[a] for a in split[other])
-            if shape[other] % (parts * mesh[axis]) == 0:
-                move(axis, dimension, other)
+    sources = dimensions_by_axis()
+    for axis in sorted(sources, key=lambda axis: -mesh[axis]):
+        for target in stacked:
+            parts = math.prod(mesh[other] for other in axes_of[target])
+            if shape[target] % (parts * mesh[axis]) == 0:
+                move(axis, sources[axis], target)
                 break
     # The last gather is the largest. The last axes of a mesh have the fastest connections.
-    for axis, dimension in sorted(of_matrix(), key=lambda pair: list(mesh).index(pair[0])):
-        move(axis, dimension, None)
+    sources = dimensions_by_axis()
+    for axis in sorted(sources, key=list(mesh).index):
+        move(axis, sources[axis], None)
     return moves
 
 
@@ -89,7 +93,7 @@ def spec_at_owners(shape: Sequence[int], parameter: jax.ShapeDtypeStruct) -> Par
     stacked = len(shape) - 2
     if tuple(shape[:stacked]) != parameter.shape[:stacked]:
         return None
-    sharding: Any = parameter.sharding
+    sharding = sharding_of_array(parameter)
     matrix = range(stacked, len(parameter.shape))
     moves = moves_to_owners(sharding.spec, parameter.shape, matrix, sharding.mesh.shape)
     spec = moves[-1].after if moves else sharding.spec
@@ -137,19 +141,28 @@ def lists_in_use() -> StackedLists:
 def with_layer_shardings(state: Tree) -> Tree:
     """Returns `state`, in which the arrays of single layers are split like their stack. Every
     pipeline stage has a part of each one."""
-    mesh, layout = jax.sharding.get_abstract_mesh(), _layout.get()
+    mesh = jax.sharding.get_abstract_mesh()
+    layout = _layout.get()
     if layout is None or mesh.empty or not layout.parameters:
         return state
-    lists, stacks = layout.lists, {keys_of(path): w for path, w in layout.parameters.items()}
+    lists = layout.lists
+    stacks = {keys_of(path): parameter for path, parameter in layout.parameters.items()}
 
     def placed(path: Path, array: jax.Array) -> jax.Array:
-        ends = (keys_of(path[start:]) for start in range(len(path)))
-        if (owner := next(filter(None, map(lists.owners.get, ends)), None)) is None:
+        layer_path = next((end for end in _ends(keys_of(path)) if end in lists.owners), None)
+        if layer_path is None:
             return array
-        own = _spec_of_remaining(array.shape, lists.stacks[owner].layer((), stacks[owner]))
-        return array if own is None else jax.lax.with_sharding_constraint(array, own)
+        stack_path = lists.owners[layer_path]
+        layer = lists.stacks[stack_path].layer((), stacks[stack_path])
+        spec = _spec_of_remaining(array.shape, layer)
+        return array if spec is None else jax.lax.with_sharding_constraint(array, spec)
 
     return jax.tree.map_with_path(placed, state)
+
+
+def _ends(path: Path) -> Iterator[Path]:
+    """Yields the suffixes of `path`, the longest one first."""
+    return (path[start:] for start in range(len(path) + 1))
 
 
 def parameter_paths() -> list[Path]:
@@ -180,7 +193,8 @@ def scatter_matrices(path: Path, array: jax.Array, matrix: Sequence[int]) -> jax
 
 
 def _moves(path: Path, array: jax.Array, matrix: Sequence[int], is_return: bool) -> list[Move]:
-    mesh, layout = jax.sharding.get_abstract_mesh(), _layout.get()
+    mesh = jax.sharding.get_abstract_mesh()
+    layout = _layout.get()
     if layout is None or mesh.empty or path not in layout.parameters:
         return []
     parameter = layout.parameters[path]
@@ -202,15 +216,18 @@ def placed_state(init: Callable[[Tree], Tree], parameters: Tree, mesh: Mesh) -> 
     with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
         traced, state = jax.make_jaxpr(lambda tree: init(tree), return_shape=True)(shapes)
     stated = {
-        id(each.outvars[0]): NamedSharding(mesh, each.params["sharding"].spec)
-        for each in traced.eqns
-        if each.primitive.name == "sharding_constraint"
-        and PartitionSpec.UNCONSTRAINED not in each.params["sharding"].spec
+        id(equation.outvars[0]): NamedSharding(mesh, equation.params["sharding"].spec)
+        for equation in traced.eqns
+        if equation.primitive.name == "sharding_constraint"
+        and PartitionSpec.UNCONSTRAINED not in equation.params["sharding"].spec
     }
-    whole = NamedSharding(mesh, PartitionSpec())
-    derived, structure = jax.tree.flatten(state_shardings(state, parameters, whole))
-    chosen = map(stated.get, map(id, traced.jaxpr.outvars), derived)
-    return abstract(state, jax.tree.unflatten(structure, chosen))
+    replicated = NamedSharding(mesh, PartitionSpec())
+    derived, structure = jax.tree.flatten(state_shardings(state, parameters, replicated))
+    shardings = [
+        stated.get(id(result), default)
+        for result, default in zip(traced.jaxpr.outvars, derived, strict=False)
+    ]
+    return abstract(state, jax.tree.unflatten(structure, shardings))
 
 
 def state_shardings(state: Tree, parameters: Tree, otherwise: NamedSharding) -> Tree:
@@ -224,9 +241,8 @@ def state_shardings(state: Tree, parameters: Tree, otherwise: NamedSharding) -> 
     """
     by_path = dict(jax.tree_util.tree_leaves_with_path(parameters))
 
-    def sharding_of(path: tuple[Any, ...], leaf: jax.ShapeDtypeStruct) -> NamedSharding:
-        ends = (path[start:] for start in range(len(path) + 1))  # the longest one first
-        parameter = next((by_path[end] for end in ends if end in by_path), None)
+    def sharding_of(path: Path, leaf: jax.ShapeDtypeStruct) -> NamedSharding:
+        parameter = next((by_path[end] for end in _ends(path) if end in by_path), None)
         if parameter is None:
             return otherwise
         if any(getattr(key, "name", None) == "at_owners" for key in path):
@@ -243,17 +259,21 @@ def _spec_of_remaining(
 ) -> PartitionSpec | None:
     """Returns how an array is split that has the dimensions `shape` of `parameter`, in order. None
     if it has others."""
-    sharding: Any = parameter.sharding
-    spec, whole = tuple(sharding.spec), parameter.shape
-    # The state of a single layer has its further dimensions after those that stack layers.
-    for layers, added in product(range(3), reversed(range(len(shape) - len(whole) + 1))):
-        if shape[:layers] + shape[layers + added : len(whole) + added] == whole:
-            return PartitionSpec(*spec[:layers], *[None] * added, *spec[layers:])
+    sharding = sharding_of_array(parameter)
+    spec = tuple(sharding.spec)
+    # An array may add dimensions, as a history does. The state of a single layer has them after
+    # the up to two dimensions that stack layers.
+    for num_stacked in range(3):
+        for num_added in reversed(range(len(shape) - len(parameter.shape) + 1)):
+            rest = shape[num_stacked + num_added : len(parameter.shape) + num_added]
+            if shape[:num_stacked] + rest == parameter.shape:
+                return PartitionSpec(*spec[:num_stacked], *[None] * num_added, *spec[num_stacked:])
+    # Or it lacks dimensions, as a mean over rows does. Each size takes the next equal one.
     entries = []
     dimensions = iter(enumerate(parameter.shape))
     for size in shape:
         index = next((index for index, other in dimensions if other == size), None)
         if index is None:
             return None
-        entries.append(sharding.spec[index] if index < len(sharding.spec) else None)
+        entries.append(spec[index] if index < len(spec) else None)
     return PartitionSpec(*entries)

@@ -5,10 +5,13 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 import jax
+from jax.core import AbstractValue, ShapedArray
+from jax.extend.core import Primitive
 
 from research.parallel.fsdp import LayerPolicy
 
 Policy = Callable[..., bool]
+"""`policy(primitive, *types of the operands, **parameters)` says whether to save the results."""
 
 Level = Literal["none", "full", "attention_output", "narrow_dots", "dots", "dots_without_batch"]
 """The names of `REMAT_POLICIES`, and `none`."""
@@ -34,25 +37,30 @@ def _and_kernels(policy: Policy, *names: str) -> Policy:
         policy, jax.checkpoint_policies.save_only_these_names(ADAPTED_MATMUL, SAVED, *names)
     )
 
-    def is_saved(primitive: Any, *arguments: Any, **parameters: Any) -> bool:
-        is_attention = primitive.name.startswith("dot_product_attention_fwd")
-        return is_attention or bool(policy(primitive, *arguments, **parameters))
+    def is_saved(primitive: Primitive, *inputs: AbstractValue, **parameters: object) -> bool:
+        return _is_fused_attention(primitive) or bool(policy(primitive, *inputs, **parameters))
 
     return is_saved
 
 
-def _is_attention(primitive: Any, *_: Any, **parameters: Any) -> bool:
+def _is_fused_attention(primitive: Primitive) -> bool:
+    return primitive.name.startswith("dot_product_attention_fwd")
+
+
+def _is_attention(primitive: Primitive, *_: AbstractValue, **parameters: object) -> bool:
     is_named = primitive.name == "name" and parameters["name"] == ATTENDED
-    return is_named or primitive.name.startswith("dot_product_attention_fwd")
+    return is_named or _is_fused_attention(primitive)
 
 
-def _is_narrow(primitive: Any, *inputs: Any, **parameters: Any) -> bool:
+def _is_narrow(primitive: Primitive, *inputs: ShapedArray, **parameters: Any) -> bool:
     """Returns whether this is attention, or a matmul whose result is no wider than its input."""
     if primitive.name != "dot_general":
         return _is_attention(primitive, **parameters)
-    (_, summed), (mapped, _) = parameters["dimension_numbers"]
-    width = math.prod(inputs[1].shape[axis] for axis in summed)
-    return not mapped and math.prod(inputs[1].shape) <= width**2
+    (_, contracted), (batch_dimensions, _) = parameters["dimension_numbers"]
+    _, weights = inputs
+    input_width = math.prod(weights.shape[axis] for axis in contracted)
+    # The weights have input width · output width entries.
+    return not batch_dimensions and math.prod(weights.shape) <= input_width**2
 
 
 # A policy selects the results that the forward pass saves. The backward pass recomputes the others.

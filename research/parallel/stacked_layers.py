@@ -10,9 +10,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec
+from jax.typing import DTypeLike
 
 from research.hosts.group.processes import to_host
-from research.parallel.layout import axes_of_dimension, spread
+from research.parallel.layout import axes_of_spec, spread
 
 Position = tuple[int, ...]
 """The index of a layer: (layer,), or (round, layer of the round)."""
@@ -25,9 +26,11 @@ PADDING = -1
 
 def order_for(chunks: np.ndarray, count: int) -> LayerOrder:
     """Returns the order in which each stage has the `chunks` [rounds, stages] of `count` layers."""
-    size = -(-count // chunks.size)
-    layers = (chunks.reshape(-1, 1) * size + np.arange(size)).ravel().tolist()
-    return () if layers == [*range(count)] else tuple(n if n < count else PADDING for n in layers)
+    chunk_size = -(-count // chunks.size)  # rounded up
+    layers = (chunks.reshape(-1, 1) * chunk_size + np.arange(chunk_size)).ravel().tolist()
+    if layers == [*range(count)]:
+        return ()
+    return tuple(layer if layer < count else PADDING for layer in layers)
 
 
 def rows_of(order: LayerOrder) -> LayerOrder:
@@ -37,32 +40,45 @@ def rows_of(order: LayerOrder) -> LayerOrder:
 
 def positions(sizes: Sequence[int], order: LayerOrder) -> list[Position]:
     """Returns the position of each layer in a stack [*sizes, ...] with this `order`."""
-    everywhere = [*np.ndindex(*sizes)]
-    return [everywhere[row] for row in rows_of(order)] or everywhere
+    of_rows = [*np.ndindex(*sizes)]
+    return [of_rows[row] for row in rows_of(order)] or of_rows
 
 
 def arranged(stack: jax.Array, order: LayerOrder, axis: int = 0) -> jax.Array:
     """Returns the layers of `stack` in this `order`. XLA partitions slices, but not a gather."""
-    runs: list[list[int]] = []
+    if not order:
+        return stack
+    runs: list[list[int]] = []  # consecutive layers, or one row of padding
     for layer in order:
-        if runs and layer == runs[-1][-1] + 1 > 0:
+        previous = runs[-1][-1] if runs else PADDING
+        if previous != PADDING and layer == previous + 1:
             runs[-1].append(layer)
         else:
             runs.append([layer])
-    part = partial(jax.lax.slice_in_dim, stack, axis=axis)
-    parts = [jnp.zeros_like(part(0, 1)) if r[0] < 0 else part(r[0], r[-1] + 1) for r in runs]
-    return jnp.concatenate(parts, axis) if order else stack
+
+    def rows(run: list[int]) -> jax.Array:
+        if run == [PADDING]:
+            return jnp.zeros_like(jax.lax.slice_in_dim(stack, 0, 1, axis=axis))
+        return jax.lax.slice_in_dim(stack, run[0], run[-1] + 1, axis=axis)
+
+    return jnp.concatenate([rows(run) for run in runs], axis)
 
 
 @partial(jax.jit, static_argnums=1)
 def across_stages(stack: jax.Array, spec: PartitionSpec) -> jax.Array:
     """Returns a `stack` whose `spec` gives each stage some layers, with a part of every layer on
     each stage. Code outside of a pipeline would otherwise copy all layers to all stages."""
-    mesh, first = jax.sharding.get_abstract_mesh(), tuple(spec).index("stage") + 1
-    padded = tuple(size * mesh.shape["stage"] for size in stack.shape)  # XLA pads uneven shards
-    even, uneven = (spread(spec[first:], s[first:], ["stage"], mesh) for s in (stack.shape, padded))
-    inner = even if any("stage" in axes_of_dimension(entry) for entry in even) else uneven
-    return jax.lax.with_sharding_constraint(stack, PartitionSpec(*[None] * first, *inner))
+    mesh = jax.sharding.get_abstract_mesh()
+    num_leading = tuple(spec).index("stage") + 1
+    shape = stack.shape[num_leading:]
+    layer_spec = spread(spec[num_leading:], shape, ["stage"], mesh)
+    if "stage" not in axes_of_spec(layer_spec):
+        # No dimension divides, but XLA pads uneven shards. So pretend that the stages divide all.
+        multiples = [size * mesh.shape["stage"] for size in shape]
+        layer_spec = spread(spec[num_leading:], multiples, ["stage"], mesh)
+    return jax.lax.with_sharding_constraint(
+        stack, PartitionSpec(*[None] * num_leading, *layer_spec)
+    )
 
 
 @partial(jax.jit, static_argnums=2)
@@ -78,20 +94,21 @@ def layer_at(stack: jax.Array, position: Position, axis: int = 0) -> jax.Array:
 
 def with_layer(stack: jax.Array, layer: jax.Array, position: Position, axis: int) -> jax.Array:
     """Returns `stack` with `layer` at `position`. Each device changes only its own shard."""
-    axes, is_chosen = range(axis, axis + len(position)), jnp.array(True)
-    for each, number in zip(axes, position, strict=True):
-        is_chosen &= jax.lax.broadcasted_iota(int, stack.shape, each) == number
-    return jnp.where(is_chosen, jnp.expand_dims(layer, tuple(axes)), stack)
+    dimensions = tuple(range(axis, axis + len(position)))
+    is_chosen = jnp.array(True)
+    for dimension, number in zip(dimensions, position, strict=True):
+        is_chosen &= jax.lax.broadcasted_iota(int, stack.shape, dimension) == number
+    return jnp.where(is_chosen, jnp.expand_dims(layer, dimensions), stack)
 
 
 @dataclass(frozen=True)
 class Layers:
     """Stands for an array of a module, which stays at some `positions` of a stored `stack`."""
 
-    stack: Any
+    stack: jax.Array | np.ndarray
     positions: Sequence[Position]
     shape: tuple[int, ...]
-    dtype: Any
+    dtype: DTypeLike
 
     @classmethod
     def of(cls, array: Any) -> "Layers":
@@ -99,16 +116,20 @@ class Layers:
         if isinstance(array, Layers):
             return array
         has_rows = array.ndim > 2 and math.prod(array.shape[1:]) >= 2**16
-        return cls(array, [*np.ndindex(array.shape[:has_rows])], array.shape, array.dtype)
+        positions: list[Position] = [(row,) for row in range(array.shape[0])] if has_rows else [()]
+        return cls(array, positions, array.shape, array.dtype)
 
-    def astype(self, dtype: Any) -> "Layers":
+    def astype(self, dtype: DTypeLike) -> "Layers":
         return replace(self, dtype=dtype)
 
     def on_host(self, index: Position = ()) -> np.ndarray:
         """Returns `array[index]` in NumPy. All processes must call this."""
         if len(self.shape) + len(self.positions[0]) == self.stack.ndim:  # it is one layer
             return self._read((*self.positions[0], *index))
-        return self._read((*self.positions[index[0]], *index[1:])) if index else np.stack([*self])
+        if not index:
+            return np.stack([*self])
+        layer, *within_layer = index
+        return self._read((*self.positions[layer], *within_layer))
 
     def __iter__(self) -> Iterator[np.ndarray]:
         """Yields one layer after the other in NumPy. All processes must call this."""
