@@ -250,20 +250,33 @@ def _constrain(
     mesh = jax.sharding.get_abstract_mesh()
     if mesh.empty or mesh.size == 1 or mesh.explicit_axes:
         return array
+    axes = []
+    is_unconstrained = []
     table = {**dict.fromkeys(SEQUENCE, "context"), **translation.table}
-    axes: list[Name] = []
-    free = []
     for name in for_all_dimensions(names, len(shape)):
         unknown: list[str] = []
         parts = name_parts((resolve(name, table, unknown),))
         axes.append(tuple(OF_ACTIVATIONS.get(part, part) for part in parts) or None)
-        free.append(name is PartitionSpec.UNCONSTRAINED or (bool(unknown) and not parts))
-        for each in unknown if mesh.shape["tensor"] > 1 else ():
-            translation.on_unknown(each)
-    own = dict(zip(AXES, mesh.axis_names, strict=False)) if OWN in mesh.axis_names else {}
-    if own:  # it has the module's names in the places of ours
-        mesh = AbstractMesh(mesh.axis_sizes[: len(AXES)], AXES, mesh.axis_types[: len(AXES)])
-    split = tuple(partition_spec(tuple(axes), shape, mesh, strict=False))
-    entries = zip(jax.tree.map(lambda axis: own.get(axis, axis), split), free, strict=True)
-    ours = PartitionSpec(*(PartitionSpec.UNCONSTRAINED if f else entry for entry, f in entries))
-    return CONSTRAINT.original(array, ours)
+        is_unknown = bool(unknown) and not parts
+        is_unconstrained.append(name is PartitionSpec.UNCONSTRAINED or is_unknown)
+        if mesh.shape["tensor"] > 1:
+            for unknown_name in unknown:
+                translation.on_unknown(unknown_name)
+    entries = [
+        PartitionSpec.UNCONSTRAINED if is_left_to_xla else entry
+        for entry, is_left_to_xla in zip(
+            _mesh_axes_for(tuple(axes), shape, mesh), is_unconstrained, strict=True
+        )
+    ]
+    return CONSTRAINT.original(array, PartitionSpec(*entries))
+
+
+def _mesh_axes_for(axes: Axes, shape: Sequence[int], mesh: AbstractMesh) -> Axes:
+    """Returns the axes of `mesh` that split each dimension, also if it is a module's own mesh."""
+    if OWN not in mesh.axis_names:
+        return tuple(partition_spec(axes, shape, mesh, strict=False))
+    # A module's mesh begins with our axes, under the module's names. The layout needs our names.
+    ours = AbstractMesh(mesh.axis_sizes[: len(AXES)], AXES, mesh.axis_types[: len(AXES)])
+    module_names = dict(zip(AXES, mesh.axis_names, strict=False))
+    entries = tuple(partition_spec(axes, shape, ours, strict=False))
+    return jax.tree.map(lambda axis: module_names.get(axis, axis), entries)

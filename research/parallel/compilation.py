@@ -33,7 +33,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import jax
+import numpy as np
 from jax.experimental.compilation_cache import compilation_cache
+from jax.stages import Compiled, Lowered
 
 from research.errors import UserError
 from research.hosts.group.log import warn
@@ -62,9 +64,14 @@ GPU_OPTIONS = {
 }
 """Options of XLA for GPUs, unless the user sets them in XLA_FLAGS."""
 
-MEMORY_LIMIT, XLA_MEMORY_SHARE = "xla_gpu_memory_limit_slop_factor", 0.8
-"""Option of XLA that scales its limit of memory (percent), and the share of a GPU's memory that it
-scales. Above the limit, XLA overlaps no messages and recomputes results, even if the step fits."""
+MEMORY_LIMIT = "xla_gpu_memory_limit_slop_factor"
+"""Option of XLA that scales its limit of memory (percent). Above the limit, XLA overlaps no
+messages and recomputes results, even if the step fits."""
+XLA_MEMORY_SHARE = 0.8
+"""Share of a GPU's memory that is XLA's limit at 100 percent."""
+
+COMMAND_BUFFERS = "xla_gpu_enable_command_buffer"
+"""Option of XLA with the kinds of operations that it records as CUDA graphs."""
 
 DETERMINISTIC = "xla_gpu_deterministic_ops"
 """Option of XLA that fixes the order of sums, and chooses kernels without timing them."""
@@ -156,14 +163,16 @@ def optimizations(enabled: bool) -> Iterator[None]:
         disable(original)
 
 
-def compiler_options(deterministic: bool = False) -> dict[str, Any] | None:
+def compiler_options(deterministic: bool = False) -> dict[str, bool | int | str] | None:
     """Returns the options of XLA for the devices of the current mesh (None: its defaults).
 
     A `deterministic` program gives the same bits in every run.
     """
     if mesh.platform() != "gpu":
         return None
-    options = GPU_OPTIONS | ({DETERMINISTIC: True} if deterministic else {})
+    options: dict[str, bool | int | str] = {**GPU_OPTIONS}
+    if deterministic:
+        options[DETERMINISTIC] = True
     share = memory_share()[1] if jax.default_backend() == "gpu" else RAISED_SHARE
     if share > XLA_MEMORY_SHARE:
         options[MEMORY_LIMIT] = int(100 * share / XLA_MEMORY_SHARE)
@@ -187,11 +196,12 @@ def _flag(name: str) -> str | None:
     return values[-1].strip("\"'").lower() if values else None
 
 
-def compile_program(lowered: Any, deterministic: bool = False, traced: bool = False) -> Any:
+def compile_program(lowered: Lowered, deterministic: bool = False, traced: bool = False) -> Any:
     """Compiles `lowered`, also for absent GPUs. Raises UserError if the GPUs lack its kernels."""
     options = compiler_options(deterministic)
-    if traced and options is not None and _flag(name := "xla_gpu_enable_command_buffer") is None:
-        options[name] = ""  # CUDA graphs hide operations from a trace (openxla/xprof, issue 3070)
+    if traced and options is not None and _flag(COMMAND_BUFFERS) is None:
+        # CUDA graphs hide operations from a profiler's trace (openxla/xprof, issue 3070).
+        options[COMMAND_BUFFERS] = ""
     try:
         return lowered.compile(options)
     except jax.errors.JaxRuntimeError as error:
@@ -213,8 +223,8 @@ def compile_program(lowered: Any, deterministic: bool = False, traced: bool = Fa
 
 
 def compile_on_all_processes(
-    lowered: Any, deterministic: bool = False, traced: bool = False
-) -> Any:
+    lowered: Lowered, deterministic: bool = False, traced: bool = False
+) -> Compiled:
     """Compiles `lowered`, the result of `jax.jit(...).lower(...)`, and waits for all processes.
 
     All processes must start the program together: its first collective fails after 30 s of waiting.
@@ -236,9 +246,10 @@ def compile_on_all_processes(
 
 def _check_same_program(content: bytes) -> None:
     digests = gather_from_processes("program", hashlib.sha256(content).hexdigest())
-    if other := next((n for n, digest in enumerate(digests) if digest != digests[0]), 0):
+    others = [process for process, digest in enumerate(digests) if digest != digests[0]]
+    if others:
         raise UserError(
-            f"process {other} has another program than process 0: give all the same code and "
+            f"process {others[0]} has another program than process 0: give all the same code and "
             "XLA_FLAGS, and let neither the model nor the loss depend on the process, on unseeded "
             "random numbers or on the order of a set"
         )
@@ -253,7 +264,7 @@ def _share_programs() -> bool:
     return is_local and mesh.platform() == "cpu"
 
 
-def _hash_devices(hash_object: Any, devices: Any) -> None:
+def _hash_devices(hash_object: "hashlib._Hash", devices: np.ndarray) -> None:
     """Hashes the properties of `devices` that a program depends on, equally in all processes."""
     properties = [(device.id, device.process_index, device.device_kind) for device in devices.flat]
     hash_object.update(repr((properties, processor())).encode())
@@ -269,8 +280,10 @@ def processor() -> str:
     return "\n".join(sorted(set(properties)))
 
 
-AMPERE, HOPPER, BLACKWELL = 8, 9, 10
-"""Major compute capabilities of the A100, the H100 and the B200."""
+# Major compute capabilities
+AMPERE = 8  # A100
+HOPPER = 9  # H100
+BLACKWELL = 10  # B200
 
 CAPABILITIES = {
     "T4": 7,
@@ -313,7 +326,7 @@ def counting_cores() -> Iterator[None]:
     """Traces a kernel that asks `jax.devices()` for the cores of a GPU, which may be absent."""
     from unittest.mock import patch
 
-    own = jax.local_devices()[0]
-    device = own if own.platform == "gpu" else SimpleNamespace(core_count=HOPPER_CORES)
+    local = jax.local_devices()[0]
+    device = local if local.platform == "gpu" else SimpleNamespace(core_count=HOPPER_CORES)
     with patch("jax.devices", lambda: [device]):
         yield

@@ -12,6 +12,11 @@ from typing import Any
 
 import jax
 
+Function = Callable[..., Any]
+
+INSTALLED = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
+"""The folders of installed modules, which a user does not edit or reload."""
+
 
 class Hook:
     """A function of JAX or Flax whose calls from a user's module can be redirected.
@@ -20,14 +25,15 @@ class Hook:
     by name. Other threads and the code of this package still get the original's result.
     """
 
-    def __init__(self, original: Callable[..., Any]):
+    def __init__(self, original: Function):
         self.original = original
-        self._replacement: ContextVar[Callable[..., Any] | None] = ContextVar("hook", default=None)
-        self._lock, self._num_open = threading.Lock(), 0
+        self._replacement: ContextVar[Function | None] = ContextVar("hook", default=None)
+        self._lock = threading.Lock()
+        self._num_open = 0  # contexts of `replaced`, in all threads
         self._unrelated: set[str] = set()  # installed modules that do not have the function
 
         @wraps(original)
-        def redirected(*arguments: Any, **options: Any) -> Any:
+        def redirected(*arguments: object, **options: object) -> object:
             replacement = self._replacement.get()
             if replacement is None or _is_excepted(sys._getframe(1).f_globals.get("__name__", "")):
                 return original(*arguments, **options)
@@ -36,7 +42,7 @@ class Hook:
         self._redirected = redirected
 
     @contextmanager
-    def replaced(self, replacement: Callable[..., Any] | None) -> Iterator[None]:
+    def replaced(self, replacement: Function | None) -> Iterator[None]:
         """Calls `replacement` instead of the function in this context (None: the function)."""
         token = self._replacement.set(replacement)
         with self._lock:
@@ -52,9 +58,12 @@ class Hook:
                 if self._num_open == 0:
                     self._exchange(self._redirected, self.original)
 
-    def _exchange(self, old: Any, new: Any) -> None:
+    def _exchange(self, old: Function, new: Function) -> None:
+        """Puts `new` in the place of `old` in all loaded modules that are not excepted."""
+        # Other threads may import modules meanwhile, so this reads copies.
         for module_name in sys.modules.copy().keys() - self._unrelated:
-            if type(module := sys.modules.get(module_name)) is not ModuleType:
+            module = sys.modules.get(module_name)
+            if type(module) is not ModuleType:
                 continue
             namespace = vars(module)
             names = [name for name, value in namespace.copy().items() if value is old]
@@ -62,9 +71,6 @@ class Hook:
                 namespace.update(dict.fromkeys(names, new))
             elif old is self.original and str(namespace.get("__file__")).startswith(INSTALLED):
                 self._unrelated.add(module_name)
-
-
-INSTALLED = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
 
 
 def _is_excepted(module_name: str) -> bool:

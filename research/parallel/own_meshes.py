@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import TypeVar
 
 import jax
 import numpy as np
@@ -30,19 +30,23 @@ HIDDEN = "our "
 
 NO_MESH = AbstractMesh((), ())
 
+Result = TypeVar("Result")
+
 
 def names_in(error: BaseException) -> list[str] | None:
     """Returns the names of mesh axes that `error` mentions, or None if it is not about sharding."""
-    text = str(error)
-    specs = re.findall(r"\b(?:P|PartitionSpec)\(((?:[^()]|\([^()]*\))*)\)", text)
     if isinstance(error, UserError):
         return None
-    if needs_mesh(error) and not specs:
+    text = str(error)
+    # The arguments of each `P(...)` in the message, with one level of inner parentheses
+    specs = re.findall(r"\b(?:P|PartitionSpec)\(((?:[^()]|\([^()]*\))*)\)", text)
+    if specs:
+        return re.findall(r"'([^']+)'", " ".join(specs))
+    if needs_mesh(error):
+        # Such a message quotes the axis, or says `unbound axis name: tp`.
         named = re.findall(r"(?:'|unbound axis name: )(\w[\w ]*?)(?:'|\.|$)", text)
         return [name for name in named if name.removeprefix(HIDDEN) not in (*AXES, OWN)]
-    if not (specs or "AxisType" in text):
-        return None
-    return re.findall(r"'([^']+)'", " ".join(specs))
+    return [] if "AxisType" in text else None
 
 
 def needs_mesh(error: BaseException) -> bool:
@@ -54,7 +58,7 @@ def needs_mesh(error: BaseException) -> bool:
     return is_of_axes and any(frame.filename.endswith("shard_map.py") for frame in frames)
 
 
-def with_names(attempt: Callable[[list[str]], Any], names: list[str]) -> Any:
+def with_names(attempt: Callable[[list[str]], Result], names: list[str]) -> Result:
     """Returns `attempt(names)`. Adds to `names` those that JAX misses."""
     while True:
         try:
@@ -82,21 +86,26 @@ class _Alias(str):
 
 def own_mesh(ours: AbstractMesh, axes: OwnAxes, is_explicit: bool = True) -> AbstractMesh:
     """Returns `ours` with a module's `axes`. It keeps all our names, which our layers read."""
-    names = {axis: name for name, axis in axes.items() if axis is not None}
-    sizes = {
-        names.get(
-            axis, HIDDEN * (axis in axes or (is_explicit and axis in ours.manual_axes)) + axis
-        ): size
-        for axis, size in ours.shape.items()
-    }
+    module_names = {axis: name for name, axis in axes.items() if axis is not None}
+
+    def name_for(axis: str) -> str:
+        """Returns the name of one of our axes in the module's mesh."""
+        if axis in module_names:
+            return module_names[axis]
+        is_taken = axis in axes or (is_explicit and axis in ours.manual_axes)
+        return HIDDEN + axis if is_taken else axis
+
+    # Our axes come first, in their order, so the devices keep their places. All others have size 1.
+    sizes = {name_for(axis): size for axis, size in ours.shape.items()}
     for name in ours.manual_axes if is_explicit else ():
         if name in axes and axes[name] is None:
             # The second axis keeps JAX's caches from taking this mesh for one without an alias.
             sizes |= {_Alias(f"{OWN} {name}"): 1, f"alias of {name}": 1}
     sizes |= {name: 1 for name in (*AXES, *axes, OWN) if name not in sizes}
-    # No axis stays manual, which `jax.sharding.auto_axes` in Flax's `Embed` would refuse.
-    kinds = tuple(AxisType.Explicit if name in axes else AxisType.Auto for name in sizes)
-    if not is_explicit:
+    if is_explicit:
+        # No axis stays manual, which `jax.sharding.auto_axes` in Flax's `Embed` would refuse.
+        kinds = tuple(AxisType.Explicit if name in axes else AxisType.Auto for name in sizes)
+    else:
         kinds = (*ours.axis_types, *[AxisType.Auto] * len(sizes))[: len(sizes)]
     return AbstractMesh(
         tuple(sizes.values()), tuple(sizes), kinds, abstract_device=ours.abstract_device
@@ -108,16 +117,16 @@ def entered(
     ours: AbstractMesh, axes: OwnAxes, is_explicit: bool = True
 ) -> Iterator[Callable[[Tree], Tree]]:
     """Makes the module's own mesh the current one. Yields a function that moves arrays back."""
-    theirs, devices = own_mesh(ours, axes, is_explicit), mesh_outside_of_traces()
-    if devices is None:
+    theirs = own_mesh(ours, axes, is_explicit)
+    concrete = mesh_outside_of_traces()
+    if concrete is None:
         with use_abstract_mesh(theirs):
             yield partial(moved_to, ours)
         return
-    arranged = np.array(jax.local_devices()[:1]) if ours.empty else devices.devices
-    with jax.set_mesh(
-        Mesh(arranged.reshape(theirs.axis_sizes), theirs.axis_names, theirs.axis_types)
-    ):
-        yield partial(moved_to, arranged.item(0) if ours.empty else devices)
+    devices = np.array(jax.local_devices()[:1]) if ours.empty else concrete.devices
+    mesh = Mesh(devices.reshape(theirs.axis_sizes), theirs.axis_names, theirs.axis_types)
+    with jax.set_mesh(mesh):
+        yield partial(moved_to, devices.item(0) if ours.empty else concrete)
 
 
 def mesh_outside_of_traces() -> Mesh | None:
@@ -128,12 +137,14 @@ def mesh_outside_of_traces() -> Mesh | None:
         return None
 
 
-def moved_to(mesh: Any, tree: Tree, spec: P | None = None) -> Tree:
+def moved_to(
+    mesh: Mesh | AbstractMesh | jax.Device | None, tree: Tree, spec: P | None = None
+) -> Tree:
     """Returns the arrays of `tree` on `mesh` or on one device (None: on the current mesh)."""
     if mesh is None:
         mesh = mesh_outside_of_traces() or jax.sharding.get_abstract_mesh()
 
-    def move(leaf: Any) -> Any:
+    def move(leaf: object) -> object:
         if not isinstance(leaf, jax.Array) or getattr(mesh, "empty", False):
             return leaf
         if isinstance(mesh, AbstractMesh):

@@ -10,10 +10,11 @@ stays a constant only costs a compilation: no run can get the numbers of another
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial, wraps
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import jax
 import numpy as np
+from jax.core import ShapedArray
 from jax.extend.core import Jaxpr, Literal, Var
 from jax.sharding import NamedSharding
 from jax.typing import DTypeLike
@@ -142,7 +143,7 @@ def _differing(operand: Atom, counterpart: Atom | None) -> _Constant | None:
 def _float32_value(atom: Atom | None) -> np.float32 | None:
     if not isinstance(atom, Literal):
         return None
-    aval: Any = atom.aval
+    aval = cast(ShapedArray, atom.aval)
     if aval.shape == () and aval.dtype == np.float32:
         return np.float32(atom.val)
     return None

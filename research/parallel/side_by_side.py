@@ -5,15 +5,15 @@ from its arrays that it is mapped, so it asks `is_side_by_side` and chooses anot
 """
 
 from collections.abc import Callable
-from typing import Any
 
 import jax
 
+from research.base import Tree
 from research.hosts.group.log import warn_once
 from research.parallel.surroundings import AROUND
 
 
-def side_by_side(function: Callable[..., Any]) -> Callable[..., Any]:
+def side_by_side(function: Callable[..., Tree]) -> Callable[..., Tree]:
     """Returns `jax.vmap(function)`, for a function that may call a model.
 
     If JAX cannot map one of its operations, such as `ragged_dot`, a loop computes the same results.
@@ -31,7 +31,7 @@ def side_by_side(function: Callable[..., Any]) -> Callable[..., Any]:
         [3.0, 3.0]
     """
 
-    def mapped(*arguments: Any) -> Any:
+    def mapped(*arguments: Tree) -> Tree:
         size = len(jax.tree.leaves(arguments)[0])
         with AROUND.changed(num_mapped=num_side_by_side() * max(size, 1)):
             try:
