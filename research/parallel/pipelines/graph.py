@@ -27,6 +27,7 @@ import numpy as np
 from jax.core import AbstractValue, ShapedArray
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxpr_as_fun
 from jax.sharding import AbstractMesh
+from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.hosts.system import jax_internals
@@ -83,7 +84,7 @@ class Graph:
         self._is_of_user = any(
             OWN_MODULE in jax_internals.scopes_of(equation) for equation in self._traced.eqns
         )
-        self.result: Any = jax.tree.structure(shapes)
+        self.result: Any = jax.tree.structure(shapes)  # mypy cannot read JAX's `PyTreeDef`
         """The tree structure of the function's result."""
 
         inputs = self._traced.jaxpr.invars
@@ -111,7 +112,7 @@ class Graph:
         # `flatten` fills these.
         self.operations: list[Operation] = []
         self.outputs: list[Var] = []
-        self.constants: dict[Var, Any] = {}
+        self.constants: dict[Var, ArrayLike] = {}
         self.rows: dict[Var, Sequence[Var]] = {}
         """The part of each layer in a stacked result of the layers."""
         self.remat: dict[str, Any] | None = None
@@ -252,7 +253,7 @@ class Graph:
         traced = jax.make_jaxpr(function)(*map(shape_of, inputs))
         return self._add_program(traced, inputs, scope, is_model=False)[0]
 
-    def _constant(self, aval: AbstractValue, value: object) -> Var:
+    def _constant(self, aval: AbstractValue, value: ArrayLike) -> Var:
         variable = Var(aval)
         self.constants[variable] = value
         return variable

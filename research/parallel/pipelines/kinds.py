@@ -8,11 +8,12 @@ The *form* of a program has numbers in the place of its variables, and bytes in 
 """
 
 from collections.abc import Hashable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import ShapedArray
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 from jax.typing import ArrayLike
 
@@ -26,7 +27,7 @@ Form = object
 
 def type_of_value(variable: Atom) -> Hashable:
     """Returns the shape, the dtype and the explicit sharding of a variable, for comparisons."""
-    aval: Any = variable.aval  # JAX annotates it with a base class that has no shape
+    aval = cast(ShapedArray, variable.aval)
     spec = tuple(aval.sharding.spec)
     return aval.shape, aval.dtype, (spec if any(spec) else ())
 

@@ -58,9 +58,9 @@ class TwoPasses:
         program, (result, backward) = pure_program(linearize, *arguments, *given)
         self.result = result
         """The shapes of the result."""
-        self._result_structure: Any = jax.tree.structure(result)
+        self._result_structure = jax.tree.structure(result)
         # A function of `jax.vjp` is a tree, whose leaves are the residuals.
-        self._backward_structure: Any = jax.tree.structure(backward)
+        self._backward_structure = jax.tree.structure(backward)
 
         jaxpr = program.jaxpr
         num_arguments = len(jax.tree.leaves(arguments))
@@ -72,7 +72,7 @@ class TwoPasses:
 
         changing, constant_equations = _follow_inputs(jaxpr, inputs)
         saved = list(dict.fromkeys(compress(residuals, _among(changing, residuals))))
-        self.shapes: list[ShapedArray] = [variable.aval for variable in saved]
+        self.shapes = [cast(ShapedArray, variable.aval) for variable in saved]
         """The shapes of the residuals."""
         self.unchanged = [inputs.index(v) if v in inputs else None for v in saved]
         """For each residual that is an argument, its position among their arrays."""
@@ -84,12 +84,14 @@ class TwoPasses:
     def forward(self, *arguments: Tree) -> tuple[Tree, list[jax.Array]]:
         """Returns the result, and the residuals, which have the `shapes`."""
         outputs = self._forward(*jax.tree.leaves(arguments))
-        result = self._result_structure.unflatten(outputs[: self._num_results])
+        result = jax.tree.unflatten(self._result_structure, outputs[: self._num_results])
         return result, list(outputs[self._num_results :])
 
     def backward(self, residuals: list[jax.Array], gradient: Tree, *given: jax.Array) -> Tree:
         """Returns the gradients of the forward pass that gave the `residuals`."""
-        backward = self._backward_structure.unflatten(self._all_residuals(*residuals, *given))
+        backward = jax.tree.unflatten(
+            self._backward_structure, self._all_residuals(*residuals, *given)
+        )
         return backward(gradient)
 
 
@@ -113,7 +115,7 @@ def delay_weights(
     Returns these with None for all that W computes, and W as a function for `TwoPasses`.
     """
     program, shapes = pure_program(backward, *arguments)
-    structure: Any = jax.tree.structure(shapes)
+    structure = jax.tree.structure(shapes)
     of_weights, of_input = map(jax.tree.leaves, shapes)
     urgent = [False] * len(of_weights) + [True] * len(of_input)
     inputs = jax.tree.leaves(arguments)
@@ -121,11 +123,11 @@ def delay_weights(
     results, kept = split.first(inputs)
 
     def weights_pass(inputs: Values, kept: Values, _: None) -> Tree:
-        gradients, _ = structure.unflatten(split.second(inputs, kept))
+        gradients, _ = jax.tree.unflatten(structure, split.second(inputs, kept))
         return gradients
 
     later = jax.tree_util.Partial(weights_pass, _only(split.reads, inputs), kept)
-    return structure.unflatten(results), later
+    return jax.tree.unflatten(structure, results), later
 
 
 class _Step(NamedTuple):

@@ -18,8 +18,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import groupby, pairwise
-from typing import Any, Literal, NamedTuple, Self
+from typing import Literal, NamedTuple, Self, TypeVar
 
+import jax
 import numpy as np
 
 from research.base.configuration import IF_ABSENT, PositiveInt
@@ -31,6 +32,9 @@ from research.parallel.pipelines.orders import Order
 IDLE = -1
 BACKWARD_TIME = 2
 """Duration of a backward unit, in forward units: it computes gradients of inputs and weights."""
+
+PassKind = Literal["forward", "backward", "weights"]
+Units = TypeVar("Units", int, np.ndarray, jax.Array)
 
 
 @dataclass(frozen=True)
@@ -64,7 +68,7 @@ class Schedule:
         """Number of forward units of one stage."""
         return self.rounds * self.microbatches
 
-    def microbatch(self, unit: Any) -> Any:
+    def microbatch(self, unit: Units) -> Units:
         """Returns the microbatch of `unit`, also for NumPy and JAX arrays.
 
         Microbatches form groups, with one microbatch per stage. A group finishes all its rounds
@@ -73,7 +77,7 @@ class Schedule:
         group = unit // (self.rounds * self.stages)
         return group * self.stages + unit % self.stages
 
-    def round(self, unit: Any) -> Any:
+    def round(self, unit: Units) -> Units:
         """Returns the round of `unit`."""
         return unit // self.stages % self.rounds
 
@@ -119,7 +123,7 @@ class Schedule:
     @property
     def slots(self) -> Iterator["Slot"]:
         """The sequence of work. A tick lasts as long as its slowest stage."""
-        tables: dict[Any, Any] = {"forward": self.forward, "backward": self.backward}
+        tables: dict[PassKind, np.ndarray] = {"forward": self.forward, "backward": self.backward}
         times = {"forward": 1, "backward": BACKWARD_TIME}
         if self.weights is not None:
             tables = {"weights": self.weights, "backward": self.backward, "forward": self.forward}
@@ -181,7 +185,7 @@ class Phase(NamedTuple):
 class Slot(NamedTuple):
     """One part of a tick: the units of one pass."""
 
-    kind: Literal["forward", "backward", "weights"]
+    kind: PassKind
     units: np.ndarray  # [stages] unit or IDLE
     start: int
     time: int  # both in forward units
