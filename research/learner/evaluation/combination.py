@@ -147,27 +147,35 @@ def weighted(weights: np.ndarray) -> Combiner:
 def stacked(log_p: np.ndarray, labels: np.ndarray, penalty: float = PENALTY) -> Combiner:
     """Trains a stacked combiner on `log_p` [members, n, classes] and `labels` [n]."""
     features = _features(log_p)  # [n, classes, members + classes]
-    members, (count, classes, size) = len(log_p), features.shape
+    members = len(log_p)
+    count, classes, num_coefficients = features.shape
+    # The geometric mean, from which the penalty measures the distance
     start = np.concatenate([np.full(members, 1 / members), np.zeros(classes)])
-    coefficients, target = start.copy(), np.eye(classes)[labels]
+    one_hot_labels = np.eye(classes)[labels]
 
     def objective(coefficients: np.ndarray) -> float:
         likelihoods = _log_softmax(features @ coefficients)[np.arange(count), labels]
         return float(-likelihoods.mean() + penalty / 2 * np.sum((coefficients - start) ** 2))
 
-    value = objective(coefficients)
-    for _ in range(ITERATIONS):
+    def newton_step(coefficients: np.ndarray) -> np.ndarray:
         p = np.exp(_log_softmax(features @ coefficients))
-        gradient = np.einsum("nkf,nk->f", features, p - target) / count
+        gradient = np.einsum("nkf,nk->f", features, p - one_hot_labels) / count
         gradient = gradient + penalty * (coefficients - start)
+        # The Hessian of an example is the covariance of its features under p.
         mean = np.einsum("nkf,nk->nf", features, p)
         hessian = np.einsum("nkf,nk,nkg->fg", features, p, features) - mean.T @ mean
-        step = np.linalg.solve(hessian / count + penalty * np.eye(size), gradient)
+        return np.linalg.solve(hessian / count + penalty * np.eye(num_coefficients), gradient)
+
+    coefficients = start
+    value = objective(coefficients)
+    for _ in range(ITERATIONS):
+        step = newton_step(coefficients)
         rate = 1.0
         while objective(coefficients - rate * step) > value and rate > 1e-6:
             rate /= 2
         coefficients = coefficients - rate * step
-        previous, value = value, objective(coefficients)
+        previous = value
+        value = objective(coefficients)
         if previous - value < 1e-12:
             break
     return lambda log_p: _log_softmax(_features(log_p) @ coefficients)

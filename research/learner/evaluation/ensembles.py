@@ -24,6 +24,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from research.base import Tree
 from research.errors import RunError
 from research.learner.evaluation.combination import (
     CombinationName,
@@ -110,7 +111,8 @@ class Reliability(NamedTuple):
 
         If `adaptive`, the bins have equal numbers of predictions instead.
         """
-        confidence, count = scores.confidence, len(scores.confidence)
+        confidence = scores.confidence
+        count = len(confidence)
         if adaptive:
             bin_of = np.empty(count, int)
             bin_of[np.argsort(confidence, kind="stable")] = np.arange(count) * bins // count
@@ -118,12 +120,17 @@ class Reliability(NamedTuple):
             bin_of = np.clip(np.ceil(confidence * bins).astype(int) - 1, 0, bins - 1)
         sizes = np.bincount(bin_of, minlength=bins)
         is_filled = sizes > 0
-        means = [
-            np.bincount(bin_of, weights=values, minlength=bins)[is_filled] / sizes[is_filled]
-            for values in (confidence, scores.correct)
-        ]
         sizes = sizes[is_filled]
-        return cls(means[0], means[1], sizes / count, sizes)
+
+        def mean_by_bin(values: np.ndarray) -> np.ndarray:
+            return np.bincount(bin_of, weights=values, minlength=bins)[is_filled] / sizes
+
+        return cls(
+            confidence=mean_by_bin(confidence),
+            accuracy=mean_by_bin(scores.correct),
+            share=sizes / count,
+            predictions=sizes,
+        )
 
     @property
     def error(self) -> float:
@@ -249,10 +256,22 @@ class EnsembleScores(NamedTuple):
             divergence(log_p),
         )
 
+    def of_member(self, number: int) -> Scores:
+        """Returns the scores [n] of one member."""
+        return self.members.of_member(number)
+
+    def of_members_up_to(self, number: int) -> Scores:
+        """Returns the scores [n] of the combined mean of the members 0 to `number`."""
+        return self.first_members.of_member(number)
+
+    def of_combiner(self, name: str) -> Scores:
+        """Returns the scores [n] of all members, combined by the rule with this `name`."""
+        return self.combined[name]
+
 
 def predict_batches(
-    predict: Callable[[Any, Any], Predictions],
-    state: Any,
+    predict: Callable[[Tree, dict[str, jax.Array]], Predictions],
+    state: Tree,
     batches: Iterable[dict[str, jax.Array]],
     examples: int,
 ) -> Iterator[MemberPredictions]:
@@ -298,41 +317,42 @@ def evaluate_ensemble(
     scores = EnsembleScores.of(test, combiners)
     ood_scores = None if ood is None else EnsembleScores.of(ood, combiners)
 
-    def row(select: Callable[[EnsembleScores], Scores]) -> dict[str, float]:
-        selected = select(scores)
+    def row(select: Callable[..., Scores], key: int | str) -> dict[str, float]:
+        """Returns the summary of the predictions `select(scores, key)`."""
+        selected = select(scores, key)
         summary = selected.summary()
         if ood_scores is not None:
-            entropies = select(ood_scores).entropy, selected.entropy
-            summary |= {"auroc": auroc(*entropies), "aupr": aupr(*entropies)}
+            ood_entropy = select(ood_scores, key).entropy
+            summary["auroc"] = auroc(ood_entropy, selected.entropy)
+            summary["aupr"] = aupr(ood_entropy, selected.entropy)
         return summary
 
     numbers = range(len(scores.members.correct))
-    members = [row(lambda s, m=m: s.members.of_member(m)) for m in numbers]  # type: ignore[misc]
+    members = [row(EnsembleScores.of_member, number) for number in numbers]
     average = {name: float(np.mean([member[name] for member in members])) for name in members[0]}
     best = _best_member(validation)
     active = validation[0].active_members.tolist()
     table = {AVERAGE_MEMBER: average, f"member {active[best]}, best on validation": members[best]}
     for name in combiners:
-        table[name] = row(lambda s, name=name: s.combined[name])  # type: ignore[misc]
+        table[name] = row(EnsembleScores.of_combiner, name)
     return {
         "combinations": table,
         "active_members": active,
         "members": members,
-        "by_members": [
-            row(lambda s, m=m: s.first_members.of_member(m))  # type: ignore[misc]
-            for m in numbers
-        ],
+        "by_members": [row(EnsembleScores.of_members_up_to, number) for number in numbers],
         "disagreement": float(scores.disagreement.mean()),
         "divergence": float(scores.divergence.mean()),
         "gain": average["nll"] - table["mean"]["nll"],
         "reliability": {
-            name: {field: values.tolist() for field, values in reliability._asdict().items()}
-            for name, reliability in {
-                AVERAGE_MEMBER: Reliability.of(_pool(scores.members)),
-                "mean": Reliability.of(scores.combined["mean"]),
-            }.items()
+            AVERAGE_MEMBER: _diagram(_pool(scores.members)),
+            "mean": _diagram(scores.combined["mean"]),
         },
     }
+
+
+def _diagram(scores: Scores) -> dict[str, list[float]]:
+    """Returns the data of a reliability diagram, for JSON."""
+    return {field: values.tolist() for field, values in Reliability.of(scores)._asdict().items()}
 
 
 def _fit_combiners(validation: Sequence[MemberPredictions], stacking: bool) -> dict[str, Combiner]:

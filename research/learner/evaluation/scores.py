@@ -13,6 +13,8 @@ from research.base.plain_text import printable
 from research.data.schema import Classes, Labels, Values
 
 Targets = Classes | Labels | Values
+Report = dict[str, Any]
+"""Scores by name, with nested lists and dicts, as `evaluation.json` stores them."""
 
 MAX_STORED_CLASSES = 200
 """Maximum number of classes of a stored confusion matrix."""
@@ -21,7 +23,7 @@ MAX_PRINTED_CLASSES = 20
 
 def classification_scores(
     probabilities: np.ndarray, targets: np.ndarray, names: Sequence[str]
-) -> dict[str, Any]:
+) -> Report:
     """Returns the scores of `probabilities` `[examples, classes]` for `targets` `[examples]`.
 
     Of two classes, `average_precision`, `recall` and `precision` are those of the rarer one. Of
@@ -31,7 +33,8 @@ def classification_scores(
     """
     from sklearn import metrics
 
-    classes, predicted = np.arange(len(names)), probabilities.argmax(axis=1)
+    classes = np.arange(len(names))
+    predicted = probabilities.argmax(axis=1)
     precision, recall, _, counts = metrics.precision_recall_fscore_support(
         targets, predicted, labels=classes, average=None, zero_division=0.0
     )
@@ -43,17 +46,20 @@ def classification_scores(
 
 
 def _of_classes(
-    by_class: list[dict[str, Any]],
+    by_class: list[Report],
     counts: np.ndarray,
     recall: np.ndarray,
     confusion: np.ndarray | None,
-) -> dict[str, Any]:
-    names, present = [row["name"] for row in by_class], np.flatnonzero(counts)
-    details: dict[str, Any] = {"classes": by_class, "majority": names[counts.argmax()]}
+) -> Report:
+    """Returns the means of the scores `by_class`, given the number of examples of each class."""
+    names = [row["name"] for row in by_class]
+    present = np.flatnonzero(counts)
+    details: Report = {"classes": by_class, "majority": names[counts.argmax()]}
     averaged = present
     if len(names) == 2:
-        averaged = np.array([int(counts[1] <= counts[0])])
-        details["positive"] = names[averaged[0]]
+        rarer = 1 if counts[1] <= counts[0] else 0
+        averaged = np.array([rarer])
+        details["positive"] = names[rarer]
     if confusion is not None:
         details["confusion"] = confusion.tolist()
     return _means([by_class[number] for number in averaged]) | {
@@ -68,15 +74,19 @@ def label_scores(
     targets: np.ndarray,
     names: Sequence[str],
     repeats: np.ndarray | None = None,
-) -> dict[str, Any]:
+) -> Report:
     """Returns the mean scores of labels that are yes or no. All arrays are `[examples, labels]`,
     and `repeats` say how often an entry counts (None: once)."""
-    is_yes, says_yes = targets.astype(bool), probabilities > 0.5
+    is_yes = targets.astype(bool)
+    says_yes = probabilities > 0.5
     repeats = np.ones(is_yes.shape, int) if repeats is None else repeats
-    found, said, yes = ((repeats * each).sum(0) for each in (is_yes & says_yes, says_yes, is_yes))
-    precision, recall = found / np.maximum(said, 1), found / np.maximum(yes, 1)
+    true_positives = (repeats * (is_yes & says_yes)).sum(axis=0)
+    predicted_positives = (repeats * says_yes).sum(axis=0)
+    positives = (repeats * is_yes).sum(axis=0)
+    precision = true_positives / np.maximum(predicted_positives, 1)
+    recall = true_positives / np.maximum(positives, 1)
     by_label = _by_class(probabilities, is_yes, names, precision, recall, repeats)
-    shares = yes / repeats.sum(axis=0)
+    shares = positives / repeats.sum(axis=0)
     majority = float(np.maximum(shares, 1 - shares).mean())
     return _means(by_label) | {
         "majority_accuracy": majority,
@@ -91,15 +101,18 @@ def _by_class(
     precision: np.ndarray,
     recall: np.ndarray,
     repeats: np.ndarray | None = None,
-) -> list[dict[str, Any]]:
+) -> list[Report]:
+    """Returns the scores of each class against all others, as far as the examples define them."""
     from sklearn import metrics
 
     rows = []
     for number, name in enumerate(names):
-        truth, scores = is_class[:, number], probabilities[:, number]
-        weights = np.ones(len(truth), int) if repeats is None else repeats[:, number]
-        truth, scores, weights = (each[weights > 0] for each in (truth, scores, weights))
-        row: dict[str, Any] = {"name": name, "examples": int(weights[truth].sum())}
+        weights = np.ones(len(is_class), int) if repeats is None else repeats[:, number]
+        is_counted = weights > 0
+        weights = weights[is_counted]
+        truth = is_class[is_counted, number]
+        scores = probabilities[is_counted, number]
+        row: Report = {"name": name, "examples": int(weights[truth].sum())}
         if truth.any():
             row |= {"recall": float(recall[number]), "precision": float(precision[number])}
         if truth.any() and not truth.all():
@@ -111,15 +124,13 @@ def _by_class(
     return rows
 
 
-def _means(rows: list[dict[str, Any]]) -> dict[str, float]:
+def _means(rows: list[Report]) -> dict[str, float]:
     keys = ("auroc", "average_precision", "recall", "precision")
     known = {key: [row[key] for row in rows if key in row] for key in keys}
     return {key: float(np.mean(values)) for key, values in known.items() if values}
 
 
-def regression_scores(
-    values: np.ndarray, targets: np.ndarray, names: Sequence[str]
-) -> dict[str, Any]:
+def regression_scores(values: np.ndarray, targets: np.ndarray, names: Sequence[str]) -> Report:
     """Returns the errors of `values` for `targets`, both `[examples, columns]` in their own units.
 
     `baseline_rmse` is the error of always answering with the mean of these examples. Errors in
@@ -140,12 +151,15 @@ def regression_scores(
     return _of_columns(rows)
 
 
-def _of_columns(rows: list[tuple[str, dict[str, float]]]) -> dict[str, Any]:
+def _of_columns(rows: list[tuple[str, dict[str, float]]]) -> Report:
     details = {"columns": [{"name": name, **row} for name, row in rows]}
-    return (rows[0][1] if len(rows) == 1 else {}) | {"regression": details}
+    if len(rows) != 1:
+        return {"regression": details}
+    [(_, errors)] = rows
+    return {**errors, "regression": details}
 
 
-def scores_of(kind: Targets, results: np.ndarray, targets: np.ndarray) -> dict[str, Any]:
+def scores_of(kind: Targets, results: np.ndarray, targets: np.ndarray) -> Report:
     """Returns the scores of probabilities, or of values in their own units, for this `kind`."""
     if isinstance(kind, Classes):
         return classification_scores(results, targets, _names(kind))
@@ -158,13 +172,15 @@ def _names(kind: Targets) -> Sequence[str]:
     return [part.name for part in kind.columns] if isinstance(kind, Values) else kind.names or ()
 
 
-BINS, LARGEST_LOGIT = 1024, 10.0
+BINS = 1024
+LARGEST_LOGIT = 10.0
 """The bins of probabilities have equal widths in log(p / (1 - p)), between ± `LARGEST_LOGIT`."""
 
 
 def empty_score_sums(kind: Targets | None) -> dict[str, np.ndarray]:
     """Returns the `score_sums` of no example. There are none for very many classes."""
-    if kind is None or not 0 < (count := len(_names(kind))) <= MAX_STORED_CLASSES:
+    count = 0 if kind is None else len(_names(kind))
+    if not 0 < count <= MAX_STORED_CLASSES:
         return {}
     if isinstance(kind, Values):  # examples, Σ y, Σ y², Σ |error|, Σ error²
         return {"moments": np.zeros((5, count), np.float64)}
@@ -189,54 +205,89 @@ def score_sums(kind: Targets, results: np.ndarray, targets: np.ndarray) -> dict[
         targets = targets[:, None] == np.arange(results.shape[1])
     if "bins" in sums:
         edges = np.linspace(-LARGEST_LOGIT, LARGEST_LOGIT, BINS + 1)[1:-1]
-        places = targets.astype(int), np.searchsorted(edges, logit(results))
-        np.add.at(sums["bins"], (*places, np.arange(results.shape[1])), 1)
+        bins = np.searchsorted(edges, logit(results))
+        classes = np.arange(results.shape[1])
+        np.add.at(sums["bins"], (targets.astype(int), bins, classes), 1)
     return sums
 
 
-def scores_of_sums(kind: Targets, sums: Mapping[str, np.ndarray]) -> dict[str, Any]:
+def scores_of_sums(kind: Targets, sums: Mapping[str, np.ndarray]) -> Report:
     """Returns the scores of all examples in `sums`."""
     names = _names(kind)
     if "moments" in sums:
-        mean, square, absolute, error = sums["moments"][1:] / sums["moments"][0]
-        rows = []
-        for i, variance in enumerate(np.maximum(square - mean**2, 0)):
-            row = {"rmse": error[i] ** 0.5, "mae": absolute[i], "baseline_rmse": variance**0.5}
-            row |= {"r2": 1 - error[i] / variance} if variance else {}
-            rows.append((names[i], {key: float(value) for key, value in row.items()}))
-        return _of_columns(rows)
+        return _scores_of_moments(sums["moments"], names)
+    # Each bin counts as one example that repeats. Its rank stands for its probability, because
+    # the scores need only the order, and whether a probability is above 1/2.
     is_yes, bins, _ = np.indices(sums["bins"].shape).reshape(3, -1, len(names))
-    ranks, repeats = (bins + 0.5) / BINS, sums["bins"].reshape(bins.shape).astype(np.int64)
+    ranks = (bins + 0.5) / BINS
+    repeats = sums["bins"].reshape(bins.shape).astype(np.int64)
     if "confusion" not in sums:
         return label_scores(ranks, is_yes, names, repeats)
-    confusion = sums["confusion"].astype(np.int64)
-    precision, recall = (confusion.diagonal() / np.maximum(confusion.sum(a), 1) for a in (0, 1))
+    confusion = sums["confusion"].astype(np.int64)  # [true class, predicted class]
+    precision = confusion.diagonal() / np.maximum(confusion.sum(axis=0), 1)
+    recall = confusion.diagonal() / np.maximum(confusion.sum(axis=1), 1)
     by_class = _by_class(ranks, is_yes > 0, names, precision, recall, repeats)
     return _of_classes(by_class, confusion.sum(axis=1), recall, confusion)
 
 
-def describe_scores(scores: dict[str, Any]) -> list[str]:
+def _scores_of_moments(moments: np.ndarray, names: Sequence[str]) -> Report:
+    """Returns the `regression_scores` from the sums [5, columns] of `empty_score_sums`."""
+    mean, mean_square, absolute_error, squared_error = moments[1:] / moments[0]
+    variances = np.maximum(mean_square - mean**2, 0)
+    rows = []
+    for column, variance in enumerate(variances):
+        row = {
+            "rmse": float(squared_error[column] ** 0.5),
+            "mae": float(absolute_error[column]),
+            "baseline_rmse": float(variance**0.5),
+        }
+        if variance:
+            row["r2"] = float(1 - squared_error[column] / variance)
+        rows.append((names[column], row))
+    return _of_columns(rows)
+
+
+def describe_scores(scores: Report) -> list[str]:
     """Returns lines for the terminal: the scores beside their baseline, and the confusion
     matrix."""
-    lines = [
-        f"{row['name']}: RMSE {row['rmse']:.5g} (always the mean: {row['baseline_rmse']:.5g})  "
-        f"MAE {row['mae']:.5g}" + (f"  R² {row['r2']:.4f}" if "r2" in row else "")
-        for row in scores.get("regression", {}).get("columns", [])[:MAX_PRINTED_CLASSES]
-    ]
-    if details := scores.get("classification"):
-        names = {"auroc": "AUROC", "average_precision": "average precision"}
-        names |= {"recall": "recall", "precision": "precision"}
-        values = "  ".join(f"{names[key]} {scores[key]:.4f}" for key in names if key in scores)
-        of = f"class `{details['positive']}`" if "positive" in details else "mean over classes"
-        majority = f"`{details['majority']}`" if "majority" in details else "the majority"
-        lines += [f"{of}: {values or 'no example'}"]
-        lines += [f"baseline, always {majority}: accuracy {scores['majority_accuracy']:.4f}"]
-        if "confusion" in details and len(details["classes"]) <= MAX_PRINTED_CLASSES:
-            lines += _confusion_lines(details["classes"], details["confusion"])
+    columns = scores.get("regression", {}).get("columns", [])
+    lines = [_regression_line(column) for column in columns[:MAX_PRINTED_CLASSES]]
+    if scores.get("classification"):
+        lines += _classification_lines(scores)
     return [printable(line) for line in lines]
 
 
-def _confusion_lines(classes: list[dict[str, Any]], confusion: list[list[int]]) -> list[str]:
+def _regression_line(column: Report) -> str:
+    line = (
+        f"{column['name']}: RMSE {column['rmse']:.5g} "
+        f"(always the mean: {column['baseline_rmse']:.5g})  MAE {column['mae']:.5g}"
+    )
+    if "r2" in column:
+        line += f"  R² {column['r2']:.4f}"
+    return line
+
+
+def _classification_lines(scores: Report) -> list[str]:
+    details = scores["classification"]
+    titles = {
+        "auroc": "AUROC",
+        "average_precision": "average precision",
+        "recall": "recall",
+        "precision": "precision",
+    }
+    values = "  ".join(f"{titles[key]} {scores[key]:.4f}" for key in titles if key in scores)
+    subject = f"class `{details['positive']}`" if "positive" in details else "mean over classes"
+    majority = f"`{details['majority']}`" if "majority" in details else "the majority"
+    lines = [
+        f"{subject}: {values or 'no example'}",
+        f"baseline, always {majority}: accuracy {scores['majority_accuracy']:.4f}",
+    ]
+    if "confusion" in details and len(details["classes"]) <= MAX_PRINTED_CLASSES:
+        lines += _confusion_lines(details["classes"], details["confusion"])
+    return lines
+
+
+def _confusion_lines(classes: list[Report], confusion: list[list[int]]) -> list[str]:
     table = [["true \\ predicted", *(f"{row['name']:.12}" for row in classes), "recall"]]
     for row, counts in zip(classes, confusion, strict=True):
         recall = f"{row['recall']:.3f}" if "recall" in row else "-"

@@ -7,11 +7,11 @@ tokenizers.
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
 
 import jax
 import numpy as np
 
+from research.base import Tree
 from research.data import Cohorts, Dataset, HeldOut, read_rows
 from research.data.federated.clients import NOBODY
 from research.data.federated.cohorts import EMPTY
@@ -27,9 +27,15 @@ Sums = dict[str, np.ndarray]
 """Sums of several batches, examples or clients: float64 [n] for `loss`, for `targets` (the number
 of targets), and for every other metric of the loss."""
 
+EvaluateBatch = Callable[[Tree, dict[str, jax.Array]], Totals]
+"""`evaluate_batch(state, batch)` returns the totals of the batch, or of each of its rows."""
+
 
 def evaluate(
-    evaluate_batch: Any, state: Any, batches: Iterable[dict[str, jax.Array]], perplexity: bool
+    evaluate_batch: EvaluateBatch,
+    state: Tree,
+    batches: Iterable[dict[str, jax.Array]],
+    perplexity: bool,
 ) -> dict[str, float]:
     """Returns the mean of the loss and of its other metrics over all targets, and if asked for the
     `perplexity`.
@@ -39,7 +45,9 @@ def evaluate(
     return means(sums_of(evaluate_batch, state, batches), perplexity)
 
 
-def sums_of(evaluate_batch: Any, state: Any, batches: Iterable[dict[str, jax.Array]]) -> Sums:
+def sums_of(
+    evaluate_batch: EvaluateBatch, state: Tree, batches: Iterable[dict[str, jax.Array]]
+) -> Sums:
     """Returns the sums of each batch, or of each example if `evaluate_batch` returns arrays."""
     totals = []
     for batch in batches:
@@ -75,8 +83,12 @@ def means(sums: Sums, perplexity: bool) -> dict[str, float]:
         name: float(values.sum() / count) for name, values in sums.items() if name != "targets"
     }
     if perplexity:
-        result["perplexity"] = math.exp(min(result["loss"], 700.0))
+        result["perplexity"] = _perplexity(result["loss"])
     return result
+
+
+def _perplexity(nats: float) -> float:
+    return math.exp(min(nats, 700.0))  # above 709, `exp` raises OverflowError
 
 
 WORST = 10
@@ -110,7 +122,7 @@ def spread(sums: Sums, prefix: str) -> dict[str, float]:
         return {}
     num_worst = math.ceil(np.count_nonzero(is_evaluated) / WORST)
     metrics = {}
-    for name, sign in (("loss", -1), ("accuracy", 1)):
+    for name, sign in (("loss", -1), ("accuracy", 1)):  # the sign sorts the worst clients first
         if name not in sums:
             continue
         values = sums[name][is_evaluated] / sums["targets"][is_evaluated]  # [clients]
@@ -123,7 +135,7 @@ def spread(sums: Sums, prefix: str) -> dict[str, float]:
 
 def results_by_client(
     sums: Sums, personal_sums: Sums | None, names: Sequence[str]
-) -> dict[str, list[Any]]:
+) -> dict[str, list[str] | list[float]]:
     """Returns the results of each client in columns: its name, its number of targets, its loss, and
     its accuracy if there is one.
 
@@ -133,7 +145,10 @@ def results_by_client(
     """
     evaluated = np.flatnonzero(sums["targets"] > 0)
     targets = sums["targets"][evaluated]
-    table = {"name": [names[int(client)] for client in evaluated], "targets": targets.tolist()}
+    table: dict[str, list[str] | list[float]] = {
+        "name": [names[int(client)] for client in evaluated],
+        "targets": targets.tolist(),
+    }
     for prefix, totals in (("", sums), ("personal_", personal_sums or {})):
         for name in ("loss", "accuracy"):
             if name in totals:
@@ -155,8 +170,8 @@ def evaluate_by_client(sums: Sums) -> dict[str, float]:
 
 
 def sums_of_personal_models(
-    evaluate_cohort: Any,
-    state: Any,
+    evaluate_cohort: EvaluateBatch,
+    state: Tree,
     held_out: HeldOut,
     cohorts: Cohorts,
     rows: np.ndarray,
@@ -168,9 +183,11 @@ def sums_of_personal_models(
     Evaluates one cohort of clients at a time. `rows` are the rows of a cohort that this process
     reads, and `place` transfers them to the devices.
     """
-    last, totals = len(held_out.clients) - 1, []
+    last = len(held_out.clients) - 1
+    totals = []
     for start in range(0, len(held_out.clients), cohorts.cohort):
         numbers = start + rows
+        # Empty places fill up the last cohort.
         clients = np.where(numbers <= last, held_out.clients[np.minimum(numbers, last)], EMPTY)
         batch = place(cohorts.once(clients) | held_out.rows(clients))
         totals.append(jax.device_get(evaluate_cohort(state, batch)))
@@ -213,16 +230,17 @@ def text_metrics(loss: float, data: Dataset, batch: int, limit: int) -> dict[str
     `loss` is the mean over its tokens, in nats. `batch` and `limit` are those of the evaluation. A
     word is everything between two spaces.
     """
-    tokens = size = words = 0
+    tokens = num_bytes = words = 0
     for count, text in _texts(data, batch, limit):
         tokens += count
-        size += len(text.encode(errors="surrogatepass"))
+        num_bytes += len(text.encode(errors="surrogatepass"))
         words += len(text.split())
-    per_byte, per_word = loss * tokens / max(size, 1), loss * tokens / max(words, 1)
+    per_byte = loss * tokens / max(num_bytes, 1)
+    per_word = loss * tokens / max(words, 1)
     return {
         "bits_per_byte": per_byte / math.log(2),
-        "byte_perplexity": math.exp(min(per_byte, 700)),
-        "word_perplexity": math.exp(min(per_word, 700)),
+        "byte_perplexity": _perplexity(per_byte),
+        "word_perplexity": _perplexity(per_word),
     }
 
 
