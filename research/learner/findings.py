@@ -2,12 +2,13 @@
 
 import operator
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import compress
-from typing import Any
+from typing import NamedTuple
 
 import jax
 import numpy as np
+from flax import nnx
 
 from research.base import Tree
 from research.base.plain_text import listed
@@ -15,6 +16,7 @@ from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings, warn_once
 from research.learner.learner import Learner
 from research.learner.objectives import Turns, switches_fields
+from research.learner.state import Batch
 from research.learner.traits import Traits, traits_of
 from research.losses import CrossEntropy, FunctionLoss
 from research.losses.objective import function_name
@@ -28,8 +30,17 @@ from research.optimizers.groups import name_of
 from research.parallel.layout import path_text
 from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
 
+MODES = (("training", True), ("evaluation", False))
+"""The name of each mode, and its flag `train`."""
 LISTED = 3
 """Number of paths that a line names."""
+
+
+class _Places(NamedTuple):
+    """The places of one kind of pattern in a model."""
+
+    number: int
+    lines: str
 
 
 def findings(learner: Learner) -> dict[str, str]:
@@ -41,7 +52,7 @@ def findings(learner: Learner) -> dict[str, str]:
     lines |= {
         "frozen": _parameters(learner, learner.fixed),
         "precision": _precision(learner),
-        "rewritten": "; ".join(f"{text} at {at}" for text, (_, at) in _noted(learner).items()),
+        "rewritten": _rewritten(learner),
         "loss": _loss(learner),
         "objective": _objective(learner),
         "after step": _after_step(learner),
@@ -65,9 +76,8 @@ def check_module(learner: Learner) -> None:
     check_collectives(learner.shapes, learner.traits.axis_names)
     for sentence in unreached(learner):
         warn_once(sentence)
-    if isinstance(learner.loss, Turns) and learner.structure.overwritten(
-        learner.abstract_model.buffers
-    ):
+    buffers = learner.abstract_model.buffers
+    if isinstance(learner.loss, Turns) and learner.structure.overwritten(buffers):
         raise UserError(
             "objectives in turns cannot update the collection _overwrite_with_gradient, in which "
             "float8 layers keep their scales: use one objective, or layers without float8"
@@ -82,6 +92,12 @@ def check_module(learner: Learner) -> None:
 
 def unreached(learner: Learner) -> Iterator[str]:
     """Yields a sentence for each part of a user's model that the options or the mesh leave out."""
+    yield from _missed_rewrites(learner)
+    yield from _unexpected_dtypes(learner)
+    yield from _unused_mesh_axes(learner)
+
+
+def _missed_rewrites(learner: Learner) -> Iterator[str]:
     for text, (count, lines) in _noted(learner, is_replaced=False).items():
         if text != STAYS_WIDE:
             yield f"{text} (at {lines})"
@@ -93,7 +109,11 @@ def unreached(learner: Learner) -> Iterator[str]:
         )
     if learner.compute.dtype == "float8" and IN_FLOAT8 not in _noted(learner):
         yield "--compute.dtype float8 finds no matmul with large weights: use bfloat16"
-    if (types := types_of(learner.shapes)).overridden:
+
+
+def _unexpected_dtypes(learner: Learner) -> Iterator[str]:
+    types = types_of(learner.shapes)
+    if types.overridden:
         yield (
             f"--compute.dtype {learner.compute.dtype} overrides the float32 that the model states "
             f"for {listed(types.overridden, LISTED, 'layers')}: to keep it in some layers, give "
@@ -104,9 +124,15 @@ def unreached(learner: Learner) -> Iterator[str]:
             f"{types.rounded_positions} computes positions or angles in bfloat16, which counts "
             "only to 256: compute them in jnp.float32, and convert the result"
         )
-    if (names := learner.traits.mapped_axes) is not None:
-        used = {axis for name in names for axis in mesh_axes_of(learner.shapes, name)}
-        for axis in (a for a in ("data", "fsdp") if learner.mesh.shape[a] > 1 and a not in used):
+
+
+def _unused_mesh_axes(learner: Learner) -> Iterator[str]:
+    mapped_names = learner.traits.mapped_axes
+    if mapped_names is not None:
+        used = {axis for name in mapped_names for axis in mesh_axes_of(learner.shapes, name)}
+        for axis in ("data", "fsdp"):
+            if learner.mesh.shape[axis] == 1 or axis in used:
+                continue
             yield (
                 f"no shard_map of the model names `{axis}`, so its {learner.mesh.shape[axis]} "
                 'devices repeat that work: split the batch there with P(("data", "fsdp"), ...)'
@@ -118,13 +144,20 @@ def unreached(learner: Learner) -> Iterator[str]:
         )
 
 
-def _noted(learner: Learner, is_replaced: bool = True) -> dict[str, tuple[int, str]]:
+def _noted(learner: Learner, is_replaced: bool = True) -> dict[str, _Places]:
     """Returns the number and the lines of the patterns that rewrites replace or leave, by kind."""
     places = defaultdict[str, list[str]](list)
     for note in learner.notes:
         if note.is_replaced == is_replaced:
             places[note.text].append(note.place or "a library")
-    return {k: (len(v), listed([*dict.fromkeys(v)], LISTED, "lines")) for k, v in places.items()}
+    return {
+        text: _Places(len(lines), listed([*dict.fromkeys(lines)], LISTED, "lines"))
+        for text, lines in places.items()
+    }
+
+
+def _rewritten(learner: Learner) -> str:
+    return "; ".join(f"{text} at {places.lines}" for text, places in _noted(learner).items())
 
 
 def _blocks(learner: Learner) -> str:
@@ -153,8 +186,11 @@ def check_flags(learner: Learner) -> None:
     for name, default in _unset(learner).items():
         if not isinstance(default, bool):
             continue
-        first, second = (_traits_with(learner, name, value) for value in (default, not default))
-        if first and second and (first.draws, first.changes) != (second.draws, second.changes):
+        usual = _traits_with(learner, name, default)
+        flipped = _traits_with(learner, name, not default)
+        if usual is None or flipped is None:
+            continue
+        if usual.draws != flipped.draws or usual.changes != flipped.changes:
             raise UserError(
                 f"the flag `{name}` of {modes.name_of(learner.shapes)}.__call__ switches "
                 "random numbers or statistics, and its meaning is not known: "
@@ -174,7 +210,7 @@ def doubts_about_modes(learner: Learner) -> Iterator[str]:
     fix = "pass a flag `train` of `__call__` on to its layers"
     if has_objective:
         fix = "let the objective pass `context.training` on to its layers"
-    elif unknown := [f for f in modes.hidden_flags(module) if f not in modes.FLAGS]:
+    elif unknown := [flag for flag in modes.hidden_flags(module) if flag not in modes.FLAGS]:
         yield (
             f"the flag `{unknown[0]}` behind the options of {name}.__call__ switches random "
             f"numbers or statistics, but keeps its default: {modes.how_to_state(unknown[0])}"
@@ -195,8 +231,8 @@ def doubts_about_modes(learner: Learner) -> Iterator[str]:
 
 
 def _switched(learner: Learner) -> str:
-    trains = {"training": True, "evaluation": False}
-    switched = " and ".join(mode for mode in trains if switches_fields(learner.loss, trains[mode]))
+    """Returns the modes for which the learner sets the module's flags, around an objective."""
+    switched = " and ".join(mode for mode, train in MODES if switches_fields(learner.loss, train))
     fields = ", ".join(modes.flags_in_fields(learner.shapes)) or "the mode of its layers"
     return switched and f"{modes.name_of(learner.shapes)}: {fields} is set for {switched}"
 
@@ -204,7 +240,7 @@ def _switched(learner: Learner) -> str:
 def _traits_with(learner: Learner, name: str, value: bool) -> Traits | None:
     """Returns what the module does in training with this flag, or None if it fails with it."""
 
-    def call(module: Any, batch: Any) -> Any:
+    def call(module: nnx.Module, batch: Batch) -> Tree:
         flags = {**dict(modes.stated_modes(module).training), name: value}
         return learner.analysis.call(modes.with_modes(module, flags), batch)
 
@@ -214,31 +250,32 @@ def _traits_with(learner: Learner, name: str, value: bool) -> Traits | None:
         return None
 
 
-def _inputs(learner: Learner) -> Any:
+def _inputs(learner: Learner) -> Tree:
     return inputs_of(learner.shapes, learner.specification.batch(2))
 
 
-def _unset(learner: Learner) -> dict[str, Any]:
+def _unset(learner: Learner) -> dict[str, object]:
     """Returns the defaults of the parameters of `__call__` that get no argument."""
     module = learner.shapes
     inputs = _inputs(learner)
     parameters = modes.further_parameters(module, inputs)
-    given = {"rngs", *(name for name, each in parameters.items() if modes.is_key(each))}
+    given = {"rngs", *(name for name, parameter in parameters.items() if modes.is_key(parameter))}
     given.update(modes.flags_in_fields(module))
     given.update(*(modes.mode_arguments(module, inputs, train) for train in (True, False)))
-    return {name: each.default for name, each in parameters.items() if name not in given}
+    return {name: parameter.default for name, parameter in parameters.items() if name not in given}
 
 
 def _call(learner: Learner) -> str:
+    """Returns how the learner calls the module: its flags, random numbers and defaults."""
     module = learner.shapes
     inputs = _inputs(learner)
 
-    def written(arguments: dict[str, Any]) -> str:
+    def written(arguments: Mapping[str, object]) -> str:
         return ", ".join(f"{name}={value!r}" for name, value in arguments.items())
 
     parts = [
         f"{written(arguments)} in {mode}"
-        for mode, train in (("training", True), ("evaluation", False))
+        for mode, train in MODES
         if (arguments := modes.mode_arguments(module, inputs, train))
     ]
     fields = modes.flags_in_fields(module)
@@ -246,8 +283,12 @@ def _call(learner: Learner) -> str:
         parts.append("train() and eval() switch its layers")
     if fields:
         parts.append(f"the mode is in the field {', '.join(fields)}")
-    names = modes.further_parameters(module, inputs)
-    if random := [name for name, each in names.items() if name == "rngs" or modes.is_key(each)]:
+    random = [
+        name
+        for name, parameter in modes.further_parameters(module, inputs).items()
+        if name == "rngs" or modes.is_key(parameter)
+    ]
+    if random:
         parts.append(f"random numbers in {', '.join(random)}")
     if streams := any_module.linen_streams(module, train=True):
         parts.append(f"the random streams {', '.join(streams)}")
@@ -322,8 +363,8 @@ def _after_step(learner: Learner) -> str:
     others = [name_of(path) for path, changes in jax.tree.leaves_with_path(buffers) if changes]
     changed = listed([*_names(learner, parameters), *others], LISTED, "arrays")
     line = f"{function_name(function)} changes {changed or 'nothing'}"
-    both = jax.tree.map(operator.gt, parameters, learner.fixed)
-    if _names(learner, both) and not isinstance(learner.loss, Turns):
+    changed_and_not_fixed = jax.tree.map(operator.gt, parameters, learner.fixed)
+    if _names(learner, changed_and_not_fixed) and not isinstance(learner.loss, Turns):
         line += "; the optimizer updates them too, unless --optimizer.rate-factors freezes them"
     return line
 

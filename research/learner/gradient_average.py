@@ -6,10 +6,10 @@ sums of its replicas, members or clients also counts their skipped batches.
 """
 
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.learner.state import StepMetrics, Sums
@@ -28,11 +28,11 @@ def zeros_if_fixed(gradients: Tree, fixed: Tree) -> Tree:
     return where_fixed(fixed, jnp.zeros_like, gradients)
 
 
-def where_fixed(fixed: Tree, function: Callable[..., Any], tree: Tree, *others: Tree) -> Tree:
+def where_fixed(fixed: Tree, function: Callable[..., jax.Array], tree: Tree, *others: Tree) -> Tree:
     """Returns `tree` with `function(leaf, *others)` in its `fixed` arrays and layers."""
 
-    def select(leaf: Any, mask: Any, *rest: Any) -> Any:
-        if jnp.ndim(mask):
+    def select(leaf: jax.Array, mask: ArrayLike, *rest: object) -> jax.Array:
+        if jnp.ndim(mask):  # [layers, 1, ...], for a stack of which only some layers are fixed
             return jnp.where(mask, function(leaf, *rest), leaf)
         return function(leaf, *rest) if mask else leaf
 

@@ -14,7 +14,7 @@ without gradients, so that all steps have the same metrics.
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial, reduce
-from typing import Any
+from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -30,6 +30,7 @@ from research.learner.state import Batch, Gradient, Sums
 from research.losses.cross_entropy import num_chunks, totals_of_each_of_head, totals_of_head
 from research.losses.loss import Loss, Objective, Totals, divisor
 from research.losses.objective import Context, FunctionObjective, ObjectiveFunction, current_step
+from research.models.decoder.transformer import Transformer
 from research.models.model import Extras, Model, add_extras, inputs_of, num_rows
 from research.models.wrapping.any_module import arrange, forward
 from research.models.wrapping.compute import compute_of
@@ -41,23 +42,30 @@ from research.parallel.microbatches.row_sums import RowSums
 from research.parallel.stacked_lists import NO_LISTS, Path, StackedLists
 
 OF_THE_LEARNER = ("keys", "row_keys", "padding")
+"""The entries of a batch that an objective does not get."""
 
 
 def totals_of(
-    objective: Objective, module: Any, batch: Batch, train: bool = False, of_each: bool = False
+    objective: Objective,
+    module: nnx.Module,
+    batch: Batch,
+    train: bool = False,
+    of_each: bool = False,
 ) -> tuple[Totals, Extras]:
     """Returns the totals of `batch`, or of each of its examples, and the model's extras."""
     row_keys = batch.get("row_keys")
-    if row_keys is None or row_keys.draws is not None:
-        return _totals(
-            objective, module, batch, train, of_each, row_keys.key() if row_keys else None
-        )
+    if row_keys is None:
+        return _totals(objective, module, batch, train, of_each, key=None)
+    if row_keys.draws is not None:  # the key draws these rows' share of the batch's noise
+        return _totals(objective, module, batch, train, of_each, row_keys.key())
+
+    # No such key exists for this model. So a part computes its terms of the whole batch's sums.
     batch = {name: leaf for name, leaf in batch.items() if name != "row_keys"}
     key = row_keys.whole_key()
     is_part = len(row_keys.rows) < row_keys.total and not of_each
     if is_part and (sums := row_sums(objective, module, batch, train, key, row_keys.total)):
         return sums(batch, key, row_keys.rows)
-    return _totals(objective, module, batch, train, of_each, None)
+    return _totals(objective, module, batch, train, of_each, key=None)
 
 
 def row_sums(
@@ -94,17 +102,18 @@ def _totals(
 
 
 def objective_of_loss(
-    loss: Loss, module: Any, batch: Batch, context: Context, of_each: bool = False
+    loss: Loss, module: nnx.Module, batch: Batch, context: Context, of_each: bool = False
 ) -> tuple[Totals, Extras]:
     """Calls `module` with the inputs, and `loss` with its outputs. Large logits come in chunks."""
     inputs = inputs_of(module, batch)
     keys = context.keys
     rows = arranged(module, batch)
     if num_chunks(loss, module, rows) > 1:
-        x, extras = module.encode(inputs, keys if context.training else None)
+        transformer = cast(Transformer, module)  # no other model has chunks
+        x, extras = transformer.encode(inputs, keys if context.training else None)
         of_head = totals_of_each_of_head if of_each else totals_of_head
         with jax.named_scope("loss"):
-            return of_head(loss, module, x, rows), extras
+            return of_head(loss, transformer, x, rows), extras
     outputs, extras = forward(
         module, inputs, train=context.training, keys=keys, present=context.present, key=context.key
     )
@@ -124,7 +133,9 @@ def needs_keys(objective: Objective) -> bool:
 def switches_fields(objective: Objective, train: bool) -> bool:
     """Returns whether the flags in a module's fields follow the mode. With a loss, they do."""
     parts = objective.objectives if isinstance(objective, Turns) else (objective,)
-    return any(not isinstance(p, FunctionObjective) or p.traits.switches[train] for p in parts)
+    return any(
+        not isinstance(part, FunctionObjective) or part.traits.switches[train] for part in parts
+    )
 
 
 def _split_by_tokens(x: jax.Array) -> jax.Array:
@@ -135,7 +146,7 @@ def _examples(batch: Batch) -> Batch:
     return {name: leaf for name, leaf in batch.items() if name not in OF_THE_LEARNER}
 
 
-def arranged(module: Any, batch: Batch) -> Batch:
+def arranged(module: nnx.Module, batch: Batch) -> Batch:
     """Returns the part of `batch` that a loss needs, with targets in the order of the outputs."""
     batch = _examples(batch)
     if "targets" in batch:
@@ -249,31 +260,36 @@ class Turns(Objective):
             gradients, (sums, buffers) = passes(self.objectives[k], backward)
             if not backward:
                 return state, sums
-            others = partial(self.lists.mask, lambda name: not self.turns[k].trains(name))
-            fixed = jax.tree.map_with_path(lambda path, _: others(path), gradients)
+            is_untrained = partial(self.lists.mask, lambda name: not self.turns[k].trains(name))
+            fixed = jax.tree.map_with_path(lambda path, _: is_untrained(path), gradients)
             return (zeros_if_fixed(gradients, fixed), buffers), sums
 
         state = zeros, buffers
         results = []
         for k in range(len(self.turns)):
-            branches = partial(run, k, True), partial(run, k, False)
-            state, sums = jax.lax.cond(self._number() == k, *branches, state)
+            with_gradient = partial(run, k, True)
+            forward_only = partial(run, k, False)
+            state, sums = jax.lax.cond(self._number() == k, with_gradient, forward_only, state)
             results.append(sums)
         totals, extras = zip(*results, strict=True)
         count = jnp.stack([part.targets for part in totals])[self._number()]
         gradients, buffers = state
-        return gradients, (Sums(self._joined(totals, count), reduce(add_extras, extras)), buffers)
+        sums = Sums(self._joined(totals, count), reduce(add_extras, extras))
+        return gradients, (sums, buffers)
 
     def compute(
-        self, module: Any, batch: Batch, context: Context, of_each: bool = False
+        self, module: nnx.Module, batch: Batch, context: Context, of_each: bool = False
     ) -> tuple[Totals, Extras]:
         nnx.pop(module, nnx.Intermediate)
         graph, *states = nnx.split(module, nnx.Param, nnx.RngState, ...)
         parameters, random, buffers = states
 
-        def in_turn(number: int, parameters: nnx.State, buffers: nnx.State) -> Tree:
+        def in_turn(
+            number: int, parameters: nnx.State, buffers: nnx.State
+        ) -> tuple[Totals, Extras, nnx.State]:
+            """Computes all objectives. Only this `number` has a gradient and changes buffers."""
             results = []
-            after = buffers
+            new_buffers = buffers
             for k, (turn, objective) in enumerate(zip(self.turns, self.objectives, strict=True)):
                 trains = turn.trains if k == number else lambda name: False
                 weights = nnx.map_state(partial(self._with_gradient_if, trains), parameters)
@@ -281,15 +297,17 @@ class Turns(Objective):
                 results.append(objective.compute(copy, batch, context, of_each))
                 if k == number:
                     nnx.pop(copy, nnx.Intermediate)
-                    after = nnx.state(copy, nnx.Not(nnx.Any(nnx.Param, nnx.RngState)))
+                    new_buffers = nnx.state(copy, nnx.Not(nnx.Any(nnx.Param, nnx.RngState)))
             totals, extras = zip(*results, strict=True)
-            return self._joined(totals, totals[number].targets), reduce(add_extras, extras), after
+            joined = self._joined(totals, totals[number].targets)
+            return joined, reduce(add_extras, extras), new_buffers
 
         if not context.training:
-            return in_turn(0, parameters, buffers)[:2]
-        totals, extras, after = self._switch(in_turn, parameters, buffers)
+            totals, extras, _ = in_turn(0, parameters, buffers)
+            return totals, extras
+        totals, extras, new_buffers = self._switch(in_turn, parameters, buffers)
         if any(objective.traits.changes_buffers for objective in self.objectives):
-            nnx.update(module, after)
+            nnx.update(module, new_buffers)
         return totals, extras
 
     def _with_gradient_if(self, trains: Callable[[str], bool], path: Path, parameter: Tree) -> Tree:
@@ -321,7 +339,7 @@ class Turns(Objective):
 
         def init(parameters: Tree) -> Tree:
             names = names_in(parameters)
-            check_patterns([each for turn in self.turns for each in turn.patterns], names)
+            check_patterns([pattern for turn in self.turns for pattern in turn.patterns], names)
             pairs = zip(optimizers, self.turns, strict=True)
             return tuple(optimizer.init(_part(turn, parameters)) for optimizer, turn in pairs)
 
@@ -350,15 +368,20 @@ class Turns(Objective):
 
 def _plain(turn: Turn, usual: Optimizer) -> Optimizer:
     """Returns the optimizer of `turn`, without the settings that all turns have in common."""
-    own: Any = turn.optimizer
-    if own is None:
+    optimizer = turn.optimizer
+    if optimizer is None:
         return replace(usual, average_decay=None, skip_non_finite=False)
-    if own.microbatches > 1 or own.average_decay is not None or own.skip_non_finite:
+    has_common_settings = (
+        optimizer.microbatches > 1
+        or optimizer.average_decay is not None
+        or optimizer.skip_non_finite
+    )
+    if has_common_settings:
         raise UserError(
             "the optimizer of a Turn has `microbatches`, `average_decay` or `skip_non_finite`, "
             "which hold for all turns: set them in the optimizer of the experiment"
         )
-    return own
+    return optimizer
 
 
 def _part(turn: Turn, tree: Tree) -> Tree:

@@ -5,10 +5,12 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import jax
+from jax.tree_util import KeyPath
 
 from research.base import Tree
 from research.losses import Totals
 from research.models.model import Extras
+from research.parallel.layout import ArrayPath
 
 Batch = dict[str, Any]
 """Arrays [batch, ...] by name: `inputs`, and usually `targets`. Optional entries are `weights` (of
@@ -43,7 +45,7 @@ Gradient = tuple[Tree, tuple[Sums, Tree]]
 """The gradient of a sum over a batch, and (the sums, the updated buffers), as from `jax.grad`."""
 
 
-def as_weights(arrays: Mapping[tuple[Any, ...], Any]) -> Tree:
+def as_weights(arrays: Mapping[ArrayPath, object]) -> Tree:
     """Returns parameters and buffers, given by their paths, in one nested dict. It keeps their
     order, because JAX could not sort a stack `layers.kernel` and a buffer `layers.0.mean`."""
     weights: Tree = OrderedDict()
@@ -60,17 +62,17 @@ def with_weights(initial: tuple[Tree, Tree], weights: Tree) -> tuple[Tree, Tree]
 
     Raises ValueError for an array that the model lacks, or that has another shape.
     """
-    given = dict(jax.tree_util.tree_leaves_with_path(weights))
+    unused = dict(jax.tree_util.tree_leaves_with_path(weights))
 
-    def choose(path: tuple[Any, ...], leaf: jax.Array) -> jax.Array:
-        weight = given.pop(path, leaf)
+    def choose(path: KeyPath, leaf: jax.Array) -> jax.Array:
+        weight = unused.pop(path, leaf)
         if weight.shape != leaf.shape:
             raise ValueError(f"{jax.tree_util.keystr(path)} is {weight.shape}, not {leaf.shape}")
         return weight.astype(leaf.dtype)
 
     parameters, buffers = (jax.tree_util.tree_map_with_path(choose, part) for part in initial)
-    if given:
-        raise ValueError(f"the model has no {jax.tree_util.keystr(next(iter(given)))}")
+    if unused:
+        raise ValueError(f"the model has no {jax.tree_util.keystr(next(iter(unused)))}")
     return parameters, buffers
 
 

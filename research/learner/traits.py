@@ -2,13 +2,14 @@
 
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 from flax import linen, nnx
 from jax.extend.core import Jaxpr, Literal, Var, jaxprs_in_params
+from jax.tree_util import KeyPath
 
 from research.base import Tree
 from research.learner.state import TrainState, without_shardings
@@ -19,7 +20,8 @@ from research.models.wrapping.effects import (
     place_of_scores,
 )
 from research.models.wrapping.tracing import Trace
-from research.parallel.rewriting import equations_of, pruned
+from research.parallel.dimensions.rules import shape
+from research.parallel.rewriting import equations_of, is_float, pruned
 
 
 class Traits(NamedTuple):
@@ -38,7 +40,7 @@ class Traits(NamedTuple):
     has_dropout: bool = False
     has_batch_norm: bool = False
     """Whether it has such layers of Flax, except those that `eval()` has switched off."""
-    reads: frozenset[Any] = frozenset()
+    reads: frozenset[KeyPath] = frozenset()
     """If it changes any buffers: the paths of those on which its results depend."""
     mapped_axes: frozenset[str] | None = None
     """The names by which its own `shard_map`s split arrays (None: it has none)."""
@@ -53,22 +55,14 @@ def traits_of(trace: Trace) -> Traits:
     jaxpr = trace.program.jaxpr
     layers = trace.layers
     equations = list(equations_of(jaxpr))
-    results = [variable.aval for equation in equations for variable in equation.outvars]
-    size = sum(4 * math.prod(getattr(result, "shape", ())) for result in results)
-    given = trace.as_inputs(range(len(jaxpr.invars)))
-    numbers = nnx.traversals.flatten_mapping(given.parameters)
-    numbers |= nnx.traversals.flatten_mapping(given.frozen)
-    writes = [
-        "/".join(map(str, path))
-        for path, result in trace.assigned.items()
-        if not _is_handed_on(jaxpr.replace(outvars=[result]), numbers[path])
-    ]
+    results = [result for equation in equations for result in equation.outvars]
+    num_bytes = sum(4 * math.prod(shape(result)) for result in results)  # as if all were float32
     used = trace.used().buffers if any(jax.tree.leaves(trace.changes)) else {}
     return Traits(
         changes=trace.changes,
         draws=count_draws(jaxpr),
-        bytes_per_example=max(size // len(trace.inputs.batch["keys"]), 1),
-        writes=tuple(writes),
+        bytes_per_example=max(num_bytes // len(trace.inputs.batch["keys"]), 1),
+        writes=_written_parameters(trace),
         noise=place_of_noise(jaxpr, layers),
         has_dropout=any(map(is_dropout, layers)),
         has_batch_norm=any(map(_is_batch_norm, layers)),
@@ -79,7 +73,20 @@ def traits_of(trace: Trace) -> Traits:
     )
 
 
-def rate_of(layer: Any) -> Any:
+def _written_parameters(trace: Trace) -> tuple[str, ...]:
+    """Returns the names of the parameters to which a call assigns another value."""
+    jaxpr = trace.program.jaxpr
+    numbered = trace.as_inputs(range(len(jaxpr.invars)))
+    input_numbers = nnx.traversals.flatten_mapping(numbered.parameters)
+    input_numbers |= nnx.traversals.flatten_mapping(numbered.frozen)
+    return tuple(
+        "/".join(map(str, path))
+        for path, result in trace.assigned.items()
+        if not _is_handed_on(jaxpr.replace(outvars=[result]), input_numbers[path])
+    )
+
+
+def rate_of(layer: object) -> float | None:
     """Returns the rate of a layer of dropout or attention."""
     return vars(layer).get("rate", vars(layer).get("dropout_rate"))
 
@@ -102,13 +109,15 @@ def _is_batch_norm(layer: object) -> bool:
 ARITHMETIC = {"add", "sub", "mul", "div", "neg", "max", "min", "abs", "sign", "round", "scatter"}
 
 
-def _is_handed_on(jaxpr: Any, argument: int) -> bool:
+def _is_handed_on(jaxpr: Jaxpr, argument: int) -> bool:
     """Returns whether the result is only the `argument`, as after a scan or a remat of Flax."""
-    rest, used = pruned(jaxpr)
-    return used[argument - len(jaxpr.invars)] and not any(
-        equation.primitive.name in ARITHMETIC
-        and jnp.issubdtype(equation.outvars[0].aval.dtype, jnp.inexact)
-        for equation in equations_of(rest)
+    needed, is_used = pruned(jaxpr)
+    # Counted from the end, because `is_used` may begin with the program's constants.
+    if not is_used[argument - len(jaxpr.invars)]:
+        return False
+    return not any(
+        equation.primitive.name in ARITHMETIC and is_float(equation.outvars[0])
+        for equation in equations_of(needed)
     )
 
 
@@ -129,17 +138,23 @@ def types_in_use(trace: Trace) -> Tree:
     It has 16 bits if every use converts the parameter to this type first, as in mixed precision.
     Rounding such a parameter beforehand changes nothing. Others have their own type.
     """
-    jaxpr = pruned(trace.program.jaxpr, instantiate=True)[0]
+    jaxpr, _ = pruned(trace.program.jaxpr, instantiate=True)
     leaves, structure = jax.tree.flatten(trace.inputs.parameters)
     uses: Uses = [set() for _ in leaves]
-    for number in set().union(*_follow(jaxpr, [{n} for n in range(len(leaves))], uses)):
-        uses[number].add(None)
+    results = _follow(jaxpr, [{number} for number in range(len(leaves))], uses)
+    _add_use(None, results, uses)  # the caller may use a result in any way
 
-    def type_of(leaf: jax.ShapeDtypeStruct, types: set[jnp.dtype | None]) -> Tree:
+    def type_of(leaf: jax.ShapeDtypeStruct, types: set[jnp.dtype | None]) -> jnp.dtype | None:
         narrow = next(iter(types)) if len(types) == 1 else None
         return narrow if narrow in (jnp.bfloat16, jnp.float16) else leaf.dtype
 
     return jax.tree.unflatten(structure, map(type_of, leaves, uses))
+
+
+def _add_use(dtype: jnp.dtype | None, values: Sequence[set[int]], uses: Uses) -> None:
+    """Records a use of all parameters that are among the `values`."""
+    for number in set().union(*values):
+        uses[number].add(dtype)
 
 
 def _follow(jaxpr: Jaxpr, arguments: list[set[int]], uses: Uses) -> list[set[int]]:
@@ -163,11 +178,12 @@ def _follow(jaxpr: Jaxpr, arguments: list[set[int]], uses: Uses) -> list[set[int
                 results = _follow(body, of_body, uses)
                 for variable, result in zip(equation.outvars, results, strict=True):
                     known[variable] = known.get(variable, set()) | result
-                for number in set().union(*results) if name == "scan" else ():
-                    uses[number].add(None)  # the next iteration may use it in any way
+                if name == "scan":
+                    _add_use(None, results, uses)  # the next iteration may use them in any way
+        elif name == "convert_element_type":
+            _add_use(options["new_dtype"], operands, uses)
         else:
-            for number in numbers:
-                uses[number].add(options["new_dtype"] if name == "convert_element_type" else None)
+            _add_use(None, operands, uses)
     return read(jaxpr.outvars)
 
 
@@ -180,6 +196,7 @@ def never_updated(optimizer: optax.GradientTransformation, state: TrainState) ->
         return update(parameters, of_optimizer, parameters, value=jnp.float32(1))[0]
 
     jaxpr = jax.make_jaxpr(updates)(*without_shardings((state.parameters, state.optimizer))).jaxpr
+    # JAX traces `zeros_like` as a broadcast of the literal 0.
     sources = {
         equation.outvars[0]: equation.invars[0]
         for equation in jaxpr.eqns
