@@ -382,8 +382,8 @@ REMEDIES = {
     "tensor": "annotate its parameters or give --sharding.rules",
     "stage": "wrap its blocks in research.layers.Blocks or name them with --pipeline.blocks",
     "context": "give it sequences as inputs, with --compute.fused-attention True",
-    "expert": "give it a mixture with `ragged_dot`, `einsum` or research.layers.MixtureOfExperts, "
-    "and no --sharding.rules that omit `expert`",
+    "expert": "give it a mixture of experts (MoE) with `ragged_dot`, `einsum` or "
+    "research.layers.MixtureOfExperts, and no --sharding.rules that omit `expert`",
 }
 """How a user's model can use an axis."""
 

@@ -9,8 +9,10 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby, takewhile
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+import jax
+from jax.core import ShapedArray
 from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 from research.base.configuration import divisors
@@ -19,6 +21,9 @@ from research.errors import UserError
 from research.parallel.layout import path_text
 from research.parallel.rewriting import CALLS, scan_inputs, shape_of
 from research.parallel.stacked_lists import Path
+
+Shapes = Sequence[jax.ShapeDtypeStruct | ShapedArray]
+"""The shape and the dtype of each leaf."""
 
 
 class Repeated(NamedTuple):
@@ -68,7 +73,7 @@ def find_layers(
     """Returns the layers with this `name` (None: the only large ones). The first inputs of `jaxpr`
     are the leaves at these `paths`. Raises UserError if there are none, or several large ones,
     unless it `takes_largest`. A tree with Haiku's flat names also has Haiku's numbers."""
-    shapes = [variable.aval for variable in jaxpr.invars[: len(paths)]]
+    shapes = [*map(shape_of, jaxpr.invars[: len(paths)])]
     wanted = None if name is None else BlocksName.parse(name)
     if wanted is not None and wanted.part is not None:
         numbered = _with_first_numbers(_without_counters(paths)) if has_flat_names else paths
@@ -84,14 +89,17 @@ def find_layers(
     large = large_layers(found, shapes)
     if takes_largest:
         large = large[:1]
-    chosen = large if wanted is None else [each for each in found if each.name == wanted.path][:1]
+    chosen = large
+    if wanted is not None:
+        chosen = [layers for layers in found if layers.name == wanted.path][:1]
     if len(chosen) != 1:
         cause = (
             "the parameters have several lists of blocks"
             if name is None
             else f"{name} is no list of equal blocks"
         )
-        raise UserError(f"{cause}: use {' or '.join(f'blocks={each.name!r}' for each in large)}")
+        choices = " or ".join(f"blocks={layers.name!r}" for layers in large)
+        raise UserError(f"{cause}: use {choices}")
     return chosen[0]
 
 
@@ -101,7 +109,7 @@ def outer_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[
 
 
 def _all_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[Repeated]:
-    shapes = [variable.aval for variable in jaxpr.invars[: len(paths)]]
+    shapes = [*map(shape_of, jaxpr.invars[: len(paths)])]
     if has_flat_names:
         paths = _with_first_numbers(_without_counters(paths))
     lists = [*_lists(paths, shapes)]
@@ -110,11 +118,11 @@ def _all_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[R
     return _by_size([*lists, *_stacks(paths, jaxpr)], shapes)
 
 
-def _slice_of_list(name: str, part: slice, paths: list[Path], shapes: list[Any]) -> Repeated:
+def _slice_of_list(name: str, part: slice, paths: list[Path], shapes: Shapes) -> Repeated:
     """Returns a `part` of the list with this `name`. Raises UserError unless all of it repeats."""
     lists = {path_text(path): members for path, members in _lists_of_leaves(paths).items()}
     if name not in lists:
-        choices = listed([each for each in lists if len(lists[each]) > 1], 4)
+        choices = listed([path for path, members in lists.items() if len(members) > 1], 4)
         fix = f"take a slice of {choices}" if choices else "leave out the slice"
         raise UserError(f"{name} is no list of blocks in the parameters: {fix}")
     members = lists[name][part]
@@ -139,7 +147,8 @@ def _without_counters(paths: list[Path]) -> list[Path]:
     counts = Counter((module[:-1], kind_of(module[-1])) for module in modules)
 
     def plain(path: Path, depth: int) -> str:
-        parent, name = path[:depth], path[depth]
+        parent = path[:depth]
+        name = path[depth]
         is_in_list = any(counts[path[:n], kind_of(path[n])] > 1 for n in range(depth))
         return kind_of(name) if is_in_list and counts[parent, kind_of(name)] == 1 else name
 
@@ -151,7 +160,8 @@ def _with_first_numbers(paths: list[Path]) -> list[Path]:
     modules = {path[:depth] for path in paths for depth in range(1, len(path))}
 
     def numbered(path: Path, depth: int) -> str:
-        parent, name = path[:depth], path[depth]
+        parent = path[:depth]
+        name = path[depth]
         is_first = (*parent, f"{name}_1") in modules and (*parent, f"{name}_0") not in modules
         return f"{name}_0" if is_first else name
 
@@ -183,41 +193,53 @@ def _interleaved(lists: list[Repeated], jaxpr: Jaxpr) -> list[Repeated]:
 def _take_turns(lists: list[Repeated], jaxpr: Jaxpr) -> bool:
     """Returns whether each of the `lists` begins before any has ended, unlike an encoder and a
     decoder."""
-    uses = [(id(operand), n) for n, each in enumerate(jaxpr.eqns) for operand in each.invars]
+    uses = [
+        (id(operand), time)
+        for time, equation in enumerate(jaxpr.eqns)
+        for operand in equation.invars
+    ]
 
     def by_times(times: dict[int, int]) -> bool:
         def time_of(layers: Repeated, member: int) -> int:
-            return max(times.get(id(jaxpr.invars[each[member]]), 0) for each in layers.columns)
+            weights = (jaxpr.invars[column[member]] for column in layers.columns)
+            return max(times.get(id(weight), 0) for weight in weights)
 
-        return max(time_of(each, 0) for each in lists) <= min(time_of(each, -1) for each in lists)
+        last_beginning = max(time_of(layers, 0) for layers in lists)
+        first_end = min(time_of(layers, -1) for layers in lists)
+        return last_beginning <= first_end
 
     # A cast of all weights hides the order of their first uses, and a penalty that of the last.
     return by_times(dict(reversed(uses))) or by_times(dict(uses))
 
 
-def outer_lists(paths: list[Path], shapes: list[Any]) -> list[Repeated]:
+def outer_lists(paths: list[Path], shapes: Shapes) -> list[Repeated]:
     """Returns all lists of equal layers among some leaves, without those inside of others."""
     return _outer(_by_size(_lists(paths, shapes), shapes))
 
 
-def large_layers(found: Iterable[Repeated], shapes: list[Any]) -> list[Repeated]:
+def large_layers(found: Iterable[Repeated], shapes: Shapes) -> list[Repeated]:
     """Returns the candidates for the setting `blocks`, largest first. It leaves out layers inside
     of others, and those that are small beside the largest."""
     outer = _outer(_by_size(found, shapes))
     return [layers for layers in outer if 10 * size_of(shapes, layers) >= size_of(shapes, outer[0])]
 
 
-def size_of(shapes: list[Any], layers: Repeated) -> int:
+def size_of(shapes: Shapes, layers: Repeated) -> int:
     """Returns the number of weights in the `layers`."""
     return sum(shapes[number].size for number in layers.leaves)
 
 
-def _by_size(found: Iterable[Repeated], shapes: list[Any]) -> list[Repeated]:
+def _by_size(found: Iterable[Repeated], shapes: Shapes) -> list[Repeated]:
     return sorted(found, key=partial(size_of, shapes), reverse=True)
 
 
 def _outer(found: list[Repeated]) -> list[Repeated]:
-    return [a for n, a in enumerate(found) if all(a.leaves.isdisjoint(b.leaves) for b in found[:n])]
+    """Returns those of the layers, largest first, that share no leaf with larger ones."""
+    return [
+        layers
+        for rank, layers in enumerate(found)
+        if all(layers.leaves.isdisjoint(larger.leaves) for larger in found[:rank])
+    ]
 
 
 def _lists_of_leaves(paths: list[Path]) -> dict[Path, tuple[Path, ...]]:
@@ -225,7 +247,7 @@ def _lists_of_leaves(paths: list[Path]) -> dict[Path, tuple[Path, ...]]:
     return lists_in([(*path, "") for path in paths])
 
 
-def _lists(paths: list[Path], shapes: list[Any]) -> Iterator[Repeated]:
+def _lists(paths: list[Path], shapes: Shapes) -> Iterator[Repeated]:
     for path, members in _lists_of_leaves(paths).items():
         if layers := repeated_members(path_text(path), members, paths, shapes):
             yield layers
@@ -236,7 +258,7 @@ def _leaves_below(member: Path, paths: list[Path]) -> list[int]:
 
 
 def repeated_members(
-    name: str, members: Sequence[Path], paths: list[Path], shapes: list[Any]
+    name: str, members: Sequence[Path], paths: list[Path], shapes: Shapes
 ) -> Repeated | None:
     """Returns the most `members` in a row that repeat. A layer may be a group of several."""
     blocks = [_leaves_below(member, paths) for member in members]
@@ -250,12 +272,12 @@ def repeated_members(
     return Repeated(name, len(rows), columns, is_stacked=False, members=run)
 
 
-def group_size(members: Sequence[Path], paths: list[Path], shapes: list[Any]) -> int:
+def group_size(members: Sequence[Path], paths: list[Path], shapes: Shapes) -> int:
     """Returns the number of `members` in the smallest group that repeats, or 1 if none does."""
     return period_of(_forms(members, paths, shapes))
 
 
-def _forms(members: Sequence[Path], paths: list[Path], shapes: list[Any]) -> list[object]:
+def _forms(members: Sequence[Path], paths: list[Path], shapes: Shapes) -> list[object]:
     """Returns for each member a value that is equal for members that can be stacked."""
     depth = len(members[0])
     return [
@@ -264,9 +286,7 @@ def _forms(members: Sequence[Path], paths: list[Path], shapes: list[Any]) -> lis
     ]
 
 
-def stacks_by_shape(
-    paths: list[Path], shapes: list[Any], excluded: Container[Path]
-) -> list[Repeated]:
+def stacks_by_shape(paths: list[Path], shapes: Shapes, excluded: Container[Path]) -> list[Repeated]:
     """Returns the outermost subtrees, except the `excluded` ones, that look like the stacks of a
     scan: they have several arrays [layers, ...]. A run chooses its blocks before it has a trace."""
     subtrees: dict[Path, list[int]] = {}
@@ -284,36 +304,54 @@ def stacks_by_shape(
     return [layers for path, layers in found.items() if path[:-1] not in found]
 
 
-def _stacks(paths: list[Path], jaxpr: Any) -> Iterator[Repeated]:
+def _stacks(paths: list[Path], jaxpr: Jaxpr) -> Iterator[Repeated]:
     """Yields the leaves of each scan, and those from which a Python loop takes all rows."""
-    groups: dict[tuple[Any, int], list[int]] = {}
-    rows: dict[int, set[int]] = {}
-
-    def follow(program: Any, leaves: dict[Var, int]) -> None:
-        for each in program.eqns:
-            name = each.primitive.name
-            own = [leaves.get(v) if isinstance(v, Var) else None for v in each.invars]
-            if name in CALLS:
-                [body] = jaxprs_in_params(each.params)
-                follow(body, dict(zip(body.invars, own, strict=True)))  # type: ignore[arg-type]
-            elif name == "scan":
-                stacks = [n for n in scan_inputs(each, own)[2] if n is not None]
-                groups[(*stacks,), each.params["length"]] = stacks
-            elif own and (leaf := own[0]) is not None:
-                if name == "convert_element_type":
-                    leaves[each.outvars[0]] = leaf
-                elif taken := rows_taken_by(each):
-                    rows.setdefault(leaf, set()).update(taken)
-
-    follow(jaxpr, dict(zip(jaxpr.invars, range(len(paths)), strict=False)))
-    for leaf, taken in rows.items():
-        if len(taken) == jaxpr.invars[leaf].aval.shape[0]:
-            groups.setdefault((None, len(taken)), []).append(leaf)
-    for (_, count), leaves in groups.items():
+    uses = _StackUses(scans={}, rows={})
+    _follow_stacks(jaxpr, dict(zip(jaxpr.invars, range(len(paths)), strict=False)), uses)
+    looped: dict[int, list[int]] = {}  # by their number of rows
+    for leaf, rows in uses.rows.items():
+        if len(rows) == shape_of(jaxpr.invars[leaf]).shape[0]:
+            looped.setdefault(len(rows), []).append(leaf)
+    groups = [*uses.scans.items(), *((tuple(leaves), count) for count, leaves in looped.items())]
+    for leaves, count in groups:
         if leaves and count > 1:
-            keys = zip(*(paths[n] for n in leaves), strict=False)
-            name = path_text([each[0] for each in takewhile(lambda x: len({*x}) == 1, keys)])
-            yield Repeated(name, count, [[n] for n in sorted({*leaves})], True)
+            name = path_text(_common_parent([paths[leaf] for leaf in leaves]))
+            yield Repeated(name, count, [[leaf] for leaf in sorted({*leaves})], is_stacked=True)
+
+
+class _StackUses(NamedTuple):
+    """How a program takes rows from its weights, which are known by their numbers."""
+
+    scans: dict[tuple[int, ...], int]
+    """The number of iterations of each scan, by the weights that it runs over."""
+    rows: dict[int, set[int]]
+    """The rows that are sliced from each weight."""
+
+
+def _follow_stacks(jaxpr: Jaxpr, weights: dict[Var, int], uses: _StackUses) -> None:
+    """Adds the `uses` of the `weights` in a program, and in the functions that it calls."""
+    for equation in jaxpr.eqns:
+        name = equation.primitive.name
+        operands = [weights.get(v) if isinstance(v, Var) else None for v in equation.invars]
+        if name in CALLS:
+            [body] = jaxprs_in_params(equation.params)
+            pairs = zip(body.invars, operands, strict=True)
+            _follow_stacks(body, {v: weight for v, weight in pairs if weight is not None}, uses)
+        elif name == "scan":
+            _, _, scanned = scan_inputs(equation, operands)
+            stacks = tuple(weight for weight in scanned if weight is not None)
+            uses.scans[stacks] = equation.params["length"]
+        elif operands and (weight := operands[0]) is not None:
+            if name == "convert_element_type":
+                weights[equation.outvars[0]] = weight
+            elif rows := rows_taken_by(equation):
+                uses.rows.setdefault(weight, set()).update(rows)
+
+
+def _common_parent(paths: list[Path]) -> Path:
+    """Returns the longest path with which all `paths` begin."""
+    by_depth = zip(*paths, strict=False)
+    return tuple(keys[0] for keys in takewhile(lambda keys: len({*keys}) == 1, by_depth))
 
 
 def rows_taken_by(equation: JaxprEqn) -> list[int]:
@@ -340,7 +378,7 @@ def lists_in(paths: list[Path]) -> dict[Path, tuple[Path, ...]]:
     return {path: tuple(group[n] for n in sorted(group)) for path, group in groups.items()}
 
 
-def longest_repetition(forms: list[Any]) -> range:
+def longest_repetition(forms: Sequence[object]) -> range:
     """Returns the most blocks in a row that repeat one block, or a group of them."""
     runs = [range(0)]
     for size in range(1, len(forms) // 2 + 1):
@@ -353,6 +391,6 @@ def longest_repetition(forms: list[Any]) -> range:
     return max(runs, key=len)
 
 
-def period_of(forms: Sequence[Any]) -> int:
+def period_of(forms: Sequence[object]) -> int:
     """Returns the size of the smallest group of blocks that repeats."""
     return next((n for n in divisors(len(forms))[:-1] if forms[n:] == forms[:-n]), 1)
