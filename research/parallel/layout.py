@@ -24,6 +24,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
 from research.base.configuration import multiples_near
+from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.mesh import AXES
 
@@ -549,6 +550,19 @@ def shares_of_axes(*trees: Tree) -> dict[str, AxisShare]:
         )
 
     return {axis: share_of(names) for axis, names in names_by_axis.items()}
+
+
+def warning_of_fsdp(mesh: Mesh, *trees: Tree) -> str | None:
+    """Returns a warning if `fsdp` replicates most weights of the `trees`, and so saves little."""
+    devices = mesh.shape["fsdp"]
+    split = shares_of_axes(*trees).get("fsdp")
+    if devices == 1 or (split and split.share >= SMALL_SHARE):
+        return None
+    return (
+        f"{setting('mesh.fsdp', devices)} splits only {split.share if split else 0:.0%} of the "
+        f"weights, and replicates the others: give them a dimension that {devices} divides and no "
+        f"other axis splits, or name `fsdp` beside that axis in {setting('sharding.rules')}"
+    )
 
 
 def describe_sharding(parameters: Tree) -> str | None:

@@ -207,3 +207,19 @@ def test_an_axis_that_splits_little_or_nothing_gets_a_warning(capsys):
         research.shard(plain, BLOCKS, X, mesh={"context": 2}, kernels=False)
     with pytest.raises(UserError, match="bfloat16_attention=True rounds for a kernel"):
         research.shard(plain, BLOCKS, X, mesh={"data": 2}, kernels=False, bfloat16_attention=True)
+
+
+def test_fsdp_without_a_free_dimension_gets_a_warning_whose_advice_works(capsys):
+    def shard(names):
+        warn_once.cache_clear()
+        rules = {"w": (None, names)}
+        mesh = {"fsdp": 4, "tensor": 2}
+        return research.shard(lambda p, x: (x @ p["w"]).sum(), weights, x, mesh=mesh, rules=rules)
+
+    weights = {"w": normal(3, 16)}
+    x = normal(8, 3)
+    shard("tensor")
+    assert 'mesh["fsdp"] = 4 splits only 0% of the weights' in capsys.readouterr().err
+    sharded = shard(("fsdp", "tensor"))
+    assert "splits only" not in capsys.readouterr().err
+    assert sharded.shardings(weights)["w"].shard_shape((3, 16)) == (3, 2)

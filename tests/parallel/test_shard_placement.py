@@ -12,6 +12,7 @@ import numpy as np
 import optax
 import pytest
 from flax import linen, nnx
+from jax.example_libraries import optimizers
 
 import research
 from research.hosts.group.log import warn_once
@@ -339,3 +340,41 @@ def test_a_step_runs_under_the_users_mesh(is_explicit, capsys):
     expected = MLP["up"] - jax.jit(jax.grad(mlp_loss))(MLP, X)["up"]
     np.testing.assert_allclose(found["up"], expected, atol=1e-6)  # float32 sums
     assert ("has explicit axes" in capsys.readouterr().err) == is_explicit
+
+
+def two_layers():
+    def loss(weights, x):
+        return jnp.mean(jnp.tanh(x @ weights["up"]) @ weights["down"])
+
+    weights = {"up": jnp.ones((8, 16)), "down": jnp.ones((16, 8))}
+    return weights, research.shard(loss, weights, jnp.ones((8, 8)), mesh={"fsdp": 4, "tensor": 2})
+
+
+@pytest.mark.parametrize("is_ours", [False, True])
+def test_place_works_inside_a_jit(is_ours):
+    weights, sharded = two_layers()
+    jit = sharded.jit if is_ours else jax.jit
+    placed = jit(lambda weights: jax.tree.leaves(sharded.place(weights)))(weights)
+    assert [w.addressable_shards[0].data.size for w in placed] == [16, 16]
+
+
+def test_a_state_that_hides_the_paths_of_the_weights_is_sharded_by_their_shapes():
+    weights, sharded = two_layers()
+    momentum = optimizers.momentum(0.1, 0.9)
+    state = sharded.init(momentum.init_fn, sharded.place(weights))
+    assert [w.addressable_shards[0].data.size for w in jax.tree.leaves(state)] == [16] * 4
+    # One equal shape may be chance.
+    assert sharded.shardings([jnp.ones((8, 16))])[0].is_fully_replicated
+
+
+@pytest.mark.parametrize("returns_state", [False, True])
+def test_a_loss_that_changes_its_module_must_return_the_state(returns_state, capsys):
+    def loss(model, x):
+        value = jnp.mean(model(x) ** 2)
+        return value, nnx.state(model, nnx.BatchStat) if returns_state else None
+
+    warn_once.cache_clear()
+    model = nnx.Sequential(nnx.Linear(4, 6, rngs=nnx.Rngs(0)), nnx.BatchNorm(6, rngs=nnx.Rngs(0)))
+    research.shard(loss, model, jnp.ones((8, 4)), mesh={"data": 2}, has_aux=True)
+    is_warned = "the loss changes layers.1.mean in place" in capsys.readouterr().err
+    assert is_warned != returns_state

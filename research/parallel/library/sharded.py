@@ -24,6 +24,7 @@ from research.parallel.layout import (
     describe_sharding,
     num_parts,
     shares_of_axes,
+    warning_of_fsdp,
 )
 from research.parallel.library.blocks import find_blocks
 from research.parallel.library.comparison import (
@@ -169,6 +170,8 @@ class Sharded:
         return "\n  ".join(["Sharded", *(f"{name}: {line}" for name, line in lines.items())])
 
     def _warn_of_replicated_weights(self) -> None:
+        if warning := warning_of_fsdp(self.mesh, self._trees.by_name):
+            warn_once(warning)
         shares = shares_of_axes(self._trees.by_name)
         fixes = {
             "tensor": "add `rules`, first for {}, or use `fsdp`",
@@ -297,8 +300,9 @@ class Sharded:
     def shardings(self, tree: Tree) -> Tree:
         """Returns the sharding of each array or shape in `tree`, as a checkpoint needs it.
 
-        An array is sharded like the parameter or the frozen weight whose path ends its own. All
-        other arrays are replicated.
+        An array is sharded like the parameter or the frozen weight whose path ends its own. In a
+        tree that has all parameters under other paths, the shape decides. All other arrays are
+        replicated.
         """
         return self._trees.of(tree)
 

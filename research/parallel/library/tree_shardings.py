@@ -1,6 +1,8 @@
 """Gives any tree of a user the shardings of the weights: an optimizer's state, a `TrainState`, or
 the arguments of a call. An array belongs to the weight whose path ends its own."""
 
+from collections import Counter
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -62,7 +64,24 @@ class TreeShardings:
         # This also covers arrays with other shapes, such as the factors of Adafactor.
         like_shards = state_shardings(shapes, self._loss.like_parameters(self.shards), self.unknown)
         like_stored = state_shardings(shapes, self._loss.like_parameters(self.stored), self.unknown)
-        return jax.tree.map_with_path(self._chosen, shapes, like_shards, like_stored)
+        shardings = jax.tree.map_with_path(self._chosen, shapes, like_shards, like_stored)
+        if not self._hides_paths(shapes, shardings):
+            return shardings
+        by_shape = {shard.shape: shard.sharding for shard in reversed(self.shards)}
+
+        def like_a_weight(array: jax.ShapeDtypeStruct, sharding: NamedSharding) -> Tree:
+            return by_shape.get(array.shape, sharding) if sharding is self.unknown else sharding
+
+        return jax.tree.map(like_a_weight, shapes, shardings)
+
+    def _hides_paths(self, shapes: Tree, shardings: Tree) -> bool:
+        """Returns whether a tree has the shapes of all weights, but not under their paths. The
+        state of `jax.example_libraries.optimizers` is a flat list, for example."""
+        pairs = [*zip(jax.tree.leaves(shapes), jax.tree.leaves(shardings), strict=True)]
+        weights = Counter(shard.shape for shard in self.shards)
+        present = Counter(array.shape for array, _ in pairs)
+        known = Counter(array.shape for array, sharding in pairs if sharding is not self.unknown)
+        return len(self.shards) > 1 and weights <= present and not weights <= known
 
     def _chosen(
         self, keys: Path, array: jax.ShapeDtypeStruct, shard: NamedSharding, stored: NamedSharding
@@ -134,6 +153,10 @@ class TreeShardings:
 
 
 def _on_devices(leaf: Tree, sharding: NamedSharding) -> jax.Array:
+    if isinstance(leaf, jax.core.Tracer):
+        # Inside a loop over replicas, the mesh has a manual axis, and a spec refers to that mesh.
+        has_mesh = not jax.sharding.get_abstract_mesh().empty
+        return jax.lax.with_sharding_constraint(leaf, sharding.spec if has_mesh else sharding)
     is_global = isinstance(leaf, jax.Array) and not leaf.is_fully_addressable
     if sharding.is_fully_addressable or is_global:
         return jax.device_put(leaf, sharding)

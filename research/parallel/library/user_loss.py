@@ -19,6 +19,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.axis_names import STAGE_NAMES, Translation, translated_constraints
 from research.parallel.embedding_lookup import OWN_MODULE
+from research.parallel.layout import path_text
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
 
@@ -104,7 +105,10 @@ class UserLoss:
         with jax.named_scope(OWN_MODULE), user_constraints():
             arrays = self._joined(weights, others.fixed)
             parameters = restore_static(others.structure.unflatten(arrays))
+            arguments = parameters, *others.positional, *others.named.values()
+            before = jax.tree.leaves(arguments)
             result = self._function(parameters, batch, *others.positional, **others.named)
+        _warn_of_lost_changes(arguments, before, result)
         return self._loss_and_aux(result)
 
     def _loss_and_aux(self, result: Tree) -> tuple[jax.Array, Tree]:
@@ -133,6 +137,29 @@ class UserLoss:
         # A mesh can only replace one of its own size, or none.
         with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
             return jax.make_jaxpr(scalar)(*shapes).jaxpr
+
+
+def _warn_of_lost_changes(arguments: tuple[Tree, ...], before: list[Tree], result: Tree) -> None:
+    """Warns if a loss has put new arrays into its `arguments`, as a module of NNX does, and returns
+    none like them. `nnx.value_and_grad` would keep them, but JAX's transformations do not."""
+    unchanged = {*map(id, before)}
+    returned = {(leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(result) if _is_array(leaf)}
+    for path, leaf in jax.tree.leaves_with_path(arguments):
+        if (
+            _is_array(leaf)
+            and id(leaf) not in unchanged
+            and (leaf.shape, leaf.dtype) not in returned
+        ):
+            warn_once(
+                f"the loss changes {path_text(names_of(path[1:]))} in place, which `shard` forgets "
+                "as `jax.grad` does, so BatchNorm learns no statistics and dropout repeats its "
+                "masks: return the new state with has_aux=True, and pass it to the next call"
+            )
+            return
+
+
+def _is_array(value: object) -> bool:
+    return isinstance(value, jax.Array)
 
 
 def _is_float_scalar(value: object) -> bool:

@@ -23,7 +23,7 @@ from research.hosts.group.log import log, warn, warn_once
 from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
-from research.parallel.layout import SMALL_SHARE, describe_sharding, shares_of_axes
+from research.parallel.layout import SMALL_SHARE, describe_sharding, shares_of_axes, warning_of_fsdp
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee
@@ -118,6 +118,8 @@ def inferred(run_setup: RunSetup) -> dict[str, str]:
 def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
     """Yields a warning for each mesh axis that leaves most weights whole."""
     learner = run_setup.training.functions.single
+    if warning := warning_of_fsdp(learner.mesh, learner.shards, learner.frozen.abstract):
+        yield warning
     shares = shares_of_axes(learner.shards, learner.frozen.abstract)
     split, staged = shares.get("tensor"), shares["stage"].share if "stage" in shares else 0
     if learner.is_uneven and staged < SMALL_SHARE:
