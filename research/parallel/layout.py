@@ -556,7 +556,7 @@ def warning_of_fsdp(mesh: Mesh, *trees: Tree) -> str | None:
     """Returns a warning if `fsdp` replicates most weights of the `trees`, and so saves little."""
     devices = mesh.shape["fsdp"]
     split = shares_of_axes(*trees).get("fsdp")
-    if devices == 1 or (split and split.share >= SMALL_SHARE):
+    if devices == 1 or (split and split.share >= 1 / 2):
         return None
     return (
         f"{setting('mesh.fsdp', devices)} splits only {split.share if split else 0:.0%} of the "
