@@ -5,6 +5,7 @@ dropout. Each block also computes its own rows of the masks and the random numbe
 """
 
 import math
+from functools import partial
 
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import JaxprEqn
@@ -12,7 +13,13 @@ from jax.extend.core import JaxprEqn
 from research.parallel.dimensions.rules import rule_of, shape
 from research.parallel.remat import ATTENDED
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
-from research.parallel.rewrites.tiling import Region, Tiles, program_of_tile, replace_by_tiles
+from research.parallel.rewrites.tiling import (
+    Region,
+    Tiles,
+    program_of_tile,
+    replace_by_tiles,
+    with_constant_shift,
+)
 
 
 def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
@@ -27,9 +34,10 @@ def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
     # The two longest axes are the queries and the keys. The softmax fails the proof for the keys.
     axes = sorted(free_axes, key=lambda axis: -sizes[axis])[:2]
     recomputed = _masks_and_biases(graph, region, math.prod(sizes[axis] for axis in axes))
+    adapt = partial(with_constant_shift, graph)
     for axis in axes:
         tiles = Tiles.of(sizes[axis], fewest=math.ceil(sizes[axis] / block))
-        program = program_of_tile(graph, region, axis, tiles, recomputed)
+        program = program_of_tile(graph, region, axis, tiles, recomputed, adapt)
         if program is not None:
             replace_by_tiles(graph, region, program, tiles, lambda y: checkpoint_name(y, ATTENDED))
             return

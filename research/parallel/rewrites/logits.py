@@ -38,6 +38,7 @@ from research.parallel.rewrites.tiling import (
     Tiles,
     program_of_tile,
     replace_by_tiles,
+    with_constant_shift,
 )
 from research.parallel.rewriting import PACKAGE, needed_for
 
@@ -105,6 +106,8 @@ def _replace(graph: Graph, region: Region, fewest: int, few_passes: bool) -> str
     def adapt(step: Step) -> Step:
         if step.equation is head:
             return replace(step, function=partial(_logits, head))
+        if few_passes:
+            step = with_constant_shift(graph, step)
         return _for_split_vocabulary(step, normalizer)
 
     # A head may take the tokens of all examples in one axis, which a reshape divides again.

@@ -35,6 +35,7 @@ ELEMENTWISE |= {"convert_element_type", "stop_gradient"}
 
 PLAIN_CALLS = ("jit", "closed_call", "remat2")
 """The calls whose bodies get their operands unchanged."""
+SOFTMAX = f"_softmax at {JAX}"
 
 Origin = Tree
 """The equation that computes a variable, or its constant value, or None for an input."""
@@ -72,7 +73,9 @@ class Graph:
     """
 
     def __init__(self, program: Jaxpr, *outer_origins: MutableMapping[int, Origin]):
-        self.opened = {id(equation): _opened(equation) for equation in program.eqns}
+        self.shifts: set[int] = set()
+        """The maxima that opened softmaxes subtract. JAX's own rule takes no derivative by them."""
+        self.opened = {id(equation): _opened(equation, self.shifts) for equation in program.eqns}
         """The equations that stand for each equation of the program."""
         self.equations = [equation for parts in self.opened.values() for equation in parts]
         self.edits: dict[int, list[JaxprEqn]] = {}
@@ -253,12 +256,15 @@ def is_call_of(equation: JaxprEqn, *sources: str) -> bool:
     return any(text in source for text in sources)
 
 
-def _opened(call: JaxprEqn) -> list[JaxprEqn]:
-    """Returns the equations of one of JAX's own functions, or any other equation as it is."""
+def _opened(call: JaxprEqn, shifts: set[int]) -> list[JaxprEqn]:
+    """Returns the equations of one of JAX's own functions, or any other equation as it is.
+
+    Adds the maximum of each softmax to `shifts`.
+    """
     if call.primitive.name == "jit":
         may_open = is_call_of(call, JAX)
-    else:  # the custom derivatives of these two only save memory
-        may_open = is_call_of(call, f"_softmax at {JAX}", f"_logsumexp_impl at {JAX}")
+    else:  # the custom derivatives of these two only save memory and time
+        may_open = is_call_of(call, SOFTMAX, f"_logsumexp_impl at {JAX}")
     if call.effects or not may_open:
         return [call]
     program = (call.params.get("jaxpr") or call.params["call_jaxpr"]).jaxpr
@@ -267,7 +273,10 @@ def _opened(call: JaxprEqn) -> list[JaxprEqn]:
     if program.constvars or not computes_each_output:
         return [call]
     inlined = _inlined(program, call, call.invars, call.outvars)
-    return [part for equation in inlined for part in _opened(equation)]
+    parts = [part for equation in inlined for part in _opened(equation, shifts)]
+    if is_call_of(call, SOFTMAX):
+        shifts.update(id(part) for part in parts if part.primitive.name == "reduce_max")
+    return parts
 
 
 def _inlined(

@@ -12,7 +12,7 @@ or the tokens of an LM head. Microbatches use the same proof for examples.
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
 from typing import NamedTuple
@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, Var
 
-from research.parallel.dimensions.execution import run
+from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, rows_first, rows_in_place
@@ -97,7 +97,7 @@ def program_of_tile(
     axis: int,
     tiles: Tiles,
     recomputed: Sequence[JaxprEqn],
-    adapt: Callable[[Step], Step] = lambda step: step,
+    adapt: Callable[[Step], Step],
 ) -> Program | None:
     """Returns the program of one tile along an `axis` of the matmul's result. Returns None unless
     the table proves the region, and its outputs are small.
@@ -127,6 +127,20 @@ def program_of_tile(
     if not is_proven or has_size(region.outputs, region.size):
         return None
     return proof.program(values, early=large, of_batch=large)
+
+
+def with_constant_shift(graph: Graph, step: Step) -> Step:
+    """Returns a step that stops the gradient, if it is the maximum that a softmax subtracts.
+
+    That gradient is zero, but takes several passes over a tile to compute.
+    """
+    if id(step.equation) not in graph.shifts:
+        return step
+
+    def maximum(operands: Arrays, _: Part) -> Arrays:
+        return bind(step.equation, jax.lax.stop_gradient(operands))
+
+    return replace(step, function=maximum)
 
 
 def _with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:

@@ -16,7 +16,7 @@ from research.cost.topology import compiling_for
 from research.parallel.kernels.blockwise_attention import splash_attention
 from research.parallel.mesh import AXES
 from research.parallel.rewrites import attention
-from research.parallel.rewriting import equations_of
+from research.parallel.rewriting import equations_of, is_float, pruned
 from tests.absent_gpus import on_absent_gpu
 from tests.parallel.rewrites.test_attention_rewrite import (
     AS_WRITTEN,
@@ -188,6 +188,21 @@ def test_no_layer_of_a_scan_keeps_a_value_for_all_pairs_of_tokens():
 
     assert has_all_pairs(loss)
     assert not has_all_pairs(rewritten(loss, []))
+
+
+def gradient_equations(function, *arrays):
+    program = jax.make_jaxpr(jax.grad(lambda *x: function(*x).sum(), (0, 1, 2)))(*arrays)
+    return [*equations_of(pruned(program.jaxpr)[0])]
+
+
+def test_blocks_take_no_derivative_by_the_maximum_of_a_softmax():
+    # That derivative compares the scores with their maximum. The plain program has none.
+    def comparisons(function):
+        equations = gradient_equations(function, *inputs())
+        return sum(each.primitive.name == "eq" and is_float(each.invars[0]) for each in equations)
+
+    capped = IN_BLOCKS["soft cap"]
+    assert comparisons(rewritten(capped, [])) == comparisons(capped)
 
 
 WITH_MASK = (2, 1, LENGTH, LENGTH)
