@@ -1,31 +1,51 @@
 """Compares the arrays of a sharded program with those of plain JAX."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import jax
 import numpy as np
+from jax.tree_util import KeyPath
+
+from research.base import Tree
+
+LAST_BITS = 2**-22
+"""Share of a number in float32 that a few roundings may change."""
 
 
 def first_differing_array(
-    found: Any, expected: Any, initial: Any, share: float, disturbed: Sequence[Any] = ()
+    found: Tree,
+    expected: Tree,
+    initial: Tree,
+    share: float,
+    disturbed: Sequence[Tree] = (),
+    are_gradients: bool = False,
 ) -> str | None:
     """Describes the first array of `found` that is not as `expected`, or returns None.
 
     The norm of an error may be a `share` of the array's change from `initial`, plus its last bits.
     Adam makes a whole step of a gradient that is only rounding, and rounding can choose another
     expert. So the error may also be 4 times that of a right training that is `disturbed` a little.
+
+    If the arrays `are_gradients`, the terms of one may cancel, as for the bias of attention's keys.
+    A disturbance then changes it by more than a `share`, but is no reliable bound of its rounding.
+    Such an array may also differ by the last bits of the largest gradient.
     """
+    largest = 0.0
+    if are_gradients:
+        largest = max((_norm(_numbers(array)) for array in jax.tree.leaves(expected)), default=0)
 
-    def norm(x: np.ndarray) -> float:
-        return float(np.linalg.norm(x[np.isfinite(x)]))
-
-    def problem(path: Any, *arrays: Any) -> str | None:
-        right, own, first, *others = map(_numbers, arrays)
-        with np.errstate(invalid="ignore"):
-            error = np.linalg.norm((own - right)[~np.isclose(own, right, 0, 0, equal_nan=True)])
-            change, *spreads = (norm(x - right) for x in (first, *others))
-        if error <= share * change + 2**-22 * norm(right) + 4 * max(spreads, default=0):
+    def problem(path: KeyPath, *arrays: jax.Array | np.ndarray) -> str | None:
+        right, result, start, *others = map(_numbers, arrays)
+        with np.errstate(invalid="ignore"):  # of ∞ - ∞
+            is_equal = np.isclose(result, right, rtol=0, atol=0, equal_nan=True)
+            error = np.linalg.norm((result - right)[~is_equal])
+            change = _norm(start - right)
+            spread = max((_norm(other - right) for other in others), default=0)
+        bound = share * change + LAST_BITS * _norm(right) + 4 * spread
+        is_only_rounding = spread > share * _norm(right)
+        if is_only_rounding:
+            bound = max(bound, LAST_BITS * largest)
+        if error <= bound:
             return None
         name = jax.tree_util.keystr(path, simple=True, separator=".")
         return f"{name} differs by {error:.2g}, where the right change is {change:.2g}"
@@ -34,7 +54,13 @@ def first_differing_array(
     return next(iter(jax.tree.leaves(problems)), None)
 
 
-def _numbers(array: Any) -> np.ndarray:
+def _norm(numbers: np.ndarray) -> float:
+    """Returns the norm of the finite `numbers`. An infinite bound would accept any error."""
+    return float(np.linalg.norm(numbers[np.isfinite(numbers)]))
+
+
+def _numbers(array: jax.Array | np.ndarray) -> np.ndarray:
+    """Returns the entries of any `array`, also of random keys, as a vector in double precision."""
     is_key = jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key)
-    array = np.ravel(jax.device_get(jax.random.key_data(array) if is_key else array))
-    return array.astype(complex if np.iscomplexobj(array) else float)
+    entries = np.ravel(jax.device_get(jax.random.key_data(array) if is_key else array))
+    return entries.astype(complex if np.iscomplexobj(entries) else float)

@@ -374,6 +374,20 @@ def test_check_lets_a_gradient_that_is_only_rounding_vanish(error, is_rounding):
         sharded.check(weights, X)
 
 
+def test_an_infinite_gradient_hides_no_error_of_another_one():
+    def loss(weights, x):
+        scores = x @ weights["w"] + 2**-8 * weights["shift"]
+        return jnp.sqrt(weights["zero"]) - jax.nn.log_softmax(scores)[:, 0].mean()
+
+    weights = {"shift": jnp.ones(()), "w": WEIGHTS[0], "zero": jnp.zeros(())}
+    sharded = research.shard(loss, weights, X, mesh={"data": 2})
+    value, gradients = sharded.value_and_grad(weights, X)
+    assert gradients["zero"] == jnp.inf
+    sharded.value_and_grad = lambda *_: (value, gradients | {"shift": gradients["shift"] + 1e-4})
+    with pytest.raises(RunError, match="gradient.shift"):
+        sharded.check(weights, X)
+
+
 def test_frozen_blocks_run_on_stages_behind_stop_gradient():
     def loss(model, x):
         return mean_of_squares([*jax.lax.stop_gradient(model["blocks"]), model["head"]], x)
