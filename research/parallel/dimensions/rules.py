@@ -23,11 +23,11 @@ from enum import Enum
 from functools import partial
 
 import jax
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import JaxprEqn
 
 from research.hosts.system import jax_internals
+from research.parallel.rewriting import Atom
 
-Atom = Var | Literal
 Shape = tuple[int, ...]
 
 
