@@ -5,6 +5,9 @@ not need O(n²) memory*, arXiv:2112.05682. Only the scores of `BLOCK` queries ex
 backward pass computes them again. So memory grows with the length of the sequence, not with its
 square. Every block has whole rows, and its own softmax.
 
+A loop needs equal shapes in all iterations. So causal attention runs in a few loops, of which each
+reads only the keys up to its last query. Four loops compute 10 of 16 parts of the scores.
+
 `splash_attention` is flash attention on TPUs, by the splash kernels of JAX. Dao et al. 2022,
 arXiv:2205.14135. The kernels keep no scores in memory, and leave out the blocks of scores that the
 causal mask or a window hides.
@@ -12,7 +15,9 @@ causal mask or a window hides.
 
 import math
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from itertools import pairwise
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -32,6 +37,9 @@ BLOCK = 128
 """Rows of scores that are in memory at once, per head."""
 LONGEST_WHOLE = 1024
 """Longest sequence whose scores are computed at once, and saved for the backward pass."""
+MAX_SPANS = 4
+"""Number of loops of causal attention. Each one has to be compiled, and eight would save only
+another tenth of the scores."""
 
 Visible = Callable[[jax.Array, Any], jax.Array]
 """`visible(rows, mask_inputs)` says which keys the queries at the positions `rows` attend to,
@@ -57,14 +65,18 @@ def blockwise_attention(
     visible: Visible,
     mask_inputs: Any,
     scale: float | None = None,
+    *,
+    reach: int | None = None,
 ) -> jax.Array:
     """Returns the attention of `query` [batch, sequence, heads, head_dim] to the `visible` keys.
 
-    `mask_inputs` are all arrays that `visible` reads: scalars, or [batch or 1, ...].
+    `mask_inputs` are all arrays that `visible` reads: scalars, or [batch or 1, ...]. Pass `reach`
+    if a query sees at most so many keys, which end with its own. Blocks then skip most other keys,
+    and a query that sees no key gets an arbitrary finite result.
     """
     positions = jnp.arange(query.shape[1])
     if not is_split("sequence"):
-        return _attend(query, key, value, positions, mask_inputs, visible, scale)
+        return _attend(query, key, value, positions, mask_inputs, visible, scale, reach)
     # Each device loops over its own queries. XLA's partitioner would sum the gradients of keys and
     # values over the devices in every iteration.
     mesh = jax.sharding.get_abstract_mesh()
@@ -98,12 +110,12 @@ def _attend(
     mask_inputs: Any,
     visible: Visible,
     scale: float | None,
+    reach: int | None = None,
 ) -> jax.Array:
     batch, length, *rest = query.shape
     count = math.ceil(length / BLOCK)
-    padding = -length % count
-    query = jnp.pad(query, ((0, 0), (0, padding), (0, 0), (0, 0)))
-    positions = jnp.pad(positions, (0, padding)).reshape(count, -1)
+    query = jnp.pad(query, ((0, 0), (0, -length % count), (0, 0), (0, 0)))
+    positions = _in_blocks(positions)
     # Masks are equal in all layers, so JAX would compute those of all blocks before the loop over
     # layers, in quadratic memory. This zero depends on the layer. XLA removes it, unlike a barrier.
     positions += jnp.count_nonzero(query[..., :0])
@@ -111,15 +123,60 @@ def _attend(
     # The loop sums the gradients of keys and values in the type that they have outside of it.
     widened = key.astype(jnp.float32), value.astype(jnp.float32)
 
-    @jax.checkpoint
-    def of_block(block: tuple[jax.Array, jax.Array]) -> jax.Array:
+    def of_block(read: slice, block: tuple[jax.Array, jax.Array]) -> jax.Array:
         queries, rows = block
-        keys, values = (array.astype(key.dtype) for array in widened)
-        return xla_attention(queries, keys, values, mask=visible(rows, mask_inputs), scale=scale)
+        keys, values = (array[:, read].astype(key.dtype) for array in widened)
+        mask = visible(rows, mask_inputs)[..., read]
+        return xla_attention(queries, keys, values, mask=mask, scale=scale)
 
     blocks = query.reshape(batch, count, -1, *rest).swapaxes(0, 1)  # [count, batch, rows, ...]
-    attended = checkpoint_name(jax.lax.map(of_block, (blocks, positions)), ATTENDED)
+    by_span = []
+    for span in _spans(length, reach):
+        recomputed = jax.checkpoint(partial(of_block, span.keys))
+        by_span.append(jax.lax.map(recomputed, (blocks[span.blocks], positions[span.blocks])))
+    attended = checkpoint_name(jnp.concatenate(by_span), ATTENDED)
     return attended.swapaxes(0, 1).reshape(batch, -1, *rest)[:, :length]
+
+
+def _in_blocks(positions: jax.Array) -> jax.Array:
+    """Returns some `positions` as [blocks, rows]. Zeros fill the end."""
+    count = math.ceil(len(positions) / BLOCK)
+    return jnp.pad(positions, (0, -len(positions) % count)).reshape(count, -1)
+
+
+class _Span(NamedTuple):
+    """The blocks of queries in one loop, and the keys that they read."""
+
+    blocks: slice
+    keys: slice
+
+
+def num_spans(length: int) -> int:
+    """Returns the number of loops for causal attention over a sequence of this `length`."""
+    return min(max(length // LONGEST_WHOLE, 1), MAX_SPANS)
+
+
+def _spans(length: int, reach: int | None) -> list[_Span]:
+    if reach is None:
+        return [_Span(blocks=slice(None), keys=slice(None))]
+    num_blocks = math.ceil(length / BLOCK)
+    rows = math.ceil(length / num_blocks)
+    count = num_spans(length)
+    borders = [num_blocks * number // count for number in range(count + 1)]
+    return [
+        _Span(blocks=slice(start, stop), keys=slice(max(start * rows - reach + 1, 0), stop * rows))
+        for start, stop in pairwise(borders)
+    ]
+
+
+def sees_any_key(visible: Visible, mask_inputs: Any, length: int) -> jax.Array:
+    """Returns whether each of `length` queries has a `visible` key: [batch or 1, length, 1, 1]."""
+
+    def of_block(rows: jax.Array) -> jax.Array:
+        return visible(rows, mask_inputs).any(axis=(1, 3))
+
+    by_block = jax.lax.map(of_block, _in_blocks(jnp.arange(length)))  # [blocks, batch or 1, rows]
+    return jax.lax.collapse(by_block.swapaxes(0, 1), 1)[:, :length, None, None]
 
 
 SMALLEST_BLOCK, LARGEST_BLOCK = 128, 512

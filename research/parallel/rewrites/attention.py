@@ -20,7 +20,9 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, jaxprs_in_params
 
 from research.parallel.compilation import compute_capability
+from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.dimensions.steps import Part, Program
 from research.parallel.fused_attention import widest_head
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
@@ -28,7 +30,9 @@ from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
     WIDEST_SPLASH_HEAD,
     blockwise_attention,
+    num_spans,
     obstacle_to_splash,
+    sees_any_key,
     splash_attention,
 )
 from research.parallel.kernels.cudnn_attention import (
@@ -38,7 +42,7 @@ from research.parallel.kernels.cudnn_attention import (
 )
 from research.parallel.layout import is_split, num_parts
 from research.parallel.mesh import platform
-from research.parallel.rewrites.attention_blocks import replace_by_blocks
+from research.parallel.rewrites.attention_blocks import replace_by_blocks, rows_of_masks
 from research.parallel.rewrites.attention_masks import Band, Masking, is_repeated, read_terms
 from research.parallel.rewrites.attention_pattern import (
     DTYPES,
@@ -49,7 +53,11 @@ from research.parallel.rewrites.attention_pattern import (
     identify_operands,
     match_softmax,
 )
-from research.parallel.rewrites.hidden_rows import with_hidden_rows, with_zeros_in_hidden_rows
+from research.parallel.rewrites.hidden_rows import (
+    result_of_hidden_rows,
+    with_hidden_rows,
+    with_zeros_in_hidden_rows,
+)
 from research.parallel.rewrites.masks import MOVES, repeats
 from research.parallel.rewrites.patterns import (
     Costly,
@@ -91,6 +99,8 @@ class Kernel:
     band: Band
     by_heads: bool
     """Whether the devices along `context` exchange their tokens for heads around it."""
+    skips_keys: bool = False
+    """Whether blocks leave out keys that the band hides. The fused kernels always do."""
 
     def __call__(
         self,
@@ -132,7 +142,8 @@ class Kernel:
             distance = (rows[:, None] - jnp.arange(length))[None, None]
             return ((distance >= 0) & (distance < (window or length))) | (not is_causal)
 
-        return blockwise_attention(query, key, value, visible, mask, self.scale)
+        reach = (window or length) if self.skips_keys else None
+        return blockwise_attention(query, key, value, visible, mask, self.scale, reach=reach)
 
     def describe(self) -> str:
         """Returns the words that follow "attention" in a note."""
@@ -196,7 +207,7 @@ def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
     """Replaces the attention in a `region`. Returns the text of its note."""
     first = region.equations[0]
     try:
-        return _replace_by_kernel(graph, first, options)
+        return _replace_by_kernel(graph, region, options)
     except NearMiss as reason:
         if not (options.general_patterns and _has_more_tokens(first, LONGEST_WHOLE)):
             raise
@@ -205,8 +216,8 @@ def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
     return f"runs blockwise, with its own operations{cause}"
 
 
-def _replace_by_kernel(graph: Graph, first: JaxprEqn, options: AttentionOptions) -> str:
-    softmax = match_softmax(graph, first)
+def _replace_by_kernel(graph: Graph, region: Region, options: AttentionOptions) -> str:
+    softmax = match_softmax(graph, region.equations[0])
     attention = identify_operands(softmax)
     masking = read_terms(graph, attention, softmax.weights.terms, options.general_patterns)
     if not options.general_patterns:
@@ -220,18 +231,23 @@ def _replace_by_kernel(graph: Graph, first: JaxprEqn, options: AttentionOptions)
     )
     kernel, obstacle = _choose_kernel(graph, match, options)
 
-    operands = [attention.query, attention.key, attention.value]
-    operands += [mask.operand for mask in masking.masks]
+    inputs = [attention.query.array, attention.key.array, attention.value.array]
+    masks = [mask.operand for mask in masking.masks]
+    mask_rows = None
+    if masks and kernel.skips_keys:
+        mask_rows = rows_of_masks(graph, region, attention, masks)
+        inputs += [value.atom for value in mask_rows.inputs]
+    else:
+        inputs += [mask.array for mask in masks]
     text = kernel.describe()
-    if masking.masks:
+    if masks:
         text += ", with a mask"
     if masking.bias is not None:
-        operands.append(masking.bias)
+        inputs.append(masking.bias.array)
         text += ", with a bias"
     if obstacle is not None:
         text += f", because {obstacle}"
-    inputs = [operand.array for operand in operands]
-    attend = _in_terms_of_kernel(graph, match, kernel)
+    attend = _in_terms_of_kernel(graph, match, kernel, mask_rows)
     graph.replace(softmax.equations, attend, inputs, [attention.output.array])
     return text
 
@@ -246,6 +262,11 @@ class _Match(NamedTuple):
     """How often `jnp.repeat` has copied each head of the keys and the values. The kernel gets each
     one only once, as in grouped-query attention."""
     dtype: jnp.dtype
+
+    @property
+    def hidden_slope(self) -> float:
+        """The derivative of a hidden score by q·k."""
+        return self.softmax.weights.scale if self.masking.is_added else 0
 
 
 def _of_basic_pattern(softmax: Softmax, masking: Masking) -> Masking:
@@ -330,15 +351,19 @@ def _choose_kernel(
         obstacle = f"{library} {reason}"
 
     is_long = min(num_queries, num_keys) > LONGEST_WHOLE
-    # Blocks of the user's own equations compute their rows of a mask, and need no array of it.
-    is_smaller_as_written = (
-        options.general_patterns and is_long and bool(masking.masks) and not is_split("sequence")
-    )
     gains = obstacle is not None or by_heads or is_long
-    if masking.bias is not None or is_smaller_as_written or not gains:
+    if masking.bias is not None or not gains:
         raise NearMiss(obstacle or misfit)
-    band = Band() if masking.masks else masking.band
-    return Kernel("blocks", scale, band, by_heads), obstacle
+    skips_keys = options.general_patterns and masking.band.is_causal and num_spans(num_queries) > 1
+    if not masking.masks:
+        return Kernel("blocks", scale, masking.band, by_heads, skips_keys), obstacle
+    if not (options.general_patterns and is_long) or is_split("sequence"):
+        return Kernel("blocks", scale, Band(), by_heads), obstacle  # it reads the whole mask
+    # Each block computes its own rows of a long mask. The kernel's scores have 32 bits, so on an
+    # accelerator, the user's own equations may move fewer bytes although they skip no keys.
+    if skips_keys and platform() == "cpu":
+        return Kernel("blocks", scale, masking.band, by_heads, skips_keys), obstacle
+    raise NearMiss(obstacle or misfit)
 
 
 def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptions) -> str | None:
@@ -403,8 +428,13 @@ def _exchanges_heads(num_heads: int, num_queries: int, num_keys: int) -> bool:
 # The new program ----------------------------------------------------------------------------------
 
 
-def _in_terms_of_kernel(graph: Graph, match: _Match, kernel: Kernel) -> Callable[..., jax.Array]:
-    """Returns the function from the user's arrays to the user's output, in their own axes."""
+def _in_terms_of_kernel(
+    graph: Graph, match: _Match, kernel: Kernel, mask_rows: Program | None
+) -> Callable[..., jax.Array]:
+    """Returns the function from the user's arrays to the user's output, in their own axes.
+
+    After the values, it takes the masks or the bias, or else the inputs of `mask_rows`.
+    """
     attention = match.attention
     masking = match.masking
     all_heads = attention.heads + attention.group
@@ -424,14 +454,15 @@ def _in_terms_of_kernel(graph: Graph, match: _Match, kernel: Kernel) -> Callable
             y = kernel(q, k, v, bias=_by_pairs(attention, terms[0], masking.bias, attention.batch))
         elif not masking.masks:
             y = kernel(q, k, v)
+        elif mask_rows is not None:
+            y = _attend_by_rows_of_masks(graph, match, mask_rows, q, k, v, terms)
         elif masking.fill is None:
             y = kernel(q, k, v, _visible(graph, match, terms))
         elif match.softmax.weights.is_masked_again:
             y = with_zeros_in_hidden_rows(kernel, q, k, v, _visible(graph, match, terms))
         else:
             visible = _visible(graph, match, terms)
-            slope = kernel.scale if masking.is_added else 0
-            y = with_hidden_rows(kernel, q, k, v, visible, masking.fill, slope)
+            y = with_hidden_rows(kernel, q, k, v, visible, masking.fill, match.hidden_slope)
 
         labels = [label for group in query_groups for label in group if _size(attention, label) > 1]
         order = [label for axis in attention.output.axes for label in axis if label in labels]
@@ -440,6 +471,39 @@ def _in_terms_of_kernel(graph: Graph, match: _Match, kernel: Kernel) -> Callable
         return y.astype(shape_of(attention.output.array).dtype)
 
     return attend
+
+
+def _attend_by_rows_of_masks(
+    graph: Graph,
+    match: _Match,
+    mask_rows: Program,
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    mask_inputs: Sequence[jax.Array],
+) -> jax.Array:
+    """Returns causal attention in blocks, of which each computes its own `mask_rows`."""
+    attention = match.attention
+    masking = match.masking
+    length = query.shape[1]
+
+    def visible(rows: jax.Array, inputs: Sequence[jax.Array]) -> jax.Array:
+        masks = run(mask_rows, inputs, Part(size=len(rows), count=length, rows=rows))
+        sizes = [*attention.sizes]
+        sizes[attention.queries] = len(rows)
+        of_block = match._replace(attention=attention._replace(sizes=tuple(sizes)))
+        return _visible(graph, of_block, masks)
+
+    scale = match.softmax.weights.scale
+    reach = masking.band.window or length
+    attended = blockwise_attention(query, key, value, visible, mask_inputs, scale, reach=reach)
+    if masking.fill is None:
+        return attended
+    if match.softmax.weights.is_masked_again:
+        hidden = jnp.zeros((), query.dtype)
+    else:
+        hidden = result_of_hidden_rows(query, key, value, masking.fill, match.hidden_slope)
+    return jnp.where(sees_any_key(visible, mask_inputs, length), attended, hidden)
 
 
 def _visible(graph: Graph, match: _Match, arrays: Sequence[jax.Array]) -> jax.Array:

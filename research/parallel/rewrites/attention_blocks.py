@@ -5,13 +5,19 @@ dropout. Each block also computes its own rows of the masks and the random numbe
 """
 
 import math
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import JaxprEqn
 
+from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import rule_of, shape
+from research.parallel.dimensions.splits import Split
+from research.parallel.dimensions.steps import Program, Step, Value
 from research.parallel.remat import ATTENDED
+from research.parallel.rewrites.attention_pattern import Attention, Labelled
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
 from research.parallel.rewrites.tiling import (
     Region,
@@ -19,6 +25,7 @@ from research.parallel.rewrites.tiling import (
     program_of_tile,
     replace_by_tiles,
     with_constant_shift,
+    with_small_iota,
 )
 
 
@@ -42,6 +49,31 @@ def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
             replace_by_tiles(graph, region, program, tiles, lambda y: checkpoint_name(y, ATTENDED))
             return
     raise NearMiss("something else reads its scores, or an operation on them may mix queries")
+
+
+def rows_of_masks(
+    graph: Graph, region: Region, attention: Attention, masks: Sequence[Labelled]
+) -> Program:
+    """Returns the program that computes some queries' rows of the `masks`, from whole inputs."""
+    num_queries = attention.sizes[attention.queries]
+    recomputed = _masks_and_biases(graph, region, num_queries * attention.sizes[attention.keys])
+    proof = Proof(Options(num_queries))
+    for equation in reversed(recomputed):
+        proof.add([*map(Step.whole, with_small_iota(equation))])
+    large = {result for equation in recomputed for result in equation.outvars}
+    outputs = [Value(mask.array, _place_of_queries(attention, mask)) for mask in masks]
+    program = proof.program(outputs, early=large, of_batch=large)
+    whole_inputs = dict.fromkeys(Value(atom, None) for atom, _ in program.inputs)
+    return replace(program, inputs=[*whole_inputs])
+
+
+def _place_of_queries(attention: Attention, mask: Labelled) -> Split | None:
+    """Returns where a `mask` has the queries, or None if it has one row for all of them."""
+    for number, axis in enumerate(mask.axes):
+        if attention.queries in axis and shape(mask.array)[number] > 1:
+            minor_labels = axis[axis.index(attention.queries) + 1 :]
+            return Split(number, stride=attention.size(minor_labels))
+    return None
 
 
 def _masks_and_biases(graph: Graph, region: Region, pairs: int) -> list[JaxprEqn]:

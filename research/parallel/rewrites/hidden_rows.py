@@ -31,11 +31,19 @@ def with_hidden_rows(
     The arrays are [batch, tokens, heads, features], and `visible` is [batch or 1, 1, queries,
     keys]. `slope` is the derivative of a hidden score by q·k.
     """
+    hidden = result_of_hidden_rows(query, key, value, fill, slope)
+    return _or_else(partial(attend, query, key, value), visible, hidden)
+
+
+def result_of_hidden_rows(
+    query: jax.Array, key: jax.Array, value: jax.Array, fill: float, slope: float
+) -> jax.Array:
+    """Returns the attention that the queries would get if a mask hid all keys from them."""
     mean = value.mean(1, keepdims=True) + 0 * fill  # 0 · -∞ is NaN
     mean = jnp.repeat(mean, query.shape[2] // value.shape[2], axis=2)
     if slope:
         mean = mean + _zero_with_gradient(slope, query, key, value)
-    return _or_else(partial(attend, query, key, value), visible, mean)
+    return mean
 
 
 def with_zeros_in_hidden_rows(

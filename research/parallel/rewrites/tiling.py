@@ -120,7 +120,7 @@ def program_of_tile(
             steps = proof.prove(equation, [*map(proof.fact, equation.invars)])
             proof.add([*map(adapt, steps)])
         elif id(equation) in beside:
-            proof.add([*map(Step.whole, _with_small_iota(equation))])
+            proof.add([*map(Step.whole, with_small_iota(equation))])
             large.update(equation.outvars)
     values = [Value(variable, proof.fact(variable)) for variable in region.outputs]
     is_proven = all(type(form) is Split or form is Reduction.SUM for _, form in values)
@@ -143,7 +143,7 @@ def with_constant_shift(graph: Graph, step: Step) -> Step:
     return replace(step, function=maximum)
 
 
-def _with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:
+def with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:
     """Returns an `iota` as the broadcast of a vector, of which a tile can take its rows."""
     if equation.primitive.name != "iota":
         return [equation]

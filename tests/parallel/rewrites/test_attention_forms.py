@@ -13,6 +13,7 @@ from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh, use_abstr
 import research
 from research import MeshConfig
 from research.cost.topology import compiling_for
+from research.parallel.kernels import blockwise_attention
 from research.parallel.kernels.blockwise_attention import splash_attention
 from research.parallel.mesh import AXES
 from research.parallel.rewrites import attention
@@ -24,6 +25,7 @@ from tests.parallel.rewrites.test_attention_rewrite import (
     HEADS,
     LEFT,
     LENGTH,
+    REPLACED,
     WIDTH,
     assert_same_results,
     by_einsum,
@@ -203,6 +205,59 @@ def test_blocks_take_no_derivative_by_the_maximum_of_a_softmax():
 
     capped = IN_BLOCKS["soft cap"]
     assert comparisons(rewritten(capped, [])) == comparisons(capped)
+
+
+@pytest.fixture
+def four_spans(monkeypatch):
+    monkeypatch.setattr(blockwise_attention, "LONGEST_WHOLE", 3)
+    monkeypatch.setattr(blockwise_attention, "BLOCK", 2)
+
+
+SKIPS_KEYS = {
+    "transformers": like_transformers,  # an added mask, which hides some rows wholly
+    "keras": like_keras,
+    "tunix": like_tunix,
+    "packed": packed,
+    "two selections": with_two_selections,
+    "odd length": shortened(like_transformers, 15),
+    "window": REPLACED["window"][0],
+}
+
+
+@pytest.mark.parametrize("name", SKIPS_KEYS)
+def test_blocks_that_skip_hidden_keys_have_the_plain_results(name, four_spans):
+    assert_same_results(SKIPS_KEYS[name], notes := [], inputs())
+    assert "runs in blocks, causal" in notes[0].text
+
+
+def test_blocks_that_skip_hidden_keys_have_the_results_of_one_device_on_a_mesh(four_spans):
+    with jax.set_mesh(MeshConfig(data=2, tensor=4).build()):
+        assert_same_results(like_transformers, notes := [], inputs())
+    assert notes[0].text.endswith("causal, with a mask")
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "keys"),
+    [
+        (like_transformers, attention.DEFAULTS, {4, 8, 12, 16}),
+        (packed, attention.DEFAULTS, {4, 8, 4 + 6}),  # the window has 6 keys before a query's own
+        (by_einsum, attention.DEFAULTS, {4, 8, 12, 16}),
+        (by_einsum, BASIC, {16}),  # a stored run keeps its program
+    ],
+)
+def test_a_span_of_four_queries_reads_only_the_keys_of_its_band(
+    function, options, keys, four_spans
+):
+    equations = gradient_equations(rewritten(function, [], options), *inputs())
+    powers = [each.outvars[0].aval for each in equations if each.primitive.name == "exp"]
+    assert {array.shape[-1] for array in powers} == keys
+
+
+@pytest.mark.parametrize("name", ["keras", "tunix", "packed"])
+def test_blocks_that_skip_hidden_keys_compute_their_own_rows_of_a_mask(name, four_spans):
+    equations = gradient_equations(rewritten(SKIPS_KEYS[name], []), *inputs())
+    shapes = [result.aval.shape for each in equations for result in each.outvars]
+    assert not any(shape.count(LENGTH) > 1 for shape in shapes)
 
 
 WITH_MASK = (2, 1, LENGTH, LENGTH)
