@@ -15,7 +15,7 @@ import os
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import compress
-from typing import Any, NamedTuple, cast
+from typing import Generic, NamedTuple, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
@@ -56,6 +56,7 @@ Nesting = tuple[tuple[Jaxpr, JaxprEqn], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
 Rewrite = Callable[[JaxprEqn, Nesting], list[JaxprEqn] | None]
 """`rewrite(equation, nesting)` returns the equations that replace one, or None."""
+Entry = TypeVar("Entry")
 
 
 class Note(NamedTuple):
@@ -139,10 +140,10 @@ def rewritten_program(program: ClosedJaxpr, rewrite: Rewrite) -> ClosedJaxpr:
 
     It returns the same object if the rewrite replaces nothing.
     """
-    return _rewritten(program, rewrite, ())
+    return cast(ClosedJaxpr, _rewritten(program, rewrite, ()))
 
 
-def _rewritten(value: Any, rewrite: Rewrite, outer: Nesting) -> Any:
+def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
     """Returns a program, or any parameter of an equation, with the programs in it rewritten."""
     if type(value) is tuple:  # the branches of a condition
         return tuple(_rewritten(branch, rewrite, outer) for branch in value)
@@ -344,7 +345,7 @@ def inlined(
         jaxpr = trace(*(atom.aval for atom in inputs)).jaxpr
     outer_atoms = dict(zip([*jaxpr.invars, *jaxpr.outvars], [*inputs, *outputs], strict=False))
 
-    def renamed(atoms: Sequence[Atom]) -> list[Any]:
+    def renamed(atoms: Sequence[Atom]) -> list[Atom]:
         return [outer_atoms.get(atom, atom) if isinstance(atom, Var) else atom for atom in atoms]
 
     source = jax_internals.source_of(equation)
@@ -390,7 +391,7 @@ def _jaxpr_of(program: Jaxpr | ClosedJaxpr) -> Jaxpr:
 # What depends on what
 
 
-def equations_of(jaxpr: Jaxpr | ClosedJaxpr) -> Iterator[Any]:
+def equations_of(jaxpr: Jaxpr | ClosedJaxpr) -> Iterator[JaxprEqn]:
     """Yields the equations of a traced program, with those of its loops and calls."""
     for equation in jaxpr.eqns:
         yield equation
@@ -477,17 +478,17 @@ def is_linear(equation: JaxprEqn, terms: set[Var], zeros: Container[Var] = ()) -
     return all(operand in terms or operand in zeros for operand in equation.invars)
 
 
-class ScanInputs(NamedTuple):
+class ScanInputs(NamedTuple, Generic[Entry]):
     """The three slices of a sequence that has one entry for each operand of a scan."""
 
-    constants: Any
-    carry: Any
+    constants: list[Entry]
+    carry: list[Entry]
     """The entries of the first carry."""
-    stacks: Any
+    stacks: list[Entry]
     """The entries of the arrays from which each iteration gets one row."""
 
 
-def scan_inputs(scan: JaxprEqn, inputs: Sequence[object]) -> ScanInputs:
+def scan_inputs(scan: JaxprEqn, inputs: Sequence[Entry]) -> ScanInputs[Entry]:
     """Returns the `inputs` of a scan in three parts: constants, the first carry, and stacks."""
     # Only a stack has another rank inside the body than outside.
     body = scan.params["jaxpr"]
@@ -495,9 +496,9 @@ def scan_inputs(scan: JaxprEqn, inputs: Sequence[object]) -> ScanInputs:
     num_carried = _count_equal_ranks(scan.outvars, body.out_avals)
     first_carry = first_stack - num_carried
     return ScanInputs(
-        constants=inputs[:first_carry],
-        carry=inputs[first_carry:first_stack],
-        stacks=inputs[first_stack:],
+        constants=[*inputs[:first_carry]],
+        carry=[*inputs[first_carry:first_stack]],
+        stacks=[*inputs[first_stack:]],
     )
 
 

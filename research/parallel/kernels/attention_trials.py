@@ -12,9 +12,13 @@ import numpy as np
 from research.parallel.kernels.choices import run_alone
 from research.parallel.kernels.custom_kernels import difference
 
-BATCH, LENGTH, HEADS = 2, 256, 4
-WINDOW, DOCUMENT = 100, 150
-"""Tokens in a window and in a document. Both end inside of a kernel's tiles."""
+BATCH = 2
+LENGTH = 256
+HEADS = 4
+WINDOW = 100
+"""Tokens in a window, which ends inside of a kernel's tiles."""
+DOCUMENT = 150
+"""Tokens in a document, which also ends inside of a tile."""
 
 
 class Call(NamedTuple):
@@ -121,5 +125,6 @@ class AttentionTrial:
 
 
 def _with_gradients(attend: Callable[..., jax.Array], *arrays: jax.Array) -> tuple[jax.Array, ...]:
-    output, backward = jax.vjp(attend, *arrays[:-1])
-    return output, *backward(arrays[-1])
+    *inputs, output_gradient = arrays
+    output, backward = jax.vjp(attend, *inputs)
+    return output, *backward(output_gradient)

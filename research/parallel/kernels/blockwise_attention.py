@@ -17,13 +17,14 @@ import math
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
+from research.base import Tree
 from research.parallel.compilation import lacks_bfloat16
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.choices import FAILED, has_fault
@@ -41,21 +42,37 @@ MAX_SPANS = 4
 """Number of loops of causal attention. Each one has to be compiled, and eight would save only
 another tenth of the scores."""
 
-Visible = Callable[[jax.Array, Any], jax.Array]
+Visible = Callable[[jax.Array, Tree], jax.Array]
 """`visible(rows, mask_inputs)` says which keys the queries at the positions `rows` attend to,
 bool [batch or 1, 1, rows, keys]."""
 
 
-def xla_attention(query: jax.Array, key: jax.Array, value: jax.Array, **masks: Any) -> jax.Array:
+def xla_attention(
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    *,
+    mask: jax.Array | None = None,
+    scale: float | None = None,
+    is_causal: bool = False,
+    local_window_size: tuple[int, int] | None = None,
+) -> jax.Array:
     """Returns `jax.nn.dot_product_attention` by XLA's own operations, on any device.
 
     For bfloat16, JAX demands a kind of matmul that XLA refuses before the A100. There the inputs
     are widened to float32.
     """
+    attend = partial(
+        jax.nn.dot_product_attention,
+        mask=mask,
+        scale=scale,
+        is_causal=is_causal,
+        local_window_size=local_window_size,
+    )
     if query.dtype == jnp.bfloat16 and lacks_bfloat16():
         widened = (array.astype(jnp.float32) for array in (query, key, value))
-        return jax.nn.dot_product_attention(*widened, **masks).astype(query.dtype)
-    return jax.nn.dot_product_attention(query, key, value, **masks)
+        return attend(*widened).astype(query.dtype)
+    return attend(query, key, value)
 
 
 def blockwise_attention(
@@ -63,7 +80,7 @@ def blockwise_attention(
     key: jax.Array,
     value: jax.Array,
     visible: Visible,
-    mask_inputs: Any,
+    mask_inputs: Tree,
     scale: float | None = None,
     *,
     reach: int | None = None,
@@ -81,21 +98,26 @@ def blockwise_attention(
     # values over the devices in every iteration.
     mesh = jax.sharding.get_abstract_mesh()
     spec = partition_spec(AXES, query.shape, mesh, strict=False)
-    of_keys = jax.P(spec[0], None, spec[2])
-    mask_specs = jax.tree.map(
-        lambda f: jax.P(spec[0]) if f.ndim and len(f) > 1 else jax.P(), mask_inputs
-    )
-    key, value = (summable(heads_for_all_devices(x) if spec[2] else x) for x in (key, value))
+    batch_axes, sequence_axes, head_axes = spec[:3]
+    of_keys = jax.P(batch_axes, None, head_axes)
+
+    def spec_of(mask_input: jax.Array) -> jax.P:
+        has_examples = mask_input.ndim > 0 and len(mask_input) > 1
+        return jax.P(batch_axes) if has_examples else jax.P()
+
+    mask_specs = jax.tree.map(spec_of, mask_inputs)
+    key, value = (summable(heads_for_all_devices(x) if head_axes else x) for x in (key, value))
 
     def local(
-        query: jax.Array, key: jax.Array, value: jax.Array, rows: jax.Array, mask_inputs: Any
+        query: jax.Array, key: jax.Array, value: jax.Array, rows: jax.Array, mask_inputs: Tree
     ) -> jax.Array:
-        key, value = key.astype(query.dtype), value.astype(query.dtype)
+        key = key.astype(query.dtype)
+        value = value.astype(query.dtype)
         return _attend(query, key, value, rows, mask_inputs, visible, scale)
 
     return jax.shard_map(
         local,
-        in_specs=(spec, of_keys, of_keys, jax.P(spec[1]), mask_specs),
+        in_specs=(spec, of_keys, of_keys, jax.P(sequence_axes), mask_specs),
         out_specs=spec,
         axis_names={*mesh.axis_names} - {*mesh.manual_axes},
         check_vma=False,
@@ -107,7 +129,7 @@ def _attend(
     key: jax.Array,
     value: jax.Array,
     positions: jax.Array,
-    mask_inputs: Any,
+    mask_inputs: Tree,
     visible: Visible,
     scale: float | None,
     reach: int | None = None,
@@ -169,7 +191,7 @@ def _spans(length: int, reach: int | None) -> list[_Span]:
     ]
 
 
-def sees_any_key(visible: Visible, mask_inputs: Any, length: int) -> jax.Array:
+def sees_any_key(visible: Visible, mask_inputs: Tree, length: int) -> jax.Array:
     """Returns whether each of `length` queries has a `visible` key: [batch or 1, length, 1, 1]."""
 
     def of_block(rows: jax.Array) -> jax.Array:
@@ -179,8 +201,11 @@ def sees_any_key(visible: Visible, mask_inputs: Any, length: int) -> jax.Array:
     return jax.lax.collapse(by_block.swapaxes(0, 1), 1)[:, :length, None, None]
 
 
-SMALLEST_BLOCK, LARGEST_BLOCK = 128, 512
-"""Queries and keys in a block of scores."""
+# Splash attention ---------------------------------------------------------------------------------
+
+SMALLEST_BLOCK = 128
+"""Fewest queries and keys in a block of scores. The sequence is padded to a multiple of it."""
+LARGEST_BLOCK = 512
 WIDEST_SPLASH_HEAD = 256
 
 
@@ -205,17 +230,25 @@ def splash_attention(
     batch, length, heads, size = query.shape
     padding = -length % SMALLEST_BLOCK
     if padding and not is_causal and documents is None:
-        documents = jnp.zeros((batch, length), jnp.int32)
-    shape, block = (length + padding,) * 2, math.gcd(length + padding, LARGEST_BLOCK)
-    mask: Any = splash.CausalMask(shape) if is_causal else splash.FullMask(shape)
+        documents = jnp.zeros((batch, length), jnp.int32)  # the padding gets another number
+    padded_length = length + padding
+    block = math.gcd(padded_length, LARGEST_BLOCK)
+    shape = padded_length, padded_length
+    mask: splash.Mask = splash.CausalMask(shape) if is_causal else splash.FullMask(shape)
     if window is not None:
         mask = splash.LocalMask(shape, (window - 1, 0), 0)
     # The fused backward kernel would store the gradient of the queries once per block of keys.
-    names = ("q", "kv", "q_dkv", "kv_dkv", "q_dq", "kv_dq")
-    blocks: dict[str, Any] = {f"block_{name}": block for name in names}
+    block_sizes = splash.BlockSizes(
+        block_q=block,
+        block_kv=block,
+        block_q_dkv=block,
+        block_kv_dkv=block,
+        block_q_dq=block,
+        block_kv_dq=block,
+    )
     kernel = splash.make_splash_mha_single_device(
         splash.MultiHeadMask([mask] * heads),
-        block_sizes=splash.BlockSizes(**blocks),
+        block_sizes=block_sizes,
         residual_checkpoint_name=SAVED,
         interpret=interpret,
     )
@@ -228,9 +261,9 @@ def splash_attention(
     # -> [batch, heads, sequence, head_dim]
     widths = ((0, 0), (0, padding), (0, 0), (0, 0))
     arrays = [jnp.pad(x, widths).swapaxes(1, 2) for x in (scaled, key, value)]
-    scores = _computed_blocks(shape[0] // block, block, is_causal, window) * block**2
+    scores = _computed_blocks(padded_length // block, block, is_causal, window) * block**2
     with stating_work(2 * batch * heads * scores * size):
-        attended: Any = jax.vmap(kernel)(*arrays, segments)
+        attended = cast(jax.Array, jax.vmap(kernel)(*arrays, segments))  # it has no residuals
     return attended.swapaxes(1, 2)[:, :length]
 
 

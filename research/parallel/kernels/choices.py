@@ -79,8 +79,7 @@ class KernelChoices:
             self.max_workspace = max_workspace()
         if count() == 1 or len({device.process_index for device in mesh.devices.flat}) < count():
             return
-        own = dict(self.faults)
-        texts = gather_from_processes("kernels", json.dumps([own, self.max_workspace]))
+        texts = gather_from_processes("kernels", json.dumps([self.faults, self.max_workspace]))
         faults, limits = zip(*map(json.loads, texts), strict=True)
         self.adopt({name: fault for of_one in faults for name, fault in of_one.items()})
         if min(limits) != self.max_workspace:
@@ -136,9 +135,10 @@ def has_fault(trial: Trial) -> bool:
 
 def max_workspace() -> float:
     """Returns the bytes that a kernel's workspace may take. Unknown memory sets no limit."""
-    choices, memory = TARGET.now.choices, TARGET.now.absent_memory
+    choices = TARGET.now.choices
     if choices is not None and choices.max_workspace is not None:
         return choices.max_workspace
+    memory = TARGET.now.absent_memory
     if memory is None and has_devices():
         memory = (jax.local_devices()[0].memory_stats() or {}).get("bytes_limit")
     return math.inf if memory is None else WORKSPACE_SHARE * memory
@@ -146,8 +146,10 @@ def max_workspace() -> float:
 
 def has_devices() -> bool:
     """Returns whether this process has devices of the kind for which it traces."""
-    traced, own = jax.sharding.get_abstract_mesh().abstract_device, jax.local_devices()[0]
-    return platform() == own.platform and (traced is None or traced.device_kind == own.device_kind)
+    traced = jax.sharding.get_abstract_mesh().abstract_device
+    local = jax.local_devices()[0]
+    is_same_kind = traced is None or traced.device_kind == local.device_kind
+    return platform() == local.platform and is_same_kind
 
 
 def run_alone(
@@ -167,7 +169,9 @@ def _fault_on_device(trial: Trial) -> str | None:
         return None if error <= TOLERANCE else f"differs from its plain form by {error:.2g}"
 
     fault = _error_of(compare)
-    return fault and f"{fault} in process {index()}" if count() > 1 else fault
+    if fault and count() > 1:
+        return f"{fault} in process {index()}"
+    return fault
 
 
 def _error_of(action: Callable[[], str | None]) -> str | None:

@@ -7,16 +7,16 @@ XLA sees such a kernel only as a call. So the name of the operation says how man
 import re
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from typing import Any
 
 import jax
 import numpy as np
+from jax.typing import ArrayLike
 
 TOLERANCE = 2**-5
 """Accepted `difference` of a kernel in bfloat16, which rounds each result by up to 2^-8."""
 
 
-def stating_work(flops: int) -> AbstractContextManager[Any]:
+def stating_work(flops: int) -> AbstractContextManager[None]:
     """Returns a context in which each matmul of a kernel has these `flops`."""
     return jax.named_scope(f"flops_{flops}")
 
@@ -27,7 +27,7 @@ def stated_work(source: str) -> int:
     return int(found[-1]) if found else 0
 
 
-def difference(results: Sequence[Any], expected: Sequence[Any]) -> float:
+def difference(results: Sequence[ArrayLike], expected: Sequence[ArrayLike]) -> float:
     """Returns the largest error of the `results`, relative to the largest entry of each array.
 
     It is infinite if a result is not finite.

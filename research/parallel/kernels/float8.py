@@ -10,10 +10,11 @@ same roundings.
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.typing import DTypeLike
 
 from research.errors import UserError
 from research.parallel.compilation import HOPPER, compute_capability
@@ -22,7 +23,15 @@ from research.parallel.mesh import platform
 SMALLEST = 128
 """Smallest side of a matrix that gets float8."""
 Dot = Callable[[jax.Array, jax.Array], jax.Array]
-Scaled = tuple[jax.Array, jax.Array]
+EXPONENT_BITS = 0x7F800000
+"""The bits of a float32 that hold its exponent."""
+
+
+class Scaled(NamedTuple):
+    """An array as the product of `values` with 8 bits and one `scale` in float32."""
+
+    values: jax.Array
+    scale: jax.Array
 
 
 def check_float8() -> None:
@@ -41,7 +50,8 @@ def is_large(shape: Sequence[int], summed: Sequence[int]) -> bool:
 @partial(jax.custom_vjp, nondiff_argnums=(0,))
 def in_8_bits(dot: Dot, left: jax.Array, right: jax.Array) -> jax.Array:
     """Returns `dot(left, right)` for arrays of bfloat16. Its gradients use float8 too."""
-    return _forward(dot, left, right)[0]
+    product, _ = _forward(dot, left, right)
+    return product
 
 
 def _forward(dot: Dot, *factors: jax.Array) -> tuple[jax.Array, list[Scaled]]:
@@ -49,18 +59,20 @@ def _forward(dot: Dot, *factors: jax.Array) -> tuple[jax.Array, list[Scaled]]:
     return dot(*map(_restored, rounded)), rounded
 
 
-def _backward(dot: Dot, rounded: list[Scaled], gradient: jax.Array) -> Any:
-    return jax.vjp(dot, *map(_restored, rounded))[1](_restored(_rounded(gradient, jnp.float8_e5m2)))
+def _backward(dot: Dot, rounded: list[Scaled], gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
+    _, pullback = jax.vjp(dot, *map(_restored, rounded))
+    return pullback(_restored(_rounded(gradient, jnp.float8_e5m2)))
 
 
 in_8_bits.defvjp(_forward, _backward)
 
 
-def _rounded(x: jax.Array, dtype: Any) -> Scaled:
+def _rounded(x: jax.Array, dtype: DTypeLike) -> Scaled:
+    """Returns `x` with the next power of two above the least scale at which it fits a `dtype`."""
     least = jnp.maximum(jnp.abs(x).max().astype(jnp.float32) / float(jnp.finfo(dtype).max), 2**-60)
-    scale = 2 * (least.view(jnp.int32) & 0x7F800000).view(jnp.float32)  # the bits of the exponent
-    return (x.astype(jnp.float32) / scale).astype(dtype), scale
+    scale = 2 * (least.view(jnp.int32) & EXPONENT_BITS).view(jnp.float32)
+    return Scaled((x.astype(jnp.float32) / scale).astype(dtype), scale)
 
 
 def _restored(scaled: Scaled) -> jax.Array:
-    return scaled[0].astype(jnp.bfloat16) * scaled[1].astype(jnp.bfloat16)
+    return scaled.values.astype(jnp.bfloat16) * scaled.scale.astype(jnp.bfloat16)

@@ -18,9 +18,11 @@ The sizes of the groups add up to the number of rows: Mosaic leaves other rows u
 
 import importlib
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from types import ModuleType
+from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -38,6 +40,8 @@ from research.parallel.remat import SAVED
 from research.parallel.side_by_side import is_side_by_side
 
 Choice = Literal["auto", "xla", "pallas"]
+Operands = tuple[jax.Array, ...]
+"""The rows, the weights and the sizes of the groups, which the backward pass reads again."""
 
 LANES = 128
 """Number that divides both sizes of a matrix, if Mosaic is to multiply by it."""
@@ -105,11 +109,13 @@ def multiply(kernel: Kernel, rows: jax.Array, weights: jax.Array, sizes: jax.Arr
     return kernel.matmul(rows, weights, sizes, False)
 
 
-def _forward(kernel: Kernel, *arguments: jax.Array) -> tuple[jax.Array, Any]:
+def _forward(kernel: Kernel, *arguments: jax.Array) -> tuple[jax.Array, Operands]:
     return multiply(kernel, *arguments), arguments
 
 
-def _backward(kernel: Kernel, saved: Any, gradient: jax.Array) -> tuple[jax.Array, jax.Array, None]:
+def _backward(
+    kernel: Kernel, saved: Operands, gradient: jax.Array
+) -> tuple[jax.Array, jax.Array, None]:
     rows, weights, sizes = saved
     return kernel.matmul(gradient, weights, sizes, True), kernel.outer(rows, gradient, sizes), None
 
@@ -120,20 +126,29 @@ multiply.defvjp(_forward, _backward)
 # A loop of XLA's matmuls ------------------------------------------------------------------------
 
 
-def _tiles(rows: int, sizes: jax.Array) -> tuple[int, tuple[jax.Array, jax.Array, jax.Array]]:
-    """Returns the height of a tile, and each tile's group, first row, and rows in that group.
+class _Tile(NamedTuple):
+    """The place of a tile of rows. Before a loop, each field has an entry for each tile."""
+
+    group: jax.Array
+    first_row: jax.Array
+    rows_left: jax.Array
+    """Number of the group's rows from the first one on. Further rows belong to other groups."""
+
+
+def _tiles(rows: int, sizes: jax.Array) -> tuple[int, _Tile]:
+    """Returns the height of a tile, and the places of all tiles.
 
     A group begins with a new tile. The last tiles may be empty, and begin after all rows.
     """
     groups = len(sizes)
     height = max(rows // (4 * groups) // 8 * 8, 8)
-    counts = -(-sizes // height)
+    counts = -(-sizes // height)  # tiles of each group, rounded up
     number = jnp.arange((rows + groups * (height - 1)) // height)
     group = jnp.minimum(jnp.sum(number[:, None] >= jnp.cumsum(counts), axis=1), groups - 1)
     ends = jnp.cumsum(sizes)[group]
-    rank = number - (jnp.cumsum(counts) - counts)[group]
+    rank = number - (jnp.cumsum(counts) - counts)[group]  # of a tile within its group
     first = jnp.minimum(ends - sizes[group] + rank * height, rows)
-    return height, (group, first, ends - first)
+    return height, _Tile(group, first_row=first, rows_left=ends - first)
 
 
 def _tiled_matmul(
@@ -142,29 +157,30 @@ def _tiled_matmul(
     height, tiles = _tiles(len(rows), sizes)
     padded = jnp.pad(rows, ((0, height), (0, 0)))
 
-    def write(results: jax.Array, tile: Any) -> tuple[jax.Array, None]:
-        group, first, _ = tile  # a later tile overwrites the rows of other groups
-        matrix = weights[group].T if transposed else weights[group]
-        result = jax.lax.dynamic_slice_in_dim(padded, first, height) @ matrix
-        return jax.lax.dynamic_update_slice_in_dim(results, result, first, 0), None
+    def write(results: jax.Array, tile: _Tile) -> tuple[jax.Array, None]:
+        matrix = weights[tile.group].T if transposed else weights[tile.group]
+        result = jax.lax.dynamic_slice_in_dim(padded, tile.first_row, height) @ matrix
+        # A later tile overwrites the rows of other groups.
+        return jax.lax.dynamic_update_slice_in_dim(results, result, tile.first_row, 0), None
 
     zeros = jnp.zeros((len(padded), weights.shape[1 if transposed else 2]), rows.dtype)
-    return jax.lax.scan(write, zeros, tiles)[0][: len(rows)]
+    results, _ = jax.lax.scan(write, zeros, tiles)
+    return results[: len(rows)]
 
 
 def _tiled_outer(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
     height, tiles = _tiles(len(left), sizes)
     padded = [jnp.pad(each, ((0, height), (0, 0))) for each in (left, right)]
 
-    def add(sums: jax.Array, tile: Any) -> tuple[jax.Array, None]:
-        group, first, used = tile
-        left, right = (jax.lax.dynamic_slice_in_dim(each, first, height) for each in padded)
-        left = jnp.where(jnp.arange(height)[:, None] < used, left, 0)
-        total = sums[group] + jnp.matmul(left.T, right, preferred_element_type=jnp.float32)
-        return jax.lax.dynamic_update_index_in_dim(sums, total, group, 0), None
+    def add(sums: jax.Array, tile: _Tile) -> tuple[jax.Array, None]:
+        left, right = (jax.lax.dynamic_slice_in_dim(x, tile.first_row, height) for x in padded)
+        left = jnp.where(jnp.arange(height)[:, None] < tile.rows_left, left, 0)
+        total = sums[tile.group] + jnp.matmul(left.T, right, preferred_element_type=jnp.float32)
+        return jax.lax.dynamic_update_index_in_dim(sums, total, tile.group, 0), None
 
     zeros = jnp.zeros((len(sizes), left.shape[1], right.shape[1]), jnp.float32)
-    return jax.lax.scan(add, zeros, tiles)[0].astype(left.dtype)
+    sums, _ = jax.lax.scan(add, zeros, tiles)
+    return sums.astype(left.dtype)
 
 
 TILES = Kernel(_tiled_matmul, _tiled_outer)
@@ -173,7 +189,7 @@ TILES = Kernel(_tiled_matmul, _tiled_outer)
 # Mosaic -----------------------------------------------------------------------------------------
 
 
-def _library(name: str) -> Any:
+def _library(name: str) -> ModuleType:
     """Returns a module of JAX's kernels. They take seconds to import."""
     return importlib.import_module(f"jax.experimental.pallas.ops.{name}")
 
@@ -184,7 +200,9 @@ def _whole_tiles(rows: jax.Array, sizes: jax.Array, height: int) -> tuple[jax.Ar
     return jnp.pad(rows, ((0, padding), (0, 0))), sizes.at[-1].add(padding)
 
 
-def _work(rows: jax.Array, sizes: jax.Array, height: int, columns: int) -> Any:
+def _work(
+    rows: jax.Array, sizes: jax.Array, height: int, columns: int
+) -> AbstractContextManager[None]:
     """States the FLOPs of all tiles, with one more for each border between groups."""
     return stating_work(2 * (len(rows) + (len(sizes) - 1) * height) * rows.shape[1] * columns)
 
@@ -207,8 +225,10 @@ def _hopper_matmul(
 
 
 def _hopper_outer(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
-    (left, _), (right, sizes) = (_whole_tiles(each, sizes, 64) for each in (left, right))
-    with _work(left, sizes, 64, right.shape[1]), counting_cores():
+    height = 64
+    left, _ = _whole_tiles(left, sizes, height)
+    right, sizes = _whole_tiles(right, sizes, height)
+    with _work(left, sizes, height, right.shape[1]), counting_cores():
         return _library("gpu.transposed_ragged_dot_mgpu").transposed_ragged_dot(
             left, right, group_sizes=sizes, **_hopper_blocks(LANES, right.shape[1])
         )
@@ -224,31 +244,52 @@ def _hopper_blocks(height: int, columns: int) -> dict[str, int]:
 MOSAIC_GPU = Kernel(_hopper_matmul, _hopper_outer)
 
 
+class _Tiling(NamedTuple):
+    """The sizes of a tile's matmul on a TPU, in the order that JAX's kernels take."""
+
+    height: int
+    summed: int
+    columns: int
+
+
+def _tiling(rows: jax.Array, sizes: jax.Array, columns: int) -> _Tiling:
+    """Returns the largest tiles that divide the matrices, and of which an average group has 4."""
+
+    def width(size: int) -> int:
+        return next(n for n in (1024, 512, 256, LANES) if size % n == 0)
+
+    height = next((n for n in (512, 256) if len(rows) >= 4 * n * len(sizes)), LANES)
+    return _Tiling(height, summed=width(rows.shape[1]), columns=width(columns))
+
+
 def megablox(interpret: bool = False) -> Kernel:
     """Returns the kernel for TPUs. With `interpret`, it runs on any device."""
-
-    def tiling(rows: jax.Array, sizes: jax.Array, columns: int) -> tuple[int, ...]:
-        height = next((n for n in (512, 256) if len(rows) >= 4 * n * len(sizes)), LANES)
-        widths = (1024, 512, 256, LANES)
-        return height, *(next(n for n in widths if m % n == 0) for m in (rows.shape[1], columns))
 
     def matmul(
         rows: jax.Array, weights: jax.Array, sizes: jax.Array, transposed: bool
     ) -> jax.Array:
         columns = weights.shape[1 if transposed else 2]
-        tile = tiling(rows, sizes, columns)
-        padded, sizes = _whole_tiles(rows, sizes, tile[0])
-        with _work(padded, sizes, tile[0], columns):
-            return _library("tpu.megablox.gmm").gmm(
-                padded, weights, sizes, rows.dtype, tile, None, None, transposed, interpret
-            )[: len(rows)]
+        tiling = _tiling(rows, sizes, columns)
+        padded, sizes = _whole_tiles(rows, sizes, tiling.height)
+        with _work(padded, sizes, tiling.height, columns):
+            result = _library("tpu.megablox.gmm").gmm(
+                padded,
+                weights,
+                sizes,
+                rows.dtype,
+                tiling,
+                transpose_rhs=transposed,
+                interpret=interpret,
+            )
+            return result[: len(rows)]
 
     def outer(left: jax.Array, right: jax.Array, sizes: jax.Array) -> jax.Array:
-        tile = tiling(left, sizes, right.shape[1])
-        (left, _), (right, sizes) = (_whole_tiles(each, sizes, tile[0]) for each in (left, right))
-        with _work(left, sizes, tile[0], right.shape[1]):
+        tiling = _tiling(left, sizes, right.shape[1])
+        left, _ = _whole_tiles(left, sizes, tiling.height)
+        right, sizes = _whole_tiles(right, sizes, tiling.height)
+        with _work(left, sizes, tiling.height, right.shape[1]):
             return _library("tpu.megablox.gmm").tgmm(
-                left.T, right, sizes, left.dtype, tile, interpret=interpret
+                left.T, right, sizes, left.dtype, tiling, interpret=interpret
             )
 
     return Kernel(matmul, outer)
@@ -262,11 +303,14 @@ MEGABLOX = megablox()
 
 def difference_from_numpy(kernel: Kernel, sizes: tuple[int, ...] = (70, 0, 1, 1900, 129)) -> float:
     """Returns the `difference` of a matmul and its two gradients, in bfloat16 on this device."""
-    random, count = np.random.default_rng(0), sum(sizes)
+    random = np.random.default_rng(0)
+    count = sum(sizes)
     shapes = (count, 3 * LANES), (len(sizes), 3 * LANES, 2 * LANES), (count, 2 * LANES)
     arrays = [random.normal(size=shape).astype(jnp.bfloat16) for shape in shapes]
 
-    def with_gradients(rows: Any, weights: Any, gradient: Any, sizes: Any) -> Any:
+    def with_gradients(
+        rows: jax.Array, weights: jax.Array, gradient: jax.Array, sizes: jax.Array
+    ) -> tuple[jax.Array, ...]:
         result, backward = jax.vjp(lambda *pair: multiply(kernel, *pair, sizes), rows, weights)
         return result, *backward(gradient)
 
@@ -295,6 +339,8 @@ class GroupedTrial:
     def difference(self) -> float:
         return difference_from_numpy(self.kernel)
 
+
+# Matmuls of experts on any device ---------------------------------------------------------------
 
 BLOCK = 64
 """Rows of a block on a CPU: enough for a fast matmul, and few enough to need little padding."""
@@ -342,13 +388,11 @@ def _grouped(rows: jax.Array, weights: jax.Array, sizes: jax.Array) -> jax.Array
 
 def _grouped_forward(
     rows: jax.Array, weights: jax.Array, sizes: jax.Array
-) -> tuple[jax.Array, tuple[jax.Array, ...]]:
+) -> tuple[jax.Array, Operands]:
     return _grouped(rows, weights, sizes), (rows, weights, sizes)
 
 
-def _grouped_backward(
-    saved: tuple[jax.Array, ...], gradient: jax.Array
-) -> tuple[jax.Array, jax.Array, None]:
+def _grouped_backward(saved: Operands, gradient: jax.Array) -> tuple[jax.Array, jax.Array, None]:
     rows, weights, sizes = saved
     ends = jnp.cumsum(sizes)
 

@@ -41,10 +41,12 @@ def _log_normalizer_in_one_pass(logits: jax.Array) -> jax.Array:
     Gimelshein 2018, arXiv:1805.02867)."""
 
     def join(first: Pair, second: Pair) -> Pair:
-        (m, s), (n, t) = first, second
+        m, s = first
+        n, t = second
         factor = jnp.where(m == n, 1.0, jnp.exp(-jnp.abs(m - n)))  # both may be -∞
         return jnp.maximum(m, n), jnp.where(m > n, s + factor * t, t + factor * s)
 
-    singles, nothing = (logits, jnp.ones_like(logits)), (-jnp.inf, 0.0)
-    highest, total = jax.lax.reduce(singles, nothing, join, (logits.ndim - 1,))
+    of_each_logit = logits, jnp.ones_like(logits)
+    of_no_logit = -jnp.inf, 0.0
+    highest, total = jax.lax.reduce(of_each_logit, of_no_logit, join, (logits.ndim - 1,))
     return highest + jnp.log(total)
