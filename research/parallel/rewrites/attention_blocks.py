@@ -26,6 +26,7 @@ from research.parallel.rewrites.tiling import (
     replace_by_tiles,
     with_constant_shift,
     with_small_iota,
+    without_conversion,
 )
 
 
@@ -46,7 +47,8 @@ def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
         tiles = Tiles.of(sizes[axis], fewest=math.ceil(sizes[axis] / block))
         program = program_of_tile(graph, region, axis, tiles, recomputed, adapt)
         if program is not None:
-            replace_by_tiles(graph, region, program, tiles, lambda y: checkpoint_name(y, ATTENDED))
+            named = partial(checkpoint_name, name=ATTENDED)
+            replace_by_tiles(graph, region, program, tiles, named, narrow=without_conversion)
             return
     raise NearMiss("something else reads its scores, or an operation on them may mix queries")
 

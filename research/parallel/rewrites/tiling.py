@@ -31,6 +31,9 @@ from research.parallel.rewrites.patterns import Graph, has_size
 from research.parallel.rewriting import inlined, needed_for, shape_of
 
 Arrays = list[jax.Array]
+Narrow = Callable[[jax.Array, jax.Array], jax.Array]
+"""`narrow(array, widened)` returns the values of an array that all tiles read. Its gradient goes to
+the `widened` copy, in which the loop sums it with 32 bits."""
 
 
 @dataclass(frozen=True)
@@ -157,19 +160,44 @@ def with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:
     return inlined(equation, broadcast, [], equation.outvars) if result.ndim > 1 else [equation]
 
 
+def rounded_again(array: jax.Array, widened: jax.Array) -> jax.Array:
+    """Implements `Narrow` by a conversion in each tile, as in the heads of stored runs."""
+    return widened.astype(array.dtype)
+
+
+def without_conversion(array: jax.Array, widened: jax.Array) -> jax.Array:
+    """Implements `Narrow` so that a tile reads the `array` itself, which has half the bytes."""
+    if widened.dtype == array.dtype:
+        return widened
+    return _with_derivative_of(array, widened)
+
+
+@jax.custom_jvp
+def _with_derivative_of(array: jax.Array, widened: jax.Array) -> jax.Array:
+    return array
+
+
+@_with_derivative_of.defjvp
+def _narrowed_tangent(primals: Arrays, tangents: Arrays) -> tuple[jax.Array, jax.Array]:
+    array, _ = primals
+    _, widened_tangent = tangents
+    return array, widened_tangent.astype(array.dtype)
+
+
 def replace_by_tiles(
     graph: Graph,
     region: Region,
     program: Program,
     tiles: Tiles,
     finish: Callable[[jax.Array], jax.Array] = lambda output: output,
+    narrow: Narrow = rounded_again,
 ) -> None:
     """Replaces a `region` by a loop over the `program` of its tiles. Outputs pass `finish`."""
     matmul = region.equations[0]
     is_factor = [any(atom is each for each in matmul.invars) for atom, _ in program.inputs]
 
     def in_tiles(*arrays: jax.Array) -> Arrays:
-        return [*map(finish, _loop(program, tiles, [*arrays], is_factor))]
+        return [*map(finish, _loop(program, tiles, [*arrays], is_factor, narrow))]
 
     inputs = [value.atom for value in program.inputs]
     graph.replace(region.equations, in_tiles, inputs, region.outputs)
@@ -178,7 +206,9 @@ def replace_by_tiles(
 # The loop -----------------------------------------------------------------------------------------
 
 
-def _loop(program: Program, tiles: Tiles, arrays: Arrays, is_factor: list[bool]) -> Arrays:
+def _loop(
+    program: Program, tiles: Tiles, arrays: Arrays, is_factor: list[bool], narrow: Narrow
+) -> Arrays:
     """Returns the whole outputs of `program`. Some of its input `arrays` are the matmul's."""
     has_rows = [isinstance(value.form, Split) for value in program.inputs]
     inputs = [
@@ -201,7 +231,7 @@ def _loop(program: Program, tiles: Tiles, arrays: Arrays, is_factor: list[bool])
         values = [
             rows_in_place(next(remaining), form, shape(atom), tiles.rows)
             if isinstance(form, Split)
-            else whole.astype(array.dtype)
+            else narrow(array, whole)
             for array, whole, (atom, form) in zip(arrays, inputs, program.inputs, strict=True)
         ]
         results = run(program, values, Part(size=len(rows), count=tiles.rows, rows=rows))

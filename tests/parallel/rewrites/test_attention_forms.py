@@ -15,9 +15,10 @@ from research import MeshConfig
 from research.cost.topology import compiling_for
 from research.parallel.kernels import blockwise_attention
 from research.parallel.kernels.blockwise_attention import splash_attention
+from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.mesh import AXES
 from research.parallel.rewrites import attention
-from research.parallel.rewriting import equations_of, is_float, pruned
+from research.parallel.rewriting import equations_of, is_float, pruned, scan_inputs
 from tests.absent_gpus import on_absent_gpu
 from tests.parallel.rewrites.test_attention_rewrite import (
     AS_WRITTEN,
@@ -205,6 +206,27 @@ def test_blocks_take_no_derivative_by_the_maximum_of_a_softmax():
 
     capped = IN_BLOCKS["soft cap"]
     assert comparisons(rewritten(capped, [])) == comparisons(capped)
+
+
+def test_blocks_read_keys_in_bfloat16_and_sum_their_gradients_in_float32():
+    capped = IN_BLOCKS["soft cap"]
+    arrays = inputs(dtype=jnp.bfloat16)
+    equations = gradient_equations(rewritten(capped, []), *arrays)
+    *_, backward = (each for each in equations if each.primitive.name == "scan")
+    constants, carry, _ = scan_inputs(backward, backward.invars)
+
+    def dtypes_of_keys(variables):
+        return {x.aval.dtype.name for x in variables if x.aval.shape == arrays[0].shape}
+
+    assert dtypes_of_keys(constants) == {"bfloat16"}
+    assert dtypes_of_keys(carry) == {"float32"}
+
+    def gradients(function, *arrays):
+        return jax.jit(jax.grad(lambda *x: function(*x, None).sum(), (1, 2)))(*arrays)
+
+    widened = [array.astype(np.float32) for array in arrays[:3]]
+    found = gradients(rewritten(capped, []), *arrays[:3])
+    assert difference(found, gradients(capped, *widened)) < TOLERANCE  # that of any such kernel
 
 
 @pytest.fixture
