@@ -184,9 +184,13 @@ def find_attention(
     if not {"exp", "reduce_sum"} <= {each.primitive.name for each in readers + inner}:
         return None
     region = Region.after(graph, first)
-    devices = math.prod(map(num_parts, ("batch", "heads", "sequence")))
     replace = partial(_replace, graph, region, options)
-    return Costly(replace, "scores", region.gigabytes(devices))
+    return Costly(replace, "scores", region.gigabytes(_num_devices()))
+
+
+def _num_devices() -> int:
+    """Returns the number of devices that divide the scores."""
+    return math.prod(map(num_parts, ("batch", "heads", "sequence")))
 
 
 def _has_more_tokens(first: JaxprEqn, count: int) -> bool:
@@ -212,7 +216,7 @@ def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
         if not (options.general_patterns and _has_more_tokens(first, LONGEST_WHOLE)):
             raise
         cause = "" if platform() == "cpu" else f", {WITHOUT_KERNEL} {reason}"
-    replace_by_blocks(graph, region, BLOCK)
+    replace_by_blocks(graph, region, BLOCK, _num_devices())
     return f"runs blockwise, with its own operations{cause}"
 
 

@@ -16,6 +16,7 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import rule_of, shape
 from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import Program, Step, Value
+from research.parallel.mesh import platform
 from research.parallel.remat import ATTENDED
 from research.parallel.rewrites.attention_pattern import Attention, Labelled
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
@@ -29,9 +30,16 @@ from research.parallel.rewrites.tiling import (
     without_conversion,
 )
 
+LARGEST_BLOCK = 512
+"""Most queries in a block on an accelerator."""
+MAX_SCORES = 2**28
+"""Number of scores on a device up to which a block grows."""
+FEWEST_BLOCKS = 8
 
-def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
-    """Replaces the `region` of an attention by a loop over blocks of at most `block` queries.
+
+def replace_by_blocks(graph: Graph, region: Region, smallest_block: int, devices: int) -> None:
+    """Replaces the `region` of an attention by a loop over blocks of queries. So many `devices`
+    divide its scores.
 
     Raises NearMiss if the table does not prove that.
     """
@@ -44,6 +52,7 @@ def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
     recomputed = _masks_and_biases(graph, region, math.prod(sizes[axis] for axis in axes))
     adapt = partial(with_constant_shift, graph)
     for axis in axes:
+        block = max(smallest_block, _largest_block(sizes[axis], region.size // devices))
         tiles = Tiles.of(sizes[axis], fewest=math.ceil(sizes[axis] / block))
         program = program_of_tile(graph, region, axis, tiles, recomputed, adapt)
         if program is not None:
@@ -51,6 +60,18 @@ def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
             replace_by_tiles(graph, region, program, tiles, named, narrow=without_conversion)
             return
     raise NearMiss("something else reads its scores, or an operation on them may mix queries")
+
+
+def _largest_block(num_queries: int, num_scores: int) -> int:
+    """Returns the number of queries up to which a block may grow, given all scores of a device.
+
+    Each block reads all keys and values, and adds to their gradients. So fewer blocks move fewer
+    bytes, which limit a GPU. A CPU gains nothing from them.
+    """
+    if platform() == "cpu":
+        return 0
+    fitting = MAX_SCORES * num_queries // max(num_scores, 1)
+    return min(LARGEST_BLOCK, fitting, num_queries // FEWEST_BLOCKS)
 
 
 def rows_of_masks(

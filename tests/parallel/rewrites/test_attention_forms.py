@@ -363,6 +363,24 @@ def test_cudnn_gets_nothing_that_it_would_approximate(name):
     assert not calls and AS_WRITTEN in text and reason in text
 
 
+@pytest.mark.parametrize(
+    ("batch", "length", "blocks"),
+    [
+        (1, 8192, 8192 // 512),
+        (1, 2048, 8),
+        (32, 8192, 8192 // 256),  # 32 examples · 4 heads · 256 queries · 8,192 keys = 2²⁸ scores
+        (512, 8192, 8192 // 128),
+    ],
+)
+def test_blocks_on_a_gpu_grow_while_their_scores_are_few(batch, length, blocks, monkeypatch):
+    monkeypatch.setattr(attention, "BLOCK", 128)
+    x = jax.ShapeDtypeStruct((batch, length, HEADS, WIDTH), jnp.bfloat16)
+    with on_absent_gpu("h100"):
+        program = jax.make_jaxpr(rewritten(IN_BLOCKS["soft cap"], []))(x, x, x, None)
+    [loop] = [each for each in program.eqns if each.primitive.name == "scan"]
+    assert loop.params["length"] == blocks
+
+
 def test_widened_queries_get_cudnn_if_nothing_is_lost_or_the_user_asks():
     def widened(q, k, v, _, factor=None):
         q, k = q.astype(np.float32), k.astype(np.float32)
