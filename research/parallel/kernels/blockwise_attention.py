@@ -30,7 +30,7 @@ from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.choices import FAILED, has_fault
 from research.parallel.kernels.custom_kernels import stating_work
 from research.parallel.layout import is_split, partition_spec
-from research.parallel.mesh import summable
+from research.parallel.mesh import platform, summable
 from research.parallel.remat import ATTENDED, SAVED
 from research.parallel.sharded_attention import AXES, heads_for_all_devices
 
@@ -41,6 +41,8 @@ LONGEST_WHOLE = 1024
 MAX_SPANS = 4
 """Number of loops of causal attention. Each one has to be compiled, and eight would save only
 another tenth of the scores."""
+HIDDEN_SCORE = -1e38
+"""The addend of a hidden score. The sum stays finite in float32."""
 
 Visible = Callable[[jax.Array, Tree], jax.Array]
 """`visible(rows, mask_inputs)` says which keys the queries at the positions `rows` attend to,
@@ -149,6 +151,8 @@ def _attend(
         queries, rows = block
         keys, values = (array[:, read].astype(key.dtype) for array in widened)
         mask = visible(rows, mask_inputs)[..., read]
+        if reach is not None and platform() == "cpu":  # stored runs have no `reach`
+            return _attention_on_cpu(queries, keys, values, mask, scale)
         return xla_attention(queries, keys, values, mask=mask, scale=scale)
 
     blocks = query.reshape(batch, count, -1, *rest).swapaxes(0, 1)  # [count, batch, rows, ...]
@@ -158,6 +162,29 @@ def _attend(
         by_span.append(jax.lax.map(recomputed, (blocks[span.blocks], positions[span.blocks])))
     attended = checkpoint_name(jnp.concatenate(by_span), ATTENDED)
     return attended.swapaxes(0, 1).reshape(batch, -1, *rest)[:, :length]
+
+
+def _attention_on_cpu(
+    query: jax.Array, key: jax.Array, value: jax.Array, mask: jax.Array, scale: float | None
+) -> jax.Array:
+    """Returns `xla_attention` for finite scores, in about a fifth less time.
+
+    XLA's CPU backend fuses a matmul with an added mask and a plain softmax, but not with a `where`.
+    """
+    batch, rows, _, width = query.shape
+    key_heads = key.shape[2]
+    # -> [batch, key heads, (heads of a group,) tokens, features]
+    grouped = query.reshape(batch, rows, key_heads, -1, width).transpose(0, 2, 3, 1, 4)
+    key = key.swapaxes(1, 2)
+    value = value.swapaxes(1, 2)
+    scores = jnp.einsum("bhgqd,bhkd->bhgqk", grouped, key, preferred_element_type=jnp.float32)
+    scores *= width**-0.5 if scale is None else scale
+    scores += jnp.where(mask[:, :, None], 0, HIDDEN_SCORE)
+    powers = jnp.exp(scores - jax.lax.stop_gradient(scores.max(-1, keepdims=True)))
+    weights = (powers / powers.sum(-1, keepdims=True)).astype(value.dtype)
+    # `einsum` would swap these operands, and XLA would then transpose the weights.
+    attended = jax.lax.dot_general(weights, value, (((4,), (2,)), ((0, 1), (0, 1))))
+    return attended.transpose(0, 3, 1, 2, 4).reshape(query.shape)
 
 
 def _in_blocks(positions: jax.Array) -> jax.Array:
