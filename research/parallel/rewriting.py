@@ -348,11 +348,12 @@ def inlined(
     def renamed(atoms: Sequence[Atom]) -> list[Atom]:
         return [outer_atoms.get(atom, atom) if isinstance(atom, Var) else atom for atom in atoms]
 
+    def moved_outside(inner: JaxprEqn) -> JaxprEqn:
+        results = cast(list[Var], renamed(inner.outvars))
+        return inner.replace(renamed(inner.invars), results, source_info=source)
+
     source = jax_internals.source_of(equation)
-    return [
-        inner.replace(renamed(inner.invars), renamed(inner.outvars), source_info=source)
-        for inner in jaxpr.eqns
-    ]
+    return [*map(moved_outside, jaxpr.eqns)]
 
 
 def as_call(equation: JaxprEqn, function: Callable[..., Tree]) -> JaxprEqn:
