@@ -30,7 +30,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn, cast
 
 import jax
 import jax.numpy as jnp
@@ -271,7 +271,8 @@ class _OfScan(Cut):
         super().__init__(graph, others)
         self._follow_gradients()
         self._scan = scan
-        self._constants, self._first_carry, self._stacks = scan_inputs(scan, scan.invars)
+        operands = cast(list[Var], scan.invars)
+        self._constants, self._first_carry, self._stacks = scan_inputs(scan, operands)
         self._slots = scan.outvars[: len(self._first_carry)]
         self.sent = self._slots
         stacked_results = scan.outvars[len(self._slots) :]
