@@ -252,9 +252,22 @@ def test_blocks_that_skip_hidden_keys_have_the_plain_results(name, four_spans):
     assert "runs in blocks, causal" in notes[0].text
 
 
-def test_blocks_that_skip_hidden_keys_have_the_results_of_one_device_on_a_mesh(four_spans):
-    with jax.set_mesh(MeshConfig(data=2, tensor=4).build()):
-        assert_same_results(like_transformers, notes := [], inputs())
+@pytest.mark.parametrize(
+    ("name", "mesh"),
+    [("transformers", {"data": 2, "tensor": 4}), ("window", {"data": 2, "context": 4})],
+)
+def test_blocks_that_skip_hidden_keys_have_the_results_of_one_device(name, mesh, four_spans):
+    with jax.set_mesh(MeshConfig(**mesh).build()):
+        assert_same_results(SKIPS_KEYS[name], notes := [], inputs())
+    assert "runs in blocks, causal" in notes[0].text
+
+
+def test_blocks_that_skip_hidden_keys_run_in_a_scan_over_layers(four_spans):
+    def layers(q, k, v, present):
+        layer = jax.checkpoint(lambda x, _: (like_transformers(x, k, v, present), None))
+        return jax.lax.scan(layer, q, length=2)[0]
+
+    assert_same_results(layers, notes := [], inputs())
     assert notes[0].text.endswith("causal, with a mask")
 
 
