@@ -5,6 +5,9 @@ not need O(n²) memory*, arXiv:2112.05682. Only the scores of `BLOCK` queries ex
 backward pass computes them again. So memory grows with the length of the sequence, not with its
 square. Every block has whole rows, and its own softmax.
 
+A loop needs equal shapes in all iterations. So causal attention runs in a few loops, of which each
+reads only the keys up to its last query. Four loops compute 10 of 16 parts of the scores.
+
 `splash_attention` is flash attention on TPUs, by the splash kernels of JAX. Dao et al. 2022,
 arXiv:2205.14135. The kernels keep no scores in memory, and leave out the blocks of scores that the
 causal mask or a window hides.
@@ -12,19 +15,22 @@ causal mask or a window hides.
 
 import math
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from itertools import pairwise
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
+from research.base import Tree
 from research.parallel.compilation import lacks_bfloat16
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.choices import FAILED, has_fault
 from research.parallel.kernels.custom_kernels import stating_work
 from research.parallel.layout import is_split, partition_spec
-from research.parallel.mesh import summable
+from research.parallel.mesh import platform, summable
 from research.parallel.remat import ATTENDED, SAVED
 from research.parallel.sharded_attention import AXES, heads_for_all_devices
 
@@ -32,22 +38,43 @@ BLOCK = 128
 """Rows of scores that are in memory at once, per head."""
 LONGEST_WHOLE = 1024
 """Longest sequence whose scores are computed at once, and saved for the backward pass."""
+MAX_SPANS = 4
+"""Number of loops of causal attention. Each one has to be compiled, and eight would save only
+another tenth of the scores."""
+HIDDEN_SCORE = -1e38
+"""The addend of a hidden score. The sum stays finite in float32."""
 
-Visible = Callable[[jax.Array, Any], jax.Array]
+Visible = Callable[[jax.Array, Tree], jax.Array]
 """`visible(rows, mask_inputs)` says which keys the queries at the positions `rows` attend to,
 bool [batch or 1, 1, rows, keys]."""
 
 
-def xla_attention(query: jax.Array, key: jax.Array, value: jax.Array, **masks: Any) -> jax.Array:
+def xla_attention(
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    *,
+    mask: jax.Array | None = None,
+    scale: float | None = None,
+    is_causal: bool = False,
+    local_window_size: tuple[int, int] | None = None,
+) -> jax.Array:
     """Returns `jax.nn.dot_product_attention` by XLA's own operations, on any device.
 
     For bfloat16, JAX demands a kind of matmul that XLA refuses before the A100. There the inputs
     are widened to float32.
     """
+    attend = partial(
+        jax.nn.dot_product_attention,
+        mask=mask,
+        scale=scale,
+        is_causal=is_causal,
+        local_window_size=local_window_size,
+    )
     if query.dtype == jnp.bfloat16 and lacks_bfloat16():
         widened = (array.astype(jnp.float32) for array in (query, key, value))
-        return jax.nn.dot_product_attention(*widened, **masks).astype(query.dtype)
-    return jax.nn.dot_product_attention(query, key, value, **masks)
+        return attend(*widened).astype(query.dtype)
+    return attend(query, key, value)
 
 
 def blockwise_attention(
@@ -55,35 +82,44 @@ def blockwise_attention(
     key: jax.Array,
     value: jax.Array,
     visible: Visible,
-    mask_inputs: Any,
+    mask_inputs: Tree,
     scale: float | None = None,
+    *,
+    reach: int | None = None,
 ) -> jax.Array:
     """Returns the attention of `query` [batch, sequence, heads, head_dim] to the `visible` keys.
 
-    `mask_inputs` are all arrays that `visible` reads: scalars, or [batch or 1, ...].
+    `mask_inputs` are all arrays that `visible` reads: scalars, or [batch or 1, ...]. Pass `reach`
+    if a query sees at most so many keys, which end with its own. Blocks then skip most other keys,
+    and a query that sees no key gets an arbitrary finite result.
     """
     positions = jnp.arange(query.shape[1])
     if not is_split("sequence"):
-        return _attend(query, key, value, positions, mask_inputs, visible, scale)
+        return _attend(query, key, value, positions, mask_inputs, visible, scale, reach)
     # Each device loops over its own queries. XLA's partitioner would sum the gradients of keys and
     # values over the devices in every iteration.
     mesh = jax.sharding.get_abstract_mesh()
     spec = partition_spec(AXES, query.shape, mesh, strict=False)
-    of_keys = jax.P(spec[0], None, spec[2])
-    mask_specs = jax.tree.map(
-        lambda f: jax.P(spec[0]) if f.ndim and len(f) > 1 else jax.P(), mask_inputs
-    )
-    key, value = (summable(heads_for_all_devices(x) if spec[2] else x) for x in (key, value))
+    batch_axes, sequence_axes, head_axes = spec[:3]
+    of_keys = jax.P(batch_axes, None, head_axes)
+
+    def spec_of(mask_input: jax.Array) -> jax.P:
+        has_examples = mask_input.ndim > 0 and len(mask_input) > 1
+        return jax.P(batch_axes) if has_examples else jax.P()
+
+    mask_specs = jax.tree.map(spec_of, mask_inputs)
+    key, value = (summable(heads_for_all_devices(x) if head_axes else x) for x in (key, value))
 
     def local(
-        query: jax.Array, key: jax.Array, value: jax.Array, rows: jax.Array, mask_inputs: Any
+        query: jax.Array, key: jax.Array, value: jax.Array, rows: jax.Array, mask_inputs: Tree
     ) -> jax.Array:
-        key, value = key.astype(query.dtype), value.astype(query.dtype)
+        key = key.astype(query.dtype)
+        value = value.astype(query.dtype)
         return _attend(query, key, value, rows, mask_inputs, visible, scale)
 
     return jax.shard_map(
         local,
-        in_specs=(spec, of_keys, of_keys, jax.P(spec[1]), mask_specs),
+        in_specs=(spec, of_keys, of_keys, jax.P(sequence_axes), mask_specs),
         out_specs=spec,
         axis_names={*mesh.axis_names} - {*mesh.manual_axes},
         check_vma=False,
@@ -95,15 +131,15 @@ def _attend(
     key: jax.Array,
     value: jax.Array,
     positions: jax.Array,
-    mask_inputs: Any,
+    mask_inputs: Tree,
     visible: Visible,
     scale: float | None,
+    reach: int | None = None,
 ) -> jax.Array:
     batch, length, *rest = query.shape
     count = math.ceil(length / BLOCK)
-    padding = -length % count
-    query = jnp.pad(query, ((0, 0), (0, padding), (0, 0), (0, 0)))
-    positions = jnp.pad(positions, (0, padding)).reshape(count, -1)
+    query = jnp.pad(query, ((0, 0), (0, -length % count), (0, 0), (0, 0)))
+    positions = _in_blocks(positions)
     # Masks are equal in all layers, so JAX would compute those of all blocks before the loop over
     # layers, in quadratic memory. This zero depends on the layer. XLA removes it, unlike a barrier.
     positions += jnp.count_nonzero(query[..., :0])
@@ -111,19 +147,92 @@ def _attend(
     # The loop sums the gradients of keys and values in the type that they have outside of it.
     widened = key.astype(jnp.float32), value.astype(jnp.float32)
 
-    @jax.checkpoint
-    def of_block(block: tuple[jax.Array, jax.Array]) -> jax.Array:
+    def of_block(read: slice, block: tuple[jax.Array, jax.Array]) -> jax.Array:
         queries, rows = block
-        keys, values = (array.astype(key.dtype) for array in widened)
-        return xla_attention(queries, keys, values, mask=visible(rows, mask_inputs), scale=scale)
+        keys, values = (array[:, read].astype(key.dtype) for array in widened)
+        mask = visible(rows, mask_inputs)[..., read]
+        if reach is not None and platform() == "cpu":  # stored runs have no `reach`
+            return _attention_on_cpu(queries, keys, values, mask, scale)
+        return xla_attention(queries, keys, values, mask=mask, scale=scale)
 
     blocks = query.reshape(batch, count, -1, *rest).swapaxes(0, 1)  # [count, batch, rows, ...]
-    attended = checkpoint_name(jax.lax.map(of_block, (blocks, positions)), ATTENDED)
+    by_span = []
+    for span in _spans(length, reach):
+        recomputed = jax.checkpoint(partial(of_block, span.keys))
+        by_span.append(jax.lax.map(recomputed, (blocks[span.blocks], positions[span.blocks])))
+    attended = checkpoint_name(jnp.concatenate(by_span), ATTENDED)
     return attended.swapaxes(0, 1).reshape(batch, -1, *rest)[:, :length]
 
 
-SMALLEST_BLOCK, LARGEST_BLOCK = 128, 512
-"""Queries and keys in a block of scores."""
+def _attention_on_cpu(
+    query: jax.Array, key: jax.Array, value: jax.Array, mask: jax.Array, scale: float | None
+) -> jax.Array:
+    """Returns `xla_attention` for finite scores, in about a fifth less time.
+
+    XLA's CPU backend fuses a matmul with an added mask and a plain softmax, but not with a `where`.
+    """
+    batch, rows, _, width = query.shape
+    key_heads = key.shape[2]
+    # -> [batch, key heads, (heads of a group,) tokens, features]
+    grouped = query.reshape(batch, rows, key_heads, -1, width).transpose(0, 2, 3, 1, 4)
+    key = key.swapaxes(1, 2)
+    value = value.swapaxes(1, 2)
+    scores = jnp.einsum("bhgqd,bhkd->bhgqk", grouped, key, preferred_element_type=jnp.float32)
+    scores *= width**-0.5 if scale is None else scale
+    scores += jnp.where(mask[:, :, None], 0, HIDDEN_SCORE)
+    powers = jnp.exp(scores - jax.lax.stop_gradient(scores.max(-1, keepdims=True)))
+    weights = (powers / powers.sum(-1, keepdims=True)).astype(value.dtype)
+    # `einsum` would swap these operands, and XLA would then transpose the weights.
+    attended = jax.lax.dot_general(weights, value, (((4,), (2,)), ((0, 1), (0, 1))))
+    return attended.transpose(0, 3, 1, 2, 4).reshape(query.shape)
+
+
+def _in_blocks(positions: jax.Array) -> jax.Array:
+    """Returns some `positions` as [blocks, rows]. Zeros fill the end."""
+    count = math.ceil(len(positions) / BLOCK)
+    return jnp.pad(positions, (0, -len(positions) % count)).reshape(count, -1)
+
+
+class _Span(NamedTuple):
+    """The blocks of queries in one loop, and the keys that they read."""
+
+    blocks: slice
+    keys: slice
+
+
+def num_spans(length: int) -> int:
+    """Returns the number of loops for causal attention over a sequence of this `length`."""
+    return min(max(length // LONGEST_WHOLE, 1), MAX_SPANS)
+
+
+def _spans(length: int, reach: int | None) -> list[_Span]:
+    if reach is None:
+        return [_Span(blocks=slice(None), keys=slice(None))]
+    num_blocks = math.ceil(length / BLOCK)
+    rows = math.ceil(length / num_blocks)
+    count = num_spans(length)
+    borders = [num_blocks * number // count for number in range(count + 1)]
+    return [
+        _Span(blocks=slice(start, stop), keys=slice(max(start * rows - reach + 1, 0), stop * rows))
+        for start, stop in pairwise(borders)
+    ]
+
+
+def sees_any_key(visible: Visible, mask_inputs: Tree, length: int) -> jax.Array:
+    """Returns whether each of `length` queries has a `visible` key: [batch or 1, length, 1, 1]."""
+
+    def of_block(rows: jax.Array) -> jax.Array:
+        return visible(rows, mask_inputs).any(axis=(1, 3))
+
+    by_block = jax.lax.map(of_block, _in_blocks(jnp.arange(length)))  # [blocks, batch or 1, rows]
+    return jax.lax.collapse(by_block.swapaxes(0, 1), 1)[:, :length, None, None]
+
+
+# Splash attention ---------------------------------------------------------------------------------
+
+SMALLEST_BLOCK = 128
+"""Fewest queries and keys in a block of scores. The sequence is padded to a multiple of it."""
+LARGEST_BLOCK = 512
 WIDEST_SPLASH_HEAD = 256
 
 
@@ -148,17 +257,25 @@ def splash_attention(
     batch, length, heads, size = query.shape
     padding = -length % SMALLEST_BLOCK
     if padding and not is_causal and documents is None:
-        documents = jnp.zeros((batch, length), jnp.int32)
-    shape, block = (length + padding,) * 2, math.gcd(length + padding, LARGEST_BLOCK)
-    mask: Any = splash.CausalMask(shape) if is_causal else splash.FullMask(shape)
+        documents = jnp.zeros((batch, length), jnp.int32)  # the padding gets another number
+    padded_length = length + padding
+    block = math.gcd(padded_length, LARGEST_BLOCK)
+    shape = padded_length, padded_length
+    mask: splash.Mask = splash.CausalMask(shape) if is_causal else splash.FullMask(shape)
     if window is not None:
         mask = splash.LocalMask(shape, (window - 1, 0), 0)
     # The fused backward kernel would store the gradient of the queries once per block of keys.
-    names = ("q", "kv", "q_dkv", "kv_dkv", "q_dq", "kv_dq")
-    blocks: dict[str, Any] = {f"block_{name}": block for name in names}
+    block_sizes = splash.BlockSizes(
+        block_q=block,
+        block_kv=block,
+        block_q_dkv=block,
+        block_kv_dkv=block,
+        block_q_dq=block,
+        block_kv_dq=block,
+    )
     kernel = splash.make_splash_mha_single_device(
         splash.MultiHeadMask([mask] * heads),
-        block_sizes=splash.BlockSizes(**blocks),
+        block_sizes=block_sizes,
         residual_checkpoint_name=SAVED,
         interpret=interpret,
     )
@@ -171,9 +288,9 @@ def splash_attention(
     # -> [batch, heads, sequence, head_dim]
     widths = ((0, 0), (0, padding), (0, 0), (0, 0))
     arrays = [jnp.pad(x, widths).swapaxes(1, 2) for x in (scaled, key, value)]
-    scores = _computed_blocks(shape[0] // block, block, is_causal, window) * block**2
+    scores = _computed_blocks(padded_length // block, block, is_causal, window) * block**2
     with stating_work(2 * batch * heads * scores * size):
-        attended: Any = jax.vmap(kernel)(*arrays, segments)
+        attended = cast(jax.Array, jax.vmap(kernel)(*arrays, segments))  # it has no residuals
     return attended.swapaxes(1, 2)[:, :length]
 
 

@@ -5,18 +5,41 @@ dropout. Each block also computes its own rows of the masks and the random numbe
 """
 
 import math
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import JaxprEqn
 
+from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import rule_of, shape
+from research.parallel.dimensions.splits import Split
+from research.parallel.dimensions.steps import Program, Step, Value
+from research.parallel.mesh import platform
 from research.parallel.remat import ATTENDED
+from research.parallel.rewrites.attention_pattern import Attention, Labelled
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
-from research.parallel.rewrites.tiling import Region, Tiles, program_of_tile, replace_by_tiles
+from research.parallel.rewrites.tiling import (
+    Region,
+    Tiles,
+    program_of_tile,
+    replace_by_tiles,
+    with_constant_shift,
+    with_small_iota,
+    without_conversion,
+)
+
+LARGEST_BLOCK = 512
+"""Most queries in a block on an accelerator."""
+MAX_SCORES = 2**28
+"""Number of scores on a device up to which a block grows."""
+FEWEST_BLOCKS = 8
 
 
-def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
-    """Replaces the `region` of an attention by a loop over blocks of at most `block` queries.
+def replace_by_blocks(graph: Graph, region: Region, smallest_block: int, devices: int) -> None:
+    """Replaces the `region` of an attention by a loop over blocks of queries. So many `devices`
+    divide its scores.
 
     Raises NearMiss if the table does not prove that.
     """
@@ -27,13 +50,53 @@ def replace_by_blocks(graph: Graph, region: Region, block: int) -> None:
     # The two longest axes are the queries and the keys. The softmax fails the proof for the keys.
     axes = sorted(free_axes, key=lambda axis: -sizes[axis])[:2]
     recomputed = _masks_and_biases(graph, region, math.prod(sizes[axis] for axis in axes))
+    adapt = partial(with_constant_shift, graph)
     for axis in axes:
+        block = max(smallest_block, _largest_block(sizes[axis], region.size // devices))
         tiles = Tiles.of(sizes[axis], fewest=math.ceil(sizes[axis] / block))
-        program = program_of_tile(graph, region, axis, tiles, recomputed)
+        program = program_of_tile(graph, region, axis, tiles, recomputed, adapt)
         if program is not None:
-            replace_by_tiles(graph, region, program, tiles, lambda y: checkpoint_name(y, ATTENDED))
+            named = partial(checkpoint_name, name=ATTENDED)
+            replace_by_tiles(graph, region, program, tiles, named, narrow=without_conversion)
             return
     raise NearMiss("something else reads its scores, or an operation on them may mix queries")
+
+
+def _largest_block(num_queries: int, num_scores: int) -> int:
+    """Returns the number of queries up to which a block may grow, given all scores of a device.
+
+    Each block reads all keys and values, and adds to their gradients. So fewer blocks move fewer
+    bytes, which limit a GPU. A CPU gains nothing from them.
+    """
+    if platform() == "cpu":
+        return 0
+    fitting = MAX_SCORES * num_queries // max(num_scores, 1)
+    return min(LARGEST_BLOCK, fitting, num_queries // FEWEST_BLOCKS)
+
+
+def rows_of_masks(
+    graph: Graph, region: Region, attention: Attention, masks: Sequence[Labelled]
+) -> Program:
+    """Returns the program that computes some queries' rows of the `masks`, from whole inputs."""
+    num_queries = attention.sizes[attention.queries]
+    recomputed = _masks_and_biases(graph, region, num_queries * attention.sizes[attention.keys])
+    proof = Proof(Options(num_queries))
+    for equation in reversed(recomputed):
+        proof.add([*map(Step.whole, with_small_iota(equation))])
+    large = {result for equation in recomputed for result in equation.outvars}
+    outputs = [Value(mask.array, _place_of_queries(attention, mask)) for mask in masks]
+    program = proof.program(outputs, early=large, of_batch=large)
+    whole_inputs = dict.fromkeys(Value(atom, None) for atom, _ in program.inputs)
+    return replace(program, inputs=[*whole_inputs])
+
+
+def _place_of_queries(attention: Attention, mask: Labelled) -> Split | None:
+    """Returns where a `mask` has the queries, or None if it has one row for all of them."""
+    for number, axis in enumerate(mask.axes):
+        if attention.queries in axis and shape(mask.array)[number] > 1:
+            minor_labels = axis[axis.index(attention.queries) + 1 :]
+            return Split(number, stride=attention.size(minor_labels))
+    return None
 
 
 def _masks_and_biases(graph: Graph, region: Region, pairs: int) -> list[JaxprEqn]:

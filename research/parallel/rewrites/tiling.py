@@ -12,7 +12,7 @@ or the tokens of an LM head. Microbatches use the same proof for examples.
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
 from typing import NamedTuple
@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, Var
 
-from research.parallel.dimensions.execution import run
+from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, rows_first, rows_in_place
@@ -31,6 +31,9 @@ from research.parallel.rewrites.patterns import Graph, has_size
 from research.parallel.rewriting import inlined, needed_for, shape_of
 
 Arrays = list[jax.Array]
+Narrow = Callable[[jax.Array, jax.Array], jax.Array]
+"""`narrow(array, widened)` returns the values of an array that all tiles read. Its gradient goes to
+the `widened` copy, in which the loop sums it with 32 bits."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +100,7 @@ def program_of_tile(
     axis: int,
     tiles: Tiles,
     recomputed: Sequence[JaxprEqn],
-    adapt: Callable[[Step], Step] = lambda step: step,
+    adapt: Callable[[Step], Step],
 ) -> Program | None:
     """Returns the program of one tile along an `axis` of the matmul's result. Returns None unless
     the table proves the region, and its outputs are small.
@@ -120,7 +123,7 @@ def program_of_tile(
             steps = proof.prove(equation, [*map(proof.fact, equation.invars)])
             proof.add([*map(adapt, steps)])
         elif id(equation) in beside:
-            proof.add([*map(Step.whole, _with_small_iota(equation))])
+            proof.add([*map(Step.whole, with_small_iota(equation))])
             large.update(equation.outvars)
     values = [Value(variable, proof.fact(variable)) for variable in region.outputs]
     is_proven = all(type(form) is Split or form is Reduction.SUM for _, form in values)
@@ -129,7 +132,21 @@ def program_of_tile(
     return proof.program(values, early=large, of_batch=large)
 
 
-def _with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:
+def with_constant_shift(graph: Graph, step: Step) -> Step:
+    """Returns a step that stops the gradient, if it is the maximum that a softmax subtracts.
+
+    That gradient is zero, but takes several passes over a tile to compute.
+    """
+    if id(step.equation) not in graph.shifts:
+        return step
+
+    def maximum(operands: Arrays, _: Part) -> Arrays:
+        return bind(step.equation, jax.lax.stop_gradient(operands))
+
+    return replace(step, function=maximum)
+
+
+def with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:
     """Returns an `iota` as the broadcast of a vector, of which a tile can take its rows."""
     if equation.primitive.name != "iota":
         return [equation]
@@ -143,19 +160,44 @@ def _with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:
     return inlined(equation, broadcast, [], equation.outvars) if result.ndim > 1 else [equation]
 
 
+def rounded_again(array: jax.Array, widened: jax.Array) -> jax.Array:
+    """Implements `Narrow` by a conversion in each tile, as in the heads of stored runs."""
+    return widened.astype(array.dtype)
+
+
+def without_conversion(array: jax.Array, widened: jax.Array) -> jax.Array:
+    """Implements `Narrow` so that a tile reads the `array` itself, which has half the bytes."""
+    if widened.dtype == array.dtype:
+        return widened
+    return _with_derivative_of(array, widened)
+
+
+@jax.custom_jvp
+def _with_derivative_of(array: jax.Array, widened: jax.Array) -> jax.Array:
+    return array
+
+
+@_with_derivative_of.defjvp
+def _narrowed_tangent(primals: Arrays, tangents: Arrays) -> tuple[jax.Array, jax.Array]:
+    array, _ = primals
+    _, widened_tangent = tangents
+    return array, widened_tangent.astype(array.dtype)
+
+
 def replace_by_tiles(
     graph: Graph,
     region: Region,
     program: Program,
     tiles: Tiles,
     finish: Callable[[jax.Array], jax.Array] = lambda output: output,
+    narrow: Narrow = rounded_again,
 ) -> None:
     """Replaces a `region` by a loop over the `program` of its tiles. Outputs pass `finish`."""
     matmul = region.equations[0]
     is_factor = [any(atom is each for each in matmul.invars) for atom, _ in program.inputs]
 
     def in_tiles(*arrays: jax.Array) -> Arrays:
-        return [*map(finish, _loop(program, tiles, [*arrays], is_factor))]
+        return [*map(finish, _loop(program, tiles, [*arrays], is_factor, narrow))]
 
     inputs = [value.atom for value in program.inputs]
     graph.replace(region.equations, in_tiles, inputs, region.outputs)
@@ -164,7 +206,9 @@ def replace_by_tiles(
 # The loop -----------------------------------------------------------------------------------------
 
 
-def _loop(program: Program, tiles: Tiles, arrays: Arrays, is_factor: list[bool]) -> Arrays:
+def _loop(
+    program: Program, tiles: Tiles, arrays: Arrays, is_factor: list[bool], narrow: Narrow
+) -> Arrays:
     """Returns the whole outputs of `program`. Some of its input `arrays` are the matmul's."""
     has_rows = [isinstance(value.form, Split) for value in program.inputs]
     inputs = [
@@ -187,7 +231,7 @@ def _loop(program: Program, tiles: Tiles, arrays: Arrays, is_factor: list[bool])
         values = [
             rows_in_place(next(remaining), form, shape(atom), tiles.rows)
             if isinstance(form, Split)
-            else whole.astype(array.dtype)
+            else narrow(array, whole)
             for array, whole, (atom, form) in zip(arrays, inputs, program.inputs, strict=True)
         ]
         results = run(program, values, Part(size=len(rows), count=tiles.rows, rows=rows))

@@ -13,10 +13,12 @@ from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh, use_abstr
 import research
 from research import MeshConfig
 from research.cost.topology import compiling_for
+from research.parallel.kernels import blockwise_attention
 from research.parallel.kernels.blockwise_attention import splash_attention
+from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.mesh import AXES
 from research.parallel.rewrites import attention
-from research.parallel.rewriting import equations_of
+from research.parallel.rewriting import equations_of, is_float, pruned, scan_inputs
 from tests.absent_gpus import on_absent_gpu
 from tests.parallel.rewrites.test_attention_rewrite import (
     AS_WRITTEN,
@@ -24,6 +26,7 @@ from tests.parallel.rewrites.test_attention_rewrite import (
     HEADS,
     LEFT,
     LENGTH,
+    REPLACED,
     WIDTH,
     assert_same_results,
     by_einsum,
@@ -190,6 +193,108 @@ def test_no_layer_of_a_scan_keeps_a_value_for_all_pairs_of_tokens():
     assert not has_all_pairs(rewritten(loss, []))
 
 
+def gradient_equations(function, *arrays):
+    program = jax.make_jaxpr(jax.grad(lambda *x: function(*x).sum(), (0, 1, 2)))(*arrays)
+    return [*equations_of(pruned(program.jaxpr)[0])]
+
+
+def test_blocks_take_no_derivative_by_the_maximum_of_a_softmax():
+    # That derivative compares the scores with their maximum. The plain program has none.
+    def comparisons(function):
+        equations = gradient_equations(function, *inputs())
+        return sum(each.primitive.name == "eq" and is_float(each.invars[0]) for each in equations)
+
+    capped = IN_BLOCKS["soft cap"]
+    assert comparisons(rewritten(capped, [])) == comparisons(capped)
+
+
+def test_blocks_read_keys_in_bfloat16_and_sum_their_gradients_in_float32():
+    capped = IN_BLOCKS["soft cap"]
+    arrays = inputs(dtype=jnp.bfloat16)
+    equations = gradient_equations(rewritten(capped, []), *arrays)
+    *_, backward = (each for each in equations if each.primitive.name == "scan")
+    constants, carry, _ = scan_inputs(backward, backward.invars)
+
+    def dtypes_of_keys(variables):
+        return {x.aval.dtype.name for x in variables if x.aval.shape == arrays[0].shape}
+
+    assert dtypes_of_keys(constants) == {"bfloat16"}
+    assert dtypes_of_keys(carry) == {"float32"}
+
+    def gradients(function, *arrays):
+        return jax.jit(jax.grad(lambda *x: function(*x, None).sum(), (1, 2)))(*arrays)
+
+    widened = [array.astype(np.float32) for array in arrays[:3]]
+    found = gradients(rewritten(capped, []), *arrays[:3])
+    assert difference(found, gradients(capped, *widened)) < TOLERANCE  # that of any such kernel
+
+
+@pytest.fixture
+def four_spans(monkeypatch):
+    monkeypatch.setattr(blockwise_attention, "LONGEST_WHOLE", 3)
+    monkeypatch.setattr(blockwise_attention, "BLOCK", 2)
+
+
+SKIPS_KEYS = {
+    "transformers": like_transformers,  # an added mask, which hides some rows wholly
+    "keras": like_keras,
+    "tunix": like_tunix,
+    "packed": packed,
+    "two selections": with_two_selections,
+    "odd length": shortened(like_transformers, 15),
+    "window": REPLACED["window"][0],
+}
+
+
+@pytest.mark.parametrize("name", SKIPS_KEYS)
+def test_blocks_that_skip_hidden_keys_have_the_plain_results(name, four_spans):
+    assert_same_results(SKIPS_KEYS[name], notes := [], inputs())
+    assert "runs in blocks, causal" in notes[0].text
+
+
+@pytest.mark.parametrize(
+    ("name", "mesh"),
+    [("transformers", {"data": 2, "tensor": 4}), ("window", {"data": 2, "context": 4})],
+)
+def test_blocks_that_skip_hidden_keys_have_the_results_of_one_device(name, mesh, four_spans):
+    with jax.set_mesh(MeshConfig(**mesh).build()):
+        assert_same_results(SKIPS_KEYS[name], notes := [], inputs())
+    assert "runs in blocks, causal" in notes[0].text
+
+
+def test_blocks_that_skip_hidden_keys_run_in_a_scan_over_layers(four_spans):
+    def layers(q, k, v, present):
+        layer = jax.checkpoint(lambda x, _: (like_transformers(x, k, v, present), None))
+        return jax.lax.scan(layer, q, length=2)[0]
+
+    assert_same_results(layers, notes := [], inputs())
+    assert notes[0].text.endswith("causal, with a mask")
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "keys"),
+    [
+        (like_transformers, attention.DEFAULTS, {4, 8, 12, 16}),
+        (packed, attention.DEFAULTS, {4, 8, 4 + 6}),  # the window has 6 keys before a query's own
+        (by_einsum, attention.DEFAULTS, {4, 8, 12, 16}),
+        (by_einsum, BASIC, {16}),  # a stored run keeps its program
+    ],
+)
+def test_a_span_of_four_queries_reads_only_the_keys_of_its_band(
+    function, options, keys, four_spans
+):
+    equations = gradient_equations(rewritten(function, [], options), *inputs())
+    powers = [each.outvars[0].aval for each in equations if each.primitive.name == "exp"]
+    assert {array.shape[-1] for array in powers} == keys
+
+
+@pytest.mark.parametrize("name", ["keras", "tunix", "packed"])
+def test_blocks_that_skip_hidden_keys_compute_their_own_rows_of_a_mask(name, four_spans):
+    equations = gradient_equations(rewritten(SKIPS_KEYS[name], []), *inputs())
+    shapes = [result.aval.shape for each in equations for result in each.outvars]
+    assert not any(shape.count(LENGTH) > 1 for shape in shapes)
+
+
 WITH_MASK = (2, 1, LENGTH, LENGTH)
 IN_CUDNN = {
     "transformers": (like_transformers, "CAUSAL", None, WITH_MASK),
@@ -269,6 +374,24 @@ def test_cudnn_gets_nothing_that_it_would_approximate(name):
     options = attention.AttentionOptions(bfloat16_attention=True)
     calls, text = on_h100(function, options, np.float32)
     assert not calls and AS_WRITTEN in text and reason in text
+
+
+@pytest.mark.parametrize(
+    ("batch", "length", "blocks"),
+    [
+        (1, 8192, 8192 // 512),
+        (1, 2048, 8),
+        (32, 8192, 8192 // 256),  # 32 examples · 4 heads · 256 queries · 8,192 keys = 2²⁸ scores
+        (512, 8192, 8192 // 128),
+    ],
+)
+def test_blocks_on_a_gpu_grow_while_their_scores_are_few(batch, length, blocks, monkeypatch):
+    monkeypatch.setattr(attention, "BLOCK", 128)
+    x = jax.ShapeDtypeStruct((batch, length, HEADS, WIDTH), jnp.bfloat16)
+    with on_absent_gpu("h100"):
+        program = jax.make_jaxpr(rewritten(IN_BLOCKS["soft cap"], []))(x, x, x, None)
+    [loop] = [each for each in program.eqns if each.primitive.name == "scan"]
+    assert loop.params["length"] == blocks
 
 
 def test_widened_queries_get_cudnn_if_nothing_is_lost_or_the_user_asks():
