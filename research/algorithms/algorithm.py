@@ -48,6 +48,7 @@ from research.data.source import Workers, as_bytes, read_rows, reading
 from research.data.streams import Stream, StreamBatches
 from research.errors import UserError
 from research.hosts.launcher.supervision import expect_slow_steps
+from research.hosts.system.cpu import release_freed_memory
 from research.learner import Batch, Learner, ModelConfig, StepMetrics, num_rows
 from research.learner.evaluation.totals import Sums, evaluate, sums_of
 from research.learner.objectives import Turns, parts_of_evaluation
@@ -517,6 +518,7 @@ class Training:
                 start, options = time.perf_counter(), (self.deterministic, self.traced)
                 programs[layout.count] = compile_on_all_processes(self._lowered_at(first), *options)
                 self.compiling_seconds += time.perf_counter() - start
+                release_freed_memory()
         program, *others = programs.values()
         if reduce_metrics is None and not others:
             return program

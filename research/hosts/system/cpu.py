@@ -139,6 +139,15 @@ def keep_freed_memory() -> bool:
     return bool(kept)
 
 
+def release_freed_memory() -> None:
+    """Returns all freed memory to the system, if the C library is glibc.
+
+    The threads of XLA's compiler leave hundreds of MB in their own arenas, which no step reuses.
+    """
+    with contextlib.suppress(AttributeError, OSError, TypeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def run_in_calling_thread() -> None:
     """Makes programs for a single CPU device run in the thread that calls them.
 

@@ -4,6 +4,7 @@ import json
 import os
 import platform
 import socket
+import subprocess
 import sys
 
 import pytest
@@ -115,3 +116,24 @@ def test_only_a_send_buffer_that_is_too_small_is_widened():
         before = size(other)
         widen_send_buffers()
         assert size(narrow) >= 4 * 2**16 and size(other) == before
+
+
+RELEASING = """
+from research.hosts.system import cpu
+
+def resident_megabytes():
+    with open("/proc/self/statm") as file:
+        return int(file.read().split()[1]) * 4096 / 1e6
+
+cpu.keep_freed_memory()
+block = b"x" * 10**8
+del block
+kept = resident_megabytes()
+cpu.release_freed_memory()
+print(kept - resident_megabytes())
+"""
+
+
+def test_memory_that_malloc_has_kept_returns_to_the_system():
+    released = subprocess.check_output([sys.executable, "-c", RELEASING], text=True)
+    assert float(released) > 90  # of the block's 100 MB
