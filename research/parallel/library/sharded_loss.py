@@ -1,6 +1,7 @@
 """Turns any loss into a sum over parts of the batch, which `parallel/step.py` computes on a mesh.
 
-A run's loss is a sum and a count already. A user's loss is divided by `microbatches/`:
+A run's loss is a sum and a count already. A user's loss is divided by `microbatches/`. A *part* is
+a microbatch, or the examples of it that one device or one stage computes:
 
     loss = sum(errors(weights, batch) * mask) / sum(mask)
 
@@ -11,6 +12,9 @@ A run's loss is a sum and a count already. A user's loss is divided by `microbat
 The gradient of the loss is then that of Σ total of a part · ∂loss/∂total. The last factor is the
 cotangent. It is known in advance here, since the loss is linear in the total. Otherwise, as for a
 contrastive loss, it takes a first forward pass.
+
+`ShardedLoss` chooses between `_at_once` and `_in_parts`. Both state the work of a part as an
+`OfPart`. `_summed_function` prepares that for `step.py`, and `_sum` runs it over the batch.
 """
 
 from collections.abc import Callable
@@ -81,7 +85,8 @@ class ShardedLoss:
     frozen_layers: Callable[[Others], FrozenLayers]
     """Finds the frozen weights of the layers, such as the base of LoRA, in a call."""
     division: Division
-    """The number of microbatches, the stage of ZeRO, and the shardings of the gradients."""
+    """The number of microbatches, the stage of ZeRO, and the shardings of the gradients. `_sum`
+    sets its `by_device`, which depends on the plan."""
     stages: Stages | None
     rewrites: RewriteSettings
     notes: list[Note]
@@ -92,8 +97,12 @@ class ShardedLoss:
     def __call__(
         self, backward: bool, weights: list[jax.Array], batch: Tree, others: Others
     ) -> Outcome:
-        """Returns the loss and its further results, and after a `backward` pass its gradients."""
-        batch = jax.tree.map(_as_batch, batch)
+        """Returns (loss, aux), and after a `backward` pass the gradients of the `weights`.
+
+        The `weights` are the flat list of the user's trained arrays. The `others` are the further
+        arguments of the loss, such as a key, a state or frozen weights.
+        """
+        batch = jax.tree.map(_sharded_as_batch, batch)
         arguments = Arguments(placed_like(weights, self.stored), batch, others)
         if self.division.microbatches == 1:
             return self._at_once(arguments, backward)
@@ -118,15 +127,17 @@ class ShardedLoss:
 
         def of_batch(weights: list[jax.Array], part: Batch, others: Others) -> tuple[Tree, Tree]:
             loss, aux = self.loss(weights, part["examples"], others)
-            return loss, (loss, aux)
+            return loss, (loss, aux)  # the one term, and the report
 
         num_rows = len(jax.tree.leaves(arguments.batch)[0])
         frozen = self.frozen_layers(arguments.others)
-        model = self._model(of_batch, frozen, is_separable=False)  # no proof: examples may mix
+        # Without a plan, nothing proves that the examples do not mix.
+        model = self._summed_function(of_batch, frozen, is_separable=False)
         batch = _with_row_numbers(arguments.batch, num_rows)
         return self._sum(model, arguments.weights, batch, backward, is_separable=False)
 
     def _request(self, arguments: Arguments) -> Request:
+        """Returns the question to `plan_for`. Its `blocks` number the weights of the layers."""
         paths = enumerate(self.nesting.paths)
         return Request(
             self.loss,
@@ -147,15 +158,16 @@ class ShardedLoss:
         add_notes(self.notes, sums.notes())
         given = sums.given(*arguments)  # what the parts read of all that runs before them
         frozen = self.frozen_layers(arguments.others)
-        is_separable = plan.alone_from is None
+        is_separable = plan.alone_from is None  # no layer mixes the examples of a microbatch
 
         def over_parts(cotangents: ForParts, backward: bool) -> Outcome:
             """Returns the totals of the parts, and the gradient of totals · `cotangents`."""
 
             def of_part(weights: list[jax.Array], part: Batch, others: Others) -> tuple[Tree, Tree]:
-                examples: Tree = part["examples"]
+                examples: Tree = part["examples"]  # its rows of `by_row` below
                 given_rows, cotangent_rows = examples
-                with jax.named_scope(OWN_MODULE):  # `whole_tables` looks for the user's lookups
+                # This scope marks the user's code, whose lookups `whole_tables` may rewrite.
+                with jax.named_scope(OWN_MODULE):
                     return sums.of_part(
                         weights,
                         jax.tree.map(on_current_mesh, others),
@@ -164,26 +176,28 @@ class ShardedLoss:
                         part["rows"],
                     )
 
-            # Each part gets its own rows of the arrays `by_row`, such as the mask, and all of the
-            # others, such as the count.
-            by_row = jax.tree.map(_as_batch, (given.by_row, cotangents.by_row))
-            model = self._model(of_part, frozen, is_separable)
+            # The arrays `by_row`, such as the inputs and the mask, take the place of the user's
+            # batch, so each part gets its own rows. It closes over the rest, such as the count.
+            by_row = jax.tree.map(_sharded_as_batch, (given.by_row, cotangents.by_row))
+            model = self._summed_function(of_part, frozen, is_separable)
             batch = _with_row_numbers(by_row, plan.count)
             return self._sum(model, arguments.weights, batch, backward, is_separable)
 
         if backward and sums.is_linear():
             totals = sums.zeros()  # the cotangents are the same for any totals
-        else:  # as for a contrastive loss, whose gradient then costs this second forward pass
+        else:  # the totals are the result, or the cotangents need them, as for a contrastive loss
             totals = over_parts(sums.no_cotangents(), backward=False).result
         if not backward:
             return Outcome(sums.finish(*arguments, totals), [])
         totals, through_parts = over_parts(sums.cotangents(arguments, totals), backward=True)
 
-        # The code after the parts may read weights too, as weight decay does.
+        # The code after the parts may read weights too, as weight decay does. This gradient is by
+        # the weights, which are the first of the `arguments`, at fixed totals.
         result, direct = jax.value_and_grad(sums.finish, has_aux=True)(*arguments, totals)
         return Outcome(result, jax.tree.map(jnp.add, through_parts, direct))
 
     def _tell_of_mixing(self, equation: JaxprEqn) -> None:
+        """Notes that results depend on the microbatches. Warns unless the user has chosen that."""
         if self.independent_examples is None:
             warn_once(
                 f"{_place(equation)}: the loss may mix examples here, inside of the "
@@ -192,7 +206,9 @@ class ShardedLoss:
             )
         add_notes(self.notes, [Note(ALONE, _place(equation), is_replaced=False)])
 
-    def _model(self, of_part: OfPart, frozen: FrozenLayers, is_separable: bool) -> SummedFunction:
+    def _summed_function(
+        self, of_part: OfPart, frozen: FrozenLayers, is_separable: bool
+    ) -> SummedFunction:
         """Returns `of_part` as the function that a step rewrites and cuts. See `_sum` for
         `is_separable`."""
 
@@ -238,6 +254,7 @@ class ShardedLoss:
         summed = summed_gradient(
             model.objective, on_stages, division, parameters, NO_BUFFERS, batch
         )
+        # Back to the user's form: stacks -> a dict with each layer -> the flat list of the weights
         stacked = placed_like(summed.gradients, division.shards)
         gradients = self.nesting.flattened(self.nesting.stack.listed(stacked))
         pairs = zip(gradients, weights, strict=True)
@@ -270,7 +287,10 @@ def _with_row_numbers(examples: Tree, num_rows: int) -> Batch:
 
 
 def _examples_of_stage(part: Batch, select: Own) -> Batch | None:
-    """Returns a stage's share of a microbatch, for the work after the last layer."""
+    """Returns a stage's share of a microbatch, for the work after the last layer.
+
+    Returns None if the shares would be unequal, because `select` would then add padding.
+    """
     num_stages = jax.sharding.get_abstract_mesh().shape["stage"]
     if len(part["rows"]) % num_stages:
         return None
@@ -278,12 +298,16 @@ def _examples_of_stage(part: Batch, select: Own) -> Batch | None:
 
 
 def has_sequence(array: jax.Array) -> bool:
-    """Returns whether `context` splits an array of the batch: tokens, or their features."""
+    """Returns whether the mesh axis `context` splits axis 1 of an array of the batch.
+
+    This is a guess from the shape: [examples, tokens] or [examples, tokens, features].
+    """
     parts = num_parts("sequence")
     return parts > 1 and array.ndim in (2, 3) and array.shape[1] % parts == 0
 
 
-def _as_batch(array: jax.Array) -> jax.Array:
+def _sharded_as_batch(array: jax.Array) -> jax.Array:
+    """Returns `array`, whose examples the mesh splits, and also its tokens if it `has_sequence`."""
     if has_sequence(array):
         return constrain(array, "batch", "sequence", *[None] * (array.ndim - 2))
     return constrain(array, "batch", *[None] * (array.ndim - 1))
