@@ -7,14 +7,22 @@
     add up     the gradients of microbatches and devices                   gradient.py
     scatter    stages 1 and 2 of ZeRO reduce-scatter the gradients once    gradient.py
 
-A front end states its model as a `SummedFunction`, which does the steps from "rewrite" to "run".
-`summed_gradient` puts the others around them:
+The two front ends are `learner/learner.py` for runs, and `library/sharded_loss.py`. Each states its
+model as a `SummedFunction`, which does the steps from "rewrite" to "run". `summed_gradient` puts
+the others around them:
 
     model = SummedFunction(function, rewrites, layers=layers, frozen=frozen, shards=shards)
     on_stages = partial(model.on_stages, stages, by_device=True) if stages else None
     summed_gradient(model.objective, on_stages, division, parameters, buffers, batch)
 
-The parameters are nested dicts with their layers in stacks. See `stacks.py`.
+The parameters are nested dicts with their layers in stacks. See `stacks.py`. Further words:
+
+    shared     the weights outside of the repeated layers, such as the embedding and the head
+    terms      the scalars whose sum is differentiated
+    report     any other results, such as a count of tokens; they are summed over the batch too
+    buffers    state without a gradient, as of BatchNorm; a microbatch passes it to the next one
+
+"Stage" has two meanings. `zero` is the stage of ZeRO, and `stages` are those of a pipeline.
 """
 
 from collections.abc import Callable
@@ -75,19 +83,20 @@ class Division:
 
     microbatches: int
     zero: int
-    """Stage of ZeRO."""
+    """Stage of ZeRO: 1, 2 or 3. It is 3 if the mesh has no `fsdp`."""
     stored: Tree
     """The shapes and shardings of the parameters before a step."""
     sent: Tree
-    """Their shards, in the dtypes in which stages 1 and 2 of ZeRO all-gather them."""
+    """The parameters' shards, in the dtypes in which stages 1 and 2 of ZeRO all-gather them."""
     shards: Tree
     """The shapes and shardings of the gradients."""
     by_device: bool
-    """Whether a device can add up the gradients of its microbatches before it sends them."""
+    """Whether a device can add up the gradients of its microbatches before it sends them. It then
+    sees only its own examples, so the model must not mix examples."""
     keeps_sent_dtypes: bool = False
     """Whether the model accepts its parameters in the dtypes in which they were sent."""
     in_bucket: bool = False
-    """Whether devices along `data` add their gradients in one all-reduce."""
+    """Whether devices along `data` join their small gradients in one message (`bucketed_sum`)."""
 
     def gathered(self, parameters: Tree) -> Tree:
         """Returns the `parameters` as a pass needs them. In stage 3, each layer gathers its own."""
@@ -104,13 +113,13 @@ def summed_gradient(
     buffers: Tree,
     batch: Batch,
 ) -> Summed:
-    """Returns the same as `jax.grad(objective, has_aux=True)(parameters, buffers, batch)`.
+    """Returns the results of `jax.grad(objective, has_aux=True)(parameters, buffers, batch)`.
 
     With pipeline stages, `on_stages` computes that for all microbatches, in place of `objective`.
     """
     parameters = division.gathered(parameters)
     gradient = _over_microbatches(objective, on_stages, division)
-    if division.zero < 3 and division.by_device:
+    if division.zero < 3 and division.by_device:  # otherwise, each microbatch scatters its own
         gradient = partial(scattered_once, gradient, division.shards)
     gradients, (report, buffers) = gradient(parameters, buffers, batch)
     return Summed(gradients, report, buffers)
@@ -136,6 +145,7 @@ def _over_microbatches(
 
 
 def _with_whole_parameters(gradient: GradientFunction, *arguments: Tree) -> Gradient:
+    """Returns `gradient(*arguments)`, whose layers do not gather their parameters again."""
     with whole_parameters():
         return gradient(*arguments)
 
@@ -214,7 +224,10 @@ class SummedFunction:
         return join_at(of_layers, gradients.shared, path), (report, buffers)
 
     def _layered(self, layers: Layers) -> Layered:
-        """Returns the function in the form that is cut at its layers: these are an argument."""
+        """Returns the function with the weights of its layers as a separate argument.
+
+        The cut finds the equations of each layer by following these weights through the trace.
+        """
         stack = layers.stack
         shared_frozen = split_at(self.frozen, stack.path).shared
 
@@ -240,11 +253,15 @@ class SummedFunction:
         return Layered(rewritten, layers, stored)
 
     def _shards_of_layers(self, layers: Layers) -> tuple[Tree, Tree]:
+        """Returns the shapes and shardings of the trained stacks, and those of the frozen ones."""
         trained, frozen = (split_at(tree, layers.stack.path).layers for tree in self.shards)
         return trained, frozen
 
     def _rewritten(self, call: Callable[[], Tree], weights: Tree) -> Tree:
-        """Returns `call()` with kernels and mixed precision. It closes over the `weights`."""
+        """Returns `call()` with kernels and mixed precision.
+
+        `call` closes over the `weights`. The rewrites need them to tell weights from other arrays.
+        """
         notes: list[Note] = []
         result = with_rewrites(call, weights, rewrites_for(self.rewrites, notes), notes)()
         add_notes(self.notes, notes)
@@ -257,16 +274,21 @@ def add_notes(kept: list[Note], notes: list[Note]) -> None:
 
 
 def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
-    """Returns `function`, in which XLA can partition all that a user has written. It `may_map`
-    callbacks, with a `shard_map`, if its mesh has several devices."""
+    """Returns `function` with the same results, in a form that XLA can partition.
+
+    XLA fails at some of a user's callbacks, lookups in tables, and calls of cuDNN. These rewrites
+    repair that, so unlike those of `rewrites/`, they have no switch for the user and leave no note.
+    `may_map` allows a `shard_map` around callbacks, which a single device does not need.
+    """
 
     @wraps(function)
     def guarded(*arguments: Tree) -> Tree:
-        num_axes = sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes)
+        num_split_axes = sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes)
         rewrites: list[Rewrite] = []
         if may_map:
             rewrites.append(manual_callbacks)
-        if num_axes >= 3:  # XLA fails at a split table beside one manual and two automatic axes
+        # XLA fails at a lookup in a split table beside one manual and two automatic axes.
+        if num_split_axes >= 3:
             rewrites.append(whole_tables)
         if platform() == "gpu":
             rewrites.append(local_attention)
