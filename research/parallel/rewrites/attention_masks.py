@@ -4,7 +4,14 @@
     s + where((i >= j) & padding, 0, min)        the causal band, and an array that hides more
     s + table[i - j]                             a learned bias
 
-A kernel skips the scores outside of the band. `masks.py` proves which these are.
+A kernel skips the scores outside of the band. `masks.py` proves which these are, for each
+*distance* i - j from key j to query i. With 3 tokens, the second mask above has:
+
+    distance     -2   -1    0    1    2
+    may_see      no   no   yes  yes  yes         visible for some data
+    must_see     no   no   no   no   no          visible for all data
+
+The band is the narrowest one around `may_see`. If `must_see` fills it, the kernel needs no array.
 """
 
 from typing import NamedTuple
@@ -38,30 +45,36 @@ class Masking(NamedTuple):
     masks: tuple[Term, ...] = ()
     """The arrays that hide more keys than the band. They hide those outside of it too."""
     fill: float | None = None
-    """All scores of a query that sees no key (None: every query sees one)."""
+    """The value of all scores of a query that sees no key (None: every query sees one)."""
     bias: Labelled | None = None
 
     @property
     def is_added(self) -> bool:
-        """Whether hidden scores still have a gradient."""
+        """Whether a mask is added to the scores. Hidden scores then still have a gradient."""
         return any(mask.fill is None for mask in self.masks)
 
 
 class _Mask(NamedTuple):
-    """A term that hides keys. Its arrays have an entry for each distance, from 1 - length on."""
+    """A term that hides keys."""
 
     term: Term
     fill: float | None
     """The score that the mask selects or adds at hidden keys (None: not always the same)."""
     may_see: np.ndarray
+    """Whether some data leave a key visible, for each distance from 1 - length to length - 1."""
     must_see: np.ndarray
+    """Whether all data leave it visible."""
 
 
 def read_terms(
     graph: Graph, attention: Attention, terms: tuple[Term, ...], is_general: bool
 ) -> Masking:
-    """Returns the meaning of some `terms`. Raises NearMiss if no kernel computes the same."""
+    """Returns the meaning of some `terms`. Raises NearMiss if no kernel computes the same.
+
+    `is_general` is the setting `general_patterns`.
+    """
     is_square = attention.sizes[attention.queries] == attention.sizes[attention.keys]
+    # Only a square has a band. With a length of 1, the reader tells only which values occur.
     reader = MaskReader(graph, attention.sizes[attention.keys] if is_square else 1, is_general)
     found = [_as_mask(reader, attention, term) for term in terms]
     masks = [mask for mask in found if mask is not None]
@@ -78,13 +91,14 @@ def read_terms(
     distances = np.arange(1 - reader.length, reader.length)
     band = _band_around(distances[may_see], reader.length) if is_square else Band()
     in_band = (distances >= 0) & (distances < (band.window or reader.length))
-    if np.array_equal(must_see, in_band | (not band.is_causal)):
+    allowed_by_band = in_band | (not band.is_causal)  # `Band()` hides nothing
+    if np.array_equal(must_see, allowed_by_band):
         return Masking(band, bias=bias)
 
     for mask in masks:
         if not is_repeated(graph, mask.term.operand, attention.heads + attention.group):
             raise NearMiss("its heads may have different masks")
-    sees_itself = bool(must_see[reader.length - 1])
+    sees_itself = bool(must_see[reader.length - 1])  # at distance 0; then no row is wholly hidden
     fill = None if sees_itself and is_general else _fill_of_hidden_rows(masks)
     return Masking(band, tuple(mask.term for mask in masks), fill, bias)
 
@@ -93,9 +107,10 @@ def _as_mask(reader: MaskReader, attention: Attention, term: Term) -> _Mask | No
     """Returns what a `term` hides, or None if it is added and may have other values than 0 and
     those that hide a key."""
     array, axes = term.operand
-    whole = {axis: number for number, axis in enumerate(axes) if shape(array)[number] > 1}
-    positions = whole.get((attention.queries,)), whole.get((attention.keys,))
+    full_axes = {axis: number for number, axis in enumerate(axes) if shape(array)[number] > 1}
+    positions = full_axes.get((attention.queries,)), full_axes.get((attention.keys,))
     cases = reader.cases(array, positions if reader.length > 1 else NO_AXES)
+    # A case with a slope depends on the position of the key, and not only on the distance.
     if cases is None or any(case.slope for case in cases):
         return None if term.fill is None else _unknown(term, term.fill, reader.length)
     values = np.array([case.values for case in cases])  # [cases, distances]
@@ -110,6 +125,7 @@ def _as_mask(reader: MaskReader, attention: Attention, term: Term) -> _Mask | No
 
 
 def _unknown(term: Term, fill: float, length: int) -> _Mask:
+    """Returns a mask that may hide any key, and may leave any key visible."""
     everywhere = np.ones(2 * length - 1, bool)
     return _Mask(term, fill, may_see=everywhere, must_see=~everywhere)
 
@@ -129,7 +145,8 @@ def _fill_of_hidden_rows(masks: list[_Mask]) -> float:
         return first.fill
     if first.fill is None or masks[1:]:
         raise NearMiss("its masks hide keys by different scores")
-    # s + fill is the fill only if the score is below half of its rounding step.
+    # One mask is left, and it is added. s + fill is the fill only if s is below half of the fill's
+    # rounding step. That step is at least |fill| · eps / 2.
     precision = float(jnp.finfo(shape_of(first.term.operand.array).dtype).eps)
     if -first.fill * precision / 4 < LARGEST_SCORE:
         raise NearMiss(

@@ -6,9 +6,13 @@
     w = e / e.sum(-1, keepdims=True)
     y = einsum("bhqk,bkhd->bqhd", w, v)                  the second matmul
 
-A factor has the same label in all arrays: its axis in the result of the first matmul. Here q has
-the labels [0, 2, 1, FEATURES], k and v have [0, 3, 1, FEATURES], and the softmax runs over 3. A
-reshape may join several labels in one axis, such as groups and their heads. Size 1 has no label.
+A *label* is a number that stands for a letter of these einsums: the position of that letter in the
+result of the first matmul. So b, h, q and k are 0, 1, 2 and 3. The scores lack d, which is
+`FEATURES`. An axis has a tuple of labels, since a reshape may join several. Size 1 has no label.
+
+    s    [b, h, q, k]       [(0,), (1,), (2,), (3,)]           the softmax runs over label 3
+    q    [b, q, h, d]       [(0,), (2,), (1,), (FEATURES,)]
+    s    [b·h, 1, q, k]     [(0, 1), (), (2,), (3,)]           after a reshape
 
 `match_softmax` follows the scores from the first matmul to the second one. `identify_operands` then
 says which operands are the queries, keys and values, and what each label means.
@@ -28,6 +32,7 @@ from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_
 Axis = tuple[int, ...]
 """The labels of an axis, the major one first."""
 Name = TypeVar("Name")
+"""A label, or an `Axis`."""
 FEATURES = -1
 """Label of the axis within a head, which the scores lack."""
 
@@ -49,7 +54,9 @@ SOFTMAX_STEPS = {
     ("broadcast_in_dim", "sum"): "divisor",
     ("div", "exp", "divisor"): "weights",
 }
-"""The kind of a step's result, by its primitive and the kinds of its operands."""
+"""The kind of a step's result, by its primitive and the kinds of its operands. Operands that do not
+come from the scores are left out. So ("max", "max") is `jnp.maximum` of a row's maximum and any
+other array."""
 
 
 class Labelled(NamedTuple):
@@ -64,6 +71,7 @@ class Term(NamedTuple):
 
     operand: Labelled
     value_if_visible: int
+    """The entry of the operand at a visible key: True or False if it selects, and 0 if added."""
     fill: float | None
     """The score that it selects elsewhere (None: the term is added)."""
 
@@ -75,7 +83,9 @@ class Value(NamedTuple):
     """`scores`, or one of the results in `SOFTMAX_STEPS`."""
     axes: list[Axis]
     scale: float = 1.0
+    """The product of the constants by which q·k has been multiplied."""
     terms: tuple[Term, ...] = ()
+    """The masks and biases so far, in the order of the program."""
     keys: int | None = None
     """The label over which the softmax runs, once a reduction has shown it."""
     is_masked_again: bool = False
@@ -87,6 +97,7 @@ class Softmax(NamedTuple):
 
     equations: list[JaxprEqn]
     weights: Value
+    """The result of the softmax, as the second matmul reads it. These are no parameters."""
     weights_side: int
     """Which operand of the second matmul the weights are: 0 or 1."""
     is_one_example: bool
@@ -103,12 +114,15 @@ class Attention(NamedTuple):
     sizes: tuple[int, ...]
     """The size of each label. This is the shape of the first matmul's result."""
     batch: list[int]
+    """The labels of the examples."""
     heads: list[int]
     """The labels of the heads that queries, keys and values all have."""
     group: list[int]
-    """Those of further heads of the queries, which share keys and values (grouped queries)."""
+    """The labels of heads that only the queries have, as in grouped-query attention."""
     queries: int
+    """The label of the queries' positions. Their number is `sizes[queries]`."""
     keys: int
+    """The label of the keys' positions."""
 
     @property
     def width(self) -> int:
@@ -143,12 +157,14 @@ def match_softmax(graph: Graph, first: JaxprEqn) -> Softmax:
         values[id(equation.outvars[0])] = result
 
     last = equations[-1]
+    # A kernel returns only the output, so no value between the matmuls may have another reader.
     readers = {id(reader) for variable in values for reader in graph.readers[variable]}
     if not (sums_products(last) and readers <= {*map(id, equations)}):
         raise NearMiss("something else reads its scores")
     side = 0 if id(last.invars[0]) in values else 1
     if id(last.invars[1 - side]) in values:
         raise NearMiss(NO_PLAIN_FORM)
+    # `@` squeezes a batch of one example away, and puts it back as a first axis without a label.
     is_one_example = any(value.axes[:1] == [()] for value in values.values())
     return Softmax(equations, values[id(last.invars[side])], side, is_one_example)
 
@@ -184,7 +200,8 @@ def _step(
 
 
 def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value | None:
-    """Returns a result of this `kind`, if the step runs over the same keys as those before it."""
+    """Returns a result of this `kind`, or None if the step runs over other keys than those before
+    it, or combines different scores."""
     name = equation.primitive.name
     left = operands[0]
     if name.startswith("reduce"):
@@ -209,6 +226,7 @@ def _moved(equation: JaxprEqn, value: Value, sizes: Sequence[int]) -> Value | No
     options = equation.params
     if name == "transpose":
         return value._replace(axes=[value.axes[axis] for axis in options["permutation"]])
+    # A maximum or a sum lacks the keys, or has them with size 1. Its shape cannot be regrouped.
     has_all_labels = value.kind in ("scores", "shifted", "exp", "weights")
     is_reshape = name == "reshape" and options["dimensions"] is None
     if has_all_labels and name == "broadcast_in_dim":  # it adds only axes of size 1
@@ -246,7 +264,7 @@ def _broadcast(equation: JaxprEqn, axes: list[Axis], new: Axis) -> list[Axis]:
 def _scaled_or_masked(
     graph: Graph, equation: JaxprEqn, operands: list[Value | None]
 ) -> Value | None:
-    """Returns the result of an equation that scales or masks the scores."""
+    """Returns the result of an equation that scales or masks the scores, or else None."""
     name = equation.primitive.name
     scores = next(value for value in operands if value is not None)
     others = [atom for atom, value in zip(equation.invars, operands, strict=True) if value is None]
@@ -264,8 +282,8 @@ def _scaled_or_masked(
     if name == "add":
         term = Term(operand, value_if_visible=0, fill=None)
     elif name == "select_n" and len(operands) == 3 and number is not None and number <= HIDDEN:
-        visible = operands[2] is not None  # select_n(predicate, if false, if true)
-        term = Term(operand, visible, fill=number)
+        keeps_scores_if_true = operands[2] is not None  # select_n(predicate, if false, if true)
+        term = Term(operand, value_if_visible=keeps_scores_if_true, fill=number)
     else:
         return None
     return scores._replace(terms=(*scores.terms, term))
@@ -279,13 +297,16 @@ def _after_softmax(graph: Graph, equation: JaxprEqn, operands: list[Value | None
     if not others or len(others) != len(operands) - 1:
         return None
     number = constant(graph, others[-1])
-    if name == "dot_general" and number == 1:  # the mask of heads in BERT
+    # BERT multiplies the weights by a mask of heads, with an `einsum` that sums nothing. If that
+    # mask has only ones, the product only moves the shared axes to the front.
+    if name == "dot_general" and number == 1:
         side = operands.index(weights)
         paired = _matmul_axes(equation, side).shared
         if len(paired) != len(shape(others[0])):
             return None
         rest = [axis for position, axis in enumerate(weights.axes) if position not in paired]
         return weights._replace(axes=[*(weights.axes[position] for position in paired), *rest])
+    # Keras applies its mask again: `where(mask, weights, 0)`.
     if name == "select_n" and len(operands) == 3 and number == 0 and len(weights.terms) == 1:
         [(mask, value_if_visible, fill)] = weights.terms
         is_same = mask.axes == weights.axes and is_same_array(graph, mask.array, others[0])
@@ -314,6 +335,7 @@ def identify_operands(softmax: Softmax) -> Attention:
     num_shared = len(_matmul_axes(first, side=0).shared)
     shared = labels[:num_shared]
     rows = [label for label in labels[num_shared:] if label != keys]  # the queries' free axes
+    # The keys are on the left if their label is the first free one, and the only one of that side.
     keys_are_left = keys == num_shared and len(shape(first.invars[0])) == num_shared + 2
     key_side = 0 if keys_are_left else 1
     query_side = 1 - key_side
@@ -332,7 +354,7 @@ def identify_operands(softmax: Softmax) -> Attention:
     has_one_axis_of_keys = len(shape(key)) == num_shared + 2 and (
         keys_are_left or keys == labels[-1]
     )
-    # In "bqde,bkde->bqk", the features would be one.
+    # In "bqde,bkde->bqk", the features would be a grid.
     has_one_axis_of_features = len(shape(query)) == len(sizes)
     values_are_like_keys = len(shape(value)) == len(paired) + 2 and (
         math.prod(shape(value)) == math.prod(shape(key))
@@ -355,7 +377,7 @@ def identify_operands(softmax: Softmax) -> Attention:
     in_order = [label for label in query_labels if label in shared]
     is_only_batch = query_labels[:1] == in_order and not softmax.is_one_example
     batch = in_order if is_only_batch else in_order[:-1]
-    queries = max(rows, key=lambda label: sizes[label])
+    queries = max(rows, key=lambda label: sizes[label])  # the shorter ones count as a `group`
     return Attention(
         query=Labelled(query, _axes_of(query_labels, sizes)),
         key=Labelled(key, _axes_of(key_labels, sizes)),
@@ -385,7 +407,10 @@ def _matmul_axes(matmul: JaxprEqn, side: int) -> _MatmulAxes:
 def _in_order_of_operand(
     matmul: JaxprEqn, side: int, shared: list[Name], summed: Name, free: list[Name]
 ) -> list[Name]:
-    """Returns the labels of a matmul's operand, given those of its three kinds of axes."""
+    """Returns the labels of a matmul's operand, given those of its three kinds of axes.
+
+    For the queries in "bqhd,bkhd->bhqk", shared [b, h], summed d and free [q] give [b, q, h, d].
+    """
     axes = _matmul_axes(matmul, side)
     known = dict(zip([*axes.summed, *axes.shared], [summed, *shared], strict=True))
     remaining = iter(free)
