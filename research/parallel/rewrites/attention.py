@@ -5,8 +5,23 @@
 
     y = kernel(q, k, v, is_causal=True, scale=0.125)                     afterwards
 
-`_replace_by_kernel` has the steps. `attention_pattern.py` does the first two, and explains the
-labels. Attention that no kernel computes runs as written, in blocks (`attention_blocks.py`).
+`find_attention` is the entry, and `_replace_by_kernel` has the steps:
+
+    match_softmax          follows the scores to the second matmul      attention_pattern.py
+    identify_operands      finds q, k and v, and labels their axes      attention_pattern.py
+    read_terms             turns masks into a band, arrays and a bias   attention_masks.py
+    _choose_kernel         takes the best kernel for these devices
+    _in_terms_of_kernel    moves the user's axes to the kernel's, and back
+
+An attention has one of four outcomes. Its note says which:
+
+    runs in cuDNN, or in splash attention       a *fused* kernel of a GPU or a TPU
+    runs in blocks                              our kernel, `kernels/blockwise_attention.py`
+    runs blockwise, with its own operations     the user's equations, `attention_blocks.py`
+    stays as it is written                      a near miss
+
+`num_parts` and `is_split` take the logical axes of `layout.py`. The mesh axis `context` splits
+"sequence", and `tensor` splits "heads".
 """
 
 import math
@@ -84,6 +99,8 @@ class AttentionOptions(NamedTuple):
     """The settings of the rewrite. `ComputeConfig` documents them."""
 
     general_patterns: bool = True
+    """False for runs that were stored before this setting existed. They keep their programs, so
+    each form that only later kernels take is behind it."""
     bfloat16_attention: bool = False
 
 
@@ -137,6 +154,7 @@ class Kernel:
         length = key.shape[1]
 
         def visible(rows: jax.Array, mask: jax.Array | None) -> jax.Array:
+            """Returns which keys the queries at these `rows` see: [batch or 1, 1, rows, keys]."""
             if mask is not None:  # it includes the band
                 return mask[:, :, rows]
             distance = (rows[:, None] - jnp.arange(length))[None, None]
@@ -165,7 +183,7 @@ def find_attention(
     This test is cheap, and keeps other matmuls from getting a note.
     """
     if is_split("sequence") and is_call_of(first, f"_dot_product_attention at {JAX}"):
-        return partial(_split_cudnn, graph, first)
+        return partial(_split_cudnn, graph, first)  # the model calls cuDNN itself
     if not sums_products(first):
         return None
     _, (batch_axes, _) = first.params["dimension_numbers"]
@@ -179,6 +197,7 @@ def find_attention(
     readers = graph.large_readers(first)
     if any(id(reader) in graph.edits for reader in readers):
         return None  # a second matmul into the same scores, as for relative positions
+    # A softmax needs an `exp` and a sum. They may lie in a call, such as a user's own `jit`.
     bodies = [body for reader in readers for body in jaxprs_in_params(reader.params)]
     inner = [equation for body in bodies for equation in equations_of(body)]
     if not {"exp", "reduce_sum"} <= {each.primitive.name for each in readers + inner}:
@@ -194,7 +213,7 @@ def _num_devices() -> int:
 
 
 def _has_more_tokens(first: JaxprEqn, count: int) -> bool:
-    """Returns whether the `first` matmul has more than `count` queries, and as many keys."""
+    """Returns whether the `first` matmul has over `count` queries, and over `count` keys."""
     _, (batch_axes, _) = first.params["dimension_numbers"]
     return sum(size > count for size in shape(first.outvars[0])[len(batch_axes) :]) >= 2
 
@@ -208,19 +227,24 @@ def _longest_plain_sequence() -> int:
 
 
 def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
-    """Replaces the attention in a `region`. Returns the text of its note."""
+    """Replaces the attention in a `region`. Returns the text of its note.
+
+    If no kernel takes it, a long attention runs its own equations on blocks of queries.
+    """
     first = region.equations[0]
     try:
         return _replace_by_kernel(graph, region, options)
     except NearMiss as reason:
         if not (options.general_patterns and _has_more_tokens(first, LONGEST_WHOLE)):
             raise
+        # A CPU has no fused kernel that the user could miss.
         cause = "" if platform() == "cpu" else f", {WITHOUT_KERNEL} {reason}"
     replace_by_blocks(graph, region, BLOCK, _num_devices())
     return f"runs blockwise, with its own operations{cause}"
 
 
 def _replace_by_kernel(graph: Graph, region: Region, options: AttentionOptions) -> str:
+    """Replaces an attention by a kernel, and returns the text of its note. Raises NearMiss."""
     softmax = match_softmax(graph, region.equations[0])
     attention = identify_operands(softmax)
     masking = read_terms(graph, attention, softmax.weights.terms, options.general_patterns)
@@ -238,7 +262,7 @@ def _replace_by_kernel(graph: Graph, region: Region, options: AttentionOptions) 
     inputs = [attention.query.array, attention.key.array, attention.value.array]
     masks = [mask.operand for mask in masking.masks]
     mask_rows = None
-    if masks and kernel.skips_keys:
+    if masks and kernel.skips_keys:  # each block computes its rows, so no whole mask exists
         mask_rows = rows_of_masks(graph, region, attention, masks)
         inputs += [value.atom for value in mask_rows.inputs]
     else:
@@ -274,18 +298,23 @@ class _Match(NamedTuple):
 
 
 def _of_basic_pattern(softmax: Softmax, masking: Masking) -> Masking:
-    """Returns the `masking` of a run without `general_patterns`, or raises NearMiss."""
+    """Returns the `masking` of a run without `general_patterns`, or raises NearMiss.
+
+    Such a run has a kernel for one mask at most. An added one must be a pure band. A mask that
+    needs an array gets no band besides.
+    """
     terms = softmax.weights.terms
     is_causal = masking.band.is_causal and not masking.masks
     adds_no_band = any(term.fill is None for term in terms) and not is_causal
     between = {equation.primitive.name for equation in softmax.equations[1:-1]}
-    has_new_step = softmax.weights.is_masked_again or between & {"copy", "dot_general", "reshape"}
-    if terms[1:] or adds_no_band or has_new_step:
+    general_steps = between & {"copy", "dot_general", "reshape"}
+    if len(terms) > 1 or adds_no_band or softmax.weights.is_masked_again or general_steps:
         raise NearMiss("its form needs --compute.general-patterns True")
     return masking._replace(band=Band()) if masking.masks else masking
 
 
 def _copies_of_heads(graph: Graph, attention: Attention) -> int:
+    """Returns how many neighboring heads are copies of one, in both the keys and the values."""
     counts = [
         repeats(graph, operand.array, operand.axes.index((label,)))
         if (label,) in operand.axes
@@ -327,9 +356,12 @@ def _was_bfloat16(graph: Graph, atom: Atom) -> bool:
 def _choose_kernel(
     graph: Graph, match: _Match, options: AttentionOptions
 ) -> tuple[Kernel, str | None]:
-    """Returns the best kernel, and the reason if a fused one has refused a form that suits it.
+    """Returns the best kernel, and the obstacle to a fused one, if there is any.
 
-    Raises NearMiss if the attention is best as it is written.
+    Two things rule out a fused kernel. A *misfit* follows from the form of the attention, such as
+    its dtype. An *obstacle* is the library's refusal of a form that fits, as after a failed trial.
+
+    Raises NearMiss if the user's own equations are best. `_replace` may still run them in blocks.
     """
     attention = match.attention
     masking = match.masking
@@ -355,9 +387,10 @@ def _choose_kernel(
         obstacle = f"{library} {reason}"
 
     is_long = min(num_queries, num_keys) > LONGEST_WHOLE
-    gains = obstacle is not None or by_heads or is_long
-    if masking.bias is not None or not gains:
+    blocks_are_useful = obstacle is not None or by_heads or is_long
+    if masking.bias is not None or not blocks_are_useful:  # the blockwise kernel takes no bias
         raise NearMiss(obstacle or misfit)
+    # A span is a loop over blocks that read the same keys. With only one, no key is left out.
     skips_keys = options.general_patterns and masking.band.is_causal and num_spans(num_queries) > 1
     if not masking.masks:
         return Kernel("blocks", scale, masking.band, by_heads, skips_keys), obstacle
@@ -437,7 +470,7 @@ def _in_terms_of_kernel(
 ) -> Callable[..., jax.Array]:
     """Returns the function from the user's arrays to the user's output, in their own axes.
 
-    After the values, it takes the masks or the bias, or else the inputs of `mask_rows`.
+    Its arguments are q, k and v, and then the masks, the bias, or the inputs of `mask_rows`.
     """
     attention = match.attention
     masking = match.masking
@@ -460,7 +493,7 @@ def _in_terms_of_kernel(
             y = kernel(q, k, v)
         elif mask_rows is not None:
             y = _attend_by_rows_of_masks(graph, match, mask_rows, q, k, v, terms)
-        elif masking.fill is None:
+        elif masking.fill is None:  # every query sees a key
             y = kernel(q, k, v, _visible(graph, match, terms))
         elif match.softmax.weights.is_masked_again:
             y = with_zeros_in_hidden_rows(kernel, q, k, v, _visible(graph, match, terms))
@@ -468,6 +501,7 @@ def _in_terms_of_kernel(
             visible = _visible(graph, match, terms)
             y = with_hidden_rows(kernel, q, k, v, visible, masking.fill, match.hidden_slope)
 
+        # [batch, tokens, heads, features] -> an axis for each label -> the axes of the output
         labels = [label for group in query_groups for label in group if _size(attention, label) > 1]
         order = [label for axis in attention.output.axes for label in axis if label in labels]
         y = y.reshape([_size(attention, label) for label in labels])
@@ -493,6 +527,7 @@ def _attend_by_rows_of_masks(
 
     def visible(rows: jax.Array, inputs: Sequence[jax.Array]) -> jax.Array:
         masks = run(mask_rows, inputs, Part(size=len(rows), count=length, rows=rows))
+        # `_visible` reshapes by the sizes of the labels, and a block has fewer queries.
         sizes = [*attention.sizes]
         sizes[attention.queries] = len(rows)
         of_block = match._replace(attention=attention._replace(sizes=tuple(sizes)))
@@ -539,7 +574,11 @@ def _by_pairs(
 def _grouped(
     attention: Attention, x: jax.Array, operand: Labelled, groups: Sequence[list[int]]
 ) -> jax.Array:
-    """Returns the array `x` of an `operand` with one axis for each of some `groups` of labels."""
+    """Returns the array `x` of an `operand` with one axis for each of some `groups` of labels.
+
+    The groups [b], [q], [h, g], [d] turn [b, h, g, q, d] into [b, q, h·g, d]. A group whose labels
+    the operand lacks gets size 1.
+    """
     labels = [label for axis in operand.axes for label in axis]
     present = [[label for label in group if label in labels] for group in groups]
     x = x.reshape([_size(attention, label) for label in labels])
@@ -556,7 +595,7 @@ def _size(attention: Attention, label: int) -> int:
 
 def _split_cudnn(graph: Graph, call: JaxprEqn) -> str:
     """Lets the devices along `context` divide the heads of a user's own `call` of cuDNN."""
-    options = call.params["call_jaxpr"].eqns[0].params
+    options = call.params["call_jaxpr"].eqns[0].params  # of cuDNN's primitive in JAX's function
     query, key, value, *further = call.invars
     has_option = any(options.get(name) for name in ("dropout_rate", "layout", "score_mod"))
     has_array = any(math.prod(shape(atom)) for atom in further)  # JAX passes empty ones for None

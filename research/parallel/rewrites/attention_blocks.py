@@ -2,6 +2,9 @@
 
 Whatever lies between the two matmuls stays as it is written: soft caps, biases, ALiBi, sinks and
 dropout. Each block also computes its own rows of the masks and the random numbers.
+
+A block is a tile of `tiling.py`. The kernel "blocks" of `attention.py` is another thing: it has its
+own softmax, and takes only `rows_of_masks` from this file.
 """
 
 import math
@@ -35,19 +38,21 @@ LARGEST_BLOCK = 512
 MAX_SCORES = 2**28
 """Number of scores on a device up to which a block grows."""
 FEWEST_BLOCKS = 8
+"""A block grows only while the queries still make so many blocks."""
 
 
 def replace_by_blocks(graph: Graph, region: Region, smallest_block: int, devices: int) -> None:
     """Replaces the `region` of an attention by a loop over blocks of queries. So many `devices`
     divide its scores.
 
-    Raises NearMiss if the table does not prove that.
+    Raises NearMiss unless `dimensions/` proves that each query can run without the others.
     """
     first = region.equations[0]
     sizes = shape(first.outvars[0])
     _, (batch_axes, _) = first.params["dimension_numbers"]
     free_axes = range(len(batch_axes), len(sizes))
-    # The two longest axes are the queries and the keys. The softmax fails the proof for the keys.
+    # The two longest axes are the queries and the keys, in an unknown order. So the loop tries
+    # both. The proof fails for the keys, because the softmax needs all of them.
     axes = sorted(free_axes, key=lambda axis: -sizes[axis])[:2]
     recomputed = _masks_and_biases(graph, region, math.prod(sizes[axis] for axis in axes))
     adapt = partial(with_constant_shift, graph)
@@ -56,6 +61,7 @@ def replace_by_blocks(graph: Graph, region: Region, smallest_block: int, devices
         tiles = Tiles.of(sizes[axis], fewest=math.ceil(sizes[axis] / block))
         program = program_of_tile(graph, region, axis, tiles, recomputed, adapt)
         if program is not None:
+            # By this name, the remat of a layer can save the result.
             named = partial(checkpoint_name, name=ATTENDED)
             replace_by_tiles(graph, region, program, tiles, named, narrow=without_conversion)
             return
@@ -83,9 +89,11 @@ def rows_of_masks(
     proof = Proof(Options(num_queries))
     for equation in reversed(recomputed):
         proof.add([*map(Step.whole, with_small_iota(equation))])
+    # A block computes its rows of these arrays where it can. The others become inputs.
     large = {result for equation in recomputed for result in equation.outvars}
     outputs = [Value(mask.array, _place_of_queries(attention, mask)) for mask in masks]
     program = proof.program(outputs, early=large, of_batch=large)
+    # All blocks get the same whole inputs, from which `run` selects their rows.
     whole_inputs = dict.fromkeys(Value(atom, None) for atom, _ in program.inputs)
     return replace(program, inputs=[*whole_inputs])
 
@@ -100,8 +108,11 @@ def _place_of_queries(attention: Attention, mask: Labelled) -> Split | None:
 
 
 def _masks_and_biases(graph: Graph, region: Region, pairs: int) -> list[JaxprEqn]:
-    """Returns the equations that compute the further operands of the scores, as long as they have
-    a value for all `pairs` of a query and a key."""
+    """Returns the equations outside of the `region` that compute its masks and biases, last first.
+
+    `pairs` is the number of queries times that of keys. The search goes back through arrays with at
+    least so many values. Smaller ones, such as a vector of positions, are cheap to keep whole.
+    """
     inside = {*map(id, region.equations)}
     needed = {
         id(atom) for each in region.equations if not sums_products(each) for atom in each.invars
