@@ -1,4 +1,4 @@
-"""Runs a region of a program on one tile of its rows at a time, where the table proves that it may.
+"""Runs a region of a program on one tile of its rows at a time, if that keeps its results.
 
     s = q @ k.T                          for each tile of rows:              # recomputed backward
     p = softmax(where(i >= j, s, -inf))      s = q[rows] @ k.T
@@ -7,7 +7,16 @@
 
 A region begins at a matmul with a large result, and ends where its values are small again. Its own
 equations run on each tile, so any formula keeps its result. The rows are the queries of attention,
-or the tokens of an LM head. Microbatches use the same proof for examples.
+or the tokens of an LM head. A rewrite takes four steps:
+
+    region = Region.after(graph, matmul)
+    tiles = Tiles.of(length, fewest)
+    program = program_of_tile(graph, region, axis, tiles, recomputed, adapt)     None: no proof
+    replace_by_tiles(graph, region, program, tiles)
+
+`dimensions/` proves that the rows do not mix, as it does for the examples of microbatches. It gives
+each value a *form*: a tile has its own rows (`Split`), a share of a sum (`Reduction.SUM`), or all
+of the value (None).
 """
 
 import math
@@ -38,7 +47,11 @@ the `widened` copy, in which the loop sums it with 32 bits."""
 
 @dataclass(frozen=True)
 class Tiles:
-    """A division of a dimension. Its entry i belongs to row `i % rows`."""
+    """A division of a dimension. Its entry i belongs to row `i % rows`, so a row may have many.
+
+    Tiles.of(8, fewest=2)      rows=2, size=1       the entries 0, 2, 4, 6 and 1, 3, 5, 7
+    Tiles.of(11, fewest=2)     rows=11, size=5      the entries 0 to 4, 5 to 9, and 10
+    """
 
     rows: int
     size: int
@@ -51,6 +64,7 @@ class Tiles:
         Equal tiles take every n-th entry, so each has entries of all devices along `context`.
         """
         fewest = min(fewest, length)
+        # Equal tiles are worth up to four times as many iterations.
         for count in range(fewest, 4 * fewest + 1):
             if length % count == 0:
                 return cls(rows=count, size=1)
@@ -70,6 +84,10 @@ class Region(NamedTuple):
 
     @classmethod
     def after(cls, graph: Graph, matmul: JaxprEqn) -> "Region":
+        """Returns the region that begins at a `matmul`.
+
+        It also has the small values on the way to a large reader, such as the maximum of a row.
+        """
         readers = graph.large_readers(matmul)
         later = [*graph.after(matmul)]
         between = needed_for(later, [operand for each in readers for operand in each.invars])
@@ -103,7 +121,7 @@ def program_of_tile(
     adapt: Callable[[Step], Step],
 ) -> Program | None:
     """Returns the program of one tile along an `axis` of the matmul's result. Returns None unless
-    the table proves the region, and its outputs are small.
+    each output consists of the tiles' rows or is their sum, and is smaller than that result.
 
     A tile computes its own rows of the `recomputed` equations, such as a mask or one-hot targets.
     `adapt` may give a step of the region another implementation.
@@ -114,7 +132,7 @@ def program_of_tile(
         return None
     proof = Proof(Options(tiles.rows, allows_extremes=False))
     inside = {*map(id, region.equations)}
-    beside = {*map(id, recomputed)}
+    recomputed_ids = {*map(id, recomputed)}
     large: set[Var] = set()
     for equation in graph.equations:
         if equation is matmul:
@@ -122,13 +140,14 @@ def program_of_tile(
         elif id(equation) in inside:
             steps = proof.prove(equation, [*map(proof.fact, equation.invars)])
             proof.add([*map(adapt, steps)])
-        elif id(equation) in beside:
+        elif id(equation) in recomputed_ids:
             proof.add([*map(Step.whole, with_small_iota(equation))])
             large.update(equation.outvars)
     values = [Value(variable, proof.fact(variable)) for variable in region.outputs]
     is_proven = all(type(form) is Split or form is Reduction.SUM for _, form in values)
     if not is_proven or has_size(region.outputs, region.size):
         return None
+    # A tile computes its rows of the `large` arrays where it can. The others become inputs.
     return proof.program(values, early=large, of_batch=large)
 
 
@@ -161,7 +180,8 @@ def with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:
 
 
 def rounded_again(array: jax.Array, widened: jax.Array) -> jax.Array:
-    """Implements `Narrow` by a conversion in each tile, as in the heads of stored runs."""
+    """Implements `Narrow` by a conversion in each tile. The LM heads of stored runs have this form,
+    and must keep their programs."""
     return widened.astype(array.dtype)
 
 
@@ -174,6 +194,7 @@ def without_conversion(array: jax.Array, widened: jax.Array) -> jax.Array:
 
 @jax.custom_jvp
 def _with_derivative_of(array: jax.Array, widened: jax.Array) -> jax.Array:
+    """Returns `array`, with the derivative of its `widened` copy."""
     return array
 
 
@@ -192,12 +213,15 @@ def replace_by_tiles(
     finish: Callable[[jax.Array], jax.Array] = lambda output: output,
     narrow: Narrow = rounded_again,
 ) -> None:
-    """Replaces a `region` by a loop over the `program` of its tiles. Outputs pass `finish`."""
+    """Replaces a `region` by a loop over the `program` of its tiles.
+
+    `finish` is applied to each whole output after the loop.
+    """
     matmul = region.equations[0]
-    is_factor = [any(atom is each for each in matmul.invars) for atom, _ in program.inputs]
+    is_of_matmul = [any(atom is each for each in matmul.invars) for atom, _ in program.inputs]
 
     def in_tiles(*arrays: jax.Array) -> Arrays:
-        return [*map(finish, _loop(program, tiles, [*arrays], is_factor, narrow))]
+        return [*map(finish, _loop(program, tiles, [*arrays], is_of_matmul, narrow))]
 
     inputs = [value.atom for value in program.inputs]
     graph.replace(region.equations, in_tiles, inputs, region.outputs)
@@ -207,23 +231,28 @@ def replace_by_tiles(
 
 
 def _loop(
-    program: Program, tiles: Tiles, arrays: Arrays, is_factor: list[bool], narrow: Narrow
+    program: Program, tiles: Tiles, arrays: Arrays, is_of_matmul: list[bool], narrow: Narrow
 ) -> Arrays:
-    """Returns the whole outputs of `program`. Some of its input `arrays` are the matmul's."""
+    """Returns the whole outputs of `program`, given its whole input `arrays`.
+
+    `is_of_matmul` says for each array whether it is an operand of the region's first matmul.
+    """
     has_rows = [isinstance(value.form, Split) for value in program.inputs]
     inputs = [
         rows_first(array, form, tiles.rows) if isinstance(form, Split) else _widened(array)
         for array, (_, form) in zip(arrays, program.inputs, strict=True)
     ]
-    anchor = next(compress(arrays, is_factor), arrays[0])
-    numbers = _anchored(anchor, jnp.arange(tiles.rows))
+    # The matmul's operands differ from layer to layer. All else with rows must seem to do so too.
+    anchor = next(compress(arrays, is_of_matmul), arrays[0])
+    row_numbers = _anchored(anchor, jnp.arange(tiles.rows))
     by_row = [
         array if belongs_to_matmul else _anchored(anchor, array)
-        for array, belongs_to_matmul in compress(zip(inputs, is_factor, strict=True), has_rows)
+        for array, belongs_to_matmul in compress(zip(inputs, is_of_matmul, strict=True), has_rows)
     ]
 
-    # Other reductions are computed again. The derivative of a maximum compares it with its
-    # operands, which may be rounded differently the second time, and would then be NaN.
+    # The backward pass computes a tile again, except for the log-normalizer of an LM head. Saving
+    # other reductions is unsafe. The derivative of a maximum compares it with its operands, which
+    # may be rounded differently the second time. It would then be NaN.
     @partial(jax.checkpoint, policy=jax.checkpoint_policies.save_only_these_names(LOG_NORMALIZER))
     def of_tile(tile: tuple[jax.Array, Arrays]) -> Arrays:
         rows, own_arrays = tile
@@ -240,12 +269,12 @@ def _loop(
             for result, (_, form) in zip(results, program.outputs, strict=True)
         ]
 
-    in_loop = tiles.rows - tiles.rows % tiles.size
-    full_tiles = jax.tree.map(partial(_in_tiles, in_loop, tiles.size), (numbers, by_row))
+    looped_rows = tiles.rows - tiles.rows % tiles.size
+    full_tiles = jax.tree.map(partial(_in_tiles, looped_rows, tiles.size), (row_numbers, by_row))
     stacks = jax.lax.map(of_tile, full_tiles)
     last: Sequence[jax.Array | None] = [None] * len(stacks)
-    if in_loop < tiles.rows:
-        last = of_tile(jax.tree.map(lambda rows: rows[in_loop:], (numbers, by_row)))
+    if looped_rows < tiles.rows:
+        last = of_tile(jax.tree.map(lambda rows: rows[looped_rows:], (row_numbers, by_row)))
     return [*map(partial(_assembled, tiles), program.outputs, stacks, last)]
 
 
@@ -271,11 +300,11 @@ def _anchored(anchor: jax.Array, array: jax.Array) -> jax.Array:
     Masks are equal in all layers, so JAX would compute those of all tiles before a scan over the
     layers, in quadratic memory. XLA removes this dependence again, unlike a barrier.
     """
-    is_true = jnp.count_nonzero(anchor[..., :0]) == 0
+    is_true = jnp.count_nonzero(anchor[..., :0]) == 0  # an empty slice has no nonzero entry
     return jax.lax.select(is_true, array, jnp.zeros_like(array))
 
 
 def _widened(array: jax.Array) -> jax.Array:
-    """The loop sums the gradients of what all tiles read, which needs 32 bits."""
+    """Returns floats with at least 32 bits, in which the loop sums the gradients of all tiles."""
     is_narrow = jnp.issubdtype(array.dtype, jnp.floating) and array.dtype.itemsize < 4
     return array.astype(jnp.float32) if is_narrow else array
