@@ -15,8 +15,8 @@ import research
 from research.errors import UserError
 from research.models.wrapping.any_module import forward
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
-from research.parallel.library.sharded_loss import partitionable
 from research.parallel.rewriting import equations_of
+from research.parallel.step import partitionable
 from tests.own_models.axes import (
     LENGTH,
     VOCABULARY,

@@ -11,8 +11,8 @@ from jax.sharding import PartitionSpec as P
 
 from research.parallel.embedding_lookup import take_rows
 from research.parallel.layout import constrain
-from research.parallel.library.sharded_loss import partitionable
 from research.parallel.mesh import MeshConfig
+from research.parallel.step import partitionable
 
 MESHES = [
     MeshConfig(data=8),
