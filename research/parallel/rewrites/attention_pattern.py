@@ -88,6 +88,8 @@ class Value(NamedTuple):
     """The masks and biases so far, in the order of the program."""
     keys: int | None = None
     """The label over which the softmax runs, once a reduction has shown it."""
+    floors: tuple[float | Atom, ...] = ()
+    """The numbers or arrays below which the shift does not fall, as in `maximum(row_max, 0)`."""
     is_masked_again: bool = False
     """Whether the one mask also sets weights to 0, which changes only wholly hidden rows."""
 
@@ -186,7 +188,10 @@ def _step(
     if is_larger:
         raise NearMiss("it repeats its scores")
     kind = SOFTMAX_STEPS.get((name, *(value.kind for value in known)))
-    if kind is not None:
+    result: Value | None
+    if name == "max" and kind is not None:
+        result = _with_floor(graph, known[0], equation.invars[operands.index(None)])
+    elif kind is not None:
         result = _softmax_step(equation, kind, known)
     elif (moved := _moved(equation, known[0], sizes)) is not None:
         result = moved
@@ -197,6 +202,14 @@ def _step(
     if result is None:
         raise NearMiss(f"it has a cap, dropout or another operation on its scores ({name})")
     return result
+
+
+def _with_floor(graph: Graph, maximum: Value, floor: Atom) -> Value:
+    """Returns `jnp.maximum` of the `maximum` of each row and any other array."""
+    number = constant(graph, floor)
+    if number == -math.inf:  # the initial value of `jax.nn.softmax`
+        return maximum
+    return maximum._replace(floors=(*maximum.floors, floor if number is None else number))
 
 
 def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value | None:
@@ -217,6 +230,8 @@ def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value
     # Both operands must come from the same scores. The right one knows the keys.
     right = operands[-1]
     is_same = (left.axes, left.scale, left.terms) == (right.axes, right.scale, right.terms)
+    if name == "div" and left.floors != right.floors:  # only equal shifts cancel
+        return None
     return right._replace(kind=kind) if is_same else None
 
 

@@ -26,6 +26,7 @@ from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, rule_of, shape
 from research.parallel.rewrites.patterns import ELEMENTWISE, Graph
+from research.parallel.rewriting import shape_of
 
 COMPARISONS = ("eq", "ne", "lt", "le", "gt", "ge")
 IN_NUMPY: dict[str, Callable[..., np.ndarray]] = {
@@ -70,7 +71,9 @@ class Diagonals(NamedTuple):
 
 
 def constant(graph: Graph, atom: Atom) -> float | None:
-    """Returns the number that all entries of an array have, if the trace shows it."""
+    """Returns the real number that all entries of an array have, if the trace shows it."""
+    if jax.dtypes.issubdtype(shape_of(atom).dtype, np.complexfloating):
+        return None
     cases = MaskReader(graph, length=1, is_general=True).cases(atom, NO_AXES)
     return float(cases[0].values[0]) if cases is not None and len(cases) == 1 else None
 

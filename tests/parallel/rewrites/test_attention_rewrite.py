@@ -108,6 +108,12 @@ def with_own_gradient(*arguments):
     return function(*arguments[:3])
 
 
+def softmax_with_two_shifts(scores):
+    largest = scores.max(-1)
+    powers = jnp.exp(scores - largest[..., None])
+    return powers / jnp.exp(scores - jnp.maximum(largest, 5.0)[..., None]).sum(-1, keepdims=True)
+
+
 def softmax_of_wrong_rows(x):
     powers = jnp.exp(x - x.max(-1, keepdims=True))
     return powers / powers.sum(-1)[..., None, :]
@@ -160,6 +166,7 @@ LEFT = {
     "mask by head": (hiding(lambda: distances() >= -jnp.arange(4)[:, None, None]), "heads"),
     "read twice": (read_twice, "reads its scores"),
     "over queries": (partial(by_einsum, softmax=partial(jax.nn.softmax, axis=-2)), "softmax"),
+    "two shifts": (partial(by_einsum, softmax=softmax_with_two_shifts), "(div)"),
     "wrong rows": (partial(by_einsum, softmax=softmax_of_wrong_rows), "(div)"),
     "precision": (partial(by_einsum, precision="highest"), "precision"),
     "no gradient": (partial(by_einsum, after=jax.lax.stop_gradient), "stop_gradient"),
