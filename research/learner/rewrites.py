@@ -27,7 +27,7 @@ def rewrite_settings(structure: Structure) -> RewriteSettings:
         attention=compute.fused_attention,
         experts=compute.local_experts,
         max_logits=compute.max_logits,
-        general_patterns=compute.general_patterns,
+        version=compute.rewrite_version,
         bfloat16_attention=compute.bfloat16_attention,
     )
 

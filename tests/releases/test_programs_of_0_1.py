@@ -49,7 +49,7 @@ def test_commands_give_the_experiments_that_they_gave(stored):
         experiment = replace(experiment, pipeline=in_order)
         # Only new runs give an unedited model our kernels.
         former = {"local_experts": False, "fused_attention": False, "max_logits": None}
-        former |= {"bucket_gradients": False, "general_patterns": False}
+        former |= {"bucket_gradients": False, "rewrite_version": 1}
         experiment = replace(experiment, compute=replace(experiment.compute, **former))
         assert replace(experiment, run=expected.run) == expected, name
         assert replace(expected, **parts_of(sections_in(expected))) == expected, name

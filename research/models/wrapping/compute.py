@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
-from research.base.configuration import IF_ABSENT, PositiveInt
+from research.base.configuration import IF_ABSENT, PositiveInt, Range
 from research.errors import UserError
 from research.models.model import Model
 from research.models.stacks.blocks import Path, change_settings, find_blocks
@@ -30,12 +30,13 @@ from research.models.wrapping.batch_invariance import intercepting
 from research.models.wrapping.effects import layers_of, place_of_rounded_positions
 from research.parallel.layout import path_text
 from research.parallel.remat import Level
-from research.parallel.rewrites.order import MAX_LOGITS
+from research.parallel.rewrites.order import MAX_LOGITS, NEWEST_VERSION
 from research.parallel.rewrites.precision import pinned, widened
 from research.parallel.rewriting import equations_of
 
 DEFAULT_SHARE = 0.75
 """Share of the layers with matrices from which a stated float32 is the model's default."""
+KNOWN_VERSION = Range(f"from 1 to {NEWEST_VERSION}", lambda version: 1 <= version <= NEWEST_VERSION)
 
 
 @dataclass(frozen=True)
@@ -81,9 +82,12 @@ class ComputeConfig:
     that it gets a fused kernel. Scores and softmax keep 32 bits. Use it for a model that widens
     its queries and keys."""
 
-    general_patterns: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
-    """Whether kernels also take attention with added masks, biases, caps, dropout or reshapes,
-    attention on TPUs, experts with a scale each, and a head whose logits are sliced."""
+    rewrite_version: Annotated[int, KNOWN_VERSION] = field(
+        default=NEWEST_VERSION, kw_only=True, metadata={IF_ABSENT: 1}
+    )
+    """Version of the rewrites, with which a stored run keeps its program. From 2 on, kernels also
+    take attention with added masks, biases, caps, dropout or reshapes, attention on TPUs, experts
+    with a scale each, and a head whose logits are sliced."""
 
     max_logits: PositiveInt | None = field(
         default=MAX_LOGITS, kw_only=True, metadata={IF_ABSENT: None}
@@ -104,7 +108,9 @@ def compute_of(module: nnx.Module) -> ComputeConfig:
     """Returns the settings with which `module` was built. A `Model` chooses its own kernels."""
     compute = vars(module).get("to_nnx__compute", ComputeConfig())
     if isinstance(module, Model):
-        return replace(compute, fused_attention=False, local_experts=False, max_logits=None)
+        return replace(
+            compute, fused_attention=False, local_experts=False, max_logits=None, rewrite_version=1
+        )
     return compute
 
 

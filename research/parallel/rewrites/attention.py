@@ -99,7 +99,7 @@ class AttentionOptions(NamedTuple):
     """The settings of the rewrite. `ComputeConfig` documents them."""
 
     general_patterns: bool = True
-    """False for runs that were stored before this setting existed. They keep their programs, so
+    """False for stored runs with version 1 of the rewrites. They keep their programs, so
     each form that only later kernels take is behind it."""
     bfloat16_attention: bool = False
 

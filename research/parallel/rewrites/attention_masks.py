@@ -71,7 +71,7 @@ def read_terms(
 ) -> Masking:
     """Returns the meaning of some `terms`. Raises NearMiss if no kernel computes the same.
 
-    `is_general` is the setting `general_patterns`.
+    `is_general` is `RewriteSettings.general_patterns`.
     """
     is_square = attention.sizes[attention.queries] == attention.sizes[attention.keys]
     # Only a square has a band. With a length of 1, the reader tells only which values occur.

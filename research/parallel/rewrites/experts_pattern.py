@@ -72,7 +72,7 @@ def match_mixture(
 ) -> Mixture | None:
     """Returns the mixture of a `program` that ends in its equation `last`, if there is one.
 
-    `is_general` is the setting `general_patterns`.
+    `is_general` is `RewriteSettings.general_patterns`.
     """
     if not _moves_rows(last):
         return None

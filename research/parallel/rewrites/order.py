@@ -1,4 +1,4 @@
-"""Chooses the rewrites of a plain model, in their order."""
+"""The table of all rewrites, from which the settings choose those of a plain model."""
 
 from collections.abc import Callable
 from functools import partial
@@ -14,7 +14,7 @@ from research.parallel.rewrites.attention import AttentionOptions, find_attentio
 from research.parallel.rewrites.experts import with_local_experts
 from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.one_hot_experts import with_sent_tokens
-from research.parallel.rewrites.patterns import replacing
+from research.parallel.rewrites.patterns import Find, replacing
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
 from research.parallel.rewriting import Note, Rewrite, with_rewrites
 
@@ -33,37 +33,104 @@ class RewriteSettings(NamedTuple):
     """Number of logits on a device above which the LM head runs in chunks (None: never)."""
     center_head: bool = False
     """Whether the mean of a large head's rows is subtracted before they are rounded."""
-    general_patterns: bool = True
-    """Whether the kernels take more than the basic forms. See `ComputeConfig`."""
+    version: int | None = None
+    """The last version of `REWRITES` that applies (None: all)."""
     bfloat16_attention: bool = False
     """Whether attention in float32 is rounded for a fused kernel."""
 
+    def has_version(self, version: int) -> bool:
+        return self.version is None or self.version >= version
+
+    @property
+    def general_patterns(self) -> bool:
+        """Whether the kernels take more than the basic forms. See `ComputeConfig`."""
+        return self.has_version(2)
+
+
+Build = Callable[[RewriteSettings, list[Note]], Rewrite | None]
+"""Returns a rewrite that appends to the notes, or None if the settings switch it off."""
+
+
+class Row(NamedTuple):
+    """A line in the table of rewrites."""
+
+    build: Build
+    since: int = 1
+    """The version that has added it. A run stores its version, and so keeps its program."""
+
+
+def pattern(name: str, find: Find) -> Build:
+    """Returns the builder of a rewrite without settings. Its notes begin with `name`."""
+    return lambda _, notes: replacing(name, find, notes)
+
+
+def _bfloat16(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    return in_bfloat16(notes, settings.center_head) if settings.bfloat16 else None
+
+
+def _float8(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    return in_float8(notes) if settings.float8 else None
+
+
+def _attention(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    if not settings.attention:
+        return None
+    options = AttentionOptions(settings.general_patterns, settings.bfloat16_attention)
+    return replacing("attention", partial(find_attention, options=options), notes)
+
+
+def _sorted_experts(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    return with_local_experts(notes, settings.general_patterns) if settings.experts else None
+
+
+def _one_hot_experts(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    return with_sent_tokens(notes) if settings.experts and _devices_along("expert") > 1 else None
+
+
+def _sliced_head(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    if not settings.max_logits:
+        return None
+    find = partial(find_sliced_head, _limit_of_logits(settings.max_logits))
+    return replacing("the LM head", find, notes)
+
+
+def _head_in_chunks(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    if not settings.max_logits:
+        return None
+    limit = _limit_of_logits(settings.max_logits)
+    find = partial(find_head, limit, few_passes=settings.general_patterns)
+    return replacing("the LM head", find, notes)
+
+
+def _limit_of_logits(max_logits: int) -> int:
+    # Stages share the head by tokens, which they cannot do with chunks.
+    return max_logits * _devices_along("stage")
+
+
+def _devices_along(axis: str) -> int:
+    return jax.sharding.get_abstract_mesh().shape.get(axis, 1)
+
+
+REWRITES = (
+    # Precision comes first, because the choice of a kernel depends on the dtypes.
+    Row(_bfloat16),
+    Row(_float8),
+    Row(_attention),
+    Row(_sorted_experts),
+    Row(_one_hot_experts),
+    Row(_sliced_head, since=2),
+    Row(_head_in_chunks),
+)
+"""All rewrites. Each gets the program that those before it have left."""
+
+NEWEST_VERSION = max(row.since for row in REWRITES)
+"""The version that a new run stores."""
+
 
 def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
-    """Returns the chosen rewrites, which append to `notes`. Each gets the program that those
-    before it have left."""
-    mesh = jax.sharding.get_abstract_mesh().shape
-    rewrites: list[Rewrite] = []
-    # Precision comes first, because the choice of a kernel depends on the dtypes.
-    if settings.bfloat16:
-        rewrites.append(in_bfloat16(notes, settings.center_head))
-    if settings.float8:
-        rewrites.append(in_float8(notes))
-    if settings.attention:
-        options = AttentionOptions(settings.general_patterns, settings.bfloat16_attention)
-        rewrites.append(replacing("attention", partial(find_attention, options=options), notes))
-    if settings.experts:
-        rewrites.append(with_local_experts(notes, settings.general_patterns))
-    if settings.experts and mesh.get("expert", 1) > 1:
-        rewrites.append(with_sent_tokens(notes))
-    if settings.max_logits:
-        # Stages share the head by tokens, which they cannot do with chunks.
-        limit = settings.max_logits * mesh.get("stage", 1)
-        if settings.general_patterns:
-            rewrites.append(replacing("the LM head", partial(find_sliced_head, limit), notes))
-        find = partial(find_head, limit, few_passes=settings.general_patterns)
-        rewrites.append(replacing("the LM head", find, notes))
-    return rewrites
+    """Returns the chosen rewrites in their order. They append to `notes`."""
+    built = (row.build(settings, notes) for row in REWRITES if settings.has_version(row.since))
+    return [rewrite for rewrite in built if rewrite is not None]
 
 
 def agree_on_kernels(

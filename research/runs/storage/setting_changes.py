@@ -196,7 +196,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     KERNEL: {
         "pipeline": "joins_layers stores_in_order",
         "compute": """
-            fused_attention general_patterns local_experts own_matmuls max_logits bucket_gradients
+            fused_attention rewrite_version local_experts own_matmuls max_logits bucket_gradients
         """,
     },
     OBSERVER: {"": "on_evaluation"},

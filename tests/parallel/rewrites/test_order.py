@@ -1,0 +1,41 @@
+"""A line in the table of rewrites reaches new runs and `shard`, and no stored run."""
+
+import jax
+import jax.numpy as jnp
+import pytest
+
+from research.parallel.rewrites import order
+from research.parallel.rewrites.masks import constant
+from research.parallel.rewriting import with_rewrites
+
+
+def find_sine(graph, equation):
+    def replace():
+        graph.replace([equation], jnp.cos, equation.invars, equation.outvars)
+        return "runs as a cosine"
+
+    return replace if equation.primitive.name == "sin" else None
+
+
+@pytest.mark.parametrize(("version", "expected"), [(2, 0.0), (3, 1.0)])
+def test_a_rewrite_applies_from_its_version_on(version, expected, monkeypatch):
+    row = order.Row(order.pattern("a sine", find_sine), since=3)
+    monkeypatch.setattr(order, "REWRITES", (*order.REWRITES, row))
+    settings = order.RewriteSettings(False, False, False, False, None, version=version)
+    x = jnp.zeros(())
+    rewrites = order.rewrites_for(settings, [])
+    assert with_rewrites(lambda: jnp.sin(x), x, rewrites, [])() == expected
+
+
+@pytest.mark.parametrize(("factor", "expected"), [(2.0, 2.0), (2 + 1j, None)])
+def test_a_pattern_gets_only_real_constants(factor, expected):
+    numbers = []
+
+    def find(graph, equation):
+        if equation.primitive.name == "mul":
+            numbers.append(constant(graph, equation.invars[1]))
+
+    x = jnp.ones(3, jnp.result_type(factor))
+    rewrite = order.pattern("a product", find)(None, [])
+    with_rewrites(lambda: jax.lax.mul(x, factor), x, [rewrite], [])
+    assert numbers == [expected]
