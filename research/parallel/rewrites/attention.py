@@ -363,44 +363,67 @@ def _choose_kernel(
 
     Raises NearMiss if the user's own equations are best. `_replace` may still run them in blocks.
     """
+    _check_arithmetic(match)
     attention = match.attention
-    masking = match.masking
+    num_queries = attention.sizes[attention.queries]
+    num_keys = attention.sizes[attention.keys]
+    num_heads = attention.size(attention.heads + attention.group)
+    by_heads = _exchanges_heads(num_heads, num_queries, num_keys)
+
+    fused: Library = "splash attention" if platform() == "tpu" else "cuDNN"
+    misfit = _misfit(graph, match, by_heads, options)
+    obstacle = _obstacle(fused, match) if misfit is None else None
+    if misfit is None and obstacle is None:
+        return Kernel(fused, match.softmax.weights.scale, match.masking.band, by_heads), None
+
+    is_long = min(num_queries, num_keys) > LONGEST_WHOLE
+    # Blocks stand in for a refused kernel, exchange tokens for heads, or save the memory of scores.
+    blocks_are_useful = obstacle is not None or by_heads or is_long
+    blocks = _blockwise_kernel(match, by_heads, is_long, options) if blocks_are_useful else None
+    if blocks is None:
+        raise NearMiss(obstacle or misfit)
+    return blocks, obstacle
+
+
+def _check_arithmetic(match: _Match) -> None:
+    """Raises NearMiss if every kernel would change the precision or the dtype of the matmuls."""
     matmuls = match.softmax.equations[0], match.softmax.equations[-1]
     if not all(matmul.params["precision"] in PRECISIONS for matmul in matmuls):
         raise NearMiss("it states a precision of its own")
     if match.dtype not in DTYPES:
         raise NearMiss(f"no kernel computes in {match.dtype}")
-    num_queries = attention.sizes[attention.queries]
-    num_keys = attention.sizes[attention.keys]
-    num_heads = attention.size(attention.heads + attention.group)
-    by_heads = _exchanges_heads(num_heads, num_queries, num_keys)
-    scale = match.softmax.weights.scale
 
-    library: Library = "splash attention" if platform() == "tpu" else "cuDNN"
-    obstacle = None
-    misfit = _misfit(graph, match, by_heads, options)
-    if misfit is None:
-        call = _call(match)
-        reason = obstacle_to_cudnn(call) if library == "cuDNN" else obstacle_to_splash(call)
-        if reason is None:
-            return Kernel(library, scale, masking.band, by_heads), None
-        obstacle = f"{library} {reason}"
 
-    is_long = min(num_queries, num_keys) > LONGEST_WHOLE
-    blocks_are_useful = obstacle is not None or by_heads or is_long
-    if masking.bias is not None or not blocks_are_useful:  # the blockwise kernel takes no bias
-        raise NearMiss(obstacle or misfit)
+def _obstacle(library: Library, match: _Match) -> str | None:
+    """Returns why a fused `library` refuses an attention whose form fits it, or None."""
+    call = _call(match)
+    reason = obstacle_to_cudnn(call) if library == "cuDNN" else obstacle_to_splash(call)
+    return None if reason is None else f"{library} {reason}"
+
+
+def _blockwise_kernel(
+    match: _Match, by_heads: bool, is_long: bool, options: AttentionOptions
+) -> Kernel | None:
+    """Returns the kernel "blocks" for an attention, or None if the user's equations are better."""
+    masking = match.masking
+    if masking.bias is not None:  # the kernel takes none
+        return None
+    num_queries = match.attention.sizes[match.attention.queries]
     # A span is a loop over blocks that read the same keys. With only one, no key is left out.
     skips_keys = options.general_patterns and masking.band.is_causal and num_spans(num_queries) > 1
+    scale = match.softmax.weights.scale
+    kernel = Kernel("blocks", scale, masking.band, by_heads, skips_keys)
     if not masking.masks:
-        return Kernel("blocks", scale, masking.band, by_heads, skips_keys), obstacle
-    if not (options.general_patterns and is_long) or is_split("sequence"):
-        return Kernel("blocks", scale, Band(), by_heads), obstacle  # it reads the whole mask
-    # Each block computes its own rows of a long mask. The kernel's scores have 32 bits, so on an
-    # accelerator, the user's own equations may move fewer bytes although they skip no keys.
-    if skips_keys and platform() == "cpu":
-        return Kernel("blocks", scale, masking.band, by_heads, skips_keys), obstacle
-    raise NearMiss(obstacle or misfit)
+        return kernel
+
+    # A whole mask grows with the square of the length, so each block computes its rows of a long
+    # one. Runs of version 1 and sequences that `context` splits get the whole mask all the same.
+    reads_whole_mask = not (options.general_patterns and is_long) or is_split("sequence")
+    if reads_whole_mask:
+        return Kernel("blocks", scale, Band(), by_heads)  # the mask includes the band
+    # The user's equations in blocks need no whole mask either, so the kernel gains only by skipping
+    # keys. On an accelerator, its scores of 32 bits may still move more bytes than the user's.
+    return kernel if skips_keys and platform() == "cpu" else None
 
 
 def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptions) -> str | None:
