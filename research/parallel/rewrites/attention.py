@@ -96,12 +96,13 @@ WITHOUT_KERNEL = "without a fused kernel, because"
 
 
 class AttentionOptions(NamedTuple):
-    """The settings of the rewrite. `ComputeConfig` documents them."""
+    """The settings of the rewrite, which `order.py` takes from those of a run or of `shard`."""
 
     general_patterns: bool = True
-    """False for stored runs with version 1 of the rewrites. They keep their programs, so
-    each form that only later kernels take is behind it."""
+    """False with `--compute.rewrite-version 1`. Stored runs of that version keep their programs,
+    so each form that only later kernels take is behind it."""
     bfloat16_attention: bool = False
+    """Whether float32 is rounded to bfloat16 for a fused kernel. See `ComputeConfig`."""
 
 
 DEFAULTS = AttentionOptions()
@@ -213,7 +214,10 @@ def _num_devices() -> int:
 
 
 def _has_more_tokens(first: JaxprEqn, count: int) -> bool:
-    """Returns whether the `first` matmul has over `count` queries, and over `count` keys."""
+    """Returns whether the `first` matmul has over `count` queries, and over `count` keys.
+
+    No axis has a label yet, so any two free axes of its result count as these.
+    """
     _, (batch_axes, _) = first.params["dimension_numbers"]
     return sum(size > count for size in shape(first.outvars[0])[len(batch_axes) :]) >= 2
 
@@ -307,6 +311,7 @@ def _of_basic_pattern(softmax: Softmax, masking: Masking) -> Masking:
     is_causal = masking.band.is_causal and not masking.masks
     adds_no_band = any(term.fill is None for term in terms) and not is_causal
     between = {equation.primitive.name for equation in softmax.equations[1:-1]}
+    # Version 1 follows none of these between the matmuls. The `dot_general` is a mask of heads.
     general_steps = between & {"copy", "dot_general", "reshape"}
     if len(terms) > 1 or adds_no_band or softmax.weights.is_masked_again or general_steps:
         raise NearMiss("its form needs --compute.general-patterns True")
@@ -432,6 +437,8 @@ def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptio
     masking = match.masking
     lengths = attention.sizes[attention.queries], attention.sizes[attention.keys]
     has_array = bool(masking.masks) or masking.bias is not None
+    # A CPU has no fused kernel, and version 1 uses none on a TPU. A long attention runs in blocks
+    # there, so this reason is worded for a short one.
     if platform() == "cpu" or (platform() == "tpu" and not options.general_patterns):
         return "no fused kernel is faster for so few tokens"
     if match.dtype != jnp.bfloat16:
@@ -620,6 +627,7 @@ def _split_cudnn(graph: Graph, call: JaxprEqn) -> str:
     """Lets the devices along `context` divide the heads of a user's own `call` of cuDNN."""
     options = call.params["call_jaxpr"].eqns[0].params  # of cuDNN's primitive in JAX's function
     query, key, value, *further = call.invars
+    # The `layout` is 0 for [batch, tokens, heads, features], the only order that `Kernel` takes.
     has_option = any(options.get(name) for name in ("dropout_rate", "layout", "score_mod"))
     has_array = any(math.prod(shape(atom)) for atom in further)  # JAX passes empty ones for None
     is_plain = not (has_option or has_array or call.outvars[1:]) and shape(key) == shape(value)
