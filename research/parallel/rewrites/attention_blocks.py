@@ -89,7 +89,8 @@ def rows_of_masks(
     proof = Proof(Options(num_queries))
     for equation in reversed(recomputed):
         proof.add([*map(Step.whole, with_small_iota(equation))])
-    # A block computes its rows of these arrays where it can. The others become inputs.
+    # A block computes its rows of these arrays where it can. `early` and `of_batch` make inputs of
+    # the others, so that no block computes a whole one.
     large = {result for equation in recomputed for result in equation.outvars}
     outputs = [Value(mask.array, _place_of_queries(attention, mask)) for mask in masks]
     program = proof.program(outputs, early=large, of_batch=large)

@@ -71,7 +71,7 @@ def read_terms(
 ) -> Masking:
     """Returns the meaning of some `terms`. Raises NearMiss if no kernel computes the same.
 
-    `is_general` is `RewriteSettings.general_patterns`.
+    `is_general` is `AttentionOptions.general_patterns`: False for version 1 of the rewrites.
     """
     is_square = attention.sizes[attention.queries] == attention.sizes[attention.keys]
     # Only a square has a band. With a length of 1, the reader tells only which values occur.
@@ -141,6 +141,7 @@ def _band_around(distances: np.ndarray, length: int) -> Band:
 def _fill_of_hidden_rows(masks: list[_Mask]) -> float:
     """Returns the one value that all scores have if the `masks` hide all keys from a query."""
     first = masks[0]
+    # Only a mask that selects has a `term.fill`. If all select the same score, hidden keys have it.
     if first.fill is not None and all(mask.term.fill == first.fill for mask in masks):
         return first.fill
     if first.fill is None or masks[1:]:

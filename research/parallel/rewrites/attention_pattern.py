@@ -89,7 +89,8 @@ class Value(NamedTuple):
     keys: int | None = None
     """The label over which the softmax runs, once a reduction has shown it."""
     floors: tuple[float | Atom, ...] = ()
-    """The numbers or arrays below which the shift does not fall, as in `maximum(row_max, 0)`."""
+    """The numbers or arrays below which the shift does not fall, as in `maximum(row_max, 0)`. No
+    kernel gets them: they cancel if the dividend and the divisor of the softmax have the same."""
     is_masked_again: bool = False
     """Whether the one mask also sets weights to 0, which changes only wholly hidden rows."""
 
@@ -227,7 +228,8 @@ def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value
     if name == "broadcast_in_dim":  # `keepdims` puts the reduced axis back
         assert left.keys is not None
         return left._replace(kind=kind, axes=_broadcast(equation, left.axes, new=(left.keys,)))
-    # Both operands must come from the same scores. The right one knows the keys.
+    # Both operands of `sub` and `div` must come from the same scores. The right one has been
+    # reduced, so it knows the keys. `exp` and `stop_gradient` have one operand, which passes.
     right = operands[-1]
     is_same = (left.axes, left.scale, left.terms) == (right.axes, right.scale, right.terms)
     if name == "div" and left.floors != right.floors:  # only equal shifts cancel

@@ -51,6 +51,9 @@ class Tiles:
 
     Tiles.of(8, fewest=2)      rows=2, size=1       the entries 0, 2, 4, 6 and 1, 3, 5, 7
     Tiles.of(11, fewest=2)     rows=11, size=5      the entries 0 to 4, 5 to 9, and 10
+
+    A *row* is the unit of `dimensions/`, and need not be one query or token. In the first example,
+    each tile is one row with four entries. In the second one, each entry is a row.
     """
 
     rows: int
@@ -147,7 +150,8 @@ def program_of_tile(
     is_proven = all(type(form) is Split or form is Reduction.SUM for _, form in values)
     if not is_proven or has_size(region.outputs, region.size):
         return None
-    # A tile computes its rows of the `large` arrays where it can. The others become inputs.
+    # A tile computes its rows of the `large` arrays where it can. `early` and `of_batch` make
+    # inputs of the others, so that no tile computes a whole one.
     return proof.program(values, early=large, of_batch=large)
 
 
@@ -242,7 +246,8 @@ def _loop(
         rows_first(array, form, tiles.rows) if isinstance(form, Split) else _widened(array)
         for array, (_, form) in zip(arrays, program.inputs, strict=True)
     ]
-    # The matmul's operands differ from layer to layer. All else with rows must seem to do so too.
+    # The matmul's operands differ from layer to layer. All else with rows must seem to do so too,
+    # or JAX would move the masks out of a scan over the layers. See `_anchored`.
     anchor = next(compress(arrays, is_of_matmul), arrays[0])
     row_numbers = _anchored(anchor, jnp.arange(tiles.rows))
     by_row = [
