@@ -80,7 +80,8 @@ class Stack:
     path: Path = ()
     members: tuple[Path, ...] = ()
     group: tuple[Path, ...] = ((),)
-    """For each block of a repeating group, the place of its weights below `path`."""
+    """For each block of a repeating group, the place of its weights below `path`, such as
+    `(("0_of_2",), ("1_of_2",))`. By default, a layer is one block, directly at `path`."""
     name: str = ""
     """The user's name of a slice, such as `layers[1:4]`."""
 
@@ -110,7 +111,8 @@ class Stack:
         if len(self.group) > 1:
             blocks = [split_at(layer, place).layers for layer in layers for place in self.group]
         tree = shared
-        for member, block in zip(self.members, blocks, strict=False):  # they may have no weights
+        # `listed` passes no layers at all if they have no arrays in this tree.
+        for member, block in zip(self.members, blocks, strict=False):
             tree = join_at(block, tree, member)
         return tree
 
@@ -131,7 +133,10 @@ class Stack:
     def lists(
         self, listed: Tree, stored: Tree, joins: bool, order: LayerOrder = ()
     ) -> StackedLists:
-        """Returns the row of each `listed` array among the `stored` ones, for names and masks."""
+        """Returns the row of each `listed` array among the `stored` ones, for names and masks.
+
+        `StackedLists` explains `joins`. `order` has the layer in each row of a stored stack.
+        """
         arrays = _leaves_by_path(listed)
         stored_arrays = _leaves_by_path(stored)
         stacks: dict[Path, Rows] = {}

@@ -96,7 +96,9 @@ class Division:
     keeps_sent_dtypes: bool = False
     """Whether the model accepts its parameters in the dtypes in which they were sent."""
     in_bucket: bool = False
-    """Whether devices along `data` join their small gradients in one message (`bucketed_sum`)."""
+    """Whether devices along `data` join their small gradients in one message (`bucketed_sum`).
+    Each device then computes its gradient alone, as with `by_device`. So the front end sets this
+    only for a model that does not mix examples."""
 
     def gathered(self, parameters: Tree) -> Tree:
         """Returns the `parameters` as a pass needs them. In stage 3, each layer gathers its own."""
@@ -134,6 +136,7 @@ def _over_microbatches(
         return on_stages if division.zero == 3 else partial(_with_whole_parameters, on_stages)
     if division.zero < 3:
         return partial(scattered_gradient, objective, microbatches=count, shards=division.shards)
+    # Without a mesh axis `data`, there is no all-reduce that `by_device` could postpone.
     has_data = jax.sharding.get_abstract_mesh().shape.get("data", 1) > 1
     return partial(
         accumulated_gradient,

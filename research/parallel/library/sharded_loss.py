@@ -92,7 +92,9 @@ class ShardedLoss:
     notes: list[Note]
     """The patterns that the rewrites have replaced or left, in all traces."""
     independent_examples: bool | None
-    """The user's statement about what no proof covers. See `research.shard`."""
+    """The user's statement about operations that may mix examples. Inside the network, each
+    microbatch computes them alone: with a warning for None, and silently for True. False also
+    divides those after the network, such as a contrastive loss."""
 
     def __call__(
         self, backward: bool, weights: list[jax.Array], batch: Tree, others: Others
