@@ -314,7 +314,7 @@ def _of_basic_pattern(softmax: Softmax, masking: Masking) -> Masking:
     # Version 1 follows none of these between the matmuls. The `dot_general` is a mask of heads.
     general_steps = between & {"copy", "dot_general", "reshape"}
     if len(terms) > 1 or adds_no_band or softmax.weights.is_masked_again or general_steps:
-        raise NearMiss("its form needs --compute.general-patterns True")
+        raise NearMiss("its form needs --compute.rewrite-version 2")
     return masking._replace(band=Band()) if masking.masks else masking
 
 
@@ -455,7 +455,7 @@ def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptio
     if (has_array or _call(match).has_mask) and is_side_by_side():
         return "cuDNN's masks and biases do not work under `vmap`"
     if not options.general_patterns and any(length % 2 for length in lengths):
-        return "its odd length needs --compute.general-patterns True"
+        return "its odd length needs --compute.rewrite-version 2"
     if masking.bias is not None and (
         masking.masks or by_heads or not is_repeated(graph, masking.bias, attention.batch)
     ):

@@ -28,6 +28,7 @@ from jax.extend.core import JaxprEqn
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.rewrites.masks import constant, is_same_array
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
+from research.parallel.rewriting import shape_of
 
 Axis = tuple[int, ...]
 """The labels of an axis, the major one first."""
@@ -45,7 +46,7 @@ NO_PLAIN_FORM = "its keys and values differ in shape, or get no plain softmax"
 
 SOFTMAX_STEPS = {
     ("reduce_max", "scores"): "max",
-    ("max", "max"): "max",  # with an initial value; a softmax is the same for any shift
+    ("max", "max"): "max",  # with its initial value
     ("broadcast_in_dim", "max"): "shift",
     ("stop_gradient", "shift"): "shift",
     ("sub", "scores", "shift"): "shifted",
@@ -55,8 +56,8 @@ SOFTMAX_STEPS = {
     ("div", "exp", "divisor"): "weights",
 }
 """The kind of a step's result, by its primitive and the kinds of its operands. Operands that do not
-come from the scores are left out. So ("max", "max") is `jnp.maximum` of a row's maximum and any
-other array."""
+come from the scores are left out. So ("max", "max") is `jnp.maximum` of a row's maximum and a
+constant."""
 
 
 class Labelled(NamedTuple):
@@ -88,9 +89,9 @@ class Value(NamedTuple):
     """The masks and biases so far, in the order of the program."""
     keys: int | None = None
     """The label over which the softmax runs, once a reduction has shown it."""
-    floors: tuple[float | Atom, ...] = ()
-    """The numbers or arrays below which the shift does not fall, as in `maximum(row_max, 0)`. No
-    kernel gets them: they cancel if the dividend and the divisor of the softmax have the same."""
+    shift: tuple[str, ...] = ()
+    """The steps from the scores to the maximum that is subtracted from them. A kernel has its own
+    shift, so the numerator and the divisor of the softmax must have equal ones, which cancel."""
     is_masked_again: bool = False
     """Whether the one mask also sets weights to 0, which changes only wholly hidden rows."""
 
@@ -191,7 +192,8 @@ def _step(
     kind = SOFTMAX_STEPS.get((name, *(value.kind for value in known)))
     result: Value | None
     if name == "max" and kind is not None:
-        result = _with_floor(graph, known[0], equation.invars[operands.index(None)])
+        floor = equation.invars[operands.index(None)]
+        result = known[0] if _is_lowest(graph, floor) else None
     elif kind is not None:
         result = _softmax_step(equation, kind, known)
     elif (moved := _moved(equation, known[0], sizes)) is not None:
@@ -202,15 +204,17 @@ def _step(
         result = _scaled_or_masked(graph, equation, operands)
     if result is None:
         raise NearMiss(f"it has a cap, dropout or another operation on its scores ({name})")
+    if result.kind in ("max", "shift"):
+        step = f"{name} to {shape_of(equation.outvars[0]).dtype}"
+        return result._replace(shift=(*result.shift, step))
     return result
 
 
-def _with_floor(graph: Graph, maximum: Value, floor: Atom) -> Value:
-    """Returns `jnp.maximum` of the `maximum` of each row and any other array."""
+def _is_lowest(graph: Graph, floor: Atom) -> bool:
+    """Returns whether no score is below the `floor` of a maximum, such as its initial value. A
+    higher floor could let all powers of a row vanish, which they do not in a kernel."""
     number = constant(graph, floor)
-    if number == -math.inf:  # the initial value of `jax.nn.softmax`
-        return maximum
-    return maximum._replace(floors=(*maximum.floors, floor if number is None else number))
+    return number is not None and number <= float(jnp.finfo(shape_of(floor).dtype).min)
 
 
 def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value | None:
@@ -232,7 +236,7 @@ def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value
     # reduced, so it knows the keys. `exp` and `stop_gradient` have one operand, which passes.
     right = operands[-1]
     is_same = (left.axes, left.scale, left.terms) == (right.axes, right.scale, right.terms)
-    if name == "div" and left.floors != right.floors:  # only equal shifts cancel
+    if name == "div" and (left.keys, left.shift) != (right.keys, right.shift):
         return None
     return right._replace(kind=kind) if is_same else None
 

@@ -108,10 +108,25 @@ def with_own_gradient(*arguments):
     return function(*arguments[:3])
 
 
-def softmax_with_two_shifts(scores):
-    largest = scores.max(-1)
-    powers = jnp.exp(scores - largest[..., None])
-    return powers / jnp.exp(scores - jnp.maximum(largest, 5.0)[..., None]).sum(-1, keepdims=True)
+def with_shifts(above, below):
+    """Returns attention whose softmax shifts its numerator and its divisor separately."""
+
+    def softmax(scores):
+        return jnp.exp(scores - above(scores)) / jnp.exp(scores - below(scores)).sum(-1)[..., None]
+
+    return partial(by_einsum, softmax=softmax)
+
+
+def row_maximum(scores):
+    return scores.max(-1, keepdims=True)
+
+
+def with_floor(scores):
+    return jnp.maximum(scores.max(-1), 0.0)[..., None]
+
+
+def constant_maximum(scores):
+    return jax.lax.stop_gradient(row_maximum(scores))
 
 
 def softmax_of_wrong_rows(x):
@@ -166,7 +181,8 @@ LEFT = {
     "mask by head": (hiding(lambda: distances() >= -jnp.arange(4)[:, None, None]), "heads"),
     "read twice": (read_twice, "reads its scores"),
     "over queries": (partial(by_einsum, softmax=partial(jax.nn.softmax, axis=-2)), "softmax"),
-    "two shifts": (partial(by_einsum, softmax=softmax_with_two_shifts), "(div)"),
+    "shift with a floor": (with_shifts(with_floor, with_floor), "(max)"),
+    "one constant shift": (with_shifts(constant_maximum, row_maximum), "(div)"),
     "wrong rows": (partial(by_einsum, softmax=softmax_of_wrong_rows), "(div)"),
     "precision": (partial(by_einsum, precision="highest"), "precision"),
     "no gradient": (partial(by_einsum, after=jax.lax.stop_gradient), "stop_gradient"),
@@ -224,6 +240,13 @@ def test_a_near_miss_of_a_stored_run_keeps_its_program_and_is_named(name):
     )
     assert found.count("stablehlo.") == plain.count("stablehlo.")
     assert [(reason in note.text, note.is_replaced) for note in notes] == [(True, False)]
+
+
+@pytest.mark.parametrize(("axis", "is_replaced"), [(-1, True), (-2, False)])
+def test_two_shifts_cancel_only_if_both_run_over_the_keys(axis, is_replaced):
+    function = with_shifts(lambda scores: scores.max(axis, keepdims=True), row_maximum)
+    jax.eval_shape(rewritten(function, notes := [], BASIC), *inputs())
+    assert [note.is_replaced for note in notes] == [is_replaced]
 
 
 def test_a_softmax_with_its_own_derivative_keeps_it():
