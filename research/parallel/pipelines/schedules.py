@@ -18,9 +18,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import groupby, pairwise
-from typing import Literal, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Literal, NamedTuple, Self, TypeVar
 
-import jax
 import numpy as np
 
 from research.base.configuration import IF_ABSENT, PositiveInt
@@ -29,12 +28,15 @@ from research.errors import UserError
 from research.parallel.pipelines import orders
 from research.parallel.pipelines.orders import Order
 
+if TYPE_CHECKING:  # `research.plots` draws schedules without importing JAX
+    import jax
+
 IDLE = -1
 BACKWARD_TIME = 2
 """Duration of a backward unit, in forward units: it computes gradients of inputs and weights."""
 
 PassKind = Literal["forward", "backward", "weights"]
-Units = TypeVar("Units", int, np.ndarray, jax.Array)
+Units = TypeVar("Units", int, np.ndarray, "jax.Array")
 
 
 @dataclass(frozen=True)
