@@ -32,7 +32,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, use_a
 
 from research.base import Tree
 from research.parallel.layout import abstract, axes_of_dimension, sharding_of_array
-from research.parallel.stacked_lists import NO_LISTS, Path, StackedLists, keys_of
+from research.parallel.stacked_lists import NO_LISTS, Path, StackedLists, ends_of, keys_of
 
 
 class Move(NamedTuple):
@@ -149,7 +149,7 @@ def with_layer_shardings(state: Tree) -> Tree:
     stacks = {keys_of(path): parameter for path, parameter in layout.parameters.items()}
 
     def placed(path: Path, array: jax.Array) -> jax.Array:
-        layer_path = next((end for end in _ends(keys_of(path)) if end in lists.owners), None)
+        layer_path = next((end for end in ends_of(keys_of(path)) if end in lists.owners), None)
         if layer_path is None:
             return array
         stack_path = lists.owners[layer_path]
@@ -158,11 +158,6 @@ def with_layer_shardings(state: Tree) -> Tree:
         return array if spec is None else jax.lax.with_sharding_constraint(array, spec)
 
     return jax.tree.map_with_path(placed, state)
-
-
-def _ends(path: Path) -> Iterator[Path]:
-    """Yields the suffixes of `path`, the longest one first."""
-    return (path[start:] for start in range(len(path) + 1))
 
 
 def parameter_paths() -> list[Path]:
@@ -242,7 +237,7 @@ def state_shardings(state: Tree, parameters: Tree, otherwise: NamedSharding) -> 
     by_path = dict(jax.tree_util.tree_leaves_with_path(parameters))
 
     def sharding_of(path: Path, leaf: jax.ShapeDtypeStruct) -> NamedSharding:
-        parameter = next((by_path[end] for end in _ends(path) if end in by_path), None)
+        parameter = next((by_path[end] for end in ends_of(path) if end in by_path), None)
         if parameter is None:
             return otherwise
         if any(getattr(key, "name", None) == "at_owners" for key in path):

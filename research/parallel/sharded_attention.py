@@ -60,7 +60,7 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
-from research.parallel.layout import constrain, num_parts, partition_spec
+from research.parallel.layout import Name, constrain, num_parts, partition_spec
 
 AXES = ("batch", "sequence", "heads", None)
 
@@ -85,12 +85,7 @@ def attend_locally(
         return attend(query, key, value, *mask_inputs, *biases)
     spec = partition_spec(AXES, query.shape, mesh, strict=False)
     batch_axes, _, head_axes, _ = spec
-
-    def mask_spec(mask_input: jax.Array) -> P:
-        differs_by_example = mask_input.ndim > 0 and len(mask_input) > 1
-        return P(batch_axes) if differs_by_example else P()
-
-    mask_specs = jax.tree.map(mask_spec, mask_inputs)
+    mask_specs = specs_of_masks(mask_inputs, batch_axes)
     bias_specs = [P(None, head_axes)] * len(biases)
     if head_axes:
         key = heads_for_all_devices(key)
@@ -102,6 +97,16 @@ def attend_locally(
         axis_names=automatic_axes,
         check_vma=False,
     )(query, key, value, *mask_inputs, *biases)
+
+
+def specs_of_masks(mask_inputs: Tree, batch_axes: Name) -> Tree:
+    """Returns the spec of each input of a mask. The `batch_axes` split those with examples."""
+
+    def spec_of(mask_input: jax.Array) -> P:
+        differs_by_example = mask_input.ndim > 0 and len(mask_input) > 1
+        return P(batch_axes) if differs_by_example else P()
+
+    return jax.tree.map(spec_of, mask_inputs)
 
 
 def attend_by_heads(attend: Callable[..., jax.Array], *arguments: Tree) -> jax.Array:

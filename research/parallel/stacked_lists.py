@@ -171,6 +171,11 @@ def keys_of(path: Path) -> Path:
     return tuple(getattr(key, "key", key) for key in path)
 
 
+def ends_of(path: Path) -> list[Path]:
+    """Returns all ends of a `path`, from the whole one to the empty one."""
+    return [path[start:] for start in range(len(path) + 1)]
+
+
 def _text(path: Path) -> str:
     return jax.tree_util.keystr(path, simple=True, separator="/")
 

@@ -15,13 +15,13 @@ The stack then has `layers/0_of_2/kernel` for even blocks, and `layers/1_of_2/ke
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import NamedSharding
 
 from research.base import Tree
+from research.parallel.layout import sharding_of_array
 from research.parallel.stacked_layers import LayerOrder
 from research.parallel.stacked_lists import FlatTree, Path, Rows, StackedLists, nested
 
@@ -65,7 +65,7 @@ def stack_arrays(arrays: Sequence[Tree]) -> Tree:
     first = arrays[0]
     if not isinstance(first, jax.ShapeDtypeStruct):
         return jnp.stack(arrays)
-    sharding = cast(NamedSharding, first.sharding)
+    sharding = sharding_of_array(first)
     of_stack = sharding.update(spec=jax.P(None, *sharding.spec))
     return first.update(shape=(len(arrays), *first.shape), sharding=of_stack)
 

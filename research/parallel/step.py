@@ -184,7 +184,8 @@ class SummedFunction:
         path = self.layers.stack.path
         trained, shared = split_at(parameters, path)
         frozen = split_at(self.frozen, path).layers
-        stacks, buffers = jax.tree.map(on_current_mesh, ((trained, frozen), buffers))
+        stacks = jax.tree.map(on_current_mesh, (trained, frozen))
+        buffers = jax.tree.map(on_current_mesh, buffers)
         # The scan gathers the shared parameters, and scatters their gradients into these shards.
         shared_shards = split_at(self.shards.trained, path).shared
         return in_a_scan(

@@ -32,7 +32,7 @@ from research.parallel.kernels.custom_kernels import stating_work
 from research.parallel.layout import is_split, partition_spec
 from research.parallel.mesh import platform, summable
 from research.parallel.remat import ATTENDED, SAVED
-from research.parallel.sharded_attention import AXES, heads_for_all_devices
+from research.parallel.sharded_attention import AXES, heads_for_all_devices, specs_of_masks
 
 BLOCK = 128
 """Rows of scores that are in memory at once, per head."""
@@ -102,13 +102,9 @@ def blockwise_attention(
     spec = partition_spec(AXES, query.shape, mesh, strict=False)
     batch_axes, sequence_axes, head_axes = spec[:3]
     of_keys = jax.P(batch_axes, None, head_axes)
-
-    def spec_of(mask_input: jax.Array) -> jax.P:
-        has_examples = mask_input.ndim > 0 and len(mask_input) > 1
-        return jax.P(batch_axes) if has_examples else jax.P()
-
-    mask_specs = jax.tree.map(spec_of, mask_inputs)
-    key, value = (summable(heads_for_all_devices(x) if head_axes else x) for x in (key, value))
+    mask_specs = specs_of_masks(mask_inputs, batch_axes)
+    key = summable(heads_for_all_devices(key) if head_axes else key)
+    value = summable(heads_for_all_devices(value) if head_axes else value)
 
     def local(
         query: jax.Array, key: jax.Array, value: jax.Array, rows: jax.Array, mask_inputs: Tree

@@ -13,10 +13,10 @@ from research.base import Tree
 from research.parallel.axis_names import Annotation, annotations_of
 from research.parallel.layout import path_text
 from research.parallel.library.settings import Rules, Settings
-from research.parallel.library.trees import ends_of, names_of
+from research.parallel.library.trees import names_of
 from research.parallel.library.user_loss import Arguments, UserLoss
 from research.parallel.sharding_rules import matches
-from research.parallel.stacked_lists import Path
+from research.parallel.stacked_lists import Path, ends_of
 
 Shape = tuple[int, ...]
 

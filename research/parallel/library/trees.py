@@ -11,7 +11,7 @@ import numpy as np
 
 from research.base import Tree
 from research.parallel.analysis.repeated_layers import Repeated
-from research.parallel.stacked_lists import Path, nested
+from research.parallel.stacked_lists import Path, ends_of, nested
 from research.parallel.stacks import Stack, is_below
 
 ARRAYS = jax.Array | jax.ShapeDtypeStruct | np.ndarray | np.generic
@@ -47,11 +47,6 @@ def restore_static(tree: Tree, as_none: bool = False) -> Tree:
         return None if as_none else node.value
 
     return jax.tree.map(restore, tree, is_leaf=lambda node: isinstance(node, _Static))
-
-
-def ends_of(path: Path) -> list[Path]:
-    """Returns all ends of a `path`, from the whole one to the empty one."""
-    return [path[start:] for start in range(len(path) + 1)]
 
 
 def names_of(path: Path) -> Path:
