@@ -16,7 +16,7 @@ from typing import Any
 
 import jax
 
-from research.algorithms import Synchronous
+from research.algorithms import Synchronous, Training
 from research.base.configuration import is_shipped, short_repr
 from research.cost.advice import has_repeated_blocks
 from research.cost.flops import matrix_flops
@@ -102,7 +102,7 @@ def inspect_on(
         lowered = functions.step.lower(*later) if later else training.lower()
         # Lowering has already compiled a pipeline whose program must be checked.
         lowering_ended = time.perf_counter() - getattr(lowered, "compiling_seconds", 0.0)
-        compiled = _compile(lowered, training.deterministic)
+        compiled = _compile(lowered, training)
     seconds = (lowering_ended - began, time.perf_counter() - lowering_ended)
     step = Step.of(functions, experiment.model, batch, experiment.pipeline)
     examples = training.batches.examples * batch // experiment.data.batch
@@ -192,9 +192,11 @@ def data_for_shapes(experiment: Experiment) -> Dataset:
     return shapes_only(describe(), unit, EXAMPLES * experiment.data.batch)
 
 
-def _compile(lowered: jax.stages.Lowered, deterministic: bool) -> jax.stages.Compiled:
+def _compile(lowered: jax.stages.Lowered, training: Training) -> jax.stages.Compiled:
     try:
-        return compile_program(lowered, deterministic)
+        return compile_program(
+            lowered, training.deterministic, queues_collectives=training.queues_collectives
+        )
     except jax.errors.JaxRuntimeError as error:
         if "RESOURCE_EXHAUSTED" not in str(error):
             raise

@@ -56,6 +56,7 @@ from research.parallel.compilation import (
 )
 from research.parallel.gradient import batch_gradient
 from research.parallel.kernels.choices import KernelChoices
+from research.parallel.sequence_parallel import gains_from_queued_collectives
 from research.parallel.stacked_lists import StackedLists
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
@@ -130,6 +131,7 @@ class RunSetup:
         # reveal their difference.
         self.training.deterministic = experiment.run.deterministic or self.needs_secret
         self.training.traced = bool(experiment.run.profile)
+        self.training.queues_collectives = gains_from_queued_collectives(experiment.model, mesh)
         place = experiment.run.initialize_from
         if experiment.adapter is not None and place is not None:
             learner = self.training.functions.single

@@ -67,7 +67,10 @@ def _lower_evaluation(training: Training) -> Any:
 
 def _problem(run: RunSetup, lower: Callable[[], Any], must_fit: bool) -> str | None:
     try:
-        compiled = compile_program(lower(), run.training.deterministic)
+        training = run.training
+        compiled = compile_program(
+            lower(), training.deterministic, queues_collectives=training.queues_collectives
+        )
     except UserError:
         raise
     except Exception as error:  # of JAX, of XLA or of the user's code

@@ -1,7 +1,10 @@
 """What trains on a CPU compiles for accelerators, or `research check --topology` says why not."""
 
+import os
+import re
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
+from itertools import accumulate
 
 import jax
 import numpy as np
@@ -15,7 +18,7 @@ from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
 from research.hosts.group.log import warn_once
 from research.models.decoder.attention import choose_kernel
-from research.parallel.compilation import compile_on_all_processes
+from research.parallel.compilation import OVERLAP_LIMIT, compile_on_all_processes
 from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.side_by_side import side_by_side
 from research.runs.inspect import inspect_experiment
@@ -110,6 +113,17 @@ def test_a_profiled_step_has_no_command_buffers(monkeypatch):
     with compiling_for("h100:1"), jax.set_mesh(run.mesh):
         run.training.compile()
     assert seen[0]["xla_gpu_enable_command_buffer"] == ""
+
+
+@pytest.mark.parametrize(("flags", "most"), [("", 2), (f"--{OVERLAP_LIMIT}=1", 1)])
+def test_sequence_parallelism_queues_a_collective_behind_the_running_one(flags, most, monkeypatch):
+    options = "--mesh.tensor 2 --model.sequence-parallel True --model.attention xla"
+    run = setup_for("h100:2", options)
+    monkeypatch.setenv("XLA_FLAGS", f"{os.environ.get('XLA_FLAGS', '')} {flags}".strip())
+    with compiling_for("h100:2"), jax.set_mesh(run.mesh):
+        run.training.compile()
+    events = re.findall(r" (?:all-\w+|reduce-scatter)-(start|done)\(", run.training.program_text())
+    assert max(accumulate(1 if event == "start" else -1 for event in events)) == most
 
 
 def test_absent_gpus_compile_again_without_the_plans_of_cudnn():
