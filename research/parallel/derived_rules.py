@@ -14,6 +14,7 @@ The experts of a mixture are a group too. It has the first dimension of `ragged_
 only batch dimension of a matmul with weights, or the last dimension of a one-hot choice.
 """
 
+import glob
 import math
 import re
 from collections import defaultdict
@@ -202,7 +203,8 @@ def as_rules(axes: Mapping[str, Axes]) -> dict[str, Axes]:
         if path not in unmatched:
             continue
         # A replicated parameter needs a rule only if that of a split one could match it.
-        if not any(any(unmatched[other]) and matches(other, path) for other in unmatched):
+        split = (other for other in unmatched if any(unmatched[other]))
+        if not any(matches(glob.escape(other), path) for other in split):
             continue
         pattern = _widest_pattern(path, unmatched)
         rules[pattern] = axes[path]
@@ -212,11 +214,12 @@ def as_rules(axes: Mapping[str, Axes]) -> dict[str, Axes]:
 
 def _widest_pattern(path: str, axes: Mapping[str, Axes]) -> str:
     """Returns `path` with stars, such that all parameters that it matches have the same `axes`."""
+    literal = glob.escape(path)  # a name may have brackets or stars
     for num_stars in (0, 2, 1):  # 0 replaces all numbers
-        pattern = _LAYER_NUMBER.sub("*", path, count=num_stars)
+        pattern = _LAYER_NUMBER.sub("*", literal, count=num_stars)
         if all(axes[other] == axes[path] for other in axes if matches(pattern, other)):
             return pattern
-    return path
+    return literal
 
 
 class _Work(NamedTuple):

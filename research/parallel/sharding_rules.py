@@ -61,7 +61,7 @@ class ShardingConfig:
 
 def matches(pattern: str, path: str) -> bool:
     """Returns whether `pattern` describes the last parts of `path`. A slash counts as a dot."""
-    return fnmatchcase(f".{path}", f"*.{pattern.replace('/', '.')}")
+    return fnmatchcase(f".{path}".replace("/", "."), f"*.{pattern}".replace("/", "."))
 
 
 class Weight(NamedTuple):
@@ -147,7 +147,7 @@ def _matches_nothing(source: str, pattern: str, weights: Sequence[Weight]) -> Us
 
 
 def _sides(text: str, option: str, example: str) -> tuple[str, str]:
-    left, sign, right = text.partition("=")
+    left, sign, right = text.rpartition("=")
     if not sign or not left.strip():
         name = setting(f"sharding.{option}")
         raise UserError(f"{name} `{text}` needs a name and `=`: write it as {example}")

@@ -12,6 +12,7 @@ import research
 from research.errors import UserError
 from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.parallel.derived_rules import as_rules, split_dimensions
+from research.parallel.sharding_rules import Weight, match_rules
 from research.runs.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import print_inferred
@@ -125,6 +126,15 @@ def test_stages_that_divide_neither_layers_nor_width_are_warned_of(stages, in_or
 def test_a_rule_takes_no_other_parameter_with_the_same_ending():
     rules = as_rules({"w": ("tensor",), "a.0.w": (None,), "a.1.w": (None,), "b": (None,)})
     assert [*rules.items()] == [("a.*.w", (None,)), ("w", ("tensor",))]
+
+
+@pytest.mark.parametrize("name", ["a/b", "<b>x</b>", "w[0]", "k=3", "a*"])
+def test_derived_rules_reach_parameters_with_any_name(name):
+    axes = {f"layers.{n}.{name}.kernel": (None, "tensor") for n in (0, 1)}
+    axes["layers.0.another.kernel"] = ("tensor", None)
+    rules = research.ShardingConfig(rules=as_rules(axes)).parsed_rules()
+    found = match_rules(rules, [Weight([path], (4, 4)) for path in axes], {}).rules
+    assert [rule and rule.names for rule in found] == [*axes.values()]
 
 
 def test_sizes_that_do_not_divide_are_listed():

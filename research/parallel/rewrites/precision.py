@@ -82,7 +82,9 @@ def in_bfloat16(notes: list[Note], center_head: bool = False) -> Rewrite:
         notes.append(Note("matmuls in bfloat16", _place(nesting), True))
         multiply: Callable[..., jax.Array] = _rounded
         if center_head and _is_head(equation, roles):
-            notes.append(Note("the LM head is centered before it is rounded", _place(nesting), True))
+            notes.append(
+                Note("the LM head is centered before it is rounded", _place(nesting), True)
+            )
             multiply = _centered
         return inlined(equation, partial(multiply, equation), equation.invars, equation.outvars)
 
