@@ -62,7 +62,10 @@ def saved_results(program: Program) -> tuple[SavedResults, ...]:
     if any(pass_of(visit.instruction) for visit in program.visits()):
         saved = _saved_in_slots(program)
     else:
-        saved = [*_saved(program)] or [*_saved_without_loops(program)]
+        saved, outside = [*_saved(program)], [*_saved_without_loops(program)]
+        # Unrolled layers save outside of loops, but a chunked head or blockwise attention is one.
+        if sum(array.bytes for array, _ in outside) > sum(array.bytes for array, _ in saved):
+            saved += outside
     for array, operation in saved:
         groups[array].append(operation)
     found = [

@@ -35,7 +35,7 @@ from research.experiment import (
 )
 from research.runs.inspect import inspect_experiment
 from research.runs.plots.console import size_text
-from tests.own_models import gru
+from tests.own_models import gpt, gru
 
 ROOT = Path(__file__).parents[2]
 
@@ -189,6 +189,15 @@ def test_blocks_of_several_kinds_count_once_each() -> None:
     assert found.flops == ends + 4 * block
     gradients = next(row for row in found.traffic if row.expected)
     assert gradients.ratio == pytest.approx(1, abs=0.01)
+
+
+def test_the_loop_of_a_chunked_head_hides_no_results_of_unrolled_layers():
+    model = gpt.GPTConfig(layers=1, width=24, dropout=0.0)
+    data = TextConfig(context=16, batch=8)
+    compute = ComputeConfig(max_logits=1024)  # of 16 × 256 on a device
+    found = inspect_experiment(Experiment(model, data, compute=compute))
+    assert "LM head runs in 4 chunks" in found._repr_html_()
+    assert (1, 16, 4 * 24) in [each.shape for each in found.saved]  # the hidden units of the MLP
 
 
 @pytest.mark.parametrize(
