@@ -105,6 +105,7 @@ def estimates(model):
 
 @pytest.mark.skipif(not find_spec("jax_plugins"), reason="needs the GPU compiler")
 @pytest.mark.exhaustive  # CI checks the first candidates, in test_plan_by_compiling.py
+@pytest.mark.timeout(1800)  # a model takes 3 to 8 minutes on one core
 @pytest.mark.parametrize("model", MODELS)
 def test_the_first_choice_for_a_public_model_loses_to_no_setting_of_one_option(model):
     command = [sys.executable, "-m", "tests.runs.test_plan_of_public_models", model]
