@@ -1,5 +1,6 @@
 """`build` can do what `__init__` can do in plain Flax, and gives the same module."""
 
+import gc
 from functools import cache, partial
 
 import jax
@@ -12,6 +13,7 @@ from flax import linen, nnx
 from research.errors import UserError
 from research.losses.fit import fitting_loss
 from research.models.wrapping.any_module import forward
+from research.models.wrapping.building import abstract_module
 from tests.own_models.axes import TOKENS, VOCABULARY, Built, learner_of, token_batch
 
 N = VOCABULARY
@@ -82,6 +84,39 @@ def test_the_module_is_that_of_plain_flax(name):
     plain = make(nnx.Rngs(jax.random.fold_in(jax.random.key(0), 0)))
     np.testing.assert_allclose(outputs, plain(tokens), atol=1e-5)
     assert all(traced) == (name in OF_CONSTANTS)  # only then no device has the whole model
+
+
+@cache
+def corpus():
+    return [{"text": "a"}]
+
+
+def test_a_cached_data_set_is_searched_once_for_all_builds(monkeypatch):
+    records, opened, referents = corpus(), [], gc.get_referents
+
+    def watched(value):
+        opened.append(value is records)
+        return referents(value)
+
+    monkeypatch.setattr(gc, "get_referents", watched)
+    for _ in range(3):
+        abstract_module(Built(lambda rngs: nnx.Embed(N, N, rngs=rngs)), TOKENS)
+    assert sum(opened) == 1
+
+
+@pytest.mark.parametrize("filled_by", ["__init__", "__call__"])
+def test_a_cache_that_was_searched_before_keeps_no_traced_array(filled_by):
+    plain = Built(lambda rngs: nnx.Embed(N, N, rngs=rngs))
+    table.cache_clear()
+    table(1)
+    abstract_module(plain, TOKENS)
+    if filled_by == "__init__":
+        table.cache_clear()  # after the next call, it has the same counts as at the search
+        abstract_module(Built(partial(Net, cached)), TOKENS)
+    else:
+        jax.eval_shape(lambda: table(N))
+        abstract_module(plain, TOKENS)
+    assert not isinstance(table(N), jax.core.Tracer)
 
 
 def test_each_member_has_its_own_values():

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from types import FrameType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 import jax
 from flax import nnx
@@ -25,12 +26,22 @@ from research.parallel.hooks import INSTALLED
 _Cache = type(lru_cache(int))
 
 
+class _CountsCalls(Protocol):
+    def cache_info(self) -> object: ...
+
+
+_searched: WeakKeyDictionary[_CountsCalls, object] = WeakKeyDictionary()
+"""The `cache_info()` with which each cache had no traced array. A run builds its module several
+times, and the search of a cached data set takes seconds."""
+
+
 class NeedsValues(Exception):
     """A module that was not built in a trace, or whose traced arrays would outlive it."""
 
 
 def build_traced(build: Callable[[bool], Any]) -> Any:
     """Returns `build(computes_constants)`. Raises NeedsValues if it fails with and without."""
+    _forget_used_caches()  # `build` could bring a cleared cache back to its earlier counts
     try:
         return build(False)
     except UserError:
@@ -65,17 +76,28 @@ def check_settings(module: nnx.Module) -> None:
 
 def _clear_traced_caches() -> bool:
     """Clears each `functools.cache` of the user that has a traced array. Returns if any had."""
+    _forget_used_caches()
     namespaces = [vars(each) for each in list(sys.modules.values()) if type(each) is ModuleType]
-    caches = [
+    caches = {
         value
         for namespace in namespaces
         if not str(namespace.get("__file__")).startswith(INSTALLED)
         for value in list(namespace.values())
-        if type(value) is _Cache and _has_tracer(value)
-    ]
-    for cache in caches:
+        if type(value) is _Cache and value not in _searched
+    }
+    traced = {cache for cache in caches if _has_tracer(cache)}
+    for cache in traced:
         cache.cache_clear()
-    return bool(caches)
+    for cache in caches - traced:
+        _searched[cache] = cache.cache_info()
+    return bool(traced)
+
+
+def _forget_used_caches() -> None:
+    """Lets the next search include the caches that were called or cleared since their last one."""
+    for cache, counts in _searched.copy().items():
+        if cache.cache_info() != counts:
+            _searched.pop(cache, None)
 
 
 def _has_tracer(root: Any) -> bool:
