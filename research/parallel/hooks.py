@@ -30,7 +30,7 @@ class Hook:
         self._replacement: ContextVar[Function | None] = ContextVar("hook", default=None)
         self._lock = threading.Lock()
         self._num_open = 0  # contexts of `replaced`, in all threads
-        self._unrelated: set[str] = set()  # installed modules that do not have the function
+        self._unrelated: set[str] = set()  # modules of libraries that do not have the function
 
         @wraps(original)
         def redirected(*arguments: object, **options: object) -> object:
@@ -69,8 +69,13 @@ class Hook:
             names = [name for name, value in namespace.copy().items() if value is old]
             if names and not _is_excepted(module_name):
                 namespace.update(dict.fromkeys(names, new))
-            elif old is self.original and str(namespace.get("__file__")).startswith(INSTALLED):
+            elif old is self.original and _is_library(module_name, namespace.get("__file__")):
                 self._unrelated.add(module_name)
+
+
+def _is_library(module_name: str, file: object) -> bool:
+    """Returns whether a module is installed or is one of ours, which may lie in a checkout."""
+    return module_name.startswith("research.") or str(file).startswith(INSTALLED)
 
 
 def _is_excepted(module_name: str) -> bool:
