@@ -4,7 +4,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 
@@ -23,6 +23,15 @@ from research.runs.inspect import LESS_MEMORY, data_for_shapes
 from research.runs.preparation.setup import RunSetup
 
 
+class _Program(NamedTuple):
+    """A program that a run compiles."""
+
+    name: str
+    lower: Callable[[], jax.stages.Lowered]
+    must_fit: bool = True  # into the memory of a device
+    is_step: bool = False
+
+
 def check_topology(experiment: Experiment, topology: str) -> list[str]:
     """Compiles `experiment` at its full size for a `topology` such as h100:8, and runs nothing.
 
@@ -34,29 +43,34 @@ def check_topology(experiment: Experiment, topology: str) -> list[str]:
     with compiling_for(topology) as devices:
         mesh = experiment.mesh.build(devices)
         run = RunSetup(experiment, mesh, data_for_shapes(experiment))
-        for name, lower, must_fit in _programs(run):
-            log(f"{name} compiles for {topology} ...")
+        for program in _programs(run):
+            log(f"{program.name} compiles for {topology} ...")
             with jax.set_mesh(mesh):
-                problem = _problem(run, lower, must_fit)
+                problem = _problem(run, program)
             if problem:
-                problems.append(f"on {topology}, {name} {problem}")
+                problems.append(f"on {topology}, {program.name} {problem}")
                 log(f"  PROBLEM: {problems[-1]}")
     log("no problems" if not problems else f"problems: {len(problems)}")
     return problems
 
 
-def _programs(run: RunSetup) -> Iterator[tuple[str, Callable[[], Any], bool]]:
-    """Yields each program's name, a function that lowers it, and whether it must fit the memory."""
+def _programs(run: RunSetup) -> Iterator[_Program]:
+    """Yields the programs of `run`, in the order in which it needs them."""
     training, experiment = run.training, run.experiment
-    yield "the initialization", training.functions.init.lower, True
+    yield _Program("the initialization", training.functions.init.lower)
     schedules = experiment.algorithm.schedules(training.functions.models_per_device)
     if not schedules:
-        yield "the training step", training.lower, True
+        yield _Program("the training step", training.lower, is_step=True)
     for number, (name, algorithm) in enumerate(schedules.items()):
         # `auto` leaves out schedules that are too large. The first one needs the least memory.
         other = run.with_experiment(replace(experiment, algorithm=algorithm))
-        yield f"the training step with schedule {name}", other.training.lower, number == 0
-    yield "the evaluation", lambda: _lower_evaluation(training), True
+        yield _Program(
+            f"the training step with schedule {name}",
+            other.training.lower,
+            must_fit=number == 0,
+            is_step=True,
+        )
+    yield _Program("the evaluation", lambda: _lower_evaluation(training))
 
 
 def _lower_evaluation(training: Training) -> Any:
@@ -65,18 +79,21 @@ def _lower_evaluation(training: Training) -> Any:
     return functions.evaluate.lower(functions.abstract_state, layout.abstract(rows))
 
 
-def _problem(run: RunSetup, lower: Callable[[], Any], must_fit: bool) -> str | None:
+def _problem(run: RunSetup, program: _Program) -> str | None:
     try:
-        training = run.training
         compiled = compile_program(
-            lower(), training.deterministic, queues_collectives=training.queues_collectives
+            program.lower(),
+            run.training.deterministic,
+            queues_collectives=program.is_step and run.training.queues_collectives,
         )
     except UserError:
         raise
     except Exception as error:  # of JAX, of XLA or of the user's code
         reason = " ".join(str(error).split())[:300]
         if "RESOURCE_EXHAUSTED" in reason:
-            return f"does not fit into memory ({reason}): {LESS_MEMORY}" if must_fit else None
+            if not program.must_fit:
+                return None
+            return f"does not fit into memory ({reason}): {LESS_MEMORY}"
         return (
             f"does not compile ({type(error).__name__}{_place(error)}: {reason}): replace this "
             "operation, or the setting that selects it"
@@ -84,7 +101,7 @@ def _problem(run: RunSetup, lower: Callable[[], Any], must_fit: bool) -> str | N
     for warning in slow_types(compiled):
         warn_once(warning)
     gpu = hardware_of(run.mesh.devices.flat[0].device_kind)
-    if gpu is None or not must_fit:  # the compiler for TPUs checks the memory itself
+    if gpu is None or not program.must_fit:  # the compiler for TPUs checks the memory itself
         return None
     planned = compiled.memory_analysis()
     needed = planned.argument_size_in_bytes + planned.temp_size_in_bytes

@@ -23,6 +23,7 @@ from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.side_by_side import side_by_side
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.setup import RunSetup
+from research.tools.checks.topology import check_topology
 from research.tools.cli.main import main
 from research.tools.cli.options import override
 from tests.absent_gpus import on_absent_gpu
@@ -124,6 +125,20 @@ def test_sequence_parallelism_queues_a_collective_behind_the_running_one(flags, 
         run.training.compile()
     events = re.findall(r" (?:all-\w+|reduce-scatter)-(start|done)\(", run.training.program_text())
     assert max(accumulate(1 if event == "start" else -1 for event in events)) == most
+
+
+@pytest.mark.exhaustive
+def test_a_check_queues_collectives_only_in_the_step_as_a_run_does(monkeypatch):
+    limits, sound = [], jax.stages.Lowered.compile
+
+    def watched(program, options):
+        limits.append(options.get(OVERLAP_LIMIT))
+        return sound(program, options)
+
+    monkeypatch.setattr(jax.stages.Lowered, "compile", watched)
+    options = "--mesh.tensor 2 --model.sequence-parallel True --model.attention xla"
+    assert check_topology(override(BASE, options.split(), "test"), "h100:2") == []
+    assert limits == [None, 2, None]  # the initialization, the step and the evaluation
 
 
 def test_absent_gpus_compile_again_without_the_plans_of_cudnn():
