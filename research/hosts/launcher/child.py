@@ -19,6 +19,9 @@ from research.hosts.launcher.supervision import EXPLAIN
 TAIL_LINES = 200
 """Number of output lines to store."""
 
+DUMP_SECONDS = 0.5
+"""Time that a process gets to write its stacks, before it is asked what it waits for."""
+
 PutEvent = Callable[[tuple[Any, ...]], None]
 """Adds an event to the queue of the launcher."""
 
@@ -98,7 +101,11 @@ class Child:
         if self.status is None:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(self.pid, signal.SIGUSR1)  # its own child processes would end
-        self.send_order({"do": EXPLAIN})
+        # The order wakes a thread. Python reads the stacks without a lock, and can crash if one of
+        # them changes meanwhile.
+        later = threading.Timer(DUMP_SECONDS, self.send_order, [{"do": EXPLAIN}])
+        later.daemon = True
+        later.start()
 
     def tail(self) -> list[str]:
         """Returns the end of its output."""
