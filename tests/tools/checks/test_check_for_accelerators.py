@@ -23,7 +23,6 @@ from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.side_by_side import side_by_side
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.setup import RunSetup
-from research.tools.checks.topology import check_topology
 from research.tools.cli.main import main
 from research.tools.cli.options import override
 from tests.absent_gpus import on_absent_gpu
