@@ -297,7 +297,7 @@ class Learner(PlacedModel):
             (_, report), changed = model(parameters, only_changed(buffers, changes), batch)
         return Sums(*report), with_changed(buffers, changes, changed)
 
-    def _evaluated(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
+    def _evaluation_totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         sums, _ = self._forward(parameters, buffers, batch, train=False)
         return sums.totals
 
@@ -406,7 +406,7 @@ class Learner(PlacedModel):
                 batch = self._with_keys(batch, evaluation_keys(batch), train=False)
             return self.pipeline.totals(parameters, buffers, batch)
         is_divided = self.evaluates_microbatches and num_rows(batch) % self.microbatches == 0
-        evaluated = partial(self._evaluated, parameters, buffers)
+        evaluated = partial(self._evaluation_totals, parameters, buffers)
         return summed_report(evaluated, batch, self.microbatches if is_divided else 1)
 
     def totals_of_each(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
