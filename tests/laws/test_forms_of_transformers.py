@@ -11,10 +11,10 @@ from research.cost.flops import matrix_flops
 from research.cost.hlo import parse
 from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
-from research.losses import cross_entropy
 from research.models.decoder import matmuls, transformer
 from research.models.decoder.attention import Attention
 from research.models.kernels import elementwise
+from research.parallel.kernels import log_normalizer
 from tests.laws.models import MESHES, MODELS, PIPELINES, SMALL, Case, deep
 from tests.laws.run import OF_LARGEST, RELATIVE, Run, largest_error, on_one_device
 from tests.laws.test_communication_of_models import assert_as_stated
@@ -27,7 +27,7 @@ FEW_LOGITS = 5 * 80
 @pytest.fixture
 def use_forms_for_gpus(monkeypatch: pytest.MonkeyPatch):
     def use() -> None:
-        for module in (cross_entropy, matmuls, transformer, elementwise):
+        for module in (log_normalizer, matmuls, transformer, elementwise):
             monkeypatch.setattr(module, "platform", lambda: "gpu")
         # XLA's attention runs where cuDNN's would.
         attend = jax.nn.dot_product_attention
