@@ -110,7 +110,7 @@ def export(
         ...     run=research.RunConfig(steps=2),
         ... )
         >>> folder = research.export(research.train(experiment), "model")
-        >>> (folder / "model.safetensors").exists()
+        >>> (folder / "weights.safetensors").exists()
         True
     """
     is_named, problem = function is not None or inputs is not None, None
