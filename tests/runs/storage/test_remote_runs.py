@@ -721,8 +721,10 @@ def test_a_host_dies_in_a_save_and_new_hosts_continue_bit_for_bit(hosts, until, 
     assert "restored step 4" in hosts.run("cd", "resume", RUN, "--trust")
     # The first hosts had trained to step 8 without a break, and the digests cover all arrays.
     assert losses(hosts.folder("c")) == losses(hosts.folder("a"))
-    unbroken = (hosts.folder("a") / "checkpoints/8/digests.json").read_bytes()
-    assert Store(RUN).read("checkpoints/8/digests.json") == unbroken
+    unbroken = json.loads((hosts.folder("a") / "checkpoints/8/digests.json").read_bytes())
+    resumed = json.loads(Store(RUN).read("checkpoints/8/digests.json"))
+    assert len(resumed.pop("segments")) == len(unbroken.pop("segments")) + 1  # of the resume
+    assert resumed == unbroken
     written = [GATEWAY.shards(host, "PUT", 4) for host in "ab"]
     assert [*map(len, written)] == [1, 1] and written[0] != written[1]
     assert [GATEWAY.shards(host, "GET", 4) for host in "cd"] == written
