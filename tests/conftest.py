@@ -5,6 +5,7 @@ the GPU, and tests on several virtual devices still run on the CPU.
 """
 
 import gc
+import itertools
 import json
 import os
 import random
@@ -81,6 +82,22 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_finish() -> None:
     """Spares each later search for garbage the objects of all imported libraries and tests."""
+    gc.freeze()
+
+
+MODULES_BETWEEN_FULL_SEARCHES = 25
+_started_modules = itertools.count(1)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _frozen_survivors() -> None:
+    """Spares each search for garbage the objects that earlier modules have left in JAX's caches.
+
+    After an hour of tests, they make one search take seconds, and a test can cause many.
+    """
+    if next(_started_modules) % MODULES_BETWEEN_FULL_SEARCHES == 0:
+        gc.unfreeze()  # cycles that have become garbage may hold compiled programs
+    gc.collect()
     gc.freeze()
 
 
