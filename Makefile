@@ -80,8 +80,9 @@ test-installed:  ## the README's example, from a wheel without the lock, outside
 test-rest: $(SETUP)  ## what CI runs after `make test`; some need root or an extra, and are skipped without it
 	$(PYTEST) $(PARALLEL) -m "not quick and not exhaustive" $(ARGS)
 
+# On a slow core, an exhaustive test can work for longer than the limit that ends a hang in CI.
 test-all: $(SETUP)  ## all tests: every combination of models and meshes, all papers and benchmarks; ARGS='--part 3/8' for an eighth
-	FUZZ_EXAMPLES=$(FUZZ_EXAMPLES) $(PYTEST) -m "" -o faulthandler_timeout=3600 $(ARGS)
+	FUZZ_EXAMPLES=$(FUZZ_EXAMPLES) $(PYTEST) -m "" -o timeout=1800 -o faulthandler_timeout=3600 $(ARGS)
 
 lint: $(SETUP)  ## style, types, and which folder imports which
 	$(BIN)/ruff check
