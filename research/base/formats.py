@@ -158,10 +158,18 @@ def _bpe_to_subword(tokenizer: Json) -> Json:
     return tokenizer
 
 
-# Formats 4, 5, 7 and 8 only add settings and files. `with_sampler` finds one of these settings.
+# Formats 4, 5 and 7 to 9 only add settings and files. `with_sampler` finds one of these settings.
 RUN = Format(
     "run folders",
-    (_config_of_format_2, _unchanged, _unchanged, _config_of_format_5, _unchanged, _unchanged),
+    (
+        _config_of_format_2,
+        _unchanged,
+        _unchanged,
+        _config_of_format_5,
+        _unchanged,
+        _unchanged,
+        _unchanged,
+    ),
 )
 """`format.json` has the number of all files without their own. Migrations get `config.json`."""
 DATA = Format("descriptions of data", (_classes_to_outputs,))
