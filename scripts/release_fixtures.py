@@ -125,6 +125,22 @@ def by_depth(steps):
 experiment = Experiment(model=Listed(), optimizer=lamb)
 """
 
+HARDEST_EXAMPLES = """
+import jax.numpy as jnp
+import optax
+
+from research import Experiment
+
+
+def hardest(outputs, batch):
+    losses = optax.softmax_cross_entropy_with_integer_labels(outputs, batch["targets"])
+    kept = jnp.sort(losses)[-6:]
+    return kept.sum(), len(kept), {}
+
+
+experiment = Experiment(loss=hardest)
+"""
+
 
 def write_data() -> None:
     """Writes random tables, and a text of random words."""
@@ -251,6 +267,18 @@ def runs_since_0_7(table: Experiment) -> dict[str, Experiment]:
         "scanned-groups": replace(scanned, optimizer=replace(own.optimizer, function=by_depth)),
         "scanned-attack": replace(scanned, algorithm=attacked, optimizer=SGD),
     }
+
+
+def runs_since_0_9(table: Experiment) -> dict[str, Experiment]:
+    """Returns a run whose loss compares examples, and was computed by each microbatch alone."""
+    Path("hardest.py").write_text(HARDEST_EXAMPLES)
+    hardest = replace(
+        table,
+        data=replace(DIGITS, batch=16),
+        loss=Experiment.load(Path("hardest.py")).loss,
+        optimizer=replace(ADAM, microbatches=2),
+    )
+    return {"hardest": hardest}
 
 
 def store_staged_runs() -> dict[str, dict[str, Any]]:
@@ -401,6 +429,8 @@ def main(archive: Path) -> None:
                 further |= runs_since_0_6(basic["csv"])
             if hasattr(research, "ComputeConfig"):
                 further |= runs_since_0_7(basic["csv"])
+            if hasattr(getattr(research, "ComputeConfig", None), "rewrite_version"):
+                further |= runs_since_0_9(basic["csv"])
             store_digests(archive.name.removesuffix(".tar.xz"))
             store_records(basic["csv"])
             expected["federation"] = store_federation(basic["csv"])

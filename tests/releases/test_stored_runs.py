@@ -40,6 +40,7 @@ OF_0_7 = (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6, *SINCE_0_7)
 
 # The runs of 3891d6e pass through every migration that those of later releases need.
 RUNS = [
+    *(("3a5eaf52", name) for name in (*OF_0_7, *STAGED, "hardest")),
     *(("4a31950c", name) for name in (*OF_0_7, *STAGED)),
     *(("e7c29854", name) for name in OF_0_7),
     *(("ad0cfcf8", name) for name in (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6)),
@@ -104,6 +105,7 @@ FORMATS = {
     "ad0cfcf8": 6,
     "e7c29854": 7,
     "4a31950c": 8,
+    "3a5eaf52": 9,
 }
 """The format of each release's runs. Format 1 has its own tests."""
 
@@ -147,7 +149,8 @@ def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "release", ["4a31950c", "e7c29854", "ad0cfcf8", "df62713a", "2c258d5", "30fb2d6", "3891d6e"]
+    "release",
+    ["3a5eaf52", "4a31950c", "e7c29854", "ad0cfcf8", "df62713a", "2c258d5", "30fb2d6", "3891d6e"],
 )
 def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
     release, tmp_path, capsys
