@@ -87,9 +87,9 @@ from research.optimizers import (
     Yogi,
     as_optimizer,
 )
-from research.parallel.mesh import MeshConfig
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.sharding_rules import ShardingConfig
+from research.parallel.spmd.mesh import MeshConfig
+from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
 __all__ = [
     "LAMB",

@@ -15,7 +15,7 @@ from research.models.decoder.layers import MixtureOfExperts, SelfAttention
 from research.models.decoder.transformer import embed_positions, embed_tokens, head_matrix
 from research.models.model import collect_extras
 from research.models.stacks.blocks import Blocks, LayerNumber
-from research.parallel.layout import LAYOUT, constrain, partition_spec
+from research.parallel.spmd.layout import LAYOUT, constrain, partition_spec
 
 __all__ = [
     "LAYOUT",

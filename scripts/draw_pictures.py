@@ -18,7 +18,7 @@ from matplotlib.patches import Rectangle
 
 from research import Experiment, MeshConfig, PipelineConfig, create_virtual_devices
 from research.data import shapes_of_run
-from research.parallel.layout import batch_sharding
+from research.parallel.spmd.layout import batch_sharding
 from research.plots import timeline
 from research.runs.plots.curves import draw_losses, read_curve
 from research.runs.plots.picture import DEVICE_COLORS, MUTED_COLOR, STYLE, TEXT_COLOR, Picture

@@ -20,7 +20,6 @@ import jax.numpy as jnp
 
 from research.cost import topology
 from research.errors import UserError
-from research.parallel.compilation import compile_program, compute_capability
 from research.parallel.kernels.choices import TARGET
 from research.parallel.kernels.cudnn_attention import (
     Call,
@@ -29,7 +28,8 @@ from research.parallel.kernels.cudnn_attention import (
     obstacle_to_cudnn,
     pads_with_mask,
 )
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.compilation import compile_program, compute_capability
+from research.parallel.spmd.mesh import MeshConfig
 
 NVIDIA = Path(sysconfig.get_path("purelib"), "nvidia")
 HEADER = NVIDIA / "cu13/include/cuda.h"

@@ -7,7 +7,7 @@ import jax
 from research.cost.hardware import GPUS
 from research.cost.topology import CUDNN_VERSION
 from research.hosts.system.jax_internals import assume_cudnn
-from research.parallel.mesh import AXES
+from research.parallel.spmd.mesh import AXES
 
 
 @contextmanager

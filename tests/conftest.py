@@ -49,7 +49,7 @@ from hypothesis.internal.conjecture import providers
 from research.__main__ import collect_garbage_rarely
 from research.data import cache_folder
 from research.hosts.system.cpu import create_virtual_devices
-from research.parallel.compilation import optimizations
+from research.parallel.spmd.compilation import optimizations
 from research.runs.storage.metric_names import metric
 
 ROOT = Path(__file__).parents[1]

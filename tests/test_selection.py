@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from research.parallel.mesh import AXES
+from research.parallel.spmd.mesh import AXES
 from tests import durations, selection
 from tests.durations import function_of, parts_of
 from tests.laws.algorithms import EXAMPLES, PRIVATE, ROWS, SYNCHRONOUS

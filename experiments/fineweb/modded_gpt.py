@@ -22,7 +22,7 @@ from flax import nnx
 from research import PositiveInt
 from research.errors import UserError
 from research.models import Specification
-from research.parallel.mesh import platform
+from research.parallel.spmd.mesh import platform
 
 EPSILON = float(np.finfo(np.float32).eps)  # PyTorch's default in RMSNorm
 SCORE_FACTOR, LOGIT_LIMIT, LOWEST_FREQUENCY = 0.12, 15.0, 1 / 1024

@@ -13,8 +13,8 @@ from matplotlib.axes import Axes
 
 from research import MeshConfig, TransformerConfig
 from research.cost.topology import compiling_for
-from research.parallel.sharded_attention import ring_attention
-from research.parallel.sharding_rules import ShardingConfig
+from research.parallel.kernels.sharded_attention import ring_attention
+from research.parallel.weight_rules.sharding_rules import ShardingConfig
 from research.runs.plots.picture import TEXT_COLOR
 from research.tools.reproduction.compiled import (
     GB,

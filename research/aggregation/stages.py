@@ -23,7 +23,7 @@ import jax.numpy as jnp
 from research.aggregation.updates import weighted_sum
 from research.base import Tree
 from research.errors import UserError
-from research.parallel.stacked_lists import StackedLists
+from research.parallel.layer_stacks.paths import StackedLists
 
 Input = Literal["one", "all", "sum"]
 Output = Literal["one", "all", "sum", "result"]

@@ -98,7 +98,7 @@ from research.algorithms.replicated.sparta import SPARTA
 from research.algorithms.replicated.streaming_diloco import StreamingDiLoCo
 from research.algorithms.synchronous.synchronous import Synchronous
 from research.base.configuration import choices
-from research.parallel.side_by_side import side_by_side
+from research.parallel.spmd.side_by_side import side_by_side
 
 ALGORITHMS: dict[str, type[Algorithm]] = {
     "synchronous": Synchronous,

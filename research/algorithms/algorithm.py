@@ -57,11 +57,11 @@ from research.losses import CrossEntropy, Objective
 from research.optimizers import Optimizer, is_schedule_free, logged_learning_rate
 from research.optimizers.groups import freezes
 from research.optimizers.optimizer import with_learning_rate, with_other_numbers
-from research.parallel.compilation import compile_on_all_processes
-from research.parallel.layout import BatchLayout, abstract, into_microbatches, shared_batch
-from research.parallel.mesh import MeshConfig
+from research.parallel.compiling.program_inputs import ProgramInputs
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.program_inputs import ProgramInputs
+from research.parallel.spmd.compilation import compile_on_all_processes
+from research.parallel.spmd.layout import BatchLayout, abstract, into_microbatches, shared_batch
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Account, StepKeys
 
 

@@ -16,7 +16,7 @@ from research.base.configuration import NonNegativeInt
 from research.data import Canaries, Dataset, DistillationData, with_canaries
 from research.errors import UserError
 from research.optimizers import Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Audit, audit
 from research.privacy.accounting import NOT_OF_DATA
 

@@ -41,12 +41,12 @@ from research.learner.placed_model import Compiler, shardings_of
 from research.learner.stack import check_divides, stack_copies, stacked_sharding
 from research.models.parameters import Parameter, depths_in_lists, without_model
 from research.optimizers import Optimizer
-from research.parallel.checked_programs import is_traced
-from research.parallel.layout import axes_of_spec
+from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.library.meshes import OtherMesh, on_mesh, with_axes
-from research.parallel.mesh import AXES, MeshConfig, describe
-from research.parallel.optimizer_sharding import placed_state
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.spmd.layout import axes_of_spec
+from research.parallel.spmd.mesh import AXES, MeshConfig, describe
+from research.parallel.weight_rules.optimizer_sharding import placed_state
 
 Init = Callable[[Tree], tuple[Any, ...]]
 Step = Callable[[tuple[Any, ...], Any], tuple[tuple[Any, ...], Any]]

@@ -24,8 +24,8 @@ from research.hosts.group.log import warn_once
 from research.learner import Batch
 from research.losses.function import random_like
 from research.models.specification import Specification
-from research.parallel.compilation import compile_on_all_processes
-from research.parallel.layout import BatchLayout, constrain
+from research.parallel.spmd.compilation import compile_on_all_processes
+from research.parallel.spmd.layout import BatchLayout, constrain
 from research.privacy.exact_noise import Grid
 
 EXAMPLES = 3

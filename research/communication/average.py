@@ -24,7 +24,7 @@ from research.base.configuration import PositiveInt
 from research.communication.collective import Collective, Exchange, Replicas, StepContext
 from research.communication.message import Message, of_leaves
 from research.errors import UserError
-from research.parallel.mesh import summable
+from research.parallel.spmd.mesh import summable
 
 
 @dataclass(frozen=True)

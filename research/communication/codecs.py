@@ -66,7 +66,7 @@ from research.communication.collective import (
 )
 from research.communication.message import Message, of_leaves, shard_shape
 from research.models.parameters import Describe, without_model
-from research.parallel.layout import axes_of_dimension
+from research.parallel.spmd.layout import axes_of_dimension
 
 
 def divides(shape: tuple[int, ...], parts: int, lanes: int = 1) -> bool:

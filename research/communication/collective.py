@@ -31,8 +31,8 @@ from jax.sharding import PartitionSpec as P
 from research.base import Tree
 from research.communication.message import Message
 from research.models.parameters import Describe, without_model
-from research.parallel.mesh import summable
-from research.parallel.stacked_lists import NO_LISTS, StackedLists
+from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
+from research.parallel.spmd.mesh import summable
 
 DEVICE, LOCAL_REPLICA = "replica", "local_replica"
 

@@ -30,7 +30,7 @@ from research.learner.evaluation.totals import sums_of
 from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.runs import hooks, plots
 from research.runs.loop.loop import Loop
 from research.runs.results.evaluate import evaluate as evaluate_run

@@ -53,7 +53,7 @@ MEMBERS = {
     "deployment.actors:ParameterServer": "absent=worker_absent lost=worker_lost observe=metrics "
     "recall=restore record=to_json",
     "deployment.actors:ServerModel": "own=start_parameters take=apply",
-    "parallel.layout:BatchLayout": "own=local_rows",
+    "parallel.spmd.layout:BatchLayout": "own=local_rows",
     "privacy:Account": "in_words=summary",
     "privacy:Audit": "in_words=summary",
     "runs.preparation.restore:LoadedRun": "learner=functions",

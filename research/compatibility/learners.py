@@ -36,7 +36,7 @@ from research.data.shapes import ENDLESS, shapes_only
 from research.learner.evaluation.combination import combination
 from research.losses import CrossEntropy
 from research.optimizers import SGD
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 Traits = namedtuple("Traits", "optimizer values begin", defaults=[lambda own, weights: weights])
 Clipping = namedtuple("Clipping", "bound by_layer quantile", defaults=[False, None])

@@ -15,7 +15,7 @@ from research.cost.hardware import Hardware, calibrated
 from research.cost.inspect_program import Choices, Inspection
 from research.cost.origins import without_layer_numbers
 from research.cost.planner.time import PlannedTime
-from research.parallel.compilation import AMPERE
+from research.parallel.spmd.compilation import AMPERE
 
 SMALLEST_GAIN = 0.05
 """Share of a step's time below which a gain is within the error of its estimate."""

@@ -34,7 +34,7 @@ mesh axis, a device sends
     B (n-1)/n    to the owner of the matrix, and as much back (all-to-all)
     B (n-1)      if all devices along the axis gather the matrix; nothing back
 
-`research/parallel/optimizer_sharding.py` decides between them.
+`research/parallel/weight_rules/optimizer_sharding.py` decides between them.
 
 `LayerRuns` has the formulas for activations in layers. The planner calls it with its own sizes.
 `traffic` compares the messages of a compiled step with those that theory expects.
@@ -55,10 +55,10 @@ from research.cost.collectives import Collective
 from research.cost.step import Passes, Step, passes_of
 from research.models import TransformerConfig
 from research.models.experts.routing import capacity_of
-from research.parallel.expert_exchange import rows_of_further_round
-from research.parallel.layout import axes_of_spec, bytes_per_device
-from research.parallel.optimizer_sharding import Transfer, parameter_layout
-from research.parallel.remat import REMAT_POLICIES, REPEATS_MLP, REPEATS_PROJECTIONS
+from research.parallel.kernels.expert_exchange import rows_of_further_round
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, REPEATS_MLP, REPEATS_PROJECTIONS
+from research.parallel.spmd.layout import axes_of_spec, bytes_per_device
+from research.parallel.weight_rules.optimizer_sharding import Transfer, parameter_layout
 
 
 def expected(step: Step) -> list[Expected]:

@@ -32,12 +32,12 @@ from research.cost.origins import Origins
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
 from research.models import TransformerConfig
-from research.parallel.compilation import compute_capability, is_deterministic, lacks_bfloat16
-from research.parallel.fsdp import without_fsdp
 from research.parallel.kernels.cudnn_attention import deterministic_workspace
-from research.parallel.layout import axes_of_dimension, axes_of_spec, bytes_per_device
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.ticks import Ticks
+from research.parallel.spmd.compilation import compute_capability, is_deterministic, lacks_bfloat16
+from research.parallel.spmd.fsdp import without_fsdp
+from research.parallel.spmd.layout import axes_of_dimension, axes_of_spec, bytes_per_device
 
 UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", "reduce-precision")
 """Instructions that do not compute what they return."""

@@ -14,9 +14,9 @@ from research.learner import Learner
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Settings, find_blocks, settings_of
 from research.models.wrapping.pipeline_stages import staged_layers
-from research.parallel.layout import LAYOUT, axes_of_spec, path_text
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks
+from research.parallel.spmd.layout import LAYOUT, axes_of_spec, path_text
 
 
 @dataclass(frozen=True)

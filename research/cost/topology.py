@@ -11,8 +11,8 @@ from research.cost.hardware import GPUS, Hardware
 from research.errors import UserError
 from research.hosts.system.accelerators import RAISED_SHARE
 from research.hosts.system.jax_internals import assume_cudnn
-from research.parallel.compilation import AMPERE
 from research.parallel.kernels.choices import TARGET
+from research.parallel.spmd.compilation import AMPERE
 
 KNOWN = f"GPUs such as {', '.join(f'{name}:8' for name in GPUS)}, or TPUs such as v5e:2x4"
 

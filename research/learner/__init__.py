@@ -4,7 +4,7 @@ Every family of algorithms holds a `Learner`. The family decides only who gets w
 is exchanged. So a feature of the learner reaches all families at once.
 
 Start with `Learner.update` in `learner.py`, and `analysis.py` for what is inferred about a model.
-`research.parallel.step` sums the gradient over a batch's examples and devices.
+`research.parallel.gradients.step` sums the gradient over a batch's examples and devices.
 `research.communication.average` averages over replicas.
 """
 

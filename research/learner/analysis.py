@@ -33,9 +33,9 @@ from research.models.wrapping.effects import layers_of
 from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Trace, outputs_of, trace_of
 from research.optimizers.matrix_parameters import scanned_dimensions
-from research.parallel.analysis.mixing import Mixing, find_mixing
-from research.parallel.row_keys import Draw, RowKeys, find_draws
-from research.parallel.stacked_lists import Path
+from research.parallel.dimensions.row_keys import Draw, RowKeys, find_draws
+from research.parallel.layer_stacks.paths import Path
+from research.parallel.microbatches.mixing import Mixing, find_mixing
 
 OUR_LAYERS = (os.path.dirname(models.__file__) + os.sep,)
 """The folder of the layers that the laws have shown to keep examples apart."""

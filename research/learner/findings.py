@@ -27,8 +27,8 @@ from research.models.wrapping.compute import types_of
 from research.models.wrapping.pipeline_stages import staged_layers
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.optimizers.groups import name_of
-from research.parallel.layout import path_text
 from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
+from research.parallel.spmd.layout import path_text
 
 MODES = (("training", True), ("evaluation", False))
 """The name of each mode, and its flag `train`."""

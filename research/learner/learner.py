@@ -11,7 +11,7 @@ Stages 1 and 2 of ZeRO are a placement around any way to compute a gradient, in 
 
     `gathered` → gradient → `scattered_once` → the family's exchange → `apply_update`
 
-`research.parallel.step` has the passes of a gradient in their order.
+`research.parallel.gradients.step` has the passes of a gradient in their order.
 """
 
 import operator
@@ -67,14 +67,20 @@ from research.models.wrapping.any_module import (
 from research.models.wrapping.lora import merged
 from research.models.wrapping.pipeline_stages import find_scanned, user_class
 from research.optimizers import trained_parameters, with_parameter_layout
-from research.parallel.fsdp import gather_once, placed_like
-from research.parallel.layout import constrain
-from research.parallel.optimizer_sharding import placed_state
+from research.parallel.dimensions.row_keys import RowKeys
+from research.parallel.gradients.step import (
+    Division,
+    SummedFunction,
+    Weights,
+    summed_gradient,
+    summed_report,
+)
+from research.parallel.jaxprs.rewriting import Note
+from research.parallel.layer_stacks.paths import Path
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.rewriting import Note
-from research.parallel.row_keys import RowKeys
-from research.parallel.stacked_lists import Path
-from research.parallel.step import Division, SummedFunction, Weights, summed_gradient, summed_report
+from research.parallel.spmd.fsdp import gather_once, placed_like
+from research.parallel.spmd.layout import constrain
+from research.parallel.weight_rules.optimizer_sharding import placed_state
 
 
 class Learner(PlacedModel):

@@ -33,14 +33,14 @@ from research.models.wrapping.pipeline_stages import (
     stack_of,
     staged_layers,
 )
-from research.parallel.analysis.repeated_layers import outer_lists
-from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import path_text
+from research.parallel.gradients.step import SummedFunction, Weights
+from research.parallel.layer_stacks.find import outer_lists
+from research.parallel.layer_stacks.paths import Path, keys_of
+from research.parallel.layer_stacks.stacks import join_at, split_at
+from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import Layers
 from research.parallel.pipelines.pipeline import Own, on_current_mesh
-from research.parallel.stacked_lists import Path, keys_of
-from research.parallel.stacks import join_at, split_at
-from research.parallel.step import SummedFunction, Weights
+from research.parallel.spmd.layout import path_text
 
 
 def with_cut_blocks(

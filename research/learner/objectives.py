@@ -37,9 +37,9 @@ from research.models.wrapping.compute import compute_of
 from research.optimizers import Optimizer, OwnOptimizer, as_optimizer
 from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import check_patterns, first_match, name_of, names_in
-from research.parallel.layout import constrain, is_split
+from research.parallel.layer_stacks.paths import NO_LISTS, Path, StackedLists
 from research.parallel.microbatches.row_sums import RowSums
-from research.parallel.stacked_lists import NO_LISTS, Path, StackedLists
+from research.parallel.spmd.layout import constrain, is_split
 
 OF_THE_LEARNER = ("keys", "row_keys", "padding")
 """The entries of a batch that an objective does not get."""

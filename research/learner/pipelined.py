@@ -32,11 +32,11 @@ from research.models.wrapping.pipeline_stages import (
     staged_layers,
     user_class,
 )
-from research.parallel.layout import path_text
+from research.parallel.dimensions.row_keys import ambiguous_shape
 from research.parallel.pipelines.pipeline import Own, empty_sums
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.stages import Stages
-from research.parallel.row_keys import ambiguous_shape
+from research.parallel.spmd.layout import path_text
 
 
 class Pipelined(Stages):

@@ -45,15 +45,15 @@ from research.models.wrapping.pipeline_stages import (
     staged_layers,
     staged_path,
 )
-from research.parallel.checked_programs import CheckedProgram, Compilation
-from research.parallel.fsdp import placed_like, without_fsdp
-from research.parallel.layout import abstract, partition_spec, unused_axes
-from research.parallel.mesh import describe
-from research.parallel.program_inputs import ProgramInputs
+from research.parallel.compiling.checked_programs import CheckedProgram, Compilation
+from research.parallel.compiling.program_inputs import ProgramInputs
+from research.parallel.gradients.step import partitionable
+from research.parallel.layer_stacks.paths import Path
+from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
 from research.parallel.rewrites.precision import with_wide_sums
-from research.parallel.stacked_layers import LayerOrder, across_stages, order_for
-from research.parallel.stacked_lists import Path
-from research.parallel.step import partitionable
+from research.parallel.spmd.fsdp import placed_like, without_fsdp
+from research.parallel.spmd.layout import abstract, partition_spec, unused_axes
+from research.parallel.spmd.mesh import describe
 
 
 class Compiler(Compilation):

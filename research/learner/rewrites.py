@@ -12,8 +12,8 @@ from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, TrainState
 from research.losses import Objective
 from research.models.wrapping.any_module import Structure
+from research.parallel.jaxprs.rewriting import Note, with_rewrites
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
-from research.parallel.rewriting import Note, with_rewrites
 
 Result = TypeVar("Result")
 

@@ -12,7 +12,7 @@ from research.base import Tree
 from research.base.configuration import multiples_near
 from research.base.spelling import setting
 from research.errors import UserError
-from research.parallel.side_by_side import side_by_side
+from research.parallel.spmd.side_by_side import side_by_side
 
 Schedule = Literal["scan", "unroll", "vmap"]
 """How a device computes its models: one after another in a loop (scan), the same with an unrolled

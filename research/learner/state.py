@@ -10,7 +10,7 @@ from jax.tree_util import KeyPath
 from research.base import Tree
 from research.losses import Totals
 from research.models.model import Extras
-from research.parallel.layout import ArrayPath
+from research.parallel.spmd.layout import ArrayPath
 
 Batch = dict[str, Any]
 """Arrays [batch, ...] by name: `inputs`, and usually `targets`. Optional entries are `weights` (of

@@ -21,7 +21,7 @@ from research.models.wrapping.effects import (
 )
 from research.models.wrapping.tracing import Trace
 from research.parallel.dimensions.rules import shape
-from research.parallel.rewriting import equations_of, is_float, pruned
+from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 
 
 class Traits(NamedTuple):

@@ -32,14 +32,14 @@ from research.losses.loss import Batch, Loss, Objective, TargetLoss, Totals
 from research.losses.regression import like_targets
 from research.models.decoder.transformer import Transformer
 from research.parallel.kernels.log_normalizer import log_normalizer, reads_once
-from research.parallel.layout import (
+from research.parallel.spmd.layout import (
     axes_of_dimension,
     axes_of_spec,
     constrain,
     num_parts,
     partition_spec,
 )
-from research.parallel.mesh import summable
+from research.parallel.spmd.mesh import summable
 
 
 @dataclass(frozen=True)
@@ -238,7 +238,7 @@ def _sum_over_parts(gradients: jax.Array) -> jax.Array:
         if scattered:
             total = jax.lax.psum_scatter(total, scattered, tiled=True)
         others = tuple(axis for axis in batch if axis != scattered)
-        # The barrier is for TPUs, as in `research.parallel.embedding_lookup`.
+        # The barrier is for TPUs, as in `research.parallel.kernels.embedding_lookup`.
         return jax.lax.optimization_barrier(jax.lax.psum(jax.lax.psum(total, sequence), others))
 
     return jax.shard_map(

@@ -41,8 +41,8 @@ from research.models.wrapping.effects import count_draws
 from research.models.wrapping.modes import may_switch_fields
 from research.models.wrapping.sharding_annotations import call_sharded
 from research.models.wrapping.tracing import Trace, trace_of
-from research.parallel.analysis.growth import Growth, growth_of_results
-from research.parallel.side_by_side import side_by_side
+from research.parallel.microbatches.growth import Growth, growth_of_results
+from research.parallel.spmd.side_by_side import side_by_side
 
 
 def at_step(step: jax.Array | None) -> AbstractContextManager[Any]:

@@ -2,7 +2,7 @@
 
 Every model has a frozen config with `build(specification, rngs)`, which returns the module. The
 module maps inputs [batch, ...] to float32 logits [..., classes]. The metadata of a parameter
-contains its logical axes, which `research.parallel.layout` maps to the mesh.
+contains its logical axes, which `research.parallel.spmd.layout` maps to the mesh.
 """
 
 from research.models.classifiers import BertConfig, ImageNetResNetConfig, ViTConfig

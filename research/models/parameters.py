@@ -30,9 +30,9 @@ from research.base import Tree
 from research.models.model import LAYERS
 from research.models.stacks.blocks import Path, find_blocks
 from research.models.wrapping.pipeline_stages import stack_of, staged_path
-from research.parallel.analysis.repeated_layers import lists_in
-from research.parallel.layout import array_shardings, path_text
-from research.parallel.stacked_layers import LayerOrder
+from research.parallel.layer_stacks.find import lists_in
+from research.parallel.layer_stacks.rows import LayerOrder
+from research.parallel.spmd.layout import array_shardings, path_text
 
 
 class Parameter(NamedTuple):

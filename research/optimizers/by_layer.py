@@ -21,9 +21,9 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.optimizer_sharding import lists_in_use, with_layer_shardings
-from research.parallel.stacked_layers import Position, arranged, layer_at
-from research.parallel.stacked_lists import Rows, StackedLists, keys_of
+from research.parallel.layer_stacks.paths import Rows, StackedLists, keys_of
+from research.parallel.layer_stacks.rows import Position, arranged, layer_at
+from research.parallel.weight_rules.optimizer_sharding import lists_in_use, with_layer_shardings
 
 
 def by_layer(

@@ -17,8 +17,8 @@ import optax
 from research.base import Tree
 from research.base.configuration import nearest
 from research.errors import UserError
-from research.parallel.optimizer_sharding import lists_in_use, parameter_paths
-from research.parallel.stacked_lists import Name
+from research.parallel.layer_stacks.paths import Name
+from research.parallel.weight_rules.optimizer_sharding import lists_in_use, parameter_paths
 
 ALL_OTHERS = "*"
 

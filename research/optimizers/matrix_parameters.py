@@ -20,7 +20,7 @@ matmul with a parameter is an output layer.
 
 `at_owners` serves optimizers whose state consists of matrices, such as the preconditioners of SOAP
 and Shampoo. The owner of a matrix keeps all of its state. So a step only sends gradients to the
-owners, and updates back (`research/parallel/optimizer_sharding.py`).
+owners, and updates back (`research/parallel/weight_rules/optimizer_sharding.py`).
 """
 
 import itertools
@@ -44,9 +44,13 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.models.parameters import Describe, Parameter, without_model
 from research.optimizers.groups import check_patterns, first_match, name_of
-from research.parallel.layout import path_text
-from research.parallel.optimizer_sharding import gather_matrices, parameter_layout, scatter_matrices
-from research.parallel.stacked_lists import NO_LISTS, StackedLists
+from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
+from research.parallel.spmd.layout import path_text
+from research.parallel.weight_rules.optimizer_sharding import (
+    gather_matrices,
+    parameter_layout,
+    scatter_matrices,
+)
 
 ADAM = "adam"
 """The form of a parameter that is no matrix of a hidden layer."""

@@ -15,7 +15,7 @@ arXiv:2502.16982. With it, updates are as large as those of AdamW, so that its l
 weight decay can be used. As in optax, M and ∇W are corrected for their bias towards zero.
 
 The momentum of each matrix is sent to one device, and its orthogonal form back
-(`research/parallel/optimizer_sharding.py`).
+(`research/parallel/weight_rules/optimizer_sharding.py`).
 
 Checked against `optax.contrib.muon` and `torch.optim.Muon`. The authors' code: KellerJordan/Muon,
 `muon.py` (read). Departures: it corrects no bias, so its first steps differ. It orthogonalizes in

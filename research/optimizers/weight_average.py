@@ -22,7 +22,7 @@ from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 
 from research.base import Tree
 from research.errors import UserError
-from research.parallel.stacked_lists import NO_LISTS, StackedLists
+from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 
 
 class AverageState(NamedTuple):

@@ -30,7 +30,7 @@ from research.hosts.group.log import log, warn
 from research.hosts.group.processes import barrier, on_process_0
 from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
-from research.parallel.compilation import compile_on_all_processes
+from research.parallel.spmd.compilation import compile_on_all_processes
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_weights import misfit_shapes
 from research.runs.preparation.pretrained import chosen_checkpoint, find_start, orbax_weights

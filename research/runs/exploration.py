@@ -12,7 +12,7 @@ from research.cost.planner.search import Plan, Planning
 from research.cost.topology import devices_of
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
-from research.parallel.mesh import AXES
+from research.parallel.spmd.mesh import AXES
 from research.runs.inspect import inspect_experiment, setting_texts, traced_run
 from research.runs.inspect_shard import inspect_step
 from research.runs.plan import hardware_named, plan_experiment, with_options

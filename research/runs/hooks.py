@@ -32,7 +32,7 @@ from research.models.wrapping.sharding_annotations import (
     stated_axes,
     translating_constraints,
 )
-from research.parallel.mesh import platform
+from research.parallel.spmd.mesh import platform
 from research.runs.inspect import Tracer, log_utilization
 from research.runs.loop.loop import (
     SKIPPED,

@@ -40,7 +40,7 @@ from research.hosts.group.log import errors_as_warnings, spinner, warn
 from research.hosts.group.processes import barrier, is_first
 from research.learner.findings import doubts_about_modes, unreached
 from research.models.specification import Specification
-from research.parallel.compilation import compile_program
+from research.parallel.spmd.compilation import compile_program
 from research.runs.loop.loop import Agenda, Loop
 from research.runs.plots.inspection import InspectionView
 from research.runs.preparation.saved_experiment import own_source, saved_experiment

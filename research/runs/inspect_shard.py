@@ -17,12 +17,17 @@ from research.cost.hardware import GPUS
 from research.cost.inspect_program import Choices, read_step, slow_types
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
-from research.parallel.compilation import compile_program
-from research.parallel.fsdp import without_fsdp
-from research.parallel.layout import abstract, axes_of_spec, bytes_per_device, describe_sharding
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, restore_static
-from research.parallel.mesh import describe
+from research.parallel.spmd.compilation import compile_program
+from research.parallel.spmd.fsdp import without_fsdp
+from research.parallel.spmd.layout import (
+    abstract,
+    axes_of_spec,
+    bytes_per_device,
+    describe_sharding,
+)
+from research.parallel.spmd.mesh import describe
 from research.runs.inspect import setting_texts
 from research.runs.plots.inspection import ShardInspection
 

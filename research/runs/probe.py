@@ -45,8 +45,8 @@ from research.models.stacks.blocks import change_settings, find_blocks, settings
 from research.models.wrapping.any_module import forward
 from research.models.wrapping.modes import wrapped_linen
 from research.optimizers.groups import first_match, name_of
-from research.parallel.compilation import compile_on_all_processes
-from research.parallel.layout import axes_of_dimension, bytes_per_device, path_text
+from research.parallel.spmd.compilation import compile_on_all_processes
+from research.parallel.spmd.layout import axes_of_dimension, bytes_per_device, path_text
 
 if TYPE_CHECKING:
     import pandas

@@ -35,7 +35,7 @@ from research.hosts.launcher.supervision import (
     report_phase,
     send_report,
 )
-from research.parallel.mesh import describe
+from research.parallel.spmd.mesh import describe
 from research.runs.hooks import ActiveRun, attach_features
 from research.runs.loop.loop import MetricsLogger
 from research.runs.opening import Opening

@@ -28,7 +28,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, warn, warn_once
 from research.hosts.group.processes import is_first, join_processes, on_process_0, to_host
 from research.optimizers.optimizer import SKIPPED_IN_STEP
-from research.parallel.stacked_layers import LayerOrder
+from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
 from research.runs.loop.loop import MetricsLogger, Steps, first_not_finite, is_recorded, log_layers
 from research.runs.opening import (

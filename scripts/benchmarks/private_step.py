@@ -122,7 +122,7 @@ def prepare_ours(problem: Path, options: argparse.Namespace) -> tuple[dict[str, 
     from research.learner import Learner
     from research.models import CNNConfig, Specification
     from research.optimizers import SGD
-    from research.parallel.mesh import MeshConfig
+    from research.parallel.spmd.mesh import MeshConfig
     from research.privacy import Event
     from research.privacy.keys import SimulatedKeys
 

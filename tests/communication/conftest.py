@@ -10,7 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.communication import Replicas
 from research.communication.collective import DEVICE, LOCAL_REPLICA
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 
 def _run_on_replicas(function: Callable[..., Any], replicas: Replicas, *stacked: Any) -> Any:

@@ -14,7 +14,7 @@ from research.cost.collectives import Collective, collectives, without_slices
 from research.cost.flops import matrix_flops
 from research.cost.hlo import parse
 from research.cost.topology import devices_of
-from research.parallel.compilation import compile_program
+from research.parallel.spmd.compilation import compile_program
 
 FOLDER = Path(__file__).parent / "programs"
 MESH = {"data": 2, "fsdp": 2, "tensor": 2}

@@ -16,7 +16,7 @@ from research.errors import RunError, UserError
 from research.experiment import CSVConfig, Experiment
 from research.hosts.group.locks import try_lock
 from research.hosts.launcher.watchdog import LOADING, START_SECONDS, Watchdog
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy.keys import RunSecret
 from research.runs import opening
 from research.runs.preparation.privacy_releases import load_secret, write_secret

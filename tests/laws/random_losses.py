@@ -26,7 +26,7 @@ import numpy as np
 import research
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import equations_of
 
 ROWS, WIDTH, LAYERS, EXPERTS = 24, 5, 2, 3
 HIDDEN = 7

@@ -48,7 +48,7 @@ from research.data import ByteTokenizer, load_data, tokenize_documents
 from research.errors import UserError
 from research.hosts.system.private_folders import Trust
 from research.models.wrapping import concrete_values
-from research.parallel import hooks
+from research.parallel.weight_rules import hooks
 from research.runs import opening
 from research.runs.preparation import initial_weights
 from research.runs.preparation.saved_experiment import config_at

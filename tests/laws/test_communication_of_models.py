@@ -20,7 +20,7 @@ from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
 from research.models.decoder import transformer
 from research.models.stacks import blocks
-from research.parallel.layout import constrain
+from research.parallel.spmd.layout import constrain
 from tests.laws.models import deep
 from tests.laws.run import Run
 

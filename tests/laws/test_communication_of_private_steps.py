@@ -10,7 +10,7 @@ from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import STATISTICS
 from research.data import IID
 from research.experiment import MeshConfig
-from research.parallel.layout import bytes_per_device
+from research.parallel.spmd.layout import bytes_per_device
 from tests.laws.models import MODELS, SMALL
 from tests.laws.run import Run
 

@@ -13,7 +13,7 @@ from flax import nnx
 import research
 from research.cost.collectives import collectives
 from research.learner.placed_model import shardings_of
-from research.parallel.layout import batch_sharding, path_text
+from research.parallel.spmd.layout import batch_sharding, path_text
 from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch
 
 WIDTH = 32

@@ -11,7 +11,7 @@ import pytest
 from research.errors import UserError
 from research.experiment import MeshConfig
 from research.models.experts import routing
-from research.parallel.layout import LAYOUT
+from research.parallel.spmd.layout import LAYOUT
 from tests.laws.models import MESHES, MODELS, PIPELINES, REFUSED_AXES, Case, Pipeline, accepts, deep
 from tests.laws.run import OF_LARGEST, RELATIVE, Run, Step, largest_error, on_one_device
 from tests.selection import is_exhaustive

@@ -201,7 +201,7 @@ def test_an_objective_can_compare_the_examples_of_a_microbatch():
 
 @pytest.mark.parametrize("form", ["list", "Blocks"])
 def test_large_layers_run_without_a_scan_with_the_same_losses(form, monkeypatch):
-    monkeypatch.setattr("research.parallel.layer_scan.LARGE_ACTIVATIONS", 1)
+    monkeypatch.setattr("research.parallel.pipelines.layer_scan.LARGE_ACTIVATIONS", 1)
     assert losses_of(form=form, mesh={"data": 2}) == pytest.approx(losses_of(), rel=RELATIVE)
     assert losses_of(form=form, **STAGED) == pytest.approx(losses_of(), rel=RELATIVE)
 

@@ -4,7 +4,7 @@ import pytest
 
 from research.algorithms import DiLoCo, Synchronous
 from research.experiment import MeshConfig
-from research.parallel.mesh import AXES
+from research.parallel.spmd.mesh import AXES
 from tests.laws.algorithms import Row
 from tests.laws.models import SMALL
 from tests.laws.run import Run

@@ -18,8 +18,8 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.learner import learner, stack
 from research.models.parameters import by_name_alone
-from research.parallel import embedding_lookup
-from research.parallel import step as passes
+from research.parallel.gradients import step as passes
+from research.parallel.kernels import embedding_lookup
 from research.runs.storage.checkpoints import Checkpoints
 from tests.laws import (
     test_communication,

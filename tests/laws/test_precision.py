@@ -14,7 +14,7 @@ from research.algorithms import Synchronous
 from research.cost.topology import compiling_for
 from research.experiment import SGD, ComputeConfig, Experiment, MeshConfig, PipelineConfig
 from research.models import CifarResNetConfig
-from research.parallel.compilation import compile_program, compiler_options
+from research.parallel.spmd.compilation import compile_program, compiler_options
 from research.runs.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from tests.laws.algorithms import EXAMPLES

@@ -9,8 +9,8 @@ import jax
 import numpy as np
 
 from research.data import Batches, TextConfig
-from research.parallel.layout import batch_sharding, rows_of_this_process
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.layout import batch_sharding, rows_of_this_process
+from research.parallel.spmd.mesh import MeshConfig
 from research.tools.checks.laws import compare_resumed
 from tests.laws.algorithms import Row, over_algorithms
 

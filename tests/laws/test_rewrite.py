@@ -5,8 +5,8 @@ import collections
 import jax.numpy as jnp
 import pytest
 
-from research.parallel.compilation import optimizations
 from research.parallel.pipelines import executor
+from research.parallel.spmd.compilation import optimizations
 from tests.laws import random_losses
 from tests.laws.random_models import PATTERNS
 from tests.laws.random_programs import Program, draw, judge, judge_library, smallest

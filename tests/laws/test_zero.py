@@ -16,7 +16,7 @@ from research.cost.expected_communication import expected, traffic
 from research.cost.step import Step
 from research.errors import UserError
 from research.experiment import MeshConfig, ShardingConfig
-from research.parallel.layout import bytes_per_device
+from research.parallel.spmd.layout import bytes_per_device
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.summary import describe_zero
 from research.runs.storage.metrics import read
@@ -121,7 +121,7 @@ def test_a_stage_keeps_the_laws_with_the_bytes_of_data_parallelism(name, mesh, z
 
 @pytest.mark.parametrize(("zero", "mesh"), [(2, THREE), rarely(1, FSDP)])
 def test_large_layers_are_gathered_one_by_one_with_the_same_result(zero, mesh, monkeypatch):
-    monkeypatch.setattr("research.parallel.fsdp.LARGE_LAYER", 1)
+    monkeypatch.setattr("research.parallel.spmd.fsdp.LARGE_LAYER", 1)
     run, alone = Run(CASES["text"], mesh, zero=zero), on_one_device(CASES["text"])
     assert_equal_traces(run.trace(alone.initial), alone.trace)
     (gathered,) = (r for r in messages(run) if (r.kind, r.axes) == ("all-gather", ("fsdp",)))

@@ -21,7 +21,7 @@ from research.losses.objective import FunctionObjective
 from research.models.frozen import FrozenWeights
 from research.models.wrapping.lora import AdaptedModel, LoRA
 from research.optimizers.weight_average import averages_in
-from research.parallel import checked_programs
+from research.parallel.compiling import checked_programs
 from research.runs.preparation.setup import build_training
 from tests.laws.algorithms import ROWS as ALGORITHMS
 

@@ -8,7 +8,7 @@ from flax import nnx
 
 from research import SGD, MeshConfig
 from research.learner.findings import findings
-from research.parallel.row_keys import Draw, RowKeys
+from research.parallel.dimensions.row_keys import Draw, RowKeys
 
 X = np.random.default_rng(0).normal(size=(12, 5)).astype(np.float32)
 

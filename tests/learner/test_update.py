@@ -8,7 +8,7 @@ import pytest
 
 import research
 from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, ReplicatedLoop
-from research.parallel.optimizer_sharding import placed_state
+from research.parallel.weight_rules.optimizer_sharding import placed_state
 from tests.laws.run import RELATIVE
 from tests.laws.test_structure import BASE, CLIENTS, WIDTH, losses_of
 

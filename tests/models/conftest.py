@@ -11,8 +11,8 @@ from flax import nnx
 
 from research.models.parameters import parameter_shardings
 from research.models.specification import Specification
-from research.parallel.layout import batch_sharding
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.layout import batch_sharding
+from research.parallel.spmd.mesh import MeshConfig
 
 Step = Callable[..., tuple[float, dict[str, Any], dict[str, Any], jax.Array]]
 

@@ -8,7 +8,7 @@ from flax import nnx
 
 from research.layers import Blocks
 from research.models import Specification, TransformerConfig
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 WIDE = 37
 

@@ -15,9 +15,9 @@ from research.models import Specification
 from research.models.specification import ArrayType
 from research.models.wrapping.building import with_sharding
 from research.models.wrapping.pipeline_stages import out_of_rounds
-from research.parallel.mesh import MeshConfig
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.sharding_rules import ShardingConfig
+from research.parallel.spmd.mesh import MeshConfig
+from research.parallel.weight_rules.sharding_rules import ShardingConfig
 from tests.laws.run import OF_LARGEST, RELATIVE, largest_error
 
 LENGTH, VOCABULARY = 8, 16

@@ -9,8 +9,8 @@ from flax import linen, nnx
 
 import research
 from research.errors import UserError
-from research.parallel.layout import describe_sharding
-from research.parallel.sharding_rules import ShardingConfig
+from research.parallel.spmd.layout import describe_sharding
+from research.parallel.weight_rules.sharding_rules import ShardingConfig
 from tests.own_models import gpt
 from tests.own_models.axes import (
     VOCABULARY,

@@ -11,7 +11,7 @@ from research import ComputeConfig
 from research.errors import UserError
 from research.learner.findings import unreached
 from research.losses import FunctionLoss
-from research.parallel.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import equations_of
 from tests.laws.run import largest_error
 from tests.own_models import gpt, parallel_gpt
 from tests.own_models.axes import (

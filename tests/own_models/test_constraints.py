@@ -10,7 +10,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.errors import UserError
-from research.parallel.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import equations_of
 from tests.own_models.axes import (
     VOCABULARY,
     Built,

@@ -11,8 +11,8 @@ from flax import linen, nnx
 import research
 from research.errors import UserError
 from research.models.wrapping.pipeline_stages import repeated_blocks
-from research.parallel.derived_rules import as_rules, split_dimensions
-from research.parallel.sharding_rules import Weight, match_rules
+from research.parallel.weight_rules.derived_rules import as_rules, split_dimensions
+from research.parallel.weight_rules.sharding_rules import Weight, match_rules
 from research.runs.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import print_inferred

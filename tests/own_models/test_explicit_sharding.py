@@ -13,7 +13,7 @@ from jax.sharding import reshard
 
 import research
 from research.algorithms import DiLoCo
-from research.parallel.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import equations_of
 from tests.own_models.axes import (
     LENGTH,
     VOCABULARY,

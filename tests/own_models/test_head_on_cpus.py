@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import optax
 
 from research import ComputeConfig
+from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
-from research.parallel.rewriting import with_rewrites
 
 
 def test_4096_tokens_with_the_vocabulary_of_gpt_2_run_in_chunks():

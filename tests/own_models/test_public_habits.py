@@ -14,9 +14,9 @@ from safetensors.numpy import load_file
 import research
 from research.errors import UserError
 from research.models.wrapping.any_module import forward
+from research.parallel.gradients.step import partitionable
+from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
-from research.parallel.rewriting import equations_of
-from research.parallel.step import partitionable
 from tests.own_models.axes import (
     LENGTH,
     VOCABULARY,

@@ -13,7 +13,7 @@ from research import ComputeConfig
 from research.base.configuration import from_json, to_json
 from research.learner.findings import findings, unreached
 from research.models.wrapping.tracing import outputs_of
-from research.parallel.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import equations_of
 from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch, trace
 
 MIXED, WIDTH = ComputeConfig(dtype="bfloat16"), 8

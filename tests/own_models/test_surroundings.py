@@ -12,7 +12,7 @@ from research.algorithms import DPSGD, GradientAveraging
 from research.errors import UserError
 from research.layers import Blocks
 from research.learner.findings import unreached
-from research.parallel.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import equations_of
 from tests.laws.run import largest_error
 from tests.own_models.axes import (
     VOCABULARY,

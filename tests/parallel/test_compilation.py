@@ -12,8 +12,8 @@ from jax.experimental.custom_partitioning import custom_partitioning
 
 from research.cost.hardware import GPUS
 from research.errors import UserError
-from research.parallel import compilation
-from research.parallel.compilation import GPU_OPTIONS, compiler_options, compute_capability
+from research.parallel.spmd import compilation
+from research.parallel.spmd.compilation import GPU_OPTIONS, compiler_options, compute_capability
 from tests.absent_gpus import on_absent_gpu
 from tests.ports import free_port
 
@@ -26,7 +26,7 @@ from research.parallel import processes
 processes.initialize(1)
 import jax, jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, PartitionSpec as P
-from research.parallel.compilation import compile_on_all_processes, enable_compilation_cache
+from research.parallel.spmd.compilation import compile_on_all_processes, enable_compilation_cache
 enable_compilation_cache(Path(sys.argv[1]))
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
 logging.basicConfig(level=logging.DEBUG)
@@ -123,7 +123,7 @@ def test_processes_do_not_compare_the_addresses_in_custom_calls(monkeypatch) -> 
 
     programs, digests = [lowered(factor) for factor in (2, 2, 3)], []
     assert programs[0].as_text() != programs[1].as_text()
-    monkeypatch.setattr("research.parallel.mesh.platform", lambda: "gpu")
+    monkeypatch.setattr("research.parallel.spmd.mesh.platform", lambda: "gpu")
     monkeypatch.setattr(compilation, "count", lambda: 2)
     monkeypatch.setattr(compilation, "compile_program", lambda *_: None)
     monkeypatch.setattr(
@@ -141,7 +141,7 @@ def test_processes_with_gpus_all_compile_and_do_so_together(monkeypatch, tmp_pat
     second = SimpleNamespace(coordinator_address="127.0.0.1:1", process_id=1, num_processes=2)
     for module in ("processes", "compilation"):
         monkeypatch.setattr(f"research.parallel.{module}.rendezvous", lambda: second)
-    monkeypatch.setattr("research.parallel.mesh.platform", lambda: "gpu")
+    monkeypatch.setattr("research.parallel.spmd.mesh.platform", lambda: "gpu")
     monkeypatch.setattr(compilation, "barrier", lambda *_: events.append("wait"))
     monkeypatch.setattr(compilation, "gather_from_processes", lambda _, own: [own, own])
     program = SimpleNamespace(compile=lambda _: events.append("compile"), as_text=str)
@@ -153,7 +153,7 @@ def test_processes_with_gpus_all_compile_and_do_so_together(monkeypatch, tmp_pat
 
 
 def test_flags_of_the_user_replace_our_options_for_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("research.parallel.mesh.platform", lambda: "gpu")
+    monkeypatch.setattr("research.parallel.spmd.mesh.platform", lambda: "gpu")
     monkeypatch.setenv("XLA_FLAGS", "--xla_gpu_enable_triton_gemm=true")
     assert GPU_OPTIONS.keys() - compiler_options().keys() == {"xla_gpu_enable_triton_gemm"}
 

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec as P
 
-from research.parallel.embedding_lookup import take_rows
-from research.parallel.layout import constrain
-from research.parallel.mesh import MeshConfig
-from research.parallel.step import partitionable
+from research.parallel.gradients.step import partitionable
+from research.parallel.kernels.embedding_lookup import take_rows
+from research.parallel.spmd.layout import constrain
+from research.parallel.spmd.mesh import MeshConfig
 
 MESHES = [
     MeshConfig(data=8),

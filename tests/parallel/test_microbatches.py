@@ -9,8 +9,8 @@ import pytest
 
 import research
 from research.hosts.group.log import warn_once
-from research.parallel.rewriting import equations_of
-from research.parallel.row_keys import drawn_rows
+from research.parallel.dimensions.row_keys import drawn_rows
+from research.parallel.jaxprs.rewriting import equations_of
 
 ROWS, WIDTH, HIDDEN = 24, 4, 7
 RANDOM = np.random.default_rng(0)

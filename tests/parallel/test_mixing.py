@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.parallel.analysis.mixing import find_mixing
+from research.parallel.microbatches.mixing import find_mixing
 
 
 @jax.custom_vjp

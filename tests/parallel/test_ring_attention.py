@@ -16,9 +16,9 @@ from jax.sharding import PartitionSpec as P
 
 from research.models import Specification, TransformerConfig
 from research.models.decoder.attention import Attention
-from research.parallel import sharded_attention as ring
 from research.parallel.kernels import blockwise_attention
-from research.parallel.mesh import MeshConfig
+from research.parallel.kernels import sharded_attention as ring
+from research.parallel.spmd.mesh import MeshConfig
 
 BATCH, LENGTH, FEATURES = 4, 32, 8
 Gradients = tuple[jax.Array, jax.Array, jax.Array]

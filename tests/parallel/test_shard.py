@@ -17,8 +17,8 @@ from jax.ad_checkpoint import checkpoint_name
 import research
 from research.errors import RunError, UserError
 from research.hosts.group.log import warn_once
+from research.parallel.layer_stacks.remat import ATTENDED
 from research.parallel.pipelines import executor, parts
-from research.parallel.remat import ATTENDED
 
 VOCABULARY, WIDTH, LAYERS = 24, 8, 4
 KEY = jax.random.key(3)

@@ -7,8 +7,8 @@ import pytest
 
 import research
 from research.errors import UserError
-from research.parallel.layout import bytes_per_device
 from research.parallel.pipelines import parts
+from research.parallel.spmd.layout import bytes_per_device
 
 WIDTH = 16
 RANDOM = np.random.default_rng(0)

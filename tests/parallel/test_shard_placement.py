@@ -16,7 +16,7 @@ from jax.example_libraries import optimizers
 
 import research
 from research.hosts.group.log import warn_once
-from research.parallel.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import equations_of
 
 KEY = jax.random.key(0)
 MESH = {"fsdp": 2, "tensor": 2}

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from research.errors import UserError
-from research.parallel.side_effects import as_scan_body
+from research.parallel.jaxprs.side_effects import as_scan_body
 from tests.laws.random_models import with_auxiliary_loss, with_slope
 
 

@@ -10,7 +10,7 @@ import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.parallel.optimizer_sharding import state_shardings
+from research.parallel.weight_rules.optimizer_sharding import state_shardings
 
 BIAS = P("tensor")
 MATRIX = P("fsdp", "tensor")

@@ -10,7 +10,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 from scipy.stats import kstest
 
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy.noise import COUNTS, blocks, gaussian, key_words
 
 KEY = bytes(range(32))

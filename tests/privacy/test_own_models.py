@@ -16,7 +16,7 @@ from research.algorithms.federated.engine.base import ClientPrivacy
 from research.data import IID
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.side_by_side import side_by_side
+from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy.accounting import CROSSED_DEVICES, UNBOUNDED_INFLUENCE, UNPROVEN_GHOST
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_releases import EXAMINED

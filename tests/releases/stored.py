@@ -39,7 +39,7 @@ def use_one_device(monkeypatch):
     """Gives runs one of the devices of this process, as they had when they were stored."""
     import jax
 
-    from research.parallel.mesh import MeshConfig
+    from research.parallel.spmd.mesh import MeshConfig
 
     build = MeshConfig.build
     monkeypatch.setattr(MeshConfig, "build", lambda self, _=None: build(self, jax.devices()[:1]))

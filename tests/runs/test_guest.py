@@ -13,7 +13,7 @@ import pytest
 import research
 from research.base.garbage import collecting_rarely
 from research.base.user_code.modules import is_installed
-from research.parallel.compilation import enable_compilation_cache
+from research.parallel.spmd.compilation import enable_compilation_cache
 from research.runs.storage.checkpoints import Checkpoints
 
 PACKAGE = """

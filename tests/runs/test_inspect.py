@@ -79,7 +79,7 @@ def test_a_step_is_described_in_json(config: Path, research: Any) -> None:
 
 def test_the_compilation_for_the_check_of_a_pipeline_is_timed(config, monkeypatch):
     clock = SimpleNamespace(perf_counter=itertools.count(step=10**6).__next__)
-    monkeypatch.setattr("research.parallel.checked_programs.time", clock)
+    monkeypatch.setattr("research.parallel.compiling.checked_programs.time", clock)
     settings = {"mesh.stage": 2, "mesh.tensor": 2, "data.batch": 8, "optimizer.microbatches": 2}
     inspection = inspect_experiment(Experiment.load(config).replace(settings))
     assert inspection.compiling_seconds // 10**6 == 1

@@ -10,7 +10,7 @@ import pytest
 from research.data.files.download import cache_folder, read_cached, save_atomically
 from research.errors import UserError
 from research.hosts.system.private_folders import check_private, make_private
-from research.parallel.compilation import enable_compilation_cache
+from research.parallel.spmd.compilation import enable_compilation_cache
 
 STRANGER = 4321
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to other users")

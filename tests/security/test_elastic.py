@@ -21,7 +21,7 @@ from research.deployment.elastic.messages import Address, Hello, HostStatus, ToA
 from research.deployment.elastic.options import Options
 from research.deployment.elastic.supervisor import launch_elastic
 from research.errors import UserError
-from research.parallel.mesh import AXES
+from research.parallel.spmd.mesh import AXES
 from tests.security.launched import listening
 
 SECRET = bytes(range(32))

@@ -24,7 +24,7 @@ import jax.numpy as jnp
 from research.aggregation.robust.rule import RobustRule
 from research.aggregation.updates import expand_weights
 from research.base import Tree
-from research.parallel.mesh import platform
+from research.parallel.spmd.mesh import platform
 
 COUNTED_UPDATES, COUNTED_SIZE = 32, 2**16
 """Most updates, and fewest numbers, whose median a CPU finds by counting. That compares many

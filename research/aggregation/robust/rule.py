@@ -54,7 +54,7 @@ from research.base.configuration import NonNegativeInt, option_name
 from research.communication.collective import Collective, Exchange, Replicas, StepContext
 from research.communication.message import Message, of_leaves
 from research.errors import UserError
-from research.parallel.stacked_lists import NO_LISTS, StackedLists
+from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 
 
 @dataclass(frozen=True)

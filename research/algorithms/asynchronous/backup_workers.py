@@ -42,8 +42,8 @@ from research.learner import (
     num_rows,
 )
 from research.optimizers import Optimizer
-from research.parallel.layout import constrain
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.layout import constrain
+from research.parallel.spmd.mesh import MeshConfig
 
 
 @dataclass(frozen=True)

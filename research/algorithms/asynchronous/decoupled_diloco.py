@@ -29,7 +29,7 @@ from research.algorithms.asynchronous.engine.virtual_time import MergePolicy
 from research.base.configuration import Decay, NonNegativeFloat, PositiveFloat, PositiveInt
 from research.errors import UserError
 from research.optimizers import Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 
 @dataclass(frozen=True)

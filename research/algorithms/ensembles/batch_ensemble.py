@@ -54,8 +54,8 @@ from research.losses.loss import mean_loss
 from research.models import CifarResNetConfig, CNNConfig, LinearConfig, MLPConfig, ResNetConfig
 from research.models.wrapping.building import ShardedModel
 from research.optimizers.optimizer import SKIPPED_IN_STEP, unless_skipped
-from research.parallel.layout import abstract
-from research.parallel.optimizer_sharding import state_shardings
+from research.parallel.spmd.layout import abstract
+from research.parallel.weight_rules.optimizer_sharding import state_shardings
 
 SHARED, ROWS, COLUMNS, VECTORS = "shared", "rows", "columns", "member_vectors"
 """Parts of the parameters: W, r, s, and the vectors of each member."""

@@ -62,8 +62,8 @@ from research.models.small.linear_and_mlp import mask_hidden_units
 from research.models.wrapping.own_collectives import without_manual_axes
 from research.optimizers import Optax, Optimizer, with_learning_rate
 from research.optimizers.optimizer import SKIPPED_IN_STEP
-from research.parallel.mesh import MeshConfig
-from research.parallel.optimizer_sharding import placed_state
+from research.parallel.spmd.mesh import MeshConfig
+from research.parallel.weight_rules.optimizer_sharding import placed_state
 
 Values = dict[str, Any]
 """Hyperparameters by name: float32 arrays [members], or [] for one member."""

@@ -44,7 +44,7 @@ from research.learner.stack import Schedule, check_divides, map_models, replica_
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.models.model import inputs_of
 from research.models.wrapping.any_module import forward
-from research.parallel.layout import (
+from research.parallel.spmd.layout import (
     LAYOUT,
     BatchLayout,
     batch_for_all_members,

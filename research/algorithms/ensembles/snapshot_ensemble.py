@@ -44,7 +44,7 @@ from research.learner import Batch, Learner, StepMetrics, TrainState
 from research.learner.evaluation.combination import Combination
 from research.learner.stack import stack_copies, stacked_sharding
 from research.optimizers import with_learning_rate
-from research.parallel.layout import bytes_per_device, shared_batch
+from research.parallel.spmd.layout import bytes_per_device, shared_batch
 
 NOT_STARTED = 0
 """Value of `frozen_at` for a member that has not started."""

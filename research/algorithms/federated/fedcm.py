@@ -48,7 +48,7 @@ from research.algorithms.federated.engine.method import (
 from research.base import Tree
 from research.base.configuration import PositiveShare
 from research.optimizers import Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 
 @dataclass(frozen=True)

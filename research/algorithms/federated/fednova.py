@@ -43,7 +43,7 @@ from research.algorithms.federated.engine.method import (
 )
 from research.errors import UserError
 from research.optimizers import Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 
 @dataclass(frozen=True)

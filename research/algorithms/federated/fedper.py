@@ -41,7 +41,7 @@ from research.algorithms.federated.engine.base import (
 from research.algorithms.federated.engine.method import Client, ClientUpdate, difference
 from research.algorithms.federated.engine.parts import as_stored, join, split
 from research.base import Tree
-from research.parallel.stacked_lists import StackedLists
+from research.parallel.layer_stacks.paths import StackedLists
 
 
 @dataclass(frozen=True)

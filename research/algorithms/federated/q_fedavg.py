@@ -50,7 +50,7 @@ from research.algorithms.federated.engine.method import (
 )
 from research.base.configuration import NonNegativeFloat
 from research.optimizers import Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 MIN_LOSS = 1e-10
 """Smaller losses are replaced by this one, so that their powers are finite (as in the authors'

@@ -47,7 +47,7 @@ from research.base import Tree
 from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt
 from research.errors import UserError
 from research.optimizers import Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy.exact_noise import Grid
 from research.privacy.keys import derive
 from research.privacy.noise import KEY_WORDS

@@ -41,7 +41,7 @@ from research.data import CyclicBatches, Dataset, PoissonBatches, Source
 from research.data.privacy_units import POSITIONS
 from research.errors import UserError
 from research.optimizers import Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Event, Plan, StepKeys
 
 

@@ -40,7 +40,7 @@ from research.communication import Replicas, StepContext
 from research.communication.average import average
 from research.communication.collective import leaves_by_name
 from research.communication.message import Message, of_leaves
-from research.parallel.layout import axes_of_dimension
+from research.parallel.spmd.layout import axes_of_dimension
 
 
 @dataclass(frozen=True)

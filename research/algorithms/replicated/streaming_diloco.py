@@ -58,8 +58,8 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.models.parameters import Describe, Parameter, without_model
 from research.optimizers import Optimizer
-from research.parallel.mesh import MeshConfig
-from research.parallel.stacked_lists import NO_LISTS
+from research.parallel.layer_stacks.paths import NO_LISTS
+from research.parallel.spmd.mesh import MeshConfig
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from research.cost.hardware import Hardware, Rates
 from research.cost.planner.memory import saved_by_layer
 from research.cost.planner.time import PlannedTime
 from research.cost.planner.workload import Matmul, OwnStep
-from research.parallel.remat import REPEATS_PROJECTIONS
+from research.parallel.layer_stacks.remat import REPEATS_PROJECTIONS
 
 
 class Scores(NamedTuple):

@@ -28,10 +28,10 @@ from research.cost.planner.workload import ORDER, Division, OwnStep, Saved, Work
 from research.cost.step_time import StepTime
 from research.errors import UserError
 from research.models.decoder.attention import widest_head
-from research.parallel.compilation import HOPPER
 from research.parallel.kernels.grouped_matmul import LANES
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import IN_LOCKSTEP, PipelineConfig
+from research.parallel.spmd.compilation import HOPPER
 
 REMATS: tuple[Saved, ...] = get_args(Saved)
 MAX_TOO_LARGE = 3

@@ -17,12 +17,12 @@ from typing import Any, Literal
 
 from research.cost.hardware import Hardware
 from research.models import TransformerConfig
-from research.parallel.expert_exchange import FURTHER
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.kernels.expert_exchange import FURTHER
+from research.parallel.layer_stacks.remat import REPEATS_MLP
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks
-from research.parallel.remat import REPEATS_MLP
-from research.parallel.sequence_parallel import PIECES
+from research.parallel.spmd.sequence_parallel import PIECES
 
 
 @dataclass(frozen=True)
@@ -153,7 +153,7 @@ def _parts(size: int, devices: int) -> int:
 
 
 ORDER = ("stage", "data", "fsdp", "expert", "context", "tensor")
-"""Mesh axes, from the slowest connections to the fastest, as in `research.parallel.mesh.AXES`."""
+"""Mesh axes, from the slowest connections to the fastest, as in `parallel.spmd.mesh.AXES`."""
 
 
 @dataclass(frozen=True)

@@ -34,8 +34,6 @@ from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, Transf
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.elementwise import apply_layer
 from research.models.model import positions_in
-from research.parallel.compilation import compute_capability, lacks_bfloat16
-from research.parallel.fused_attention import widest_head
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
@@ -52,18 +50,20 @@ from research.parallel.kernels.cudnn_attention import (
     missing_kernel,
     obstacle_to_cudnn,
 )
-from research.parallel.layout import constrain, num_parts
-from research.parallel.mesh import platform
-from research.parallel.remat import ATTENDED
-from research.parallel.sequence_parallel import can_split
-from research.parallel.sharded_attention import (
+from research.parallel.kernels.sharded_attention import (
     attend_by_heads,
     attend_locally,
     heads_for_all_devices,
     ring_attention,
     zigzag,
 )
-from research.parallel.side_by_side import is_side_by_side
+from research.parallel.layer_stacks.remat import ATTENDED
+from research.parallel.rewrites.user_cudnn import widest_head
+from research.parallel.spmd.compilation import compute_capability, lacks_bfloat16
+from research.parallel.spmd.layout import constrain, num_parts
+from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.sequence_parallel import can_split
+from research.parallel.spmd.side_by_side import is_side_by_side
 
 Kernel = Literal["xla", "cudnn", "splash"]
 

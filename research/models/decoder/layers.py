@@ -12,7 +12,7 @@ from research.models.decoder.mixture import Mixture
 from research.models.decoder.transformer import TransformerConfig
 from research.models.kernels.elementwise import ActivationName
 from research.models.model import report
-from research.parallel.layout import constrain
+from research.parallel.spmd.layout import constrain
 
 
 class SelfAttention(Attention):

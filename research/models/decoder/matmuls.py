@@ -27,11 +27,11 @@ import jax.numpy as jnp
 from jax.experimental.layout import Layout, with_layout_constraint
 
 from research.models.decoder.config import TransformerSettings
-from research.parallel.compilation import processor
 from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
-from research.parallel.layout import is_split
-from research.parallel.mesh import platform
-from research.parallel.sequence_parallel import splits_tokens
+from research.parallel.spmd.compilation import processor
+from research.parallel.spmd.layout import is_split
+from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.sequence_parallel import splits_tokens
 
 Factors = tuple[jax.Array, jax.Array]
 

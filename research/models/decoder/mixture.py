@@ -31,9 +31,9 @@ from research.models.experts import dropless, routing
 from research.models.experts.routing import Routing, assign_slots, capacity_of
 from research.models.kernels.elementwise import activate, scale_rows
 from research.models.model import Extras
-from research.parallel.expert_exchange import gather_rows
+from research.parallel.kernels.expert_exchange import gather_rows
 from research.parallel.kernels.grouped_matmul import batched
-from research.parallel.layout import constrain, is_split, num_parts
+from research.parallel.spmd.layout import constrain, is_split, num_parts
 
 
 class Mixture(nnx.Module):

@@ -63,13 +63,18 @@ from research.models.model import (
 )
 from research.models.specification import Specification
 from research.models.stacks.blocks import Blocks, LayerNumber, change_settings
-from research.parallel.embedding_lookup import take_rows
-from research.parallel.fsdp import are_whole, gather_parameter
-from research.parallel.layout import constrain, is_split
-from research.parallel.mesh import platform
-from research.parallel.remat import REMAT_POLICIES
+from research.parallel.kernels.embedding_lookup import take_rows
+from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.rewrites.precision import mean_of_head
-from research.parallel.sequence_parallel import can_split, gather_tokens, run_split, scatter_tokens
+from research.parallel.spmd.fsdp import are_whole, gather_parameter
+from research.parallel.spmd.layout import constrain, is_split
+from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.sequence_parallel import (
+    can_split,
+    gather_tokens,
+    run_split,
+    scatter_tokens,
+)
 
 Norm = nnx.LayerNorm | nnx.RMSNorm
 

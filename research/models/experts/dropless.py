@@ -1,6 +1,6 @@
 """A mixture of experts without dropped tokens: each expert takes all tokens that choose it.
 
-`research.parallel.expert_exchange` sends the tokens, and says what that costs.
+`research.parallel.kernels.expert_exchange` sends the tokens, and says what that costs.
 """
 
 from collections.abc import Callable
@@ -12,10 +12,10 @@ from jax.sharding import PartitionSpec
 
 from research.models.experts.routing import Routing
 from research.models.kernels.elementwise import scale_rows
-from research.parallel.expert_exchange import AXIS, dispatch
+from research.parallel.kernels.expert_exchange import AXIS, dispatch
 from research.parallel.kernels.grouped_matmul import Choice, grouped
-from research.parallel.layout import axes_of_spec, partition_spec
-from research.parallel.mesh import platform, summable
+from research.parallel.spmd.layout import axes_of_spec, partition_spec
+from research.parallel.spmd.mesh import platform, summable
 
 Weights = dict[str, jax.Array]  # up, gate (if any): [expert, width, hidden]; down: transposed
 Activation = Callable[[jax.Array, jax.Array | None], jax.Array]

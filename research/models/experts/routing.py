@@ -42,7 +42,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from research.parallel.expert_exchange import sort_by_expert
+from research.parallel.kernels.expert_exchange import sort_by_expert
 
 
 class Routing(NamedTuple):

@@ -25,7 +25,7 @@ import numpy as np
 from research.errors import UserError
 from research.hosts.group.processes import is_first, on_process_0
 from research.models.wrapping.lora import LowRankSum
-from research.parallel.stacked_layers import Layers
+from research.parallel.layer_stacks.rows import Layers
 
 INDEX = "model.safetensors.index.json"
 SHARD_BYTES = 5_000_000_000  # Hugging Face's own limit, "5GB"

@@ -35,7 +35,7 @@ from research.models.huggingface.tensors import (
 )
 from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedLinear, AdaptedLinearGeneral, LoRA
-from research.parallel.stacked_layers import Layers
+from research.parallel.layer_stacks.rows import Layers
 
 # Old files contain these masks and rotary tables of PyTorch modules, which are not weights.
 NO_WEIGHTS = (".attn.bias", ".attn.masked_bias", ".rotary_emb.inv_freq")

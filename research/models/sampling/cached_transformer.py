@@ -14,7 +14,7 @@ from flax import nnx
 from research.models.decoder.attention import RecentTokens
 from research.models.decoder.transformer import Transformer
 from research.models.stacks.blocks import stacked_block
-from research.parallel.layout import constrain
+from research.parallel.spmd.layout import constrain
 
 Memory = list[tuple[jax.Array, jax.Array]]
 """Keys and values of every layer, [batch, key_value_heads, context, head_dim] each."""

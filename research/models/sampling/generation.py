@@ -20,8 +20,8 @@ from research.errors import UserError
 from research.models.decoder.transformer import Transformer
 from research.models.sampling.cached_transformer import CachedTransformer
 from research.models.sampling.looped_transformer import LoopedTransformer, prefers_loop
-from research.parallel.compilation import compile_on_all_processes
-from research.parallel.layout import constrain, is_split
+from research.parallel.spmd.compilation import compile_on_all_processes
+from research.parallel.spmd.layout import constrain, is_split
 
 CHUNK = 32
 """Number of tokens that are generated before the program returns, to show them."""

@@ -20,7 +20,7 @@ from research.models.decoder.transformer import Transformer, normalize
 from research.models.sampling.cached_transformer import CachedTransformer
 from research.models.stacks.blocks import from_bits, stacked_block, to_bits
 from research.models.wrapping.lora import AdaptedLinear, AdaptedLinearGeneral, low_rank_matmul
-from research.parallel.mesh import platform
+from research.parallel.spmd.mesh import platform
 
 MOST_OUTPUTS = 4000
 """XLA fuses operands into the matmul of a vector and a matrix if its result is below 16 KiB."""

@@ -32,7 +32,7 @@ from research.models.kernels.elementwise import apply_layer
 from research.models.model import Model
 from research.models.small.inputs import image_shape
 from research.models.specification import Specification
-from research.parallel.layout import constrain
+from research.parallel.spmd.layout import constrain
 
 KERNEL = 5  # width and height in pixels, in both papers
 

@@ -31,7 +31,7 @@ from research.models.kernels.elementwise import apply_layer
 from research.models.model import DropoutRate, Model, dropout
 from research.models.small.inputs import flatten
 from research.models.specification import Specification
-from research.parallel.layout import constrain
+from research.parallel.spmd.layout import constrain
 
 ACTIVATIONS = {"relu": nnx.relu, "gelu": nnx.gelu, "tanh": jnp.tanh}
 

@@ -24,9 +24,9 @@ from research.errors import UserError
 from research.models.kernels.elementwise import add_bias, apply_layer
 from research.models.model import Model
 from research.models.specification import Specification
-from research.parallel.embedding_lookup import take_rows
-from research.parallel.fsdp import gather_parameter
-from research.parallel.layout import constrain
+from research.parallel.kernels.embedding_lookup import take_rows
+from research.parallel.spmd.fsdp import gather_parameter
+from research.parallel.spmd.layout import constrain
 
 GATES = 4  # i, f, g, o
 Axes = tuple[str | None, ...]

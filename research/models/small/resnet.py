@@ -38,7 +38,7 @@ from research.errors import UserError
 from research.models.model import Model
 from research.models.small.inputs import Augmentation, crop_and_flip, image_shape
 from research.models.specification import Specification
-from research.parallel.layout import constrain
+from research.parallel.spmd.layout import constrain
 
 SMALL_IMAGE = 64  # pixels; the stem keeps the size of images up to this width and height
 

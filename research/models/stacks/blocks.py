@@ -29,12 +29,12 @@ from research.base.configuration import is_shipped
 from research.errors import UserError, located, place_of_error
 from research.models.frozen import is_frozen
 from research.models.model import Extras, add_extras, collect_extras, report
-from research.parallel.fsdp import are_whole, gather_parameter
-from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import is_split, path_text
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, Level
 from research.parallel.pipelines.graph import layer_scope
+from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.pipeline import on_current_mesh
-from research.parallel.remat import REMAT_POLICIES, Level
+from research.parallel.spmd.fsdp import are_whole, gather_parameter
+from research.parallel.spmd.layout import is_split, path_text
 
 AS_LIST = "keep the blocks in a plain list, and name it with --pipeline.blocks"
 FIX = f"make all blocks equal, or {AS_LIST}"

@@ -48,12 +48,12 @@ from research.models.wrapping.sharding_annotations import (
     stated_axes,
     translating_constraints,
 )
-from research.parallel.embedding_lookup import OWN_MODULE
-from research.parallel.layout import path_text
-from research.parallel.mesh import platform
+from research.parallel.jaxprs.rewriting import with_rewrites
+from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.pipelines.pipeline import OVERWRITTEN
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
-from research.parallel.rewriting import with_rewrites
+from research.parallel.spmd.layout import path_text
+from research.parallel.spmd.mesh import platform
 
 
 def forward(

@@ -22,7 +22,7 @@ from flax.errors import InvalidRngError, TraceContextError
 
 from research.models.model import CALL
 from research.models.model import Rows as Rows
-from research.parallel.mesh import AXES
+from research.parallel.spmd.mesh import AXES
 
 
 def drops_by_example(layer: Any) -> bool:

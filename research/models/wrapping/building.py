@@ -71,9 +71,9 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.models.wrapping.tuple_parameters import unpack_parameters
-from research.parallel.mesh import AXES
-from research.parallel.own_meshes import NO_MESH, names_in
-from research.parallel.sharding_rules import ShardingConfig
+from research.parallel.spmd.mesh import AXES
+from research.parallel.weight_rules.own_meshes import NO_MESH, names_in
+from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
 ONE_DEVICE = AbstractMesh((1,) * len(AXES), AXES, (jax.sharding.AxisType.Auto,) * len(AXES))
 

@@ -28,11 +28,11 @@ from research.models.model import Model
 from research.models.stacks.blocks import Path, change_settings, find_blocks
 from research.models.wrapping.batch_invariance import intercepting
 from research.models.wrapping.effects import layers_of, place_of_rounded_positions
-from research.parallel.layout import path_text
-from research.parallel.remat import Level
+from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.layer_stacks.remat import Level
 from research.parallel.rewrites.order import MAX_LOGITS, NEWEST_VERSION
 from research.parallel.rewrites.precision import pinned, widened
-from research.parallel.rewriting import equations_of
+from research.parallel.spmd.layout import path_text
 
 DEFAULT_SHARE = 0.75
 """Share of the layers with matrices from which a stated float32 is the model's default."""

@@ -21,7 +21,7 @@ import jax
 from flax import nnx
 
 from research.errors import UserError
-from research.parallel.hooks import INSTALLED
+from research.parallel.weight_rules.hooks import INSTALLED
 
 _Cache = type(lru_cache(int))
 

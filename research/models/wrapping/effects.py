@@ -12,7 +12,7 @@ from flax import linen, nnx
 
 from research.errors import user_place
 from research.hosts.system.jax_internals import frames_of
-from research.parallel.rewriting import JAX, equations_of, place_of, pruned
+from research.parallel.jaxprs.rewriting import JAX, equations_of, place_of, pruned
 
 FLAX = flax.__path__[0] + os.sep
 

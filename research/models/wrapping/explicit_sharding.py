@@ -29,19 +29,19 @@ from research.hosts.group.log import warn_once
 from research.hosts.system.jax_internals import mesh_of, under_mesh
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.effects import layers_of
-from research.parallel.axis_names import OWN
-from research.parallel.fsdp import are_whole
-from research.parallel.layout import LAYOUT, axes_of_dimension, rule_of
-from research.parallel.mesh import AXES
-from research.parallel.own_meshes import (
+from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, inlined
+from research.parallel.spmd.fsdp import are_whole
+from research.parallel.spmd.layout import LAYOUT, axes_of_dimension, rule_of
+from research.parallel.spmd.mesh import AXES
+from research.parallel.spmd.side_by_side import is_side_by_side
+from research.parallel.weight_rules.axis_names import OWN
+from research.parallel.weight_rules.own_meshes import (
     OwnAxes,
     entered,
     mesh_outside_of_traces,
     moved_to,
     with_names,
 )
-from research.parallel.rewriting import Nesting, call_rewritten, inlined
-from research.parallel.side_by_side import is_side_by_side
 
 
 def give_mesh(module: nnx.Module) -> None:

@@ -26,7 +26,7 @@ from research.errors import UserError
 from research.models.frozen import freeze
 from research.models.specification import Specification
 from research.models.wrapping.building import build_module
-from research.parallel.remat import ADAPTED_MATMUL
+from research.parallel.layer_stacks.remat import ADAPTED_MATMUL
 
 ADAPTER_MATRICES = ("lora_down", "lora_up")
 """Names of A and B in an adapted layer."""

@@ -23,7 +23,7 @@ from research.base import Tree
 from research.hosts.system.jax_internals import unbound_axes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.pipeline_stages import user_class
-from research.parallel.rewriting import (
+from research.parallel.jaxprs.rewriting import (
     CUSTOM,
     JAX,
     PACKAGE,
@@ -33,7 +33,7 @@ from research.parallel.rewriting import (
     call_rewritten,
     is_from,
 )
-from research.parallel.surroundings import AROUND
+from research.parallel.jaxprs.surroundings import AROUND
 
 _named: WeakKeyDictionary[type, dict[str, str | None]] = WeakKeyDictionary()
 

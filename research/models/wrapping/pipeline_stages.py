@@ -31,7 +31,7 @@ from research.models.stacks.blocks import (
     settings_of,
 )
 from research.models.wrapping.batch_invariance import intercepting
-from research.parallel.analysis.repeated_layers import (
+from research.parallel.layer_stacks.find import (
     BlocksName,
     Repeated,
     group_size,
@@ -41,10 +41,10 @@ from research.parallel.analysis.repeated_layers import (
     size_of,
     stacks_by_shape,
 )
-from research.parallel.layout import path_text
+from research.parallel.layer_stacks.rows import LayerOrder, arranged, rows_of
+from research.parallel.layer_stacks.stacks import Stack, is_below
 from research.parallel.pipelines.graph import layer_scope
-from research.parallel.stacked_layers import LayerOrder, arranged, rows_of
-from research.parallel.stacks import Stack, is_below
+from research.parallel.spmd.layout import path_text
 
 
 def stack_blocks(stack: Stack, tree: Tree) -> Tree:

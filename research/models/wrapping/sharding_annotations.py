@@ -2,10 +2,10 @@
 
 Flax stores the names of `nnx.with_partitioning`, and of Linen's `with_partitioning` and
 `with_logical_partitioning`, in the metadata `out_sharding`. They become the metadata `axes`, which
-`research.parallel.layout` reads. Flax itself then never applies them: it does not know our mesh.
+`parallel.spmd.layout` reads. Flax itself then never applies them: it does not know our mesh.
 
-`research.parallel.axis_names` resolves the names, with `--sharding.axes` as its table. An unknown
-name leaves its dimension whole, as in Linen, with a warning.
+`parallel.weight_rules.axis_names` resolves the names, with `--sharding.axes` as its table. An
+unknown name leaves its dimension whole, as in Linen, with a warning.
 
 `translating_constraints` applies the sharding constraints that a user's module has written for a
 mesh of its own, only while the module is being called.
@@ -35,7 +35,9 @@ from research.models.wrapping.own_collectives import (
     unbound_axis,
     with_axes,
 )
-from research.parallel.axis_names import (
+from research.parallel.spmd.layout import LAYOUT, Axes, Name, path_text, rule_of
+from research.parallel.spmd.mesh import AXES
+from research.parallel.weight_rules.axis_names import (
     CONVENTIONS,
     OWN,
     Translation,
@@ -48,10 +50,13 @@ from research.parallel.axis_names import (
     translated_constraints,
     with_logical_rules,
 )
-from research.parallel.layout import LAYOUT, Axes, Name, path_text, rule_of
-from research.parallel.mesh import AXES
-from research.parallel.own_meshes import names_in, needs_mesh
-from research.parallel.sharding_rules import ShardingConfig, Weight, match_rules, too_many_names
+from research.parallel.weight_rules.own_meshes import names_in, needs_mesh
+from research.parallel.weight_rules.sharding_rules import (
+    ShardingConfig,
+    Weight,
+    match_rules,
+    too_many_names,
+)
 
 FLAX_METADATA = ("out_sharding", "sharding_rules", "mesh", "linen_meta_type", "rules")
 

@@ -15,7 +15,7 @@ from research.models.model import CALL, inputs_of, num_rows
 from research.models.wrapping.any_module import Structure, buffers_of, check_same_buffers, forward
 from research.models.wrapping.effects import recording_layers
 from research.models.wrapping.sharding_annotations import collecting_names
-from research.parallel.rewriting import pruned
+from research.parallel.jaxprs.rewriting import pruned
 
 
 class Inputs(NamedTuple):

@@ -7,7 +7,7 @@ import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
 from research.hosts.system import jax_internals
-from research.parallel.rewriting import as_function, is_float, shape_of
+from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of
 
 Arrays = list[jax.Array]
 

@@ -18,6 +18,7 @@ from jax.extend.core import JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.derivatives import differentiable
+from research.parallel.dimensions.row_keys import drawn_rows
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import (
     Forms,
@@ -29,9 +30,8 @@ from research.parallel.dimensions.splits import (
     unfolded,
 )
 from research.parallel.dimensions.steps import Part, Program, Step, Value, all_steps
-from research.parallel.layout import axes_of_dimension
-from research.parallel.rewriting import is_float
-from research.parallel.row_keys import drawn_rows
+from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.spmd.layout import axes_of_dimension
 
 Arrays = list[jax.Array]
 WHOLE = Part(size=1, count=1, rows=None)

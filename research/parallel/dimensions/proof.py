@@ -32,7 +32,7 @@ from research.parallel.dimensions.steps import (
     variables,
     whole_program,
 )
-from research.parallel.rewriting import (
+from research.parallel.jaxprs.rewriting import (
     CALLS,
     CUSTOM,
     JAX,

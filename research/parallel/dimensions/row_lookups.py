@@ -15,7 +15,7 @@ import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 
 from research.parallel.dimensions.rules import Atom, shape
-from research.parallel.rewriting import Nesting, inlined, rewritten_program
+from research.parallel.jaxprs.rewriting import Nesting, inlined, rewritten_program
 
 Origins = Mapping[Var, JaxprEqn | np.ndarray]
 """The equation or the constant behind each variable."""

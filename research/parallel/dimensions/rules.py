@@ -26,7 +26,7 @@ import jax
 from jax.extend.core import JaxprEqn
 
 from research.hosts.system import jax_internals
-from research.parallel.rewriting import Atom
+from research.parallel.jaxprs.rewriting import Atom
 
 Shape = tuple[int, ...]
 

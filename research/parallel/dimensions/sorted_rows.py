@@ -21,7 +21,7 @@ from jax.extend.core import JaxprEqn, Literal, Var
 from research.parallel.dimensions.rules import Atom, Reduction, shape
 from research.parallel.dimensions.splits import Form, Split, divide
 from research.parallel.dimensions.steps import Fact, Step
-from research.parallel.rewriting import JAX, is_from
+from research.parallel.jaxprs.rewriting import JAX, is_from
 
 Sources = Mapping[Var, Step]
 """The step that computes each variable."""

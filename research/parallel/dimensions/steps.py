@@ -10,8 +10,8 @@ from jax.extend.core import JaxprEqn, Var
 
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.splits import Form, Split
-from research.parallel.rewriting import is_float
-from research.parallel.side_effects import with_effects
+from research.parallel.jaxprs.rewriting import is_float
+from research.parallel.jaxprs.side_effects import with_effects
 
 DRAWS = "random_bits", "random_split", "random_gamma"
 """Primitives whose entries depend on their position in the whole array."""

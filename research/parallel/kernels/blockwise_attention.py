@@ -25,14 +25,14 @@ import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
 from research.base import Tree
-from research.parallel.compilation import lacks_bfloat16
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.choices import FAILED, has_fault
 from research.parallel.kernels.custom_kernels import stating_work
-from research.parallel.layout import is_split, partition_spec
-from research.parallel.mesh import platform, summable
-from research.parallel.remat import ATTENDED, SAVED
-from research.parallel.sharded_attention import AXES, heads_for_all_devices, specs_of_masks
+from research.parallel.kernels.sharded_attention import AXES, heads_for_all_devices, specs_of_masks
+from research.parallel.layer_stacks.remat import ATTENDED, SAVED
+from research.parallel.spmd.compilation import lacks_bfloat16
+from research.parallel.spmd.layout import is_split, partition_spec
+from research.parallel.spmd.mesh import platform, summable
 
 BLOCK = 128
 """Rows of scores that are in memory at once, per head."""

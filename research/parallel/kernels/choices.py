@@ -26,7 +26,7 @@ from research.errors import RunError
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import count, gather_from_processes, index
 from research.parallel.kernels.custom_kernels import TOLERANCE
-from research.parallel.mesh import platform
+from research.parallel.spmd.mesh import platform
 
 WORKSPACE_SHARE = 0.25
 """Share of a GPU's usable memory that the workspace of one kernel may take."""

@@ -9,12 +9,12 @@ import jax
 import jax.numpy as jnp
 from jax.typing import ArrayLike
 
-from research.parallel.compilation import BLACKWELL, compute_capability, is_deterministic
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.kernels.choices import FAILED, TARGET, has_fault, max_workspace
-from research.parallel.layout import num_parts
-from research.parallel.side_by_side import num_side_by_side
+from research.parallel.spmd.compilation import BLACKWELL, compute_capability, is_deterministic
+from research.parallel.spmd.layout import num_parts
+from research.parallel.spmd.side_by_side import num_side_by_side
 
 TILE = 128
 """Keys that the backward pass reads at once."""

@@ -17,8 +17,8 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 
 from research.errors import UserError
-from research.parallel.compilation import HOPPER, compute_capability
-from research.parallel.mesh import platform
+from research.parallel.spmd.compilation import HOPPER, compute_capability
+from research.parallel.spmd.mesh import platform
 
 SMALLEST = 128
 """Smallest side of a matrix that gets float8."""

@@ -32,12 +32,12 @@ from jax.ad_checkpoint import checkpoint_name
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.compilation import HOPPER, compute_capability, counting_cores
 from research.parallel.kernels.choices import FAILED, has_fault, run_alone
 from research.parallel.kernels.custom_kernels import difference, stating_work
-from research.parallel.mesh import platform
-from research.parallel.remat import SAVED
-from research.parallel.side_by_side import is_side_by_side
+from research.parallel.layer_stacks.remat import SAVED
+from research.parallel.spmd.compilation import HOPPER, compute_capability, counting_cores
+from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.side_by_side import is_side_by_side
 
 Choice = Literal["auto", "xla", "pallas"]
 Operands = tuple[jax.Array, ...]

@@ -4,8 +4,8 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from research.parallel.layout import is_split
-from research.parallel.mesh import platform
+from research.parallel.spmd.layout import is_split
+from research.parallel.spmd.mesh import platform
 
 Pair = tuple[jax.Array, jax.Array]
 LOG_NORMALIZER = "log_normalizer"

@@ -24,10 +24,10 @@ from research.parallel.dimensions.execution import keeps_its_mesh, run
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Fact, Part, whole_program, with_derivative
+from research.parallel.jaxprs.rewriting import Note, place_of, pruned
 from research.parallel.microbatches.phases import Plan, work_of
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pipeline import on_current_mesh
-from research.parallel.rewriting import Note, place_of, pruned
 
 Arrays = list[jax.Array]
 EXTREMES = {Reduction.MAX: jnp.max, Reduction.MIN: jnp.min}

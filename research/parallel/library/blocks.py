@@ -13,17 +13,17 @@ from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
-from research.parallel.analysis.repeated_layers import (
+from research.parallel.jaxprs.rewriting import CALLS, scan_inputs
+from research.parallel.layer_stacks.find import (
     BlocksName,
     Repeated,
     find_layers,
     outer_layers,
     rows_taken_by,
 )
+from research.parallel.layer_stacks.paths import Path
 from research.parallel.library.frozen_weights import Weights
 from research.parallel.library.settings import Settings
-from research.parallel.rewriting import CALLS, scan_inputs
-from research.parallel.stacked_lists import Path
 
 
 class Blocks(NamedTuple):

@@ -8,9 +8,9 @@ import numpy as np
 
 from research.base import Tree
 from research.hosts.group.processes import to_host
-from research.parallel.comparison import first_differing_array
-from research.parallel.layout import path_text
+from research.parallel.library.differences import first_differing_array
 from research.parallel.library.user_loss import Arguments, UserLoss
+from research.parallel.spmd.layout import path_text
 
 
 class Tolerance(NamedTuple):

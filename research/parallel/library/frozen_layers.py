@@ -7,12 +7,12 @@ import jax
 
 from research.base import Tree
 from research.errors import UserError
-from research.parallel.analysis.repeated_layers import Repeated
+from research.parallel.layer_stacks.find import Repeated
+from research.parallel.layer_stacks.paths import Path, nested
+from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.library.frozen_weights import Shape, Weights
 from research.parallel.library.trees import LAYERS, Nesting, names_of
 from research.parallel.library.user_loss import Others
-from research.parallel.stacked_lists import Path, nested
-from research.parallel.stacks import join_at, split_at
 
 
 class FrozenLayers(NamedTuple):

@@ -10,13 +10,13 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, Var
 
 from research.base import Tree
-from research.parallel.axis_names import Annotation, annotations_of
-from research.parallel.layout import path_text
+from research.parallel.layer_stacks.paths import Path, ends_of
 from research.parallel.library.settings import Rules, Settings
 from research.parallel.library.trees import names_of
 from research.parallel.library.user_loss import Arguments, UserLoss
-from research.parallel.sharding_rules import matches
-from research.parallel.stacked_lists import Path, ends_of
+from research.parallel.spmd.layout import path_text
+from research.parallel.weight_rules.axis_names import Annotation, annotations_of
+from research.parallel.weight_rules.sharding_rules import matches
 
 Shape = tuple[int, ...]
 

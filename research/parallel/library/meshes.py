@@ -9,10 +9,10 @@ from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstra
 
 from research.base import Tree
 from research.errors import UserError
-from research.parallel.axis_names import USUAL_NAMES
-from research.parallel.checked_programs import is_traced
-from research.parallel.mesh import AXES, MeshConfig, describe
-from research.parallel.own_meshes import mesh_outside_of_traces
+from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.spmd.mesh import AXES, MeshConfig, describe
+from research.parallel.weight_rules.axis_names import USUAL_NAMES
+from research.parallel.weight_rules.own_meshes import mesh_outside_of_traces
 
 
 class OtherMesh(UserError):

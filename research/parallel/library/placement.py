@@ -13,16 +13,23 @@ from jax.sharding import NamedSharding
 
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.analysis.repeated_layers import find_layers
-from research.parallel.axis_names import STAGE_NAMES, for_all_dimensions, resolve_axes
-from research.parallel.derived_rules import Unplaced, unnamed_axes, with_derived_axes
-from research.parallel.layout import Annotated, Axes, Name, array_shardings, axes_of_spec, rule_of
+from research.parallel.layer_stacks.find import find_layers
+from research.parallel.layer_stacks.paths import Path
 from research.parallel.library.blocks import Blocks
 from research.parallel.library.frozen_weights import Leaf, Weights
 from research.parallel.library.settings import Settings
 from research.parallel.library.user_loss import warn_of_unknown_name
-from research.parallel.sharding_rules import Weight, match_rules
-from research.parallel.stacked_lists import Path
+from research.parallel.spmd.layout import (
+    Annotated,
+    Axes,
+    Name,
+    array_shardings,
+    axes_of_spec,
+    rule_of,
+)
+from research.parallel.weight_rules.axis_names import STAGE_NAMES, for_all_dimensions, resolve_axes
+from research.parallel.weight_rules.derived_rules import Unplaced, unnamed_axes, with_derived_axes
+from research.parallel.weight_rules.sharding_rules import Weight, match_rules
 
 
 class Placement:

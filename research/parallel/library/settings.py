@@ -12,11 +12,11 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.configuration import check_range, check_type, field_types, multiples_near
 from research.errors import UserError
-from research.parallel.layout import Axes
+from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.remat import REMAT_POLICIES
 from research.parallel.rewrites.order import MAX_LOGITS, RewriteSettings
+from research.parallel.spmd.layout import Axes
 
 Rules = Sequence[tuple[str, Axes]]
 """Pairs of a pattern for the end of a path, and an axis for each dimension."""

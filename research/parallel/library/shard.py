@@ -12,7 +12,6 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import UserError
-from research.parallel.layout import Axes
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings, check_choice
 from research.parallel.library.sharded import Sharded
@@ -20,7 +19,8 @@ from research.parallel.library.trees import ARRAYS, shapes_of
 from research.parallel.library.user_loss import UserLoss
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.sharding_rules import ShardingConfig
+from research.parallel.spmd.layout import Axes
+from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
 
 def shard(

@@ -13,19 +13,10 @@ from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn_once
-from research.parallel.analysis.repeated_layers import Repeated, outer_lists
-from research.parallel.axis_names import name_parts
-from research.parallel.checked_programs import CheckedProgram, Compilation, is_traced
-from research.parallel.fsdp import placed_like
-from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import (
-    LAYOUT,
-    SMALL_SHARE,
-    describe_sharding,
-    num_parts,
-    shares_of_axes,
-    warning_of_fsdp,
-)
+from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
+from research.parallel.gradients.step import Division, partitionable
+from research.parallel.jaxprs.rewriting import Note, equations_of
+from research.parallel.layer_stacks.find import Repeated, outer_lists
 from research.parallel.library.blocks import find_blocks
 from research.parallel.library.comparison import (
     IN_16_BITS,
@@ -54,13 +45,22 @@ from research.parallel.library.sharded_loss import (
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
 from research.parallel.library.user_loss import UserLoss, user_constraints
-from research.parallel.mesh import describe
+from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import Layers
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import agree_on_kernels
 from research.parallel.rewrites.precision import with_wide_sums
-from research.parallel.rewriting import Note, equations_of
-from research.parallel.step import Division, partitionable
+from research.parallel.spmd.fsdp import placed_like
+from research.parallel.spmd.layout import (
+    LAYOUT,
+    SMALL_SHARE,
+    describe_sharding,
+    num_parts,
+    shares_of_axes,
+    warning_of_fsdp,
+)
+from research.parallel.spmd.mesh import describe
+from research.parallel.weight_rules.axis_names import name_parts
 
 
 class Sharded:

@@ -1,4 +1,4 @@
-"""Turns any loss into a sum over parts of the batch, which `parallel/step.py` computes on a mesh.
+"""Turns any loss into a sum over parts of the batch, which `gradients/step.py` computes on a mesh.
 
 A run's loss is a sum and a count already. A user's loss is divided by `microbatches/`. A *part* is
 a microbatch, or the examples of it that one device or one stage computes:
@@ -28,10 +28,18 @@ from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.hosts.group.log import warn_once
-from research.parallel.embedding_lookup import OWN_MODULE
-from research.parallel.fsdp import placed_like
-from research.parallel.gradient import GradientFunction
-from research.parallel.layout import constrain, num_parts
+from research.parallel.gradients.accumulation import GradientFunction
+from research.parallel.gradients.step import (
+    Division,
+    SummedFunction,
+    Weights,
+    add_notes,
+    summed_gradient,
+    summed_report,
+)
+from research.parallel.jaxprs.rewriting import Note, place_of
+from research.parallel.kernels.embedding_lookup import OWN_MODULE
+from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.library.batch_sums import BatchSums, ForParts
 from research.parallel.library.frozen_layers import FrozenLayers
 from research.parallel.library.trees import LAYERS, Nesting, abstract_value
@@ -42,16 +50,8 @@ from research.parallel.pipelines.parts import Layers
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import RewriteSettings
-from research.parallel.rewriting import Note, place_of
-from research.parallel.stacks import is_below
-from research.parallel.step import (
-    Division,
-    SummedFunction,
-    Weights,
-    add_notes,
-    summed_gradient,
-    summed_report,
-)
+from research.parallel.spmd.fsdp import placed_like
+from research.parallel.spmd.layout import constrain, num_parts
 
 ALONE = "each microbatch computes what may mix examples as if it were the batch"
 """The note of a loss whose layers mix examples, as BatchNorm does."""

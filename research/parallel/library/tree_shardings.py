@@ -10,13 +10,13 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.base import Tree
 from research.hosts.group.log import warn_once
-from research.parallel.fsdp import placed_like, without_fsdp
-from research.parallel.layout import abstract, path_text
+from research.parallel.layer_stacks.paths import Path, ends_of
 from research.parallel.library.frozen_weights import Shape, Weights, known_end
 from research.parallel.library.trees import ARRAYS, names_of, shapes_of
 from research.parallel.library.user_loss import Others, UserLoss
-from research.parallel.optimizer_sharding import state_shardings
-from research.parallel.stacked_lists import Path, ends_of
+from research.parallel.spmd.fsdp import placed_like, without_fsdp
+from research.parallel.spmd.layout import abstract, path_text
+from research.parallel.weight_rules.optimizer_sharding import state_shardings
 
 LARGE_MATRIX = 2**20
 """Number of values from which `place` warns of a matrix that it does not know."""

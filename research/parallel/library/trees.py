@@ -10,9 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from research.base import Tree
-from research.parallel.analysis.repeated_layers import Repeated
-from research.parallel.stacked_lists import Path, ends_of, nested
-from research.parallel.stacks import Stack, is_below
+from research.parallel.layer_stacks.find import Repeated
+from research.parallel.layer_stacks.paths import Path, ends_of, nested
+from research.parallel.layer_stacks.stacks import Stack, is_below
 
 ARRAYS = jax.Array | jax.ShapeDtypeStruct | np.ndarray | np.generic
 

@@ -17,11 +17,15 @@ from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.parallel.axis_names import STAGE_NAMES, Translation, translated_constraints
-from research.parallel.embedding_lookup import OWN_MODULE
-from research.parallel.layout import path_text
+from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
+from research.parallel.spmd.layout import path_text
+from research.parallel.weight_rules.axis_names import (
+    STAGE_NAMES,
+    Translation,
+    translated_constraints,
+)
 
 
 class Others(NamedTuple):

@@ -22,11 +22,11 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
 from jax.extend.core.primitives import copy_p
 
-from research.parallel.analysis.growth import Growth, growth_of_results
 from research.parallel.dimensions.rules import Atom, Reduction, rule_of, shape
 from research.parallel.dimensions.sorted_rows import filled_with
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import Fact, Late, Part, Step, Value, variables
+from research.parallel.microbatches.growth import Growth, growth_of_results
 from research.parallel.microbatches.own_draws import draws_in, with_own_draws
 from research.parallel.microbatches.phases import Phases, Plan
 from research.parallel.microbatches.tracing import Traced

@@ -13,9 +13,9 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxprs_i
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import Arrays, bind
 from research.parallel.dimensions.proof import body_of
+from research.parallel.dimensions.row_keys import BY_POSITION, drawn_rows
 from research.parallel.dimensions.rules import Shape, counts_its_entries, shape
-from research.parallel.rewriting import CALLS, scan_inputs
-from research.parallel.row_keys import BY_POSITION, drawn_rows
+from research.parallel.jaxprs.rewriting import CALLS, scan_inputs
 
 
 def draws_in(equations: Iterable[JaxprEqn]) -> list[JaxprEqn]:

@@ -30,9 +30,9 @@ from research.parallel.dimensions.steps import (
     variables,
     whole_program,
 )
+from research.parallel.jaxprs.rewriting import CALLS, CUSTOM
 from research.parallel.microbatches.own_draws import draws_in
 from research.parallel.microbatches.tracing import Traced
-from research.parallel.rewriting import CALLS, CUSTOM
 
 STARTS_A_NETWORK = "conv_general_dilated", "dot_general", "gather", "scan", *CALLS, *CUSTOM
 

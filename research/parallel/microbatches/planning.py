@@ -16,10 +16,10 @@ from research.base import Tree
 from research.parallel.dimensions.proof import Options
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.steps import Late, Program, Step, variables, with_derivative
+from research.parallel.jaxprs.rewriting import needed_for
 from research.parallel.microbatches.alone import Alone
 from research.parallel.microbatches.phases import Phases, Plan, work_of_step
 from research.parallel.microbatches.tracing import BatchFunction, Traced, opened, trace
-from research.parallel.rewriting import needed_for
 
 
 @dataclass(frozen=True)

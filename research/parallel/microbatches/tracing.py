@@ -10,8 +10,8 @@ from research.base import Tree
 from research.parallel.dimensions.proof import body_of
 from research.parallel.dimensions.row_lookups import with_batched_lookups
 from research.parallel.dimensions.rules import Atom
-from research.parallel.rewriting import JAX, is_from
-from research.parallel.side_effects import pure_program
+from research.parallel.jaxprs.rewriting import JAX, is_from
+from research.parallel.jaxprs.side_effects import pure_program
 
 BatchFunction = Callable[[Tree, Tree, Tree], Tree]
 """`function(weights, batch, others)`. All arrays of the batch have the examples first."""

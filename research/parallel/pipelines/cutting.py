@@ -41,10 +41,7 @@ from jax.typing import ArrayLike, DTypeLike
 from research.base import Tree
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
-from research.parallel.pipelines.graph import Graph, Operation, inputs_of, needed_operations
-from research.parallel.pipelines.kinds import form_of, type_of_value
-from research.parallel.pipelines.pipeline import at, unless_dummy
-from research.parallel.rewriting import (
+from research.parallel.jaxprs.rewriting import (
     connected,
     has_custom_gradient,
     is_float,
@@ -53,7 +50,10 @@ from research.parallel.rewriting import (
     scan_inputs,
     shape_of,
 )
-from research.parallel.side_effects import PRINTS, unknown_effect, with_effects
+from research.parallel.jaxprs.side_effects import PRINTS, unknown_effect, with_effects
+from research.parallel.pipelines.graph import Graph, Operation, inputs_of, needed_operations
+from research.parallel.pipelines.kinds import form_of, type_of_value
+from research.parallel.pipelines.pipeline import at, unless_dummy
 
 Values = tuple[jax.Array, ...]
 Known = dict[Var, jax.Array]

@@ -33,8 +33,6 @@ import numpy as np
 from jax.core import ShapedArray
 
 from research.base import Tree
-from research.parallel.layout import is_split, partition_spec
-from research.parallel.mesh import platform
 from research.parallel.pipelines.passes import TwoPasses, delay_weights
 from research.parallel.pipelines.pipeline import (
     Gradients,
@@ -53,6 +51,8 @@ from research.parallel.pipelines.pipeline import (
     zeros,
 )
 from research.parallel.pipelines.ticks import EXAMPLE, Route, Task, Ticks
+from research.parallel.spmd.layout import is_split, partition_spec
+from research.parallel.spmd.mesh import platform
 
 
 class Carry(NamedTuple):

@@ -31,12 +31,12 @@ from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.hosts.system import jax_internals
-from research.parallel.analysis.repeated_layers import Repeated
 from research.parallel.dimensions.rules import Atom
-from research.parallel.embedding_lookup import OWN_MODULE
-from research.parallel.remat import Policy
-from research.parallel.rewriting import CALLS, is_float, scan_inputs, shape_of
-from research.parallel.side_effects import pure_program, with_effects
+from research.parallel.jaxprs.rewriting import CALLS, is_float, scan_inputs, shape_of
+from research.parallel.jaxprs.side_effects import pure_program, with_effects
+from research.parallel.kernels.embedding_lookup import OWN_MODULE
+from research.parallel.layer_stacks.find import Repeated
+from research.parallel.layer_stacks.remat import Policy
 
 _SCOPE = "pipeline_layer_"
 SMALL = 16

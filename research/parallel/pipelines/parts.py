@@ -23,18 +23,17 @@ import jax.numpy as jnp
 from jax.extend.core import Var
 
 from research.base import Tree
-from research.parallel.analysis.repeated_layers import Repeated
 from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, shape_of_part, unfolded
 from research.parallel.dimensions.steps import Fact, Part, Program, Value, variables
-from research.parallel.fsdp import gather_arrays
-from research.parallel.layer_scan import LayerScan
-from research.parallel.layout import is_split, num_parts
-from research.parallel.mesh import platform
+from research.parallel.layer_stacks.find import Repeated
+from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.stacks import Stack
 from research.parallel.pipelines.cutting import Cut, cut
 from research.parallel.pipelines.graph import FurtherLayers, Graph
+from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.pipeline import (
     Batch,
     Own,
@@ -44,8 +43,9 @@ from research.parallel.pipelines.pipeline import (
     as_activations,
     at,
 )
-from research.parallel.remat import REMAT_POLICIES
-from research.parallel.stacks import Stack
+from research.parallel.spmd.fsdp import gather_arrays
+from research.parallel.spmd.layout import is_split, num_parts
+from research.parallel.spmd.mesh import platform
 
 Leave = Callable[[Tree, Tree, Batch, Own, Tree], Tree]
 """`leave(shared, x, batch, select, buffers)` returns a stage's share of the function's result."""

@@ -16,10 +16,10 @@ from jax.sharding import PartitionSpec as P
 from jax.tree_util import KeyPath
 
 from research.base import Tree
-from research.parallel.layout import constrain, into_microbatches
-from research.parallel.mesh import sum_of_devices
 from research.parallel.pipelines.schedules import Schedule
-from research.parallel.sequence_parallel import TOKENS, can_split
+from research.parallel.spmd.layout import constrain, into_microbatches
+from research.parallel.spmd.mesh import sum_of_devices
+from research.parallel.spmd.sequence_parallel import TOKENS, can_split
 
 Batch = dict[str, jax.Array]
 Own = Callable[[jax.Array], jax.Array]

@@ -14,7 +14,6 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.spelling import setting
 from research.hosts.group.log import warn_once
-from research.parallel.layout import axes_of_dimension
 from research.parallel.pipelines import executor
 from research.parallel.pipelines.parts import Layered, joined, on_stage
 from research.parallel.pipelines.pipeline import (
@@ -26,6 +25,7 @@ from research.parallel.pipelines.pipeline import (
     on_stages,
 )
 from research.parallel.pipelines.schedules import PipelineConfig, Schedule, in_lockstep
+from research.parallel.spmd.layout import axes_of_dimension
 
 SMALL_ENDS = 0.1
 """Share of a stage's parameters below which the head is not worth a meeting of all stages."""

@@ -34,11 +34,10 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, jaxprs_in_params
 
-from research.parallel.compilation import compute_capability
 from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.steps import Part, Program
-from research.parallel.fused_attention import widest_head
+from research.parallel.jaxprs.rewriting import JAX, equations_of, shape_of
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
     BLOCK,
@@ -55,8 +54,7 @@ from research.parallel.kernels.cudnn_attention import (
     obstacle_to_cudnn,
     pads_with_mask,
 )
-from research.parallel.layout import is_split, num_parts
-from research.parallel.mesh import platform
+from research.parallel.kernels.sharded_attention import attend_by_heads, attend_locally
 from research.parallel.rewrites.attention_blocks import replace_by_blocks, rows_of_masks
 from research.parallel.rewrites.attention_masks import Band, Masking, is_repeated, read_terms
 from research.parallel.rewrites.attention_pattern import (
@@ -83,9 +81,11 @@ from research.parallel.rewrites.patterns import (
     sums_products,
 )
 from research.parallel.rewrites.tiling import Region
-from research.parallel.rewriting import JAX, equations_of, shape_of
-from research.parallel.sharded_attention import attend_by_heads, attend_locally
-from research.parallel.side_by_side import is_side_by_side
+from research.parallel.rewrites.user_cudnn import widest_head
+from research.parallel.spmd.compilation import compute_capability
+from research.parallel.spmd.layout import is_split, num_parts
+from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.side_by_side import is_side_by_side
 
 PRECISIONS = None, (jax.lax.Precision.DEFAULT,) * 2, jax.lax.DotAlgorithmPreset.BF16_BF16_F32
 """The precisions of a matmul that the kernels keep."""

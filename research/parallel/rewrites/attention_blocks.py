@@ -19,8 +19,7 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import rule_of, shape
 from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import Program, Step, Value
-from research.parallel.mesh import platform
-from research.parallel.remat import ATTENDED
+from research.parallel.layer_stacks.remat import ATTENDED
 from research.parallel.rewrites.attention_pattern import Attention, Labelled
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
 from research.parallel.rewrites.tiling import (
@@ -32,6 +31,7 @@ from research.parallel.rewrites.tiling import (
     with_small_iota,
     without_conversion,
 )
+from research.parallel.spmd.mesh import platform
 
 LARGEST_BLOCK = 512
 """Most queries in a block on an accelerator."""

@@ -21,10 +21,10 @@ import numpy as np
 from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.rewrites.attention_pattern import HIDDEN, Attention, Labelled, Term
 from research.parallel.rewrites.masks import MOVES, NO_AXES, MaskReader, repeats
 from research.parallel.rewrites.patterns import Graph, NearMiss
-from research.parallel.rewriting import shape_of
 
 LARGEST_SCORE = 2.0**12
 """Bound of the scores that an added mask must absorb in a row that it hides wholly."""

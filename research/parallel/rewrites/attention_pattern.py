@@ -26,9 +26,9 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.rewrites.masks import constant, is_same_array
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
-from research.parallel.rewriting import shape_of
 
 Axis = tuple[int, ...]
 """The labels of an axis, the major one first."""

@@ -19,7 +19,7 @@ from research.base import Tree
 from research.hosts.system.jax_internals import context_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Forms, Split, divide, parameters_of_part
-from research.parallel.rewriting import JAX, as_function, is_from, shape_of
+from research.parallel.jaxprs.rewriting import JAX, as_function, is_from, shape_of
 
 Arrays = list[jax.Array]
 Override = Callable[[JaxprEqn, Sequence[jax.Array]], jax.Array | None]

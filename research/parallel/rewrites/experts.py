@@ -24,13 +24,13 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.base import Tree
 from research.parallel.dimensions.rules import shape
-from research.parallel.expert_exchange import dispatch
+from research.parallel.jaxprs.rewriting import Nesting, Note, Rewrite, inlined, needed_for, place_of
+from research.parallel.kernels.expert_exchange import dispatch
 from research.parallel.kernels.grouped_matmul import grouped, obstacle_to_kernel
-from research.parallel.layout import num_parts, partition_spec
-from research.parallel.mesh import summable
 from research.parallel.rewrites.by_row import call_by_row
 from research.parallel.rewrites.experts_pattern import Mixture, is_ragged, match_mixture
-from research.parallel.rewriting import Nesting, Note, Rewrite, inlined, needed_for, place_of
+from research.parallel.spmd.layout import num_parts, partition_spec
+from research.parallel.spmd.mesh import summable
 
 REPLACED = "experts with a sort on each device"
 LEFT = (

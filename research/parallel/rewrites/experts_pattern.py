@@ -16,9 +16,9 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system.jax_internals import mesh_of
 from research.parallel.dimensions.rules import Atom, shape
-from research.parallel.mesh import AXES
+from research.parallel.jaxprs.rewriting import JAX, is_from, needed_for, shape_of
 from research.parallel.rewrites.by_row import is_by_row
-from research.parallel.rewriting import JAX, is_from, needed_for, shape_of
+from research.parallel.spmd.mesh import AXES
 
 Sources = Mapping[int, JaxprEqn]
 """The equation that computes each variable, by the variable's `id`."""

@@ -20,9 +20,8 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import ELEMENTWISE, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place, shape_of_part
 from research.parallel.dimensions.steps import Part, Step, Value
+from research.parallel.jaxprs.rewriting import PACKAGE, needed_for
 from research.parallel.kernels.log_normalizer import log_normalizer
-from research.parallel.layout import constrain, num_parts
-from research.parallel.mesh import platform
 from research.parallel.rewrites.patterns import (
     Costly,
     Graph,
@@ -40,7 +39,8 @@ from research.parallel.rewrites.tiling import (
     replace_by_tiles,
     with_constant_shift,
 )
-from research.parallel.rewriting import PACKAGE, needed_for
+from research.parallel.spmd.layout import constrain, num_parts
+from research.parallel.spmd.mesh import platform
 
 NORMALIZER = f"log_normalizer at {PACKAGE}"
 MAX_ON_CPUS = 2**24

@@ -25,8 +25,8 @@ import numpy as np
 from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, rule_of, shape
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.rewrites.patterns import ELEMENTWISE, Graph
-from research.parallel.rewriting import shape_of
 
 COMPARISONS = ("eq", "ne", "lt", "le", "gt", "ge")
 IN_NUMPY: dict[str, Callable[..., np.ndarray]] = {

@@ -14,10 +14,7 @@ import jax
 from jax.extend.core import JaxprEqn
 
 from research.hosts.system.jax_internals import mesh_of
-from research.parallel.derived_rules import axes_in_mixtures
-from research.parallel.layout import Axes, partition_spec
-from research.parallel.mesh import AXES
-from research.parallel.rewriting import (
+from research.parallel.jaxprs.rewriting import (
     PACKAGE,
     Nesting,
     Note,
@@ -26,6 +23,9 @@ from research.parallel.rewriting import (
     inlined,
     place_of,
 )
+from research.parallel.spmd.layout import Axes, partition_spec
+from research.parallel.spmd.mesh import AXES
+from research.parallel.weight_rules.derived_rules import axes_in_mixtures
 
 REPLACED = "experts that receive their tokens"
 

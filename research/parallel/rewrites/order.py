@@ -8,15 +8,15 @@ import jax
 from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 
 from research.base import Tree
-from research.parallel.checked_programs import Compilation
-from research.parallel.mesh import platform
+from research.parallel.compiling.checked_programs import Compilation
+from research.parallel.jaxprs.rewriting import Note, Rewrite, with_rewrites
 from research.parallel.rewrites.attention import AttentionOptions, find_attention
 from research.parallel.rewrites.experts import with_local_experts
 from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.one_hot_experts import with_sent_tokens
 from research.parallel.rewrites.patterns import Find, replacing
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
-from research.parallel.rewriting import Note, Rewrite, with_rewrites
+from research.parallel.spmd.mesh import platform
 
 MAX_LOGITS = 2**29
 """Default number of logits that a device holds at most."""

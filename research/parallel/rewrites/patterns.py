@@ -17,7 +17,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
-from research.parallel.rewriting import (
+from research.parallel.jaxprs.rewriting import (
     JAX,
     PACKAGE,
     Nesting,

@@ -31,9 +31,7 @@ from research.base import Tree
 from research.hosts.system.jax_internals import scopes_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
-from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
-from research.parallel.rewrites.roles import MATMULS, RoleFinder, Roles
-from research.parallel.rewriting import (
+from research.parallel.jaxprs.rewriting import (
     Nesting,
     Note,
     Rewrite,
@@ -43,6 +41,8 @@ from research.parallel.rewriting import (
     place_of,
     shape_of,
 )
+from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
+from research.parallel.rewrites.roles import MATMULS, RoleFinder, Roles
 
 _PINNED = "pinned_to_float32"
 STAYS_WIDE = "a matmul stays in float32"

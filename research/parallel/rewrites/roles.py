@@ -16,7 +16,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 from research.parallel.dimensions.rules import Atom
 from research.parallel.dimensions.steps import variables
-from research.parallel.rewriting import Nesting, is_float
+from research.parallel.jaxprs.rewriting import Nesting, is_float
 
 MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 MOVES = {"reshape", "transpose", "squeeze", "broadcast_in_dim"}

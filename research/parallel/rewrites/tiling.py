@@ -35,9 +35,9 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Part, Program, Step, Value
+from research.parallel.jaxprs.rewriting import inlined, needed_for, shape_of
 from research.parallel.kernels.log_normalizer import LOG_NORMALIZER
 from research.parallel.rewrites.patterns import Graph, has_size
-from research.parallel.rewriting import inlined, needed_for, shape_of
 
 Arrays = list[jax.Array]
 Narrow = Callable[[jax.Array, jax.Array], jax.Array]

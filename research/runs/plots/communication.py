@@ -45,7 +45,7 @@ def read_run(run: Path) -> Curve:
     Raises the errors of `read_curve`. Raises UserError if the run's virtual seconds already include
     a network.
     """
-    from research.parallel.mesh import MeshConfig
+    from research.parallel.spmd.mesh import MeshConfig
 
     folder = RunFolder.existing(run)
     config, environment = folder.read("config"), folder.read("environment")

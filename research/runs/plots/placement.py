@@ -39,8 +39,8 @@ def with_places(learner: Any, stored: Any) -> Any:
     for `placement`. JAX cannot combine arrays on different devices, so all stages have these."""
     import jax
 
-    from research.parallel.layout import path_text
-    from research.parallel.stacked_layers import positions
+    from research.parallel.layer_stacks.rows import positions
+    from research.parallel.spmd.layout import path_text
 
     ordered = learner.in_order(stored)
     arrays = {path_text(path): leaf for path, leaf in jax.tree.leaves_with_path(ordered)}
@@ -141,7 +141,7 @@ def draw_placement(axes: "Axes", arrays: Mapping[str, ShardedArray]) -> None:
     """Draws the figure of `placement` on `axes`. Raises UserError if an array is not on a mesh."""
     from jax.sharding import NamedSharding
 
-    from research.parallel.layout import axes_of_dimension
+    from research.parallel.spmd.layout import axes_of_dimension
 
     rows, mesh = dict[str, Row](), dict[str, int]()
     for name, array in arrays.items():

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 
 from research.hosts.group.processes import broadcast_from_process_0
-from research.parallel.compilation import compile_on_all_processes
+from research.parallel.spmd.compilation import compile_on_all_processes
 from research.runs.preparation.setup import RunSetup
 
 ROUNDS = 5

@@ -25,9 +25,14 @@ from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
 from research.models.wrapping.pipeline_stages import repeated_blocks, user_class
 from research.models.wrapping.tracing import trace_of
-from research.parallel.derived_rules import Unplaced, as_rules, unnamed_axes, with_derived_axes
-from research.parallel.layout import Axes, path_text
-from research.parallel.sharding_rules import ShardingConfig
+from research.parallel.spmd.layout import Axes, path_text
+from research.parallel.weight_rules.derived_rules import (
+    Unplaced,
+    as_rules,
+    unnamed_axes,
+    with_derived_axes,
+)
+from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
 
 def computing_model(experiment: Experiment) -> Any:

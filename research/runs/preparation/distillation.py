@@ -22,8 +22,8 @@ from research.data.source import Example
 from research.data.splits import NONE_HELD_OUT
 from research.errors import UserError
 from research.hosts.group.log import log
-from research.parallel.compilation import compiler_options
-from research.parallel.layout import BatchLayout
+from research.parallel.spmd.compilation import compiler_options
+from research.parallel.spmd.layout import BatchLayout
 from research.privacy import pld_epsilon
 from research.privacy.accounting import NEIGHBORS
 from research.privacy.votes import count_votes, events_of_labels, noisy_labels

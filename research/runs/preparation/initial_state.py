@@ -17,7 +17,7 @@ from research.hosts.group.log import log, warn
 from research.hosts.group.processes import count, gather_from_processes, index, on_process_0
 from research.hosts.launcher.supervision import send_report
 from research.optimizers import Adam, AdamW
-from research.parallel.compilation import compile_on_all_processes
+from research.parallel.spmd.compilation import compile_on_all_processes
 from research.runs.preparation.initial_weights import initial_weights
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.setup import RunSetup

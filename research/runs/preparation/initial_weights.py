@@ -22,7 +22,7 @@ from research.models.huggingface.classifier_weights import ClassifierWeights, pa
 from research.models.huggingface.transformer_weights import TransformerWeights
 from research.models.parameters import possible_stacks
 from research.models.wrapping.lora import ADAPTER_MATRICES
-from research.parallel.stacked_layers import PADDING, LayerOrder
+from research.parallel.layer_stacks.rows import PADDING, LayerOrder
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
 from research.runs.storage.translation import (
     Translation,

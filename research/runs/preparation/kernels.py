@@ -16,7 +16,7 @@ from research.learner.rewrites import rewritten
 from research.learner.state import Batch, TrainState
 from research.losses.objective import ROWS
 from research.parallel.kernels.choices import KernelChoices
-from research.parallel.mesh import platform
+from research.parallel.spmd.mesh import platform
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder, read_json
 

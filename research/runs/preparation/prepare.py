@@ -27,7 +27,7 @@ from research.hosts.group.processes import barrier, count, gather_from_processes
 from research.hosts.launcher.supervision import report_phase
 from research.hosts.system.network import host_name
 from research.losses import CrossEntropy
-from research.parallel.mesh import AXES
+from research.parallel.spmd.mesh import AXES
 from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.keys import RunSecret
 from research.runs.preparation.distillation import label_data

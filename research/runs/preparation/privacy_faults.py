@@ -23,9 +23,9 @@ from research.experiment import MeshConfig
 from research.hosts.group.log import spinner, warn
 from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Learner, TrainState
-from research.parallel.gradient import batch_gradient
-from research.parallel.mesh import AXES
-from research.parallel.rewriting import equations_of
+from research.parallel.gradients.accumulation import batch_gradient
+from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.spmd.mesh import AXES
 from research.privacy.accounting import CROSSED_DEVICES, UNBOUNDED_INFLUENCE, UNPROVEN_GHOST
 from research.runs.preparation.privacy_releases import has_unexamined_steps
 from research.runs.preparation.setup import RunSetup

@@ -17,9 +17,9 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn, warn_once
 from research.models.wrapping.any_module import buffers_of
-from research.parallel.mesh import AXES, MeshConfig
-from research.parallel.rewriting import pruned
-from research.parallel.stacked_layers import Layers, positions
+from research.parallel.jaxprs.rewriting import pruned
+from research.parallel.layer_stacks.rows import Layers, positions
+from research.parallel.spmd.mesh import AXES, MeshConfig
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.pretrained import find_start, weights_in_files, with_known_base
 from research.runs.preparation.saved_experiment import (

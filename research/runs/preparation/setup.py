@@ -49,15 +49,15 @@ from research.models.wrapping.tracing import outputs_of, trace_of
 from research.optimizers import SOAP, Adagrad, Muon, Optimizer, Shampoo
 from research.optimizers.matrix_parameters import MatrixChoice, hidden_matrices
 from research.optimizers.weight_average import averages_in
-from research.parallel.compilation import (
+from research.parallel.gradients.accumulation import batch_gradient
+from research.parallel.kernels.choices import KernelChoices
+from research.parallel.layer_stacks.paths import StackedLists
+from research.parallel.spmd.compilation import (
     allows_determinism,
     enable_compilation_cache,
     omit_source_locations,
 )
-from research.parallel.gradient import batch_gradient
-from research.parallel.kernels.choices import KernelChoices
-from research.parallel.sequence_parallel import gains_from_queued_collectives
-from research.parallel.stacked_lists import StackedLists
+from research.parallel.spmd.sequence_parallel import gains_from_queued_collectives
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights

@@ -23,7 +23,12 @@ from research.hosts.group.log import log, warn, warn_once
 from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
-from research.parallel.layout import SMALL_SHARE, describe_sharding, shares_of_axes, warning_of_fsdp
+from research.parallel.spmd.layout import (
+    SMALL_SHARE,
+    describe_sharding,
+    shares_of_axes,
+    warning_of_fsdp,
+)
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee

@@ -48,7 +48,7 @@ from research.models.wrapping.effects import methods_of
 from research.models.wrapping.lora import LoRA, unmerged
 from research.models.wrapping.modes import FLAGS, name_of, wrapped_linen
 from research.models.wrapping.sharding_annotations import call_sharded
-from research.parallel.stacked_layers import Layers
+from research.parallel.layer_stacks.rows import Layers
 from research.runs.preparation.pretrained import is_hugging_face, is_run
 from research.runs.preparation.privacy_guarantee import guarantee_of, print_guarantee
 from research.runs.preparation.restore import LoadedRun, stored_modules

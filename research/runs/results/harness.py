@@ -31,7 +31,7 @@ from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling, on_all_processes
 from research.models.specification import Specification
-from research.parallel.layout import constrain, is_split, num_parts
+from research.parallel.spmd.layout import constrain, is_split, num_parts
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source, with_own_source
 from research.runs.results.load import chosen_step

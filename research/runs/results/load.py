@@ -45,9 +45,9 @@ from research.hosts.group.processes import to_host
 from research.losses import BinaryCrossEntropy, Loss, Totals
 from research.models.model import inputs_of
 from research.models.wrapping.modes import in_mode
-from research.parallel.layout import num_parts
-from research.parallel.mesh import MeshConfig
-from research.parallel.stacked_layers import Layers
+from research.parallel.layer_stacks.rows import Layers
+from research.parallel.spmd.layout import num_parts
+from research.parallel.spmd.mesh import MeshConfig
 from research.runs.pages.notebook import run_card
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.preparation.saved_experiment import own_source, saved_experiment, stored_schema

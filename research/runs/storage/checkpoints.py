@@ -36,7 +36,7 @@ from research.errors import RunError, UserError, in_one_line
 from research.hosts.group import failures, processes
 from research.hosts.group.log import warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first
-from research.parallel.stacked_layers import LayerOrder
+from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.storage import digests, disk_errors
 from research.runs.storage.folder import Line, RunFolder, Segment, complete_steps
 from research.runs.storage.kept_steps import AUTO as AUTO

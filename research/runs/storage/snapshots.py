@@ -29,7 +29,7 @@ from research.data.source import cores
 from research.hosts.group import processes
 from research.hosts.launcher.supervision import report_slow_work, send_report
 from research.hosts.system.private_folders import make_private
-from research.parallel.stacked_layers import LayerOrder
+from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.storage import disk_errors, snapshot_files
 from research.runs.storage.folder import Line, Segment
 from research.runs.storage.snapshot_files import SnapshotFile

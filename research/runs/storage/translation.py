@@ -23,8 +23,7 @@ import orbax.checkpoint as ocp
 
 from research.base import Tree
 from research.models.parameters import Parameter, possible_stacks
-from research.parallel.layout import axes_of_spec, bytes_per_device
-from research.parallel.stacked_layers import (
+from research.parallel.layer_stacks.rows import (
     LayerOrder,
     Position,
     layer_at,
@@ -32,6 +31,7 @@ from research.parallel.stacked_layers import (
     spread,
     with_layer,
 )
+from research.parallel.spmd.layout import axes_of_spec, bytes_per_device
 
 SMALL_BATCH = 2**23
 """Bytes below which it does not pay to read in batches."""

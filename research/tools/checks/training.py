@@ -32,8 +32,8 @@ from research.data.user_examples import indexed, leaves
 from research.errors import Preempted, UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import log
-from research.parallel.comparison import first_differing_array
-from research.parallel.mesh import describe
+from research.parallel.library.differences import first_differing_array
+from research.parallel.spmd.mesh import describe
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source

@@ -46,7 +46,7 @@ def check(command: str, parser: Parser, rest: list[str]) -> int:
         return 1 if check_topology(experiment, options.topology) else 0
     if options.cpu_devices is None and not options.real_devices:
         processes.initialize(CHECKED_DEVICES)
-    from research.parallel.compilation import optimizations
+    from research.parallel.spmd.compilation import optimizations
     from research.tools.checks import check_experiment
 
     with optimizations(options.real_devices):  # on CPUs, most of the time is compilation

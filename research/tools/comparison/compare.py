@@ -17,7 +17,7 @@ from rich.table import Table
 from research.errors import RunError, UserError
 from research.hosts.group.processes import count
 from research.hosts.launcher.program import module_command
-from research.parallel.compilation import optimizations
+from research.parallel.spmd.compilation import optimizations
 from research.runs.clean import TEMPORARY_PREFIX
 from research.runs.plots.console import report_console
 from research.tools.comparison.page import claims_table, read_results, table, write_page

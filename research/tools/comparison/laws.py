@@ -19,7 +19,7 @@ from research.errors import UserError
 from research.experiment import MeshConfig
 from research.hosts.group import processes
 from research.hosts.group.log import log
-from research.parallel.compilation import optimizations
+from research.parallel.spmd.compilation import optimizations
 from research.runs.preparation.setup import RunSetup, tune_process
 from research.tools.checks.training import first_difference, resuming_changes_nothing
 from research.tools.checks.trial import BATCH, Trial

@@ -17,8 +17,8 @@ from research.data import IID
 from research.errors import UserError
 from research.experiment import SGD, Experiment, PipelineConfig, RunConfig, TableConfig, TextConfig
 from research.models import MLPConfig, TransformerConfig
-from research.parallel.mesh import AXES, MeshConfig, describe
-from research.parallel.stacked_layers import LayerOrder, rows_of
+from research.parallel.layer_stacks.rows import LayerOrder, rows_of
+from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.runs.preparation.autotune import time_steps
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.translation import leaf_name

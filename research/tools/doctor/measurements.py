@@ -18,7 +18,7 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.hosts.group import processes
 from research.hosts.system.cpu import create_virtual_devices
-from research.parallel.compilation import omit_source_locations
+from research.parallel.spmd.compilation import omit_source_locations
 
 REPETITIONS = 5
 

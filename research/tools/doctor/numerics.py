@@ -19,10 +19,10 @@ from research.models import TransformerConfig
 from research.models.decoder.attention import Attention
 from research.models.decoder.mixture import Mixture
 from research.models.specification import Specification
-from research.parallel.compilation import AMPERE, HOPPER, compiler_options, compute_capability
 from research.parallel.kernels import grouped_matmul
 from research.parallel.kernels.custom_kernels import difference
-from research.parallel.mesh import MeshConfig, describe
+from research.parallel.spmd.compilation import AMPERE, HOPPER, compiler_options, compute_capability
+from research.parallel.spmd.mesh import MeshConfig, describe
 from research.privacy.keys import RunSecret
 from research.runs.preparation.setup import RunSetup, tune_process
 from research.tools.checks.trial import first_steps

@@ -38,7 +38,7 @@ from research.cost.hlo import parse
 from research.cost.step_time import step_time
 from research.cost.topology import compiling_for
 from research.hosts.system.cpu import keep_freed_memory
-from research.parallel.compilation import compile_program
+from research.parallel.spmd.compilation import compile_program
 
 with contextlib.redirect_stdout(sys.stderr):  # its stubs print, and the output is for answers
     from maxtext.configs import pyconfig

@@ -25,8 +25,8 @@ from research.data import Batches, Dataset, ImagesConfig, TableConfig, read_rows
 from research.errors import UserError
 from research.models import MLPConfig, Specification
 from research.optimizers import SGD, AdamW, Optimizer
-from research.parallel.layout import batch_sharding, place_batch
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.layout import batch_sharding, place_batch
+from research.parallel.spmd.mesh import MeshConfig
 
 TABLE = Specification(shape=(6,), outputs=3)
 PLAIN = SGD(learning_rate=0.2, schedule="constant", clip=None)

@@ -19,8 +19,8 @@ from research.algorithms.asynchronous.engine.virtual_time import LocalStepTimeli
 from research.data import shapes_only
 from research.models import MLPConfig, Specification
 from research.optimizers import SGD
-from research.parallel.layout import batch_sharding, place_batch
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.layout import batch_sharding, place_batch
+from research.parallel.spmd.mesh import MeshConfig
 
 TABLE = Specification(shape=(6,), outputs=3)
 STEPS = 26

@@ -13,7 +13,7 @@ from research.data import shapes_only
 from research.errors import UserError
 from research.models import CNNConfig, LinearConfig, Specification, TransformerConfig
 from research.optimizers import SGD
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 TABLE = Specification(shape=(6,), outputs=3)
 M, BATCH, STEPS = 3, 8, 6

@@ -15,7 +15,7 @@ from research.errors import UserError
 from research.learner.evaluation.combination import CombinationName, combination
 from research.models import CNNConfig, MLPConfig, Specification
 from research.optimizers import SGD, Adam, AdamW, Optax, Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 TABLE = Specification(shape=(6,), outputs=3)
 MODEL = MLPConfig(widths=(8, 8), activation="tanh")

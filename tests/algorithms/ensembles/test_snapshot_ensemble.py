@@ -11,7 +11,7 @@ from research.algorithms.ensembles.snapshot_ensemble import cyclic_learning_rate
 from research.data import shapes_only
 from research.models import LinearConfig, Specification
 from research.optimizers import SGD
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 TABLE = Specification(shape=(6,), outputs=3)
 M, BATCH, STEPS = 3, 8, 6

@@ -18,7 +18,7 @@ from research.base.configuration import check
 from research.data import LabeledArrays
 from research.errors import UserError
 from research.models import ResNetConfig, Specification
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from tests.algorithms.federated.test_federated import batch_with_nan
 from tests.algorithms.federated.tiny import (
     BASE,

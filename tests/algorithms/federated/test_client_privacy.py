@@ -10,7 +10,7 @@ import pytest
 from research.aggregation import Clip, Quantize
 from research.algorithms import ClientPrivacy, FedAvg
 from research.errors import UserError
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Event, accounting
 from tests.algorithms.federated.tiny import (
     BASE,

@@ -14,7 +14,7 @@ from research.cost.hlo import parse
 from research.errors import UserError
 from research.models import MLPConfig
 from research.optimizers import Adam, AdamW
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from tests.algorithms.federated.tiny import (
     BASE,
     CLIENTS,

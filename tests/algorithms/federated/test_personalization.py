@@ -14,7 +14,7 @@ from research.base.configuration import check
 from research.data.federated.clients import NOBODY
 from research.errors import UserError
 from research.models import MLPConfig
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.runs.storage.checkpoints import Checkpoints
 from tests.algorithms.federated.tiny import (
     BASE,

@@ -17,7 +17,7 @@ from research.data import Dataset, LabeledArrays, Natural
 from research.data.dataset import NaturalClients
 from research.models import LinearConfig, Specification
 from research.optimizers import SGD, Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from tests.rounds import packed, unpacked
 
 FEATURES, CLASSES, CLIENTS, EXAMPLES = 5, 3, 6, 61

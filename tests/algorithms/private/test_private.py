@@ -29,8 +29,8 @@ from research.models import (
     TransformerConfig,
 )
 from research.optimizers import SGD
-from research.parallel.layout import batch_sharding, place_batch
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.layout import batch_sharding, place_batch
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Event, Quantile
 from research.privacy.keys import SimulatedKeys
 from research.tools.reproduction.network import Convolution, Dense, Network

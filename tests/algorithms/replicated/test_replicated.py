@@ -23,7 +23,7 @@ from research.data import shapes_only
 from research.errors import UserError
 from research.models import MLPConfig, Specification
 from research.optimizers import SGD, AdamW, Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 MODEL = MLPConfig(widths=(8,), activation="tanh")
 DATA = shapes_only(Specification(shape=(6,), outputs=3), "examples", 64)

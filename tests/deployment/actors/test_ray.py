@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from research.deployment.actors import Lease, ServerModel, Worker
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.evaluate import evaluate

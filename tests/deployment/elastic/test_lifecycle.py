@@ -22,7 +22,7 @@ from research.deployment.elastic.messages import (
 )
 from research.deployment.elastic.options import Options
 from research.deployment.elastic.run import Run
-from research.parallel.mesh import AXES
+from research.parallel.spmd.mesh import AXES
 
 
 class Service:

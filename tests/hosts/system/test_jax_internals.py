@@ -15,7 +15,7 @@ from jax._src import cache_key
 
 from research.base.paths import PACKAGE, source_files
 from research.hosts.system import jax_internals
-from research.parallel.rewriting import JAX, is_from, place_of
+from research.parallel.jaxprs.rewriting import JAX, is_from, place_of
 
 PRIVATE = re.compile(
     r"\b(jax|jaxlib)(\.\w+)*\._[a-z]"  # also in the text of a patch

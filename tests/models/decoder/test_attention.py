@@ -10,7 +10,7 @@ from flax import nnx
 
 from research.models import Specification, Transformer, TransformerConfig
 from research.models.model import PackedTokens
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 CONFIG = TransformerConfig(layers=2, width=32, heads=4, key_value_heads=2, positions="rotary")
 ROWS, LENGTH, CLASSES = 3, 16, 50

@@ -14,8 +14,8 @@ from flax import nnx
 from research.compatibility.model_functions import ModelFunctions, TrainState
 from research.models import Specification, TransformerConfig
 from research.models.decoder.mixture import Mixture
-from research.parallel.layout import batch_sharding, place_batch
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.layout import batch_sharding, place_batch
+from research.parallel.spmd.mesh import MeshConfig
 
 BATCH, LENGTH, WIDTH, EXPERTS = 8, 16, 32, 8
 SPECIFICATION = Specification((LENGTH,), 50)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from research.models.experts.routing import assign_slots, capacity_of
-from research.parallel.expert_exchange import gather_rows, sort_by_expert
+from research.parallel.kernels.expert_exchange import gather_rows, sort_by_expert
 
 
 def choices(batch: int, tokens: int, k: int, experts: int, seed: int = 0) -> np.ndarray:

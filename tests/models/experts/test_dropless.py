@@ -11,9 +11,8 @@ from flax import nnx
 from research.models import TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.models.experts import dropless
-from research.parallel import expert_exchange
-from research.parallel.kernels import grouped_matmul
-from research.parallel.mesh import MeshConfig
+from research.parallel.kernels import expert_exchange, grouped_matmul
+from research.parallel.spmd.mesh import MeshConfig
 
 CONFIG = TransformerConfig(
     width=32, hidden=40, experts=8, activation="swiglu", initial_deviation=0.2, expert_kernel="xla"

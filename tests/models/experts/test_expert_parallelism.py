@@ -16,8 +16,8 @@ import pytest
 from research.compatibility.model_functions import ModelFunctions
 from research.models import Specification, TransformerConfig
 from research.models.experts.routing import capacity_of
-from research.parallel.layout import batch_sharding
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.layout import batch_sharding
+from research.parallel.spmd.mesh import MeshConfig
 
 # All sizes differ, so that a shape identifies an array.
 BATCH, LENGTH, WIDTH, HIDDEN, EXPERTS, K = 16, 24, 32, 40, 8, 2

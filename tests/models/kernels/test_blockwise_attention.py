@@ -15,7 +15,7 @@ from research.models import Specification, TransformerConfig
 from research.models.decoder import attention
 from research.models.kernels import elementwise
 from research.parallel.kernels import blockwise_attention
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.runs.inspect import inspect_experiment
 
 WIDTH, LENGTH = 8, 14

@@ -7,7 +7,7 @@ import pytest
 from flax import nnx
 
 from research.models.kernels.elementwise import apply_layer, scale_rows
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 
 X, GRADIENT = np.random.default_rng(0).uniform(size=(2, 8, 64, 16)).astype(jnp.bfloat16)
 ROUNDINGS = 2**-6  # at most four roundings to 8 bits

@@ -7,12 +7,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.parallel.compilation import HOPPER
 from research.parallel.kernels import grouped_matmul
 from research.parallel.kernels.blockwise_attention import _computed_blocks, splash_attention
 from research.parallel.kernels.choices import TARGET, KernelChoices
 from research.parallel.kernels.custom_kernels import difference, stated_work
 from research.parallel.kernels.grouped_matmul import TILES, Kernel, difference_from_numpy, megablox
+from research.parallel.spmd.compilation import HOPPER
 
 BFLOAT16 = 2**-8
 """Each result is summed in float32, and rounded once."""

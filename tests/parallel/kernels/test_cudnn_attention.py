@@ -18,12 +18,12 @@ from research.cost.topology import compiling_for
 from research.data import shapes_only
 from research.hosts.group.log import warn_once
 from research.layers import SelfAttention
+from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.kernels.choices import TARGET
 from research.parallel.kernels.cudnn_attention import Call, cudnn_attention, obstacle_to_cudnn
 from research.parallel.rewrites.attention import find_attention
 from research.parallel.rewrites.patterns import replacing
-from research.parallel.rewriting import call_rewritten, equations_of
-from research.parallel.side_by_side import side_by_side
+from research.parallel.spmd.side_by_side import side_by_side
 from research.runs.preparation.setup import RunSetup
 from research.tools.cli.options import override
 from tests.absent_driver import HAS_CUDNN, environment_with_driver

@@ -16,7 +16,6 @@ from research.losses import CrossEntropy
 from research.models import Specification, TransformerConfig
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.pipeline_stages import into_rounds
-from research.parallel.mesh import MeshConfig
 from research.parallel.pipelines import executor
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.pipeline import (
@@ -25,6 +24,7 @@ from research.parallel.pipelines.pipeline import (
     on_stages,
 )
 from research.parallel.pipelines.schedules import IN_LOCKSTEP, PipelineConfig, in_lockstep
+from research.parallel.spmd.mesh import MeshConfig
 from tests.parallel.pipelines.test_orders import RandomOrder
 
 STAGES, MICROBATCHES = 4, 8

@@ -13,12 +13,12 @@ from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh, use_abstr
 import research
 from research import MeshConfig
 from research.cost.topology import compiling_for
+from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned, scan_inputs
 from research.parallel.kernels import blockwise_attention
 from research.parallel.kernels.blockwise_attention import splash_attention
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
-from research.parallel.mesh import AXES
 from research.parallel.rewrites import attention
-from research.parallel.rewriting import equations_of, is_float, pruned, scan_inputs
+from research.parallel.spmd.mesh import AXES
 from tests.absent_gpus import on_absent_gpu
 from tests.parallel.rewrites.test_attention_rewrite import (
     AS_WRITTEN,

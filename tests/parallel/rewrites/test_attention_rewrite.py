@@ -9,9 +9,9 @@ import pytest
 from flax import linen, nnx
 
 from research import MeshConfig
+from research.parallel.jaxprs.rewriting import call_rewritten
 from research.parallel.rewrites import attention
 from research.parallel.rewrites.patterns import replacing
-from research.parallel.rewriting import call_rewritten
 from tests.absent_gpus import on_absent_gpu
 
 LENGTH, HEADS, WIDTH = 16, 4, 8

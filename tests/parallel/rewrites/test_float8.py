@@ -11,9 +11,9 @@ from flax import nnx
 from research import ComputeConfig, TransformerConfig
 from research.errors import UserError
 from research.learner.findings import unreached
+from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
 from research.parallel.kernels.float8 import in_8_bits
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
-from research.parallel.rewriting import equations_of, with_rewrites
 from tests.absent_gpus import on_absent_gpu
 from tests.laws.run import largest_error
 from tests.own_models import gpt

@@ -10,9 +10,9 @@ from flax import nnx
 
 from research import ComputeConfig, MeshConfig
 from research.learner.findings import findings
+from research.parallel.jaxprs.rewriting import equations_of, pruned, with_rewrites
 from research.parallel.rewrites import experts
 from research.parallel.rewrites.experts import with_local_experts
-from research.parallel.rewriting import equations_of, pruned, with_rewrites
 from tests.models.experts.test_dropless import use_the_form_for_accelerators
 from tests.own_models.axes import (
     VOCABULARY,

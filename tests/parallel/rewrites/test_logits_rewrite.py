@@ -11,9 +11,9 @@ from flax import nnx
 
 from research import ComputeConfig, MeshConfig
 from research.losses import CrossEntropy
+from research.parallel.jaxprs.rewriting import call_rewritten
 from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.patterns import replacing
-from research.parallel.rewriting import call_rewritten
 from tests.own_models.axes import (
     Built,
     assert_same,

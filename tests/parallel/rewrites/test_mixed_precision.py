@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.rewrites.precision import STAYS_WIDE, in_bfloat16, pinned
-from research.parallel.rewriting import with_rewrites
 
 W, X = np.random.default_rng(0).normal(size=(2, 8, 8)).astype(np.float32)
 

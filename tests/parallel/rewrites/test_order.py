@@ -4,9 +4,9 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.rewrites import order
 from research.parallel.rewrites.masks import constant
-from research.parallel.rewriting import with_rewrites
 
 
 def find_sine(graph, equation):

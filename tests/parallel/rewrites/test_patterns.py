@@ -4,8 +4,8 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+from research.parallel.jaxprs.rewriting import call_rewritten
 from research.parallel.rewrites.patterns import replacing
-from research.parallel.rewriting import call_rewritten
 
 
 def without_double_negation(function, new=lambda x: x):

@@ -18,7 +18,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from research.errors import RunError, UserError
 from research.models.parameters import Parameter
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.runs.preparation.pretrained import orbax_weights
 from research.runs.storage import checkpoints as storage
 from research.runs.storage import digests

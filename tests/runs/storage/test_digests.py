@@ -21,7 +21,7 @@ processes.initialize(cpu_devices=1)
 import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.runs.loop import digests
 from research.runs.storage.checkpoints import Checkpoints
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.runs.storage import snapshot_files, snapshots
 from research.runs.storage.snapshots import Snapshots, TimedSnapshots
 

@@ -14,7 +14,7 @@ import research
 from research.algorithms import DiLoCo
 from research.models.huggingface.tensors import write_files
 from research.models.parameters import Parameter
-from research.parallel.stacked_layers import Layers
+from research.parallel.layer_stacks.rows import Layers
 from research.runs.preparation.restore import LoadedRun
 from research.runs.storage.folder import RunFolder
 from research.runs.storage.translation import Translation, Weights, by_path

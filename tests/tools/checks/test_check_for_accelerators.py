@@ -18,9 +18,9 @@ from research.errors import UserError
 from research.experiment import Experiment, ImagesConfig, TextConfig, TransformerConfig
 from research.hosts.group.log import warn_once
 from research.models.decoder.attention import choose_kernel
-from research.parallel.compilation import OVERLAP_LIMIT, compile_on_all_processes
 from research.parallel.kernels import blockwise_attention, grouped_matmul
-from research.parallel.side_by_side import side_by_side
+from research.parallel.spmd.compilation import OVERLAP_LIMIT, compile_on_all_processes
+from research.parallel.spmd.side_by_side import side_by_side
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.setup import RunSetup
 from research.tools.cli.main import main

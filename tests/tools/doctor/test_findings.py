@@ -15,7 +15,7 @@ import pytest
 
 from research.hosts.group import consistency
 from research.hosts.group.ranks import Placement
-from research.parallel import embedding_lookup
+from research.parallel.kernels import embedding_lookup
 from research.parallel.kernels.custom_kernels import TOLERANCE
 from research.tools.doctor import devices, examine, measurements, numerics
 from research.tools.doctor.group import Member, join, planned_hosts

@@ -8,7 +8,7 @@ import jax
 import pytest
 
 from research.cost.hardware import GPUS
-from research.parallel import step
+from research.parallel.gradients import step
 from research.tools.cli.main import main
 from research.tools.doctor import devices, laws
 from research.tools.doctor.group import Member, join

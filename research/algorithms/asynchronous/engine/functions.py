@@ -59,7 +59,7 @@ from research.learner.stack import stack_copies, stacked_sharding
 from research.losses.loss import mean_loss
 from research.losses.objective import at_step
 from research.optimizers import unless_skipped
-from research.parallel.layout import bytes_per_device
+from research.parallel.spmd.layout import bytes_per_device
 
 KEY_OF_RULE = 2**32 - 1
 """Separates the random key of the rule from those of the rows of a batch, which are fewer."""

@@ -63,7 +63,7 @@ from research.errors import UserError
 from research.hosts.group.processes import count
 from research.learner.stack import check_divides
 from research.optimizers import SGD, Optimizer
-from research.parallel.mesh import MeshConfig
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import Account, Budget, Event, SimulationSeed, StepKeys
 from research.privacy.release import Release, expected_mean
 

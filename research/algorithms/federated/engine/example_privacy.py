@@ -35,7 +35,7 @@ from research.data import IID, Dataset, FederatedDataset, Natural, Quantity
 from research.data.dataset import by_unit
 from research.errors import UserError
 from research.learner import Batch, StepMetrics
-from research.parallel.layout import BatchLayout
+from research.parallel.spmd.layout import BatchLayout
 from research.privacy import Account, Budget, Event, Groups, SimulationSeed, StepKeys, accounting
 from research.privacy.accounting import Spent
 from research.privacy.exact_noise import Grid

@@ -61,7 +61,7 @@ from research.learner.evaluation.totals import (
 from research.learner.placed_model import shardings_of
 from research.learner.stack import stack_copies
 from research.losses import Totals
-from research.parallel.layout import BatchLayout, batch_sharding, bytes_per_device
+from research.parallel.spmd.layout import BatchLayout, batch_sharding, bytes_per_device
 from research.privacy import Ledger
 from research.privacy.keys import NOISE
 from research.privacy.noise import KEY

@@ -40,8 +40,8 @@ from research.learner import Batch, Learner, Sums, TrainState, apply_gradients
 from research.losses import Totals
 from research.losses.loss import divisor, mean_loss
 from research.optimizers import SGD, Optimizer
-from research.parallel.layout import constrain
-from research.parallel.stacked_lists import StackedLists
+from research.parallel.layer_stacks.paths import StackedLists
+from research.parallel.spmd.layout import constrain
 from research.privacy import StepKeys
 from research.privacy.noise import key_words
 

@@ -7,7 +7,7 @@ import jax
 
 from research.base import Tree
 from research.errors import UserError
-from research.parallel.stacked_lists import StackedLists
+from research.parallel.layer_stacks.paths import StackedLists
 
 HEAD = "head"
 """Value of `personal_parameters` that stands for the last layer of any model."""

@@ -49,9 +49,9 @@ from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
 from research.learner.gradient_average import where_fixed
 from research.learner.stack import stacked_sharding
 from research.models.wrapping.own_collectives import without_manual_axes
-from research.parallel.layout import abstract
-from research.parallel.optimizer_sharding import state_shardings
-from research.parallel.side_by_side import side_by_side
+from research.parallel.spmd.layout import abstract
+from research.parallel.spmd.side_by_side import side_by_side
+from research.parallel.weight_rules.optimizer_sharding import state_shardings
 
 
 class FederatedState(NamedTuple):

@@ -62,9 +62,9 @@ from research.learner.traits import never_updated
 from research.losses import Loss
 from research.optimizers import Optimizer
 from research.parallel.dimensions.splits import Split
-from research.parallel.layout import BatchLayout, batch_sharding, constrain
-from research.parallel.mesh import MeshConfig
-from research.parallel.stacked_lists import NO_LISTS
+from research.parallel.layer_stacks.paths import NO_LISTS
+from research.parallel.spmd.layout import BatchLayout, batch_sharding, constrain
+from research.parallel.spmd.mesh import MeshConfig
 from research.privacy import (
     Account,
     Budget,

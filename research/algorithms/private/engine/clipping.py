@@ -61,10 +61,10 @@ from research.models.wrapping.own_collectives import without_manual_axes
 from research.parallel.dimensions.proof import follow
 from research.parallel.dimensions.splits import Split, rows_first
 from research.parallel.dimensions.steps import Value
-from research.parallel.gradient import Objective, scattered_once
-from research.parallel.layout import LAYOUT, into_microbatches
-from research.parallel.side_by_side import side_by_side
-from research.parallel.stacked_lists import NO_LISTS, StackedLists
+from research.parallel.gradients.accumulation import Objective, scattered_once
+from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
+from research.parallel.spmd.layout import LAYOUT, into_microbatches
+from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy import ClipFactors, Groups, clip_factors, scaled_sum
 from research.privacy.clipping import EXACT
 from research.privacy.exact_noise import Grid

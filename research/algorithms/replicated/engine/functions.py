@@ -50,7 +50,7 @@ from research.learner.stack import (
     stacked_sharding,
 )
 from research.models.parameters import Describe, without_model
-from research.parallel.layout import axes_of_dimension
+from research.parallel.spmd.layout import axes_of_dimension
 
 
 class Replica(NamedTuple):

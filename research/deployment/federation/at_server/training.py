@@ -46,7 +46,7 @@ from research.deployment.federation.secure_sums import SecureServer, from_intege
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import RunError
 from research.hosts.group.log import log
-from research.parallel.compilation import compiler_options
+from research.parallel.spmd.compilation import compiler_options
 from research.privacy.noise import KEY
 
 ANSWERED = "sums/answered"

@@ -39,7 +39,7 @@ from research.experiment import Experiment
 from research.hosts.system.private_folders import write_private
 from research.learner import Batch
 from research.learner.stack import replica_at
-from research.parallel.compilation import compiler_options
+from research.parallel.spmd.compilation import compiler_options
 from research.privacy.keys import KEY_BYTES, NOISE, SimulatedKeys
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import TrainedModel

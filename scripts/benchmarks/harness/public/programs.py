@@ -7,7 +7,7 @@ from typing import NamedTuple
 from jax.extend.core import Jaxpr
 
 from harness.public.problem import Problem, Sizes
-from research.parallel.rewriting import equations_of, pruned
+from research.parallel.jaxprs.rewriting import equations_of, pruned
 
 CUDNN = "dot_product_attention"
 """The beginning of the names of cuDNN's primitives."""

@@ -1,1 +1,0 @@
-"""Reads the structure of a model from its traced program: its layers, examples and sums."""

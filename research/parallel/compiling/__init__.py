@@ -1,0 +1,1 @@
+"""Turns a traced step into a program: its inputs, the options of XLA, and its checks."""

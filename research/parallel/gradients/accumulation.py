@@ -1,0 +1,181 @@
+"""The gradient of a sum over a batch: over its examples, microbatches and devices.
+
+Sums of microbatches add up to the sum of the batch, on any mesh and for any number of microbatches.
+XLA's partitioner inserts the all-reduce over `data`. Gradient accumulation can call `psum` itself
+instead, once after the last microbatch. `scattered_once` is for stages 1 and 2 of ZeRO: it leaves
+each device a shard of any such sum.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from itertools import compress
+
+import jax
+import jax.numpy as jnp
+from jax.flatten_util import ravel_pytree
+from jax.sharding import PartitionSpec as P
+
+from research.base import Tree
+from research.parallel.pipelines.pipeline import Batch, add_gradient, at
+from research.parallel.spmd.fsdp import placed_like, whole_parameters
+from research.parallel.spmd.layout import axes_of_dimension, into_microbatches
+from research.parallel.spmd.mesh import sum_of_devices, summable
+
+Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Tree, Tree]]]
+"""`objective(parameters, buffers, batch)`: the sum to differentiate, and (sums, new buffers)."""
+Gradient = tuple[Tree, tuple[Tree, Tree]]
+"""The gradient of an objective, and (sums, new buffers), as `jax.grad` returns them."""
+GradientFunction = Callable[[Tree, Tree, Batch], Gradient]
+"""`gradient(parameters, buffers, batch)`."""
+
+LARGEST_IN_BUCKET = 2**18
+"""Number of values above which copying an array costs more than a message of its own."""
+
+
+def batch_gradient(objective: Objective, parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
+    """Returns the gradient of the objective summed over `batch`, and (sums, updated buffers)."""
+    return jax.grad(objective, has_aux=True)(parameters, buffers, batch)
+
+
+def accumulated_gradient(
+    objective: Objective,
+    parameters: Tree,
+    buffers: Tree,
+    batch: Batch,
+    microbatches: int,
+    by_device: bool,
+    in_bucket: bool = False,
+) -> Gradient:
+    """Returns the same as `batch_gradient`, with the memory of one microbatch.
+
+    XLA's partitioner would reduce the gradients of every microbatch over `data`. To reduce them
+    only once, after the last microbatch, the loop is manual over `data` if `by_device` is true. It
+    must be false for a model or a loss that needs complete microbatches. `in_bucket` makes that
+    reduction a `bucketed_sum`.
+    """
+    manual_axes = {"data"} if by_device else set()
+
+    def sum_gradients(parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
+        gradient = partial(batch_gradient, objective, parameters)
+        gradients, (sums, buffers) = _accumulated(gradient, buffers, batch, microbatches)
+        if manual_axes:
+            add = bucketed_sum if in_bucket else sum_of_devices
+            gradients, sums = add((gradients, sums), "data")
+        return gradients, (sums, buffers)
+
+    if not manual_axes:
+        return sum_gradients(parameters, buffers, batch)
+    return jax.shard_map(
+        sum_gradients,
+        in_specs=(P(), P(), P("data")),
+        out_specs=P(),
+        axis_names=manual_axes,
+        check_vma=False,
+    )(parameters, buffers, batch)
+
+
+def bucketed_sum(tree: Tree, axis: str) -> Tree:
+    """Returns `psum(tree, axis)`, with one message for all small arrays of float32.
+
+    XLA combines messages by itself on GPUs. Between processes on CPUs, each array waits for its own
+    round trips.
+    """
+    leaves, structure = jax.tree.flatten(tree)
+    is_small = [leaf.dtype == jnp.float32 and leaf.size <= LARGEST_IN_BUCKET for leaf in leaves]
+    bucket, unravel = ravel_pytree(jax.lax.optimization_barrier([*compress(leaves, is_small)]))
+    summed = iter(unravel(jax.lax.psum(bucket, axis)))
+    pairs = zip(leaves, is_small, strict=True)
+    return jax.tree.unflatten(
+        structure, [next(summed) if small else sum_of_devices(x, axis) for x, small in pairs]
+    )
+
+
+def _accumulated(
+    gradient: Callable[[Tree, Batch], Gradient], buffers: Tree, batch: Batch, microbatches: int
+) -> Gradient:
+    """Returns the sums of `gradient(buffers, rows)` over the microbatches, and the last buffers."""
+    if microbatches == 1:
+        return gradient(buffers, batch)
+    split_batch = jax.tree.map(lambda rows: into_microbatches(rows, microbatches), batch)
+    shapes = jax.eval_shape(lambda rows: gradient(buffers, rows), at(split_batch, 0))
+    gradients, (sums, _) = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
+
+    def accumulate(carry: tuple[Tree, Tree], rows: Batch) -> tuple[tuple[Tree, Tree], None]:
+        total, buffers = carry
+        gradients, (sums, buffers) = gradient(buffers, rows)
+        with jax.named_scope("accumulation"):
+            return (jax.tree.map_with_path(add_gradient, total, (gradients, sums)), buffers), None
+
+    ((gradients, sums), buffers), _ = jax.lax.scan(
+        accumulate, ((gradients, sums), buffers), split_batch
+    )
+    return gradients, (sums, buffers)
+
+
+def scattered_gradient(
+    objective: Objective,
+    parameters: Tree,
+    buffers: Tree,
+    batch: Batch,
+    microbatches: int,
+    shards: Tree,
+) -> Gradient:
+    """Returns the same as `accumulated_gradient` for `parameters` that are whole over `fsdp`, in
+    the types of the abstract `shards`. Every backward pass scatters its gradients, unless it runs
+    within `scattered_once`."""
+    is_local = "fsdp" in jax.sharding.get_abstract_mesh().manual_axes
+
+    def gradient(buffers: Tree, rows: Batch) -> Gradient:
+        with whole_parameters():
+            gradients, others = batch_gradient(objective, parameters, buffers, rows)
+        gradients = gradients if is_local else placed_like(gradients, shards)
+        return jax.tree.map(lambda g, shard: g.astype(shard.dtype), gradients, shards), others
+
+    return _accumulated(gradient, buffers, batch, microbatches)
+
+
+def scattered_once(
+    gradient: GradientFunction, shards: Tree, parameters: Tree, others: Tree, batch: Batch
+) -> Gradient:
+    """Returns `gradient(parameters, others, batch)`: gradients, and (sums, buffers).
+
+    Each device computes whole gradients of its own examples, in any way. They are then reduced and
+    scattered once, into the shardings of the abstract `shards`.
+    """
+    mesh = jax.sharding.get_abstract_mesh()
+    axes = tuple(axis for axis in ("data", "fsdp") if mesh.shape[axis] > 1)
+
+    def of_device(*arguments: Tree) -> Gradient:
+        with whole_parameters():
+            gradients, (sums, buffers) = gradient(*arguments)
+        return jax.tree.map(lambda g: g[None], gradients), (jax.lax.psum(sums, axes), buffers)
+
+    parts, rest = jax.shard_map(  # [data × fsdp, ...]
+        of_device,
+        in_specs=(P(), P(), P(axes)),
+        out_specs=(P(axes), P()),
+        axis_names={*axes},
+        check_vma=False,
+    )(parameters, others, batch)
+    return jax.tree.map(partial(_scattered_sum, axes), parts, shards), rest
+
+
+def _scattered_sum(
+    axes: tuple[str, ...], parts: jax.Array, shard: jax.ShapeDtypeStruct
+) -> jax.Array:
+    """Returns the sum of `parts` [devices along `axes`, ...], sharded like `shard`."""
+    spec = [None if "data" in axes_of_dimension(e) else e for e in shard.sharding.spec]
+
+    def add(local: jax.Array) -> jax.Array:
+        if "fsdp" not in spec:
+            return sum_of_devices(local[0], axes)
+        part = jax.lax.psum_scatter(
+            summable(local[0]), "fsdp", scatter_dimension=spec.index("fsdp"), tiled=True
+        )
+        return jax.lax.psum(part, axes[:-1]).astype(local.dtype)
+
+    whole = P(axes, *(None if entry == "fsdp" else entry for entry in spec))
+    free = {*jax.sharding.get_abstract_mesh().auto_axes}
+    return jax.shard_map(add, in_specs=whole, out_specs=P(*spec), axis_names=free, check_vma=False)(
+        parts
+    )

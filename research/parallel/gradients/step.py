@@ -1,0 +1,301 @@
+"""The gradient of a sum over a batch on a mesh. Runs and `research.shard` both take this path.
+
+    gather     stages 1 and 2 of ZeRO all-gather the parameters once       spmd/fsdp.py
+    rewrite    mixed precision and kernels                                 rewrites/
+    cut        before the layers | a layer | after them                    pipelines/cutting.py
+    run        the layers in a scan with remat, or on pipeline stages      pipelines/parts.py
+    add up     the gradients of microbatches and devices                   accumulation.py
+    scatter    stages 1 and 2 of ZeRO reduce-scatter the gradients once    accumulation.py
+
+The two front ends are `learner/learner.py` for runs, and `library/sharded_loss.py`. Each states its
+model as a `SummedFunction`, which does the steps from "rewrite" to "run". `summed_gradient` puts
+the others around them:
+
+    model = SummedFunction(function, rewrites, layers=layers, frozen=frozen, shards=shards)
+    on_stages = partial(model.on_stages, stages, by_device=True) if stages else None
+    summed_gradient(model.objective, on_stages, division, parameters, buffers, batch)
+
+The parameters are nested dicts with their layers in stacks. See `layer_stacks/`. Further words:
+
+    shared     the weights outside of the repeated layers, such as the embedding and the head
+    terms      the scalars whose sum is differentiated
+    report     any other results, such as a count of tokens; they are summed over the batch too
+    buffers    state without a gradient, as of BatchNorm; a microbatch passes it to the next one
+
+"Stage" has two meanings. `zero` is the stage of ZeRO, and `stages` are those of a pipeline.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial, wraps
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from research.base import Tree
+from research.parallel.gradients.accumulation import (
+    Gradient,
+    GradientFunction,
+    Objective,
+    accumulated_gradient,
+    scattered_gradient,
+    scattered_once,
+)
+from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, with_rewrites
+from research.parallel.jaxprs.side_effects import manual_callbacks
+from research.parallel.kernels.embedding_lookup import whole_tables
+from research.parallel.layer_stacks.stacks import join_at, split_at
+from research.parallel.pipelines.parts import Layered, Layers, in_a_scan
+from research.parallel.pipelines.pipeline import Batch, on_current_mesh
+from research.parallel.pipelines.stages import Stages
+from research.parallel.rewrites.order import RewriteSettings, rewrites_for
+from research.parallel.rewrites.user_cudnn import local_attention
+from research.parallel.spmd.fsdp import gather_once, whole_parameters
+from research.parallel.spmd.layout import into_microbatches
+from research.parallel.spmd.mesh import platform
+
+
+class Weights(NamedTuple):
+    """The arrays of a model, or their shapes and shardings, as two nested dicts."""
+
+    trained: Tree
+    frozen: Tree
+
+
+class Summed(NamedTuple):
+    """The results of a step, summed over its batch."""
+
+    gradients: Tree
+    report: Tree
+    buffers: Tree
+    """The buffers after the last microbatch."""
+
+
+Function = Callable[[Weights, Batch, Tree], tuple[tuple[Tree, Tree], Tree]]
+"""`function(weights, batch, buffers)` returns ((terms, report), new buffers). The sum of the terms
+is differentiated. It gets the weights with their layers listed, as the user has written them."""
+
+
+@dataclass(frozen=True)
+class Division:
+    """How microbatches and devices divide the work on a gradient."""
+
+    microbatches: int
+    zero: int
+    """Stage of ZeRO: 1, 2 or 3. It is 3 if the mesh has no `fsdp`."""
+    stored: Tree
+    """The shapes and shardings of the parameters before a step."""
+    sent: Tree
+    """The parameters' shards, in the dtypes in which stages 1 and 2 of ZeRO all-gather them."""
+    shards: Tree
+    """The shapes and shardings of the gradients."""
+    by_device: bool
+    """Whether a device can add up the gradients of its microbatches before it sends them. It then
+    sees only its own examples, so the model must not mix examples."""
+    keeps_sent_dtypes: bool = False
+    """Whether the model accepts its parameters in the dtypes in which they were sent."""
+    in_bucket: bool = False
+    """Whether devices along `data` join their small gradients in one message (`bucketed_sum`).
+    Each device then computes its gradient alone, as with `by_device`. So the front end sets this
+    only for a model that does not mix examples."""
+
+    def gathered(self, parameters: Tree) -> Tree:
+        """Returns the `parameters` as a pass needs them. In stage 3, each layer gathers its own."""
+        if self.zero == 3:
+            return parameters
+        return gather_once(parameters, self.stored, self.sent, self.keeps_sent_dtypes)
+
+
+def summed_gradient(
+    objective: Objective,
+    on_stages: GradientFunction | None,
+    division: Division,
+    parameters: Tree,
+    buffers: Tree,
+    batch: Batch,
+) -> Summed:
+    """Returns the results of `jax.grad(objective, has_aux=True)(parameters, buffers, batch)`.
+
+    With pipeline stages, `on_stages` computes that for all microbatches, in place of `objective`.
+    """
+    parameters = division.gathered(parameters)
+    gradient = _over_microbatches(objective, on_stages, division)
+    if division.zero < 3 and division.by_device:  # otherwise, each microbatch scatters its own
+        gradient = partial(scattered_once, gradient, division.shards)
+    gradients, (report, buffers) = gradient(parameters, buffers, batch)
+    return Summed(gradients, report, buffers)
+
+
+def _over_microbatches(
+    objective: Objective, on_stages: GradientFunction | None, division: Division
+) -> GradientFunction:
+    """Returns the function that sums the gradient over the microbatches: a pipeline, or a loop."""
+    count = division.microbatches
+    if on_stages is not None:
+        return on_stages if division.zero == 3 else partial(_with_whole_parameters, on_stages)
+    if division.zero < 3:
+        return partial(scattered_gradient, objective, microbatches=count, shards=division.shards)
+    # Without a mesh axis `data`, there is no all-reduce that `by_device` could postpone.
+    has_data = jax.sharding.get_abstract_mesh().shape.get("data", 1) > 1
+    return partial(
+        accumulated_gradient,
+        objective,
+        microbatches=count,
+        by_device=division.in_bucket or (division.by_device and has_data),
+        in_bucket=division.in_bucket,
+    )
+
+
+def _with_whole_parameters(gradient: GradientFunction, *arguments: Tree) -> Gradient:
+    """Returns `gradient(*arguments)`, whose layers do not gather their parameters again."""
+    with whole_parameters():
+        return gradient(*arguments)
+
+
+def summed_report(report_of: Callable[[Batch], Tree], batch: Batch, microbatches: int) -> Tree:
+    """Returns the sum of `report_of(microbatch)` over a `batch`, for a pass without gradients."""
+    if microbatches == 1:
+        return report_of(batch)
+    parts = jax.tree.map(lambda rows: into_microbatches(rows, microbatches), batch)
+    return jax.tree.map(partial(jnp.sum, axis=0), jax.lax.map(report_of, parts))
+
+
+@dataclass(frozen=True)
+class SummedFunction:
+    """A model with its loss, as a pure function whose results add up over examples."""
+
+    function: Function
+    rewrites: RewriteSettings
+    frozen: Tree
+    """The weights without gradients, in the same form as the parameters."""
+    layers: Layers | None = None
+    """The layers that run in a scan or on stages (None: the function runs in one piece)."""
+    shards: Weights = Weights(None, None)
+    """The shapes and shardings of the weights. Only `layers` need them."""
+    notes: list[Note] = field(default_factory=list)
+    """Each trace adds the patterns that the rewrites have replaced or left."""
+
+    def __call__(self, parameters: Tree, buffers: Tree, batch: Batch) -> Tree:
+        """Returns the result of the `function` for one microbatch, without pipeline stages."""
+        if self.layers is None:
+            weights = Weights(parameters, self.frozen)
+            return self._rewritten(partial(self.function, weights, batch, buffers), weights)
+        path = self.layers.stack.path
+        trained, shared = split_at(parameters, path)
+        frozen = split_at(self.frozen, path).layers
+        stacks = jax.tree.map(on_current_mesh, (trained, frozen))
+        buffers = jax.tree.map(on_current_mesh, buffers)
+        # The scan gathers the shared parameters, and scatters their gradients into these shards.
+        shared_shards = split_at(self.shards.trained, path).shared
+        return in_a_scan(
+            self._layered(self.layers), stacks, (shared, batch, buffers), shared_shards
+        )
+
+    def objective(
+        self, parameters: Tree, buffers: Tree, batch: Batch
+    ) -> tuple[jax.Array, tuple[Tree, Tree]]:
+        """Returns the scalar to differentiate for one microbatch, and (report, new buffers)."""
+        (terms, report), buffers = self(parameters, buffers, batch)
+        return sum(jax.tree.leaves(terms), jnp.zeros(())), (report, buffers)
+
+    def on_stages(
+        self,
+        stages: Stages,
+        parameters: Tree,
+        buffers: Tree,
+        batch: Batch,
+        by_device: bool,
+        backward: bool = True,
+    ) -> Gradient:
+        """Returns the gradient of the whole `batch` from a pipeline, and (report, new buffers).
+
+        Without the `backward` pass, the gradient is None. See `Division` for `by_device`.
+        """
+        assert self.layers is not None
+        path = self.layers.stack.path
+        trained, shared = split_at(parameters, path)
+        frozen = split_at(self.frozen, path).layers
+        trained_shards, frozen_shards = self._shards_of_layers(self.layers)
+        # [layers, ...] -> [rounds, layers per round, ...], since a stage may have several chunks
+        stacks = jax.tree.map(stages.in_rounds, (trained, frozen), (trained_shards, frozen_shards))
+        gradients, report, buffers = stages.run(
+            self._layered(self.layers), stacks, (shared, batch, buffers), by_device, backward
+        )
+        if not backward:
+            return None, (report, buffers)
+        of_layers = jax.tree.map(stages.in_order, gradients.layers, trained_shards)
+        return join_at(of_layers, gradients.shared, path), (report, buffers)
+
+    def _layered(self, layers: Layers) -> Layered:
+        """Returns the function with the weights of its layers as a separate argument.
+
+        The cut finds the equations of each layer by following these weights through the trace.
+        """
+        stack = layers.stack
+        shared_frozen = split_at(self.frozen, stack.path).shared
+
+        def as_written(of_layers: Tree, shared: Tree, batch: Batch, buffers: Tree) -> Tree:
+            # These arrays come from outside of the stages' `shard_map`, whose mesh has manual axes.
+            frozen = jax.tree.map(on_current_mesh, shared_frozen)
+            if stack.members:  # a pair of trained and frozen weights for each layer
+                trained_layers, frozen_layers = zip(*of_layers, strict=True)
+                trained = stack.joined(trained_layers, shared)
+                frozen = stack.joined(frozen_layers, frozen)
+            else:  # one pair of stacks
+                trained_stacks, frozen_stacks = of_layers
+                trained = join_at(trained_stacks, shared, stack.path)
+                frozen = join_at(frozen_stacks, frozen, stack.path)
+            return self.function(Weights(trained, frozen), batch, buffers)
+
+        def rewritten(of_layers: Tree, others: tuple[Tree, Batch, Tree]) -> Tree:
+            shared, _, _ = others
+            weights = of_layers, shared, shared_frozen
+            return self._rewritten(partial(as_written, of_layers, *others), weights)
+
+        stored = None if layers.gather_own_weights else self._shards_of_layers(layers)
+        return Layered(rewritten, layers, stored)
+
+    def _shards_of_layers(self, layers: Layers) -> tuple[Tree, Tree]:
+        """Returns the shapes and shardings of the trained stacks, and those of the frozen ones."""
+        trained, frozen = (split_at(tree, layers.stack.path).layers for tree in self.shards)
+        return trained, frozen
+
+    def _rewritten(self, call: Callable[[], Tree], weights: Tree) -> Tree:
+        """Returns `call()` with kernels and mixed precision.
+
+        `call` closes over the `weights`. The rewrites need them to tell weights from other arrays.
+        """
+        notes: list[Note] = []
+        result = with_rewrites(call, weights, rewrites_for(self.rewrites, notes), notes)()
+        add_notes(self.notes, notes)
+        return result
+
+
+def add_notes(kept: list[Note], notes: list[Note]) -> None:
+    """Adds the `notes` that are not `kept` yet. A step is traced several times."""
+    kept.extend([note for note in dict.fromkeys(notes) if note not in kept])
+
+
+def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
+    """Returns `function` with the same results, in a form that XLA can partition.
+
+    XLA fails at some of a user's callbacks, lookups in tables, and calls of cuDNN. These rewrites
+    repair that, so unlike those of `rewrites/`, they have no switch for the user and leave no note.
+    `may_map` allows a `shard_map` around callbacks, which a single device does not need.
+    """
+
+    @wraps(function)
+    def guarded(*arguments: Tree) -> Tree:
+        num_split_axes = sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes)
+        rewrites: list[Rewrite] = []
+        if may_map:
+            rewrites.append(manual_callbacks)
+        # XLA fails at a lookup in a split table beside one manual and two automatic axes.
+        if num_split_axes >= 3:
+            rewrites.append(whole_tables)
+        if platform() == "gpu":
+            rewrites.append(local_attention)
+        return call_rewritten(partial(function, *arguments), *rewrites)
+
+    return guarded

@@ -1,0 +1,542 @@
+"""Reads, replaces or removes single operations of a traced program, also in its loops and calls.
+
+A rewrite gets one equation at a time, and returns the equations that replace it. For example:
+
+    b = exp a              b = exp a
+    c = square b     ->    c = mul b b
+    d = neg c              d = neg c
+
+`call_rewritten` and `with_rewrites` apply rewrites to a function. `inlined` and `as_call` build the
+new equations from a Python function. The other functions answer questions about a program.
+"""
+
+import operator
+import os
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import compress
+from typing import Generic, NamedTuple, TypeVar, cast
+
+import jax
+import jax.numpy as jnp
+from jax.core import ShapedArray
+from jax.extend.core import (
+    ClosedJaxpr,
+    Jaxpr,
+    JaxprEqn,
+    Literal,
+    Var,
+    jaxpr_as_fun,
+    jaxprs_in_params,
+)
+from jax.interpreters.partial_eval import dce_jaxpr
+from jax.sharding import AbstractMesh, use_abstract_mesh
+
+from research.base import Tree, paths
+from research.errors import user_place
+from research.hosts.system import jax_internals
+from research.parallel.jaxprs.surroundings import AROUND
+
+JAX = jax.__path__[0] + os.sep
+"""The folder of JAX's source files."""
+PACKAGE = str(paths.PACKAGE) + os.sep
+"""The folder of this package's source files."""
+CALLS = ("jit", "remat2", "closed_call")
+"""Primitives that run their body once, on their own operands."""
+CUSTOM = ("custom_jvp_call", "custom_vjp_call")
+"""Primitives of functions that have a custom derivative."""
+LINEAR = {
+    *("add", "add_any", "sub", "neg", "reduce_sum", "stop_gradient", "sharding_constraint"),
+    *("reshape", "squeeze", "broadcast_in_dim", "transpose", "slice", "concatenate", "stack"),
+}
+"""Primitives that are linear in all their operands together."""
+
+Atom = Var | Literal
+Nesting = tuple[tuple[Jaxpr, JaxprEqn], ...]
+"""The programs around an operation, outermost first, each with the equation that leads to it."""
+Rewrite = Callable[[JaxprEqn, Nesting], list[JaxprEqn] | None]
+"""`rewrite(equation, nesting)` returns the equations that replace one, or None."""
+Entry = TypeVar("Entry")
+
+
+class Note(NamedTuple):
+    """A report that a rewrite has replaced a pattern, or why it has left the pattern as it is."""
+
+    text: str
+    place: str | None
+    """The user's file and line."""
+    is_replaced: bool
+
+
+# Applying rewrites
+
+
+def call_rewritten(
+    function: Callable[[], Tree],
+    *rewrites: Rewrite,
+    axes: Sequence[tuple[str, int]] | None = None,
+) -> Tree:
+    """Returns `function()`, computed by its program after these `rewrites`, in their order.
+
+    The rewrites have to remove any collectives over the further `axes`: pairs of name and size.
+    """
+    if not rewrites:
+        return function()
+    program, shapes = jax.make_jaxpr(function, return_shape=True, axis_env=axes)()
+    for rewrite in rewrites:
+        program = rewritten_program(program, rewrite)
+    return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(program)())
+
+
+def with_rewrites(
+    function: Callable[[], Tree], parameters: Tree, rewrites: Sequence[Rewrite], notes: list[Note]
+) -> Callable[[], Tree]:
+    """Returns `function` after these `rewrites`.
+
+    The `parameters` that it closes over are the inputs of the program that the rewrites see.
+    """
+    if not rewrites:
+        return function
+    traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    self_contained = without_closures(traced)
+    original, inputs = _with_parameters_as_inputs(self_contained, parameters)
+    program = original
+    for rewrite in rewrites:
+        program = rewritten_program(program, rewrite)
+
+    is_changed = program is not original
+    had_closures = self_contained is not traced
+    if had_closures and not is_changed:
+        return function  # which keeps the user's own rules of differentiation
+    obstacle = next(_closed_derivatives(original.jaxpr), None)
+    if obstacle is not None:
+        if is_changed:
+            # The notes so far report replacements that will not run.
+            text = "nothing is rewritten, because a custom derivative closes over a traced array"
+            notes[:] = [Note(text, place_of(obstacle), is_replaced=False)]
+        return function
+    run = partial(jaxpr_as_fun(program), *inputs)
+    return lambda: jax.tree.unflatten(jax.tree.structure(shapes), run())
+
+
+def _with_parameters_as_inputs(
+    program: ClosedJaxpr, parameters: Tree
+) -> tuple[ClosedJaxpr, list[jax.Array]]:
+    """Returns a program that takes its constant `parameters` as inputs, and the values of these."""
+    parameter_ids = set(map(id, jax.tree.leaves(parameters)))
+    inputs = {}
+    constants = {}
+    for variable, value in zip(program.jaxpr.constvars, program.consts, strict=True):
+        if id(value) in parameter_ids:
+            inputs[variable] = value
+        else:
+            constants[variable] = value
+    jaxpr = program.jaxpr.replace(constvars=[*constants], invars=[*inputs])
+    return ClosedJaxpr(jaxpr, [*constants.values()]), [*inputs.values()]
+
+
+def rewritten_program(program: ClosedJaxpr, rewrite: Rewrite) -> ClosedJaxpr:
+    """Returns a program after one `rewrite`, which also gets the equations of loops and calls.
+
+    It returns the same object if the rewrite replaces nothing.
+    """
+    return cast(ClosedJaxpr, _rewritten(program, rewrite, ()))
+
+
+def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
+    """Returns a program, or any parameter of an equation, with the programs in it rewritten."""
+    if type(value) is tuple:  # the branches of a condition
+        return tuple(_rewritten(branch, rewrite, outer) for branch in value)
+    # In newer versions of JAX, both classes are one, and a program is its own `jaxpr`.
+    if isinstance(value, ClosedJaxpr) and value.jaxpr is not value:
+        jaxpr = _rewritten(value.jaxpr, rewrite, outer)
+        return value if jaxpr is value.jaxpr else value.replace(jaxpr=jaxpr)
+    if not isinstance(value, Jaxpr):
+        return value
+
+    equations: list[JaxprEqn] = []
+    is_changed = False
+    for equation in value.eqns:
+        nesting = (*outer, (value, equation))
+        updated = _with_rewritten_bodies(equation, rewrite, nesting)
+        replacement = rewrite(updated, nesting)
+        equations += [updated] if replacement is None else replacement
+        if updated is not equation or replacement is not None:
+            is_changed = True
+    return value.replace(eqns=equations) if is_changed else value
+
+
+def _with_rewritten_bodies(equation: JaxprEqn, rewrite: Rewrite, nesting: Nesting) -> JaxprEqn:
+    """Returns a loop or a call with its bodies rewritten, or the same object if none changes."""
+    params = {name: _rewritten(value, rewrite, nesting) for name, value in equation.params.items()}
+    # Tuples are always new objects, so only their elements show a change.
+    after = jax.tree.leaves(params)
+    before = jax.tree.leaves(dict(equation.params))
+    if any(map(operator.is_not, after, before)):
+        return equation.replace(params=params)
+    return equation
+
+
+# Custom derivatives
+
+
+def without_closures(program: ClosedJaxpr) -> ClosedJaxpr:
+    """Returns a freshly traced program in which no custom derivative closes over a traced array.
+
+    JAX calls a rule only later, when these tracers are dead. So they become operands:
+
+        s = exp t                               s = exp t
+        y = f x     # its rule reads s    ->    y = f x s
+    """
+    return rewritten_program(program, _closure_as_operands)
+
+
+def _closure_as_operands(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+    """Replaces a user's custom derivative with one that takes its closure as further operands."""
+    if equation.primitive.name not in CUSTOM or not _is_of_user(equation):
+        return None
+    derivative = derivative_of(equation)
+    if derivative is None:
+        return None
+    closure = _closure_of(derivative, *nesting[-1])
+    if not closure:
+        return None
+
+    function = _taking_closure(equation, derivative, closure)
+    operands = [*equation.invars, *closure.values()]
+    [replacement] = inlined(equation, function, operands, equation.outvars)
+    # The user's own program tells all later passes that the rule is theirs.
+    call = equation.params["call_jaxpr"]
+    inputs = [*call.jaxpr.invars, *(Var(atom.aval) for atom in closure.values())]
+    body = ClosedJaxpr(call.jaxpr.replace(invars=inputs), call.consts)
+    return [replacement.replace(params={**replacement.params, "call_jaxpr": body})]
+
+
+def _closure_of(derivative: ClosedJaxpr, program: Jaxpr, equation: JaxprEqn) -> dict[int, Atom]:
+    """Returns the constants of a `derivative` that `program` knows before `equation`, by number."""
+    defined = {*program.constvars, *program.invars}
+    for earlier in program.eqns:
+        if earlier is equation:
+            break
+        defined.update(earlier.outvars)
+    atoms = map(jax_internals.variable_of, derivative.consts)
+    return {
+        number: atom
+        for number, atom in enumerate(atoms)
+        if isinstance(atom, Literal) or atom in defined
+    }
+
+
+def _taking_closure(
+    equation: JaxprEqn, derivative: ClosedJaxpr, closure: Mapping[int, Atom]
+) -> Callable[..., Tree]:
+    """Returns the function of `equation` as a `custom_vjp` of its operands and its `closure`."""
+    call = equation.params["call_jaxpr"]
+    num_operands = len(equation.invars)
+    num_constants = equation.params.get("num_consts", 0)
+    jaxpr = derivative.jaxpr
+
+    def backward(inputs: Sequence[jax.Array], cotangents: Sequence[jax.Array]) -> Tree:
+        values = list(derivative.consts)
+        for number, value in zip(closure, inputs[num_operands:], strict=True):
+            values[number] = value
+        constants = dict(zip(jaxpr.constvars, values, strict=True))
+        run = as_function(derivative, jaxpr.eqns, jaxpr.invars, jaxpr.outvars, constants)
+        float_cotangents = compress(cotangents, map(is_float, equation.outvars))
+        float_gradients = iter(run(*inputs[:num_operands], *float_cotangents))
+        gradients = [
+            next(float_gradients) if is_float(operand) else None
+            for operand in equation.invars[num_constants:]
+        ]
+        return (*[None] * num_constants, *gradients, *[None] * len(closure))
+
+    function = jax.custom_vjp(lambda *inputs: jaxpr_as_fun(call)(*inputs[:num_operands]))
+    function.defvjp(lambda *inputs: (function(*inputs), inputs), backward)
+    return function
+
+
+def _closed_derivatives(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
+    """Yields the custom derivatives that JAX cannot compute after their trace has ended."""
+    for equation in jaxpr.eqns:
+        if equation.primitive.name not in CUSTOM:
+            for body in jaxprs_in_params(equation.params):
+                yield from _closed_derivatives(body)
+        elif _is_of_user(equation):
+            derivative = derivative_of(equation)
+            if derivative is None or _closes_over_tracer(derivative):
+                yield equation
+
+
+def _closes_over_tracer(program: ClosedJaxpr) -> bool:
+    return any(isinstance(constant, jax.core.Tracer) for constant in program.consts)
+
+
+def _is_of_user(custom_call: JaxprEqn) -> bool:
+    return not is_from(custom_call.params["call_jaxpr"], JAX, PACKAGE)
+
+
+def derivative_of(equation: JaxprEqn) -> ClosedJaxpr | None:
+    """Returns the program from the operands and the cotangents of a custom derivative to the
+    gradients. It is None if JAX cannot trace it."""
+    # New variables, because an operand may be a literal or may occur twice.
+    inputs = [Var(operand.aval) for operand in equation.invars]
+    alone = equation.params["call_jaxpr"].jaxpr.replace(
+        constvars=[],
+        invars=inputs,
+        outvars=equation.outvars,
+        eqns=[equation.replace(invars=[*inputs])],
+    )
+    num_constants = equation.params.get("num_consts", 0)
+
+    def derivative(operands: list[jax.Array], cotangents: list[jax.Array]) -> list[jax.Array]:
+        def floats(*varying: jax.Array) -> list[jax.Array]:
+            results = jaxpr_as_fun(ClosedJaxpr(alone, []))(*operands[:num_constants], *varying)
+            return [*compress(results, map(is_float, equation.outvars))]
+
+        _, pullback = jax.vjp(floats, *operands[num_constants:])
+        gradients = pullback(cotangents)
+        return [gradient for gradient in gradients if gradient.dtype != jax.dtypes.float0]
+
+    try:
+        with jax_internals.context_of(equation):
+            cotangents = [shape_of(result) for result in equation.outvars if is_float(result)]
+            trace = jax.make_jaxpr(derivative, axis_env=_axes_of_collectives())
+            return trace([*map(shape_of, inputs)], cotangents)
+    except Exception:  # a user's rule may raise anything
+        return None
+
+
+def _axes_of_collectives() -> list[tuple[str, int]]:
+    """Returns the names and sizes of the axes that a rule inside a `shard_map` may use."""
+    mesh = jax.sharding.get_abstract_mesh()
+    return [
+        (axis, mesh.shape[axis]) for axis in mesh.manual_axes if axis not in AROUND.now.unbound_axes
+    ]
+
+
+def is_custom_gradient(equation: JaxprEqn) -> bool:
+    """Returns whether `equation` is a `custom_vjp` whose gradient need not be linear in its
+    cotangent. Those of JAX and of this package are linear."""
+    return equation.primitive.name == "custom_vjp_call" and _is_of_user(equation)
+
+
+def has_custom_gradient(equation: JaxprEqn) -> bool:
+    """Returns whether `equation` is or contains such a `custom_vjp`."""
+    if is_custom_gradient(equation):
+        return True
+    bodies = jaxprs_in_params(equation.params)
+    return any(has_custom_gradient(inner) for body in bodies for inner in body.eqns)
+
+
+# Between functions and equations
+
+
+def inlined(
+    equation: JaxprEqn,
+    function: Callable[..., Tree],
+    inputs: Sequence[Atom],
+    outputs: Sequence[Atom] = (),
+) -> list[JaxprEqn]:
+    """Returns the equations of `outputs = function(*inputs)`, with the scopes and the source line
+    of `equation`. Without `outputs`, the results are new variables."""
+    with jax_internals.context_of(equation):
+        # JAX caches traces by function. A new lambda gets variables that no other call shares.
+        trace = jax.make_jaxpr(lambda *x: function(*x))
+        jaxpr = trace(*(atom.aval for atom in inputs)).jaxpr
+    outer_atoms = dict(zip([*jaxpr.invars, *jaxpr.outvars], [*inputs, *outputs], strict=False))
+
+    def renamed(atoms: Sequence[Atom]) -> list[Atom]:
+        return [outer_atoms.get(atom, atom) if isinstance(atom, Var) else atom for atom in atoms]
+
+    def moved_outside(inner: JaxprEqn) -> JaxprEqn:
+        results = cast(list[Var], renamed(inner.outvars))
+        return inner.replace(renamed(inner.invars), results, source_info=source)
+
+    source = jax_internals.source_of(equation)
+    return [*map(moved_outside, jaxpr.eqns)]
+
+
+def as_call(equation: JaxprEqn, function: Callable[..., Tree]) -> JaxprEqn:
+    """Returns an equation that computes the results of `equation` by `function`."""
+    with jax_internals.context_of(equation):
+        trace = jax.make_jaxpr(jax.jit(function))
+        [call] = trace(*(operand.aval for operand in equation.invars)).eqns
+    return equation.replace(primitive=call.primitive, params=call.params)
+
+
+def as_function(
+    program: Jaxpr | ClosedJaxpr,
+    equations: Sequence[JaxprEqn],
+    inputs: Iterable[Atom],
+    outputs: Iterable[Atom],
+    constants: Mapping[Var, Tree] | None = None,
+) -> Callable[..., Tree]:
+    """Returns some `equations` as a function, with these `constants` (None: the program's)."""
+    jaxpr = _jaxpr_of(program)
+    if constants is None:
+        constants = dict(zip(jaxpr.constvars, program.consts, strict=True))
+    part = jaxpr.replace(
+        constvars=[],
+        invars=[*constants, *inputs],
+        outvars=[*outputs],
+        eqns=[*equations],
+        effects=frozenset(effect for equation in equations for effect in equation.effects),
+    )
+    return partial(jaxpr_as_fun(ClosedJaxpr(part, [])), *constants.values())
+
+
+def _jaxpr_of(program: Jaxpr | ClosedJaxpr) -> Jaxpr:
+    return getattr(program, "jaxpr", program)
+
+
+# What depends on what
+
+
+def equations_of(jaxpr: Jaxpr | ClosedJaxpr) -> Iterator[JaxprEqn]:
+    """Yields the equations of a traced program, with those of its loops and calls."""
+    for equation in jaxpr.eqns:
+        yield equation
+        for value in jax.tree.leaves(equation.params):
+            if hasattr(value, "eqns"):
+                yield from equations_of(value)
+
+
+def pruned(
+    jaxpr: Jaxpr, outputs: Sequence[bool] | None = None, **options: bool | Sequence[bool]
+) -> tuple[Jaxpr, list[bool]]:
+    """Returns the part of `jaxpr` that these `outputs` need (None: all), and the inputs it uses."""
+    needed = [True] * len(jaxpr.outvars) if outputs is None else list(outputs)
+    with use_abstract_mesh(AbstractMesh((), ())):  # a `shard_map` in it may have other devices
+        return dce_jaxpr(jaxpr, needed, **options)
+
+
+def needed_for(equations: Sequence[JaxprEqn], outputs: Sequence[Atom]) -> list[JaxprEqn]:
+    """Returns the `equations` on which the `outputs` depend. Unlike `pruned`, it drops effects."""
+    needed = {output for output in outputs if isinstance(output, Var)}
+    kept = []
+    for equation in reversed(equations):
+        if not needed.isdisjoint(equation.outvars):
+            needed.update(operand for operand in equation.invars if isinstance(operand, Var))
+            kept.append(equation)
+    return kept[::-1]
+
+
+def connected(
+    equations: Sequence[JaxprEqn], given: Iterable[Atom], backward: bool = False
+) -> set[Var]:
+    """Returns the floats to which a derivative flows from the `given` ones.
+
+    With `backward`, it follows a gradient from results to operands.
+    """
+    reached = _float_variables(given)
+    for equation in reversed(equations) if backward else equations:
+        sources, targets = _sources_and_targets(equation, backward)
+        is_reached = _are_among(sources, reached)
+        if not any(is_reached) or equation.primitive.name == "stop_gradient":
+            continue
+        if equation.primitive.name in CALLS:
+            # A call connects only those operands and results that its body connects.
+            [body] = jaxprs_in_params(equation.params)
+            body_sources, body_targets = _sources_and_targets(body, backward)
+            reached_in_body = connected(body.eqns, compress(body_sources, is_reached), backward)
+            targets = [*compress(targets, _are_among(body_targets, reached_in_body))]
+        reached |= _float_variables(targets)
+    return reached
+
+
+def _sources_and_targets(
+    node: Jaxpr | JaxprEqn, backward: bool
+) -> tuple[Sequence[Atom], Sequence[Atom]]:
+    if backward:
+        return node.outvars, node.invars
+    return node.invars, node.outvars
+
+
+def _float_variables(atoms: Iterable[Atom]) -> set[Var]:
+    return {atom for atom in atoms if isinstance(atom, Var) and is_float(atom)}
+
+
+def _are_among(atoms: Sequence[Atom], variables: set[Var]) -> list[bool]:
+    return [isinstance(atom, Var) and atom in variables for atom in atoms]
+
+
+# Single equations and variables
+
+
+def is_linear(equation: JaxprEqn, terms: set[Var], zeros: Container[Var] = ()) -> bool:
+    """Returns whether `equation` is linear in the `terms`, so that they can be added afterwards."""
+    name = equation.primitive.name
+    is_term = [operand in terms for operand in equation.invars]
+    if name == "mul":
+        return is_term in ([True, False], [False, True])
+    if name == "div":
+        return is_term == [True, False]
+    if name == "convert_element_type":
+        return is_float(equation.outvars[0])
+    if name not in LINEAR:
+        return False
+    # Any other operand would be counted once for each term.
+    return all(operand in terms or operand in zeros for operand in equation.invars)
+
+
+class ScanInputs(NamedTuple, Generic[Entry]):
+    """The three slices of a sequence that has one entry for each operand of a scan."""
+
+    constants: list[Entry]
+    carry: list[Entry]
+    """The entries of the first carry."""
+    stacks: list[Entry]
+    """The entries of the arrays from which each iteration gets one row."""
+
+
+def scan_inputs(scan: JaxprEqn, inputs: Sequence[Entry]) -> ScanInputs[Entry]:
+    """Returns the `inputs` of a scan in three parts: constants, the first carry, and stacks."""
+    # Only a stack has another rank inside the body than outside.
+    body = scan.params["jaxpr"]
+    first_stack = _count_equal_ranks(scan.invars, body.in_avals)
+    num_carried = _count_equal_ranks(scan.outvars, body.out_avals)
+    first_carry = first_stack - num_carried
+    return ScanInputs(
+        constants=[*inputs[:first_carry]],
+        carry=[*inputs[first_carry:first_stack]],
+        stacks=[*inputs[first_stack:]],
+    )
+
+
+def _count_equal_ranks(atoms: Sequence[Atom], types: Sequence[ShapedArray]) -> int:
+    pairs = zip(map(_type_of, atoms), types, strict=True)
+    return sum(1 for outer, inner in pairs if outer.ndim == inner.ndim)
+
+
+def is_from(program: Jaxpr | ClosedJaxpr, *folders: str) -> bool:
+    """Returns whether the function of a traced program is defined in one of these `folders`."""
+    source = _jaxpr_of(program).debug_info.func_src_info or ""
+    return any(folder in source for folder in folders)
+
+
+def place_of(equation: JaxprEqn) -> str | None:
+    """Returns the user's file and line that have traced `equation`."""
+    frames = jax_internals.frames_of(equation)
+    return user_place((frame.file_name, frame.line_num) for frame in frames)
+
+
+def caller_of(equation: JaxprEqn) -> str:
+    """Returns the file that has called JAX for `equation`, or an empty text."""
+    files = (frame.file_name for frame in jax_internals.frames_of(equation))
+    return next((file for file in files if not file.startswith(JAX)), "")
+
+
+def is_float(variable: Atom) -> bool:
+    """Returns whether JAX differentiates values of this variable's type."""
+    return jnp.issubdtype(_type_of(variable).dtype, jnp.inexact)
+
+
+def shape_of(variable: Atom) -> jax.ShapeDtypeStruct:
+    """Returns the shape, the dtype and the explicit sharding of a variable."""
+    aval = _type_of(variable)
+    sharding = aval.sharding if any(aval.sharding.spec) else None
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, sharding=sharding)
+
+
+def _type_of(array: Atom) -> ShapedArray:
+    return cast(ShapedArray, array.aval)

@@ -1,0 +1,192 @@
+"""The side effects that a program may have, if it is cut into parts or runs on a mesh.
+
+A part of a program may run twice, on dummy values, or not at all. So `pure_program` knows only:
+
+    refs of the program's own    They become ordinary values.
+    `jax.debug`                  JAX itself may repeat or drop such a call.
+    collectives and kernels      Their results are all that they change.
+
+JAX fails to compile a callback where some axes of the mesh are manual, and others are automatic.
+`manual_callbacks` makes all axes manual there:
+
+    debug_print x    ->    shard_map over the automatic axes:
+                               if this is device 0: debug_print x
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import TypeVar, cast
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun, jaxprs_in_params
+
+from research.base import Tree
+from research.errors import UserError
+from research.hosts.system import jax_internals
+from research.parallel.jaxprs.rewriting import (
+    CUSTOM,
+    Nesting,
+    as_call,
+    place_of,
+    without_closures,
+)
+
+PRINTS = ("debug_print", "debug_callback")
+KERNELS = ("pallas_call", "mpmd_map")
+"""Primitives of Pallas. Their refs stay within the kernel."""
+REF_ACCESSES = ("get", "swap", "addupdate")
+
+Parameter = TypeVar("Parameter")
+
+
+def pure_program(
+    function: Callable[..., Tree], *arguments: Tree, allowed: tuple[str, ...] | None = ()
+) -> tuple[ClosedJaxpr, Tree]:
+    """Returns the traced program of `function` without refs, and the shapes of its result.
+
+    Raises UserError for an unknown effect, unless its primitive is `allowed` (None: all are).
+    """
+    program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
+    _check_inner_refs(program)
+    program = without_refs(without_closures(program))
+    for equation in with_effects(program.eqns):
+        if allowed is not None and equation.primitive.name not in (*PRINTS, *allowed):
+            raise unknown_effect(equation)
+    return program, shapes
+
+
+def without_refs(program: Parameter) -> Parameter:
+    """Returns a program, or the branches of a condition, with values in the place of own refs.
+
+        r = new_ref a
+        r[...] += b      ->    c = add a b
+        c = r[...]
+
+    Any other parameter of an equation is returned as it is.
+    """
+    if type(program) is tuple:
+        branches = cast(tuple[object, ...], program)
+        return cast(Parameter, tuple(map(without_refs, branches)))
+    if isinstance(program, ClosedJaxpr) and _creates_refs(program):
+        return cast(Parameter, _discharged(program.jaxpr, program.consts))
+    if isinstance(program, Jaxpr) and _creates_refs(program):
+        return cast(Parameter, _discharged(program, ()).jaxpr)
+    return program
+
+
+def _discharged(jaxpr: Jaxpr, constants: Sequence[jax.Array]) -> ClosedJaxpr:
+    # If JAX discharged the inner programs, they would lose their custom derivatives.
+    equations = [*map(_without_inner_refs, jaxpr.eqns)]
+    return jax_internals.discharged(ClosedJaxpr(jaxpr.replace(eqns=equations), constants))
+
+
+def _without_inner_refs(equation: JaxprEqn) -> JaxprEqn:
+    """Returns a loop or call whose bodies create no refs, unless it gets a ref from outside."""
+    has_bodies = bool([*jaxprs_in_params(equation.params)])
+    if _gets_ref(equation) or not has_bodies:
+        return equation
+    params = {name: without_refs(value) for name, value in equation.params.items()}
+    effects = {*equation.effects} - {jax_internals.effect_of_new_refs()}
+    return equation.replace(params=params, effects=effects)
+
+
+def _creates_refs(program: Jaxpr | ClosedJaxpr) -> bool:
+    return jax_internals.effect_of_new_refs() in program.effects
+
+
+def _gets_ref(equation: JaxprEqn) -> bool:
+    return any(isinstance(operand.aval, jax.ref.AbstractRef) for operand in equation.invars)
+
+
+def _check_inner_refs(program: Jaxpr | ClosedJaxpr, gets_ref: bool = False) -> None:
+    """Raises UserError for a custom derivative in a loop or call that gets a ref."""
+    if not (gets_ref or _creates_refs(program)):
+        return
+    for equation in program.eqns:
+        if equation.primitive.name in KERNELS:
+            continue
+        has_ref = gets_ref or _gets_ref(equation)
+        if has_ref and equation.primitive.name in CUSTOM:
+            raise UserError(
+                "a loop or call of the model gets a ref and has a custom derivative, which a scan "
+                "or stage would lose: pass it the ref's value, and return the new one"
+            ).at(place_of(equation))
+        for body in jaxprs_in_params(equation.params):
+            _check_inner_refs(body, has_ref)
+
+
+def as_scan_body(function: Callable[..., Tree], repeats: bool) -> Callable[..., Tree]:
+    """Returns `function` as the body of a scan, whose gradient JAX gets wrong if it creates a ref.
+    If a pass `repeats` it, it may have no unknown effect."""
+
+    def pure(*arguments: Tree) -> Tree:
+        program, shapes = pure_program(
+            partial(function, *arguments), allowed=() if repeats else None
+        )
+        return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(program)())
+
+    return pure
+
+
+def with_effects(equations: Iterable[JaxprEqn]) -> Iterator[JaxprEqn]:
+    """Yields the operations that change something besides their results, also those in loops."""
+    for equation in equations:
+        # JAX marks a collective by an effect, although it changes only its results.
+        is_pure = all(type(effect).__name__ == "NamedAxisEffect" for effect in equation.effects)
+        if is_pure or equation.primitive.name in KERNELS:
+            continue
+        bodies = [*jaxprs_in_params(equation.params)]
+        if not bodies:
+            yield equation
+        for body in bodies:
+            yield from with_effects(body.eqns)
+
+
+def unknown_effect(equation: JaxprEqn) -> UserError:
+    """Returns the error for an operation whose effect a part of a program cannot have."""
+    name = equation.primitive.name
+    action = "uses a ref from outside of its call" if name in REF_ACCESSES else f"calls {name}"
+    return UserError(
+        f"the model {action}, which a scan, remat, stage or replica may repeat or skip: keep state "
+        "in an nnx.Variable, and report by jax.debug.callback"
+    ).at(place_of(equation))
+
+
+def manual_callbacks(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+    """Returns a print or a pure callback that compiles on every mesh."""
+    name = equation.primitive.name
+    if name not in (*PRINTS, "pure_callback", "io_callback"):
+        return None
+    mesh = jax_internals.mesh_of(equation)
+    is_print = name in PRINTS
+    is_ordered = any("Ordered" in type(effect).__name__ for effect in equation.effects)
+    if is_print and is_ordered and mesh.size > 1:
+        raise UserError(
+            "JAX keeps the order of prints only on one device: leave out `ordered=True`"
+        ).at(place_of(equation))
+    automatic_axes = tuple(axis for axis in mesh.axis_names if axis not in mesh.manual_axes)
+    if not (mesh.manual_axes and automatic_axes):
+        return None
+    if name == "io_callback":
+        raise unknown_effect(equation)
+
+    def on_device(number: jax.Array, *values: jax.Array) -> list[jax.Array]:
+        def call() -> list[jax.Array]:
+            return [*equation.primitive.bind(*values, **equation.params)]
+
+        # One device prints, but every device needs the results of a pure callback.
+        return jax.lax.cond(number[0] == 0, call, list) if is_print else call()
+
+    def on_all_devices(*values: jax.Array) -> list[jax.Array]:
+        device_numbers = jnp.arange(math.prod(mesh.shape[axis] for axis in automatic_axes))
+        return jax.shard_map(
+            on_device,
+            in_specs=(jax.P(automatic_axes), *[jax.P()] * len(values)),
+            out_specs=jax.P(),
+            axis_names={*automatic_axes},
+            check_vma=False,
+        )(device_numbers, *values)
+
+    return [as_call(equation, on_all_devices)]

@@ -1,0 +1,73 @@
+"""Activation checkpointing: which results a layer saves for its backward pass."""
+
+import math
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+from jax.core import AbstractValue, ShapedArray
+from jax.extend.core import Primitive
+
+from research.parallel.spmd.fsdp import LayerPolicy
+
+Policy = Callable[..., bool]
+"""`policy(primitive, *types of the operands, **parameters)` says whether to save the results."""
+
+Level = Literal["none", "full", "attention_output", "narrow_dots", "dots", "dots_without_batch"]
+"""The names of `REMAT_POLICIES`, and `none`."""
+
+REPEATS_PROJECTIONS = ("full", "attention_output")
+"""Levels whose backward pass computes the matmuls around attention again."""
+REPEATS_MLP = (*REPEATS_PROJECTIONS, "narrow_dots")
+"""Levels whose backward pass computes the MLP or the experts again."""
+
+ADAPTED_MATMUL = "adapted matmul"
+"""Name of a layer's output with its adapter. Policies save this sum instead of both matmuls."""
+ATTENDED = "attended"
+"""Name of the result of attention under a checkpoint. A policy around the layer that does not save
+it computes the scores a third time."""
+SAVED = "result_of_kernel"
+"""Name of the results that `dots` saves like those of matmuls."""
+
+
+def _and_kernels(policy: Policy, *names: str) -> Policy:
+    """Returns a policy that also saves the results of fused attention and of grouped matmuls,
+    every `ADAPTED_MATMUL`, and the arrays with these `names`."""
+    policy = jax.checkpoint_policies.save_from_both_policies(
+        policy, jax.checkpoint_policies.save_only_these_names(ADAPTED_MATMUL, SAVED, *names)
+    )
+
+    def is_saved(primitive: Primitive, *inputs: AbstractValue, **parameters: object) -> bool:
+        return _is_fused_attention(primitive) or bool(policy(primitive, *inputs, **parameters))
+
+    return is_saved
+
+
+def _is_fused_attention(primitive: Primitive) -> bool:
+    return primitive.name.startswith("dot_product_attention_fwd")
+
+
+def _is_attention(primitive: Primitive, *_: AbstractValue, **parameters: object) -> bool:
+    is_named = primitive.name == "name" and parameters["name"] == ATTENDED
+    return is_named or _is_fused_attention(primitive)
+
+
+def _is_narrow(primitive: Primitive, *inputs: ShapedArray, **parameters: Any) -> bool:
+    """Returns whether this is attention, or a matmul whose result is no wider than its input."""
+    if primitive.name != "dot_general":
+        return _is_attention(primitive, **parameters)
+    (_, contracted), (batch_dimensions, _) = parameters["dimension_numbers"]
+    _, weights = inputs
+    input_width = math.prod(weights.shape[axis] for axis in contracted)
+    # The weights have input width · output width entries.
+    return not batch_dimensions and math.prod(weights.shape) <= input_width**2
+
+
+# A policy selects the results that the forward pass saves. The backward pass recomputes the others.
+REMAT_POLICIES: dict[str, Policy] = {
+    "full": jax.checkpoint_policies.nothing_saveable,
+    "attention_output": _is_attention,
+    "narrow_dots": _is_narrow,
+    "dots": LayerPolicy(_and_kernels(jax.checkpoint_policies.dots_saveable, ATTENDED)),
+    "dots_without_batch": _and_kernels(jax.checkpoint_policies.dots_with_no_batch_dims_saveable),
+}

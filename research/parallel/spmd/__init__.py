@@ -1,0 +1,1 @@
+"""The mesh, the layout of arrays on it, and the constraints from which XLA derives collectives."""

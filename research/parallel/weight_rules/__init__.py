@@ -1,0 +1,1 @@
+"""Decides the sharding of each weight and of the optimizer's state, from names and rules."""

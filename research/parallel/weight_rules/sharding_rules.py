@@ -1,0 +1,169 @@
+"""Settings of sharding: rules by parameter path, names of axes, and the stage of ZeRO.
+
+Runs and `research.shard` both give each weight its rule with `match_rules`.
+"""
+
+import difflib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import Annotated, Any, NamedTuple
+
+from research.base.configuration import Range
+from research.base.spelling import has_arguments, setting
+from research.errors import UserError
+from research.parallel.spmd.layout import Axes, Name
+from research.parallel.weight_rules.axis_names import check_names
+
+
+@dataclass(frozen=True)
+class ShardingConfig:
+    """How the parameters are split. In Python, `rules` and `axes` also take dicts:
+
+    ShardingConfig(rules={"up.kernel": (None, "tensor")}, axes={"hidden": "tensor"})
+    """
+
+    rules: tuple[str, ...] = ()
+    """Rules such as `mlp.up.kernel=None,tensor`: the end of a parameter's path, where * stands for
+    any text, and an axis for each dimension. The first rule that matches replaces the parameter's
+    annotation."""
+
+    axes: tuple[str, ...] = ()
+    """Mesh axes for the model's own logical names, such as `hidden=tensor` or `embed=data+fsdp`."""
+
+    zero: Annotated[int, Range("1, 2 or 3", lambda stage: stage in (1, 2, 3))] | None = None
+    """Stage of ZeRO over --mesh.fsdp. 1 keeps whole parameters, 2 gathers them once in a step, and
+    3 gathers them in every pass (None: 3)."""
+
+    def __post_init__(self) -> None:
+        rules: Any = self.rules
+        axes: Any = self.axes
+        if isinstance(rules, Mapping):
+            texts = (f"{path}={_axes_text(names)}" for path, names in rules.items())
+            object.__setattr__(self, "rules", tuple(texts))
+        if isinstance(axes, Mapping):
+            texts = (f"{name}={_name_text(axis)}" for name, axis in axes.items())
+            object.__setattr__(self, "axes", tuple(texts))
+
+    def parsed_rules(self) -> list[tuple[str, Axes]]:
+        """Returns the pattern and the axes of each rule. Raises UserError for a malformed one."""
+        pairs = (_sides(rule, "rules", "mlp.up.kernel=None,tensor") for rule in self.rules)
+        return [
+            (pattern, tuple(map(_name, names.split(","))) if names else ())
+            for pattern, names in pairs
+        ]
+
+    def parsed_axes(self) -> dict[str, Name]:
+        """Returns the mesh axes of each logical name. Raises UserError for a malformed entry."""
+        pairs = (_sides(entry, "axes", "hidden=tensor") for entry in self.axes)
+        return {name: _name(axes) for name, axes in pairs}
+
+
+def matches(pattern: str, path: str) -> bool:
+    """Returns whether `pattern` describes the last parts of `path`. A slash counts as a dot."""
+    return fnmatchcase(f".{path}".replace("/", "."), f"*.{pattern}".replace("/", "."))
+
+
+class Weight(NamedTuple):
+    """An array that may get a rule."""
+
+    paths: Sequence[str]
+    """The weight's path, and further paths that a rule may match, such as that of its stack."""
+    shape: tuple[int, ...]
+    may_skip: bool = False
+    """Whether it skips a rule with too many names. A rule for the parameters may match the end of
+    an unrelated path among the other arguments of a loss."""
+
+
+class MatchedRule(NamedTuple):
+    """The first rule that matches a weight."""
+
+    source: str
+    """The name of the rule in a message."""
+    names: Axes
+    """The axes as the user has written them."""
+
+
+class Matches(NamedTuple):
+    """The result of `match_rules`."""
+
+    rules: list[MatchedRule | None]
+    """The rule of each weight."""
+    shadowed: list[str]
+    """A message for each rule whose weights have all taken earlier rules."""
+
+
+def match_rules(
+    rules: Sequence[tuple[str, Axes]], weights: Sequence[Weight], table: Mapping[str, Name]
+) -> Matches:
+    """Gives each weight the first of the `rules` that matches. `table` has further names of axes.
+
+    Raises UserError for a rule that matches no weight, has an unknown name, or has too many names.
+    """
+    found: list[MatchedRule | None] = [None] * len(weights)
+    shadowed = []
+    used_patterns = set()
+    for pattern, names in rules:
+        source = f"the rule {pattern}" if has_arguments() else f"--sharding.rules {pattern}"
+        matched = [
+            number
+            for number, weight in enumerate(weights)
+            if any(matches(pattern, path) for path in weight.paths)
+        ]
+        if not matched:
+            raise _matches_nothing(source, pattern, weights)
+        check_names(names, table, source)
+        too_small = [number for number in matched if len(weights[number].shape) < len(names)]
+        for number in too_small:
+            weight = weights[number]
+            if too_small == matched or (found[number] is None and not weight.may_skip):
+                raise too_many_names(weight.paths[0], weight.shape, names, source)
+        for number in matched:
+            if found[number] is None and number not in too_small:
+                found[number] = MatchedRule(source, names)
+                used_patterns.add(pattern)
+        if pattern not in used_patterns:
+            shadowed.append(
+                f"{source} has no effect, because an earlier rule takes "
+                f"{weights[matched[0]].paths[0]}: move it before that rule, or remove it"
+            )
+    return Matches(found, shadowed)
+
+
+def too_many_names(path: str, shape: Sequence[int], names: Axes, source: str) -> UserError:
+    """Returns the error for a rule or an annotation with more `names` than dimensions."""
+    return UserError(
+        f"the parameter {path} {list(shape)} has {len(shape)} dimensions, but {source} names "
+        f"{len(names)}: give it one axis or None for each dimension"
+    )
+
+
+def _matches_nothing(source: str, pattern: str, weights: Sequence[Weight]) -> UserError:
+    paths = [weight.paths[0] for weight in weights]
+    nearest = difflib.get_close_matches(pattern, paths, n=3, cutoff=0)
+    return UserError(
+        f"{source} matches no parameter: use the end of a path such as {', '.join(nearest)}"
+    )
+
+
+def _sides(text: str, option: str, example: str) -> tuple[str, str]:
+    left, sign, right = text.rpartition("=")
+    if not sign or not left.strip():
+        name = setting(f"sharding.{option}")
+        raise UserError(f"{name} `{text}` needs a name and `=`: write it as {example}")
+    return left.strip(), right.strip()
+
+
+def _name(text: str) -> Name:
+    parts = tuple(part.strip() for part in text.split("+") if part.strip() not in ("", "None"))
+    return parts[0] if len(parts) == 1 else parts or None
+
+
+def _name_text(name: Any) -> str:
+    return "+".join(map(str, name)) if isinstance(name, tuple | list) else str(name)
+
+
+def _axes_text(names: Any) -> str:
+    if names is None or isinstance(names, str):
+        return names or ""
+    return ",".join(map(_name_text, names))
