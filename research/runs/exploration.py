@@ -14,6 +14,7 @@ from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.parallel.spmd.mesh import AXES
 from research.runs.inspect import inspect_experiment, setting_texts, traced_run
+from research.runs.inspect_jit import inspect_jit
 from research.runs.inspect_shard import inspect_step
 from research.runs.plan import hardware_named, plan_experiment, with_options
 from research.runs.plots.console import ProgressBar, as_html
@@ -31,11 +32,12 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
     """Compiles a training step without running it, and returns its placement and its cost.
 
     Args:
-        target: an `Experiment`, a `Run`, or a function from the `jit` of `research.shard`. A list
+        target: an `Experiment`, a `Run`, or a function from `sharded.jit` or `jax.jit`. A list
             of experiments, runs or results of `inspect` returns a comparison.
-        *arguments: those of this function, as arrays or shapes.
+        *arguments: those of this function, as arrays or shapes. For `jax.jit`, their shardings
+            name the mesh, and the first one counts as the parameters.
         topology: GPUs or TPUs such as h100:8 or v5e:2x4, which need not exist. It also applies
-            to a function of `research.shard`.
+            to a function.
         **changes: other settings, as in `train`. A list of whole meshes for `mesh` returns a
             comparison too.
 
@@ -64,18 +66,20 @@ def inspect(target: Any, /, *arguments: Any, topology: str | None = None, **chan
         has_mesh = any(name.split(".")[0] in {"mesh", *AXES} - {"data"} for name in changes)
         with traced_run(target, bool(topology) or has_mesh, warns=False) as (experiment, _):
             return inspect(experiment, topology=topology, **changes)
-    is_step = hasattr(target, "sharded") and not changes
+    is_step = callable(target) and hasattr(target, "lower") and not changes
     if not is_step and (arguments or not isinstance(target, Experiment)):
         raise UserError(
             "inspect takes an Experiment or a Run with settings by name, or a function from "
-            "`sharded.jit` with only its arguments and a topology: for other settings, call "
-            "`research.shard` again"
+            "`jax.jit` or `sharded.jit` with only its arguments and a topology: for other "
+            "settings, call `research.shard` again"
         )
     before = jax.config.values[LINES_IN_KEY]
     jax.config.update(LINES_IN_KEY, True)  # a cached program would have the lines of an older file
     try:
-        if is_step:
+        if hasattr(target, "sharded"):
             return inspect_step(target, arguments, topology)
+        if is_step:
+            return inspect_jit(target, arguments, topology)
         return _of_meshes(target, topology, changes)
     finally:
         jax.config.update(LINES_IN_KEY, before)

@@ -106,6 +106,8 @@ def _suggestion(inspection: Inspection, gpu: Hardware, front_end: FrontEnd) -> s
     notes = inspection.passes.get("rewritten", "")
     if change is None and (miss := re.search(f"{WITHOUT_KERNEL} (.*?:\\d+)", notes)):
         return f"a fused kernel for attention, which has none because {without_cell_files(miss[1])}"
+    if inspection.choices is None:
+        return "no change is suggested for a step whose settings are unknown"
     if change is None:
         text = f"no single change is estimated to save {SMALLEST_GAIN:.0%} of the time"
         planner = {"command": "research plan", "python": "research.plan"}.get(front_end)
