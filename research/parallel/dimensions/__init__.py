@@ -7,6 +7,7 @@
     proof.py         the same for a whole program, with its calls, loops and custom derivatives
     steps.py         the result of a proof, and the steps that some of its values need
     execution.py     runs these steps on a part of the rows
+    propagation.py   only where the rows lie, also after they have mixed
 
 Two idioms move rows and put them back, which no rule of a single primitive can show:
 

@@ -1,7 +1,7 @@
 """The gradient of a sum over a batch on a mesh. Runs and `research.shard` both take this path.
 
     gather     stages 1 and 2 of ZeRO all-gather the parameters once       spmd/fsdp.py
-    rewrite    mixed precision and kernels                                 rewrites/
+    rewrite    mixed precision, kernels and constraints                    rewrites/
     cut        before the layers | a layer | after them                    pipelines/cutting.py
     run        the layers in a scan with remat, or on pipeline stages      pipelines/parts.py
     add up     the gradients of microbatches and devices                   accumulation.py
@@ -49,10 +49,11 @@ from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.parts import Layered, Layers, in_a_scan
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh
 from research.parallel.pipelines.stages import Stages
+from research.parallel.rewrites.local_examples import with_local_examples
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.user_cudnn import local_attention
 from research.parallel.spmd.fsdp import gather_once, whole_parameters
-from research.parallel.spmd.layout import into_microbatches
+from research.parallel.spmd.layout import into_microbatches, is_split
 from research.parallel.spmd.mesh import platform
 
 
@@ -180,7 +181,9 @@ class SummedFunction:
         """Returns the result of the `function` for one microbatch, without pipeline stages."""
         if self.layers is None:
             weights = Weights(parameters, self.frozen)
-            return self._rewritten(partial(self.function, weights, batch, buffers), weights)
+            call = partial(self.function, weights, batch, buffers)
+            # Nothing gathers the weights here, unlike in a scan of ours.
+            return self._rewritten(call, weights, batch if is_split("embed") else None)
         path = self.layers.stack.path
         trained, shared = split_at(parameters, path)
         frozen = split_at(self.frozen, path).layers
@@ -261,13 +264,14 @@ class SummedFunction:
         trained, frozen = (split_at(tree, layers.stack.path).layers for tree in self.shards)
         return trained, frozen
 
-    def _rewritten(self, call: Callable[[], Tree], weights: Tree) -> Tree:
-        """Returns `call()` with kernels and mixed precision.
+    def _rewritten(self, call: Callable[[], Tree], weights: Tree, batch: Tree = None) -> Tree:
+        """Returns `call()` with kernels and mixed precision, and the examples of `batch` in place.
 
         `call` closes over the `weights`. The rewrites need them to tell weights from other arrays.
         """
         notes: list[Note] = []
-        result = with_rewrites(call, weights, rewrites_for(self.rewrites, notes), notes)()
+        finish = None if batch is None else partial(with_local_examples, batch)
+        result = with_rewrites(call, weights, rewrites_for(self.rewrites, notes), notes, finish)()
         add_notes(self.notes, notes)
         return result
 

@@ -89,13 +89,17 @@ def call_rewritten(
 
 
 def with_rewrites(
-    function: Callable[[], Tree], parameters: Tree, rewrites: Sequence[Rewrite], notes: list[Note]
+    function: Callable[[], Tree],
+    parameters: Tree,
+    rewrites: Sequence[Rewrite],
+    notes: list[Note],
+    finish: Callable[[ClosedJaxpr], ClosedJaxpr] | None = None,
 ) -> Callable[[], Tree]:
-    """Returns `function` after these `rewrites`.
+    """Returns `function` after these `rewrites`, and after a pass that may `finish` their program.
 
     The `parameters` that it closes over are the inputs of the program that the rewrites see.
     """
-    if not rewrites:
+    if not rewrites and finish is None:
         return function
     traced, shapes = jax.make_jaxpr(function, return_shape=True)()
     self_contained = without_closures(traced)
@@ -103,6 +107,8 @@ def with_rewrites(
     program = original
     for rewrite in rewrites:
         program = rewritten_program(program, rewrite)
+    if finish is not None:
+        program = finish(program)
 
     is_changed = program is not original
     had_closures = self_contained is not traced

@@ -167,12 +167,16 @@ OWN_MODULE = "own_module"
 """Name of the `jax.named_scope` around a call of a user's module."""
 
 
+def is_in_own_module(nesting: Nesting) -> bool:
+    """Returns whether an operation was traced within a user's module."""
+    return any(OWN_MODULE in jax_internals.scopes_of(caller) for _, caller in nesting)
+
+
 def whole_tables(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
     """Returns a lookup with a whole table, if XLA could not partition it."""
     if not equation.primitive.name.startswith(("gather", "scatter")):
         return None
-    is_of_user = any(OWN_MODULE in jax_internals.scopes_of(caller) for _, caller in nesting)
-    if not _is_lookup(equation, is_of_user):
+    if not _is_lookup(equation, is_in_own_module(nesting)):
         return None
     mesh = _innermost_manual_mesh(nesting)
     if not mesh:

@@ -1,0 +1,142 @@
+"""Keeps each example on its device, so that `fsdp` sends weights and not activations.
+
+    y = x @ w        ->      x = constrain(x, examples over the batch's axes)
+                             y = constrain(x @ w, examples over the batch's axes)
+
+`fsdp` splits both the batch and the weights, so XLA must gather one of them for each matmul. Left
+alone, it may choose the batch, whose bytes grow with the number of devices. These constraints are
+those that an expert writes by hand. They leave all other dimensions to XLA, and change no value.
+
+A weight gets no constraint itself. A loop over layers would save its gathered copy for the backward
+pass, whereas XLA gathers it again there.
+"""
+
+from collections.abc import Sequence
+from functools import cache
+
+import jax
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+
+from research.base import Tree
+from research.hosts.system import jax_internals
+from research.parallel.dimensions.execution import bind
+from research.parallel.dimensions.propagation import Places, Propagation, Splits, splits_of
+from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.splits import Split
+from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float, rewritten_program
+from research.parallel.kernels.embedding_lookup import is_in_own_module
+from research.parallel.spmd.layout import axes_of_dimension, is_split, num_parts, partition_spec
+
+READ_WEIGHTS = "dot_general", "conv_general_dilated", "gather"
+
+
+def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
+    """Returns `program` with the constraints. The arrays of `batch` are among its constants."""
+    examples = _Examples()
+    of_batch = {*map(id, jax.tree.leaves(batch))}
+    known = {
+        variable: split
+        for variable, value in zip(program.jaxpr.constvars, program.consts, strict=True)
+        if id(value) in of_batch and (split := examples.along(0, shape(variable)))
+    }
+    outermost = examples.through(program.jaxpr, known)
+
+    @cache
+    def places_in(body: Jaxpr, around: Nesting) -> Places:
+        if not around:
+            return outermost
+        caller, call = around[-1]
+        operands = splits_of(call.invars, places_in(caller, around[:-1]))
+        return examples.bodies(call, operands).get(body, {})
+
+    @cache
+    def stated_in(body: Jaxpr, around: Nesting) -> set[Var]:
+        return _stated_otherwise(body, places_in(body, around))
+
+    def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+        if equation.primitive.name not in READ_WEIGHTS or not is_in_own_module(nesting):
+            return None
+        if jax_internals.mesh_of(equation) != examples.mesh:
+            return None  # the user's explicit axes or `shard_map` decide
+        body, _ = nesting[-1]
+        places = places_in(body, nesting[:-1])
+        [result] = equation.outvars
+        if result not in places or result in stated_in(body, nesting[:-1]):
+            return None
+        operands = splits_of(equation.invars, places)
+        if not _has_weights_to_gather(equation, operands):
+            return None
+
+        def constrained(*arrays: jax.Array) -> jax.Array:
+            [array] = bind(equation, [*map(examples.constrain, arrays, operands)])
+            return examples.constrain(array, places[result])
+
+        return inlined(equation, constrained, equation.invars, equation.outvars)
+
+    return rewritten_program(program, rewrite)
+
+
+class _Examples(Propagation):
+    """Follows the examples on the current mesh. Those of one device count as a row."""
+
+    def __init__(self) -> None:
+        super().__init__(num_parts("batch"))
+        self.mesh = jax.sharding.get_abstract_mesh()
+        [entry] = partition_spec(("batch",), (self.count,), self.mesh)
+        self._axes = axes_of_dimension(entry)
+
+    def along(self, axis: int, sizes: Sequence[int]) -> Split | None:
+        """Returns the split of an array whose `axis` the devices divide, if they can."""
+        if not sizes or sizes[axis] == 0 or sizes[axis] % self.count:
+            return None
+        return Split(axis, sizes[axis] // self.count)
+
+    def constrain(self, array: jax.Array, split: Split | None) -> jax.Array:
+        if split is None:
+            return array
+        entries: list[object] = [jax.P.UNCONSTRAINED] * array.ndim
+        entries[split.axis] = self._axes
+        return jax.lax.with_sharding_constraint(array, jax.P(*entries))
+
+    def results(self, equation: JaxprEqn, operands: Splits) -> Splits:
+        """A stated sharding wins over the table."""
+        if equation.primitive.name == "shard_map":
+            return [*map(self._as_stated, equation.outvars, equation.params["out_specs"])]
+        if equation.primitive.name != "sharding_constraint":
+            return super().results(equation, operands)
+        [split] = operands
+        assert split is not None
+        spec = getattr(equation.params["sharding"], "spec", jax.P())
+        stated = self._as_stated(equation.outvars[0], spec)
+        if stated is None:
+            return [split if split.axis in equation.params["unconstrained_dims"] else None]
+        return [split if stated.axis == split.axis else None]
+
+    def _as_stated(self, variable: Var, spec: jax.P) -> Split | None:
+        """Returns the split of the dimension that has just the batch's axes in `spec`."""
+        for axis, entry in enumerate(spec):
+            names = () if entry is jax.P.UNCONSTRAINED else axes_of_dimension(entry)
+            if tuple(name for name in names if self.mesh.shape.get(name) != 1) == self._axes:
+                return self.along(axis, shape(variable))
+        return None
+
+
+def _stated_otherwise(program: Jaxpr, places: Places) -> set[Var]:
+    """Returns the values between a matmul and a constraint that shards its examples differently."""
+    stated: set[Var] = set()
+    for equation in reversed(program.eqns):
+        name = equation.primitive.name
+        differs = name == "sharding_constraint" and equation.outvars[0] not in places
+        if differs or (name not in READ_WEIGHTS and not stated.isdisjoint(equation.outvars)):
+            stated.update(operand for operand in variables(equation.invars) if operand in places)
+    return stated
+
+
+def _has_weights_to_gather(equation: JaxprEqn, operands: Splits) -> bool:
+    for operand, split in zip(equation.invars, operands, strict=True):
+        rank = len(shape(operand))
+        may_be_experts = rank > 2 and is_split("expert")  # they stay, and receive their tokens
+        if split is None and is_float(operand) and rank > 1 and not may_be_experts:
+            return True
+    return False
