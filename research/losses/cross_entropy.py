@@ -32,14 +32,8 @@ from research.losses.loss import Batch, Loss, Objective, TargetLoss, Totals
 from research.losses.regression import like_targets
 from research.models.decoder.transformer import Transformer
 from research.parallel.kernels.log_normalizer import log_normalizer, reads_once
-from research.parallel.spmd.layout import (
-    axes_of_dimension,
-    axes_of_spec,
-    constrain,
-    num_parts,
-    partition_spec,
-)
-from research.parallel.spmd.mesh import summable
+from research.parallel.kernels.sharded_head import PARTS, parts_along, sum_over_parts
+from research.parallel.spmd.layout import constrain
 
 
 @dataclass(frozen=True)
@@ -102,11 +96,6 @@ class BinaryCrossEntropy(TargetLoss):
         return losses, {"accuracy": correct}, None
 
 
-PARTS = ("batch", "sequence")
-"""Logical axes of two leading dimensions that have one entry for each device. Comments and
-docstrings call them `parts`."""
-
-
 def num_chunks(loss: Objective, model: Any, batch: Batch) -> int:
     """Returns the number of chunks that keeps the logits of a device within --model.max-logits.
 
@@ -118,8 +107,10 @@ def num_chunks(loss: Objective, model: Any, batch: Batch) -> int:
     shape, vocabulary = batch["targets"].shape, model.embedding.shape[0]
     if len(shape) != 2:  # the loss explains this mistake
         return 1
-    tokens = math.prod(size // _parts(axis, size) for axis, size in zip(PARTS, shape, strict=True))
-    return model.config.loss_chunks(tokens, vocabulary // _parts("vocab", vocabulary))
+    tokens = math.prod(
+        size // parts_along(axis, size) for axis, size in zip(PARTS, shape, strict=True)
+    )
+    return model.config.loss_chunks(tokens, vocabulary // parts_along("vocab", vocabulary))
 
 
 def totals_of_head(loss: Loss, model: Transformer, x: jax.Array, batch: Batch) -> Totals:
@@ -159,18 +150,13 @@ def _chunks_of_tokens(
     return features, head, tokens
 
 
-def _parts(axis: str, size: int) -> int:
-    """Returns the number of parts of a dimension. One that does not divide is not split."""
-    return 1 if size % num_parts(axis) else num_parts(axis)
-
-
 def _into_chunks(array: jax.Array, count: int) -> jax.Array:
     """Reshapes [batch, sequence, ...] to [count, parts, tokens, ...], with zeros as padding.
 
     Every device divides its own tokens, so that none is sent.
     """
     rows, length, *rest = array.shape
-    parts = _parts("batch", rows), _parts("sequence", length)
+    parts = parts_along("batch", rows), parts_along("sequence", length)
     array = array.reshape(parts[0], rows // parts[0], parts[1], length // parts[1], *rest)
     array = array.swapaxes(1, 2).reshape(*parts, -1, *rest)
     array = jnp.pad(array, [(0, 0), (0, 0), (0, -array.shape[2] % count), *[(0, 0)] * len(rest)])
@@ -217,37 +203,7 @@ def _backward(
     _: Loss, gradients: tuple[jax.Array, jax.Array], factor: Totals
 ) -> tuple[jax.Array, jax.Array, None]:
     of_features, of_head = ((factor.loss * each).astype(each.dtype) for each in gradients)
-    return of_features, _sum_over_parts(of_head), None
-
-
-def _sum_over_parts(gradients: jax.Array) -> jax.Array:
-    """Returns the sum of [parts, width, vocabulary], sharded like the head.
-
-    XLA's partitioner would sum whole matrices over `data` and `fsdp` at once, and split afterwards.
-    """
-    if gradients.shape[:2] == (1, 1):
-        return gradients[0, 0]
-    mesh = jax.sharding.get_abstract_mesh()
-    parts = partition_spec((*PARTS, None, "vocab"), gradients.shape, mesh, strict=False)
-    (width,) = partition_spec(("embed",), gradients.shape[2:3], mesh, strict=False)
-    batch, sequence = axes_of_dimension(parts[0]), axes_of_dimension(parts[1])
-    scattered = width if width in batch else None
-
-    def add(own: jax.Array) -> jax.Array:
-        total = own[0, 0]
-        if scattered:
-            total = jax.lax.psum_scatter(total, scattered, tiled=True)
-        others = tuple(axis for axis in batch if axis != scattered)
-        # The barrier is for TPUs, as in `research.parallel.kernels.embedding_lookup`.
-        return jax.lax.optimization_barrier(jax.lax.psum(jax.lax.psum(total, sequence), others))
-
-    return jax.shard_map(
-        add,
-        in_specs=parts,
-        out_specs=jax.P(scattered, parts[3]),
-        axis_names={*axes_of_spec(parts)},
-        check_vma=False,
-    )(summable(gradients)).astype(gradients.dtype)
+    return of_features, sum_over_parts(of_head), None
 
 
 _totals.defvjp(_totals_and_gradients, _backward)

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+import jax
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import JaxprEqn
 
@@ -23,13 +24,13 @@ from research.parallel.layer_stacks.remat import ATTENDED
 from research.parallel.rewrites.attention_pattern import Attention, Labelled
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
 from research.parallel.rewrites.tiling import (
+    Arrays,
     Region,
     Tiles,
+    in_tiles,
     program_of_tile,
-    replace_by_tiles,
     with_constant_shift,
     with_small_iota,
-    without_conversion,
 )
 from research.parallel.spmd.mesh import platform
 
@@ -61,11 +62,16 @@ def replace_by_blocks(graph: Graph, region: Region, smallest_block: int, devices
         tiles = Tiles.of(sizes[axis], fewest=math.ceil(sizes[axis] / block))
         program = program_of_tile(graph, region, axis, tiles, recomputed, adapt)
         if program is not None:
-            # By this name, the remat of a layer can save the result.
-            named = partial(checkpoint_name, name=ATTENDED)
-            replace_by_tiles(graph, region, program, tiles, named, narrow=without_conversion)
+            attend = partial(_attended, region, program, tiles)
+            inputs = [value.atom for value in program.inputs]
+            graph.replace(region.equations, attend, inputs, region.outputs)
             return
     raise NearMiss("something else reads its scores, or an operation on them may mix queries")
+
+
+def _attended(region: Region, program: Program, tiles: Tiles, *arrays: jax.Array) -> Arrays:
+    """Returns the outputs with the name by which the remat of a layer can save them."""
+    return checkpoint_name(in_tiles(region, program, tiles, *arrays), ATTENDED)
 
 
 def _largest_block(num_queries: int, num_scores: int) -> int:

@@ -97,8 +97,7 @@ def _sliced_head(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None
 def _head_in_chunks(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
     if not settings.max_logits:
         return None
-    limit = _limit_of_logits(settings.max_logits)
-    find = partial(find_head, limit, few_passes=settings.general_patterns)
+    find = partial(find_head, _limit_of_logits(settings.max_logits))
     return replacing("the LM head", find, notes)
 
 

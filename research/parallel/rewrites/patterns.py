@@ -98,10 +98,10 @@ class Graph:
         return atom.val if isinstance(atom, Literal) else self.origins.get(id(atom))
 
     def after(
-        self, first: JaxprEqn, follows: Callable[[JaxprEqn], bool] = lambda equation: True
+        self, *first: JaxprEqn, follows: Callable[[JaxprEqn], bool] = lambda equation: True
     ) -> Iterator[JaxprEqn]:
-        """Yields the equations that depend on `first` through equations that it `follows`."""
-        reached = {*map(id, first.outvars)}
+        """Yields the equations that depend on the `first` ones through those that it `follows`."""
+        reached = {id(result) for equation in first for result in equation.outvars}
         for equation in self.equations:
             if not reached.isdisjoint(map(id, equation.invars)):
                 if follows(equation):
@@ -112,7 +112,15 @@ class Graph:
         """Returns all equations that read the result of a `matmul`, directly or through results
         that are as large. The search ends at the next matmul."""
         size = matmul.outvars[0].aval.size  # type: ignore[attr-defined]
-        return [*self.after(matmul, lambda e: not sums_products(e) and has_size(e.outvars, size))]
+        return self.readers_down_to(size, matmul)
+
+    def readers_down_to(self, size: int, matmul: JaxprEqn) -> list[JaxprEqn]:
+        """Returns the same as `large_readers`, through all results of at least this `size`."""
+
+        def follows(equation: JaxprEqn) -> bool:
+            return not sums_products(equation) and has_size(equation.outvars, size)
+
+        return [*self.after(matmul, follows=follows)]
 
     def replace(
         self,
@@ -133,7 +141,7 @@ class Graph:
             raise NearMiss("something else reads one of its intermediate results")
         # The new equations take the place of the last old one, where all inputs exist. Equations
         # before it that read an output move behind it.
-        between = takewhile(lambda e: e is not old[-1], self.after(old[0]) if len(old) > 1 else ())
+        between = takewhile(lambda e: e is not old[-1], self.after(*old) if len(old) > 1 else ())
         moved = [equation for equation in between if id(equation) not in replaced]
         if any(id(equation) in self.edits or equation.effects for equation in (*old, *moved)):
             raise NearMiss("it is interleaved with another pattern or an effect")

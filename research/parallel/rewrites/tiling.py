@@ -12,7 +12,7 @@ or the tokens of an LM head. A rewrite takes four steps:
     region = Region.after(graph, matmul)
     tiles = Tiles.of(length, fewest)
     program = program_of_tile(graph, region, axis, tiles, recomputed, adapt)     None: no proof
-    replace_by_tiles(graph, region, program, tiles)
+    graph.replace(..., partial(in_tiles, region, program, tiles), ...)
 
 `dimensions/` proves that the rows do not mix, as it does for the examples of microbatches. It gives
 each value a *form*: a tile has its own rows (`Split`), a share of a sum (`Reduction.SUM`), or all
@@ -20,7 +20,7 @@ of the value (None).
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
@@ -28,21 +28,24 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.custom_derivatives import SymbolicZero, zero_from_primal
 from jax.extend.core import JaxprEqn, Var
 
+from research.base import Tree
 from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, rows_first, rows_in_place
-from research.parallel.dimensions.steps import Part, Program, Step, Value
-from research.parallel.jaxprs.rewriting import inlined, needed_for, shape_of
+from research.parallel.dimensions.steps import Part, Program, Step, Value, with_derivative
+from research.parallel.jaxprs.rewriting import Atom, inlined, is_float, needed_for, shape_of
 from research.parallel.kernels.log_normalizer import LOG_NORMALIZER
 from research.parallel.rewrites.patterns import Graph, has_size
 
 Arrays = list[jax.Array]
-Narrow = Callable[[jax.Array, jax.Array], jax.Array]
-"""`narrow(array, widened)` returns the values of an array that all tiles read. Its gradient goes to
-the `widened` copy, in which the loop sums it with 32 bits."""
+Numbered = dict[int, jax.Array]
+"""Some inputs of a tile's program, by their positions."""
+Tile = tuple[jax.Array, Numbered]
+"""The numbers of a tile's rows, and these rows of the inputs that have any."""
 
 
 @dataclass(frozen=True)
@@ -84,25 +87,33 @@ class Region(NamedTuple):
     equations: list[JaxprEqn]
     outputs: list[Var]
     """The results that other equations read."""
+    matmuls: Sequence[JaxprEqn]
+    """The equations at which it begins. Distillation has two, with results of one shape."""
 
     @classmethod
     def after(cls, graph: Graph, matmul: JaxprEqn) -> "Region":
-        """Returns the region that begins at a `matmul`.
+        """Returns the region that begins at a `matmul`."""
+        return cls.between(graph, [matmul], graph.large_readers(matmul))
 
-        It also has the small values on the way to a large reader, such as the maximum of a row.
+    @classmethod
+    def between(
+        cls, graph: Graph, matmuls: Sequence[JaxprEqn], readers: Sequence[JaxprEqn]
+    ) -> "Region":
+        """Returns the region from some `matmuls` to these `readers`.
+
+        It also has the small values on the way to a reader, such as the maximum of a row.
         """
-        readers = graph.large_readers(matmul)
-        later = [*graph.after(matmul)]
+        later = [*graph.after(*matmuls)]
         between = needed_for(later, [operand for each in readers for operand in each.invars])
-        inside = {*map(id, readers + between)}
-        equations = [matmul, *(equation for equation in later if id(equation) in inside)]
+        inside = {*map(id, [*matmuls, *readers, *between])}
+        equations = [equation for equation in graph.equations if id(equation) in inside]
         outputs = [
             result
             for equation in equations
             for result in equation.outvars
             if not {*map(id, graph.readers[id(result)])} <= inside
         ]
-        return cls(equations, outputs)
+        return cls(equations, outputs, matmuls)
 
     @property
     def size(self) -> int:
@@ -122,24 +133,24 @@ def program_of_tile(
     tiles: Tiles,
     recomputed: Sequence[JaxprEqn],
     adapt: Callable[[Step], Step],
+    follows_sums: bool = False,
 ) -> Program | None:
     """Returns the program of one tile along an `axis` of the matmul's result. Returns None unless
     each output consists of the tiles' rows or is their sum, and is smaller than that result.
 
     A tile computes its own rows of the `recomputed` equations, such as a mask or one-hot targets.
-    `adapt` may give a step of the region another implementation.
+    `adapt` may give a step of the region another implementation. See `Options` for `follows_sums`.
     """
-    matmul = region.equations[0]
-    forms = divide(matmul, tiles.rows, results=[Split(axis)])
-    if forms is None:
-        return None
-    proof = Proof(Options(tiles.rows, allows_extremes=False))
+    proof = Proof(Options(tiles.rows, follows_sums, allows_extremes=False))
     inside = {*map(id, region.equations)}
     recomputed_ids = {*map(id, recomputed)}
     large: set[Var] = set()
     for equation in graph.equations:
-        if equation is matmul:
-            proof.add([adapt(Step(matmul, forms.operands, forms.results))])
+        if any(equation is matmul for matmul in region.matmuls):
+            forms = divide(equation, tiles.rows, results=[Split(axis)])
+            if forms is None or any(map(proof.fact, equation.invars)):
+                return None
+            proof.add([adapt(Step(equation, forms.operands, forms.results))])
         elif id(equation) in inside:
             steps = proof.prove(equation, [*map(proof.fact, equation.invars)])
             proof.add([*map(adapt, steps)])
@@ -183,14 +194,9 @@ def with_small_iota(equation: JaxprEqn) -> list[JaxprEqn]:
     return inlined(equation, broadcast, [], equation.outvars) if result.ndim > 1 else [equation]
 
 
-def rounded_again(array: jax.Array, widened: jax.Array) -> jax.Array:
-    """Implements `Narrow` by a conversion in each tile. The LM heads of stored runs have this form,
-    and must keep their programs."""
-    return widened.astype(array.dtype)
-
-
-def without_conversion(array: jax.Array, widened: jax.Array) -> jax.Array:
-    """Implements `Narrow` so that a tile reads the `array` itself, which has half the bytes."""
+def _without_conversion(array: jax.Array, widened: jax.Array) -> jax.Array:
+    """Returns an `array` that all tiles read. Its gradient goes to the `widened` copy, in which the
+    loop sums it with 32 bits."""
     if widened.dtype == array.dtype:
         return widened
     return _with_derivative_of(array, widened)
@@ -209,81 +215,152 @@ def _narrowed_tangent(primals: Arrays, tangents: Arrays) -> tuple[jax.Array, jax
     return array, widened_tangent.astype(array.dtype)
 
 
-def replace_by_tiles(
-    graph: Graph,
-    region: Region,
-    program: Program,
-    tiles: Tiles,
-    finish: Callable[[jax.Array], jax.Array] = lambda output: output,
-    narrow: Narrow = rounded_again,
-) -> None:
-    """Replaces a `region` by a loop over the `program` of its tiles.
-
-    `finish` is applied to each whole output after the loop.
-    """
-    matmul = region.equations[0]
-    is_of_matmul = [any(atom is each for each in matmul.invars) for atom, _ in program.inputs]
-
-    def in_tiles(*arrays: jax.Array) -> Arrays:
-        return [*map(finish, _loop(program, tiles, [*arrays], is_of_matmul, narrow))]
-
-    inputs = [value.atom for value in program.inputs]
-    graph.replace(region.equations, in_tiles, inputs, region.outputs)
-
-
 # The loop -----------------------------------------------------------------------------------------
 
 
-def _loop(
-    program: Program, tiles: Tiles, arrays: Arrays, is_of_matmul: list[bool], narrow: Narrow
-) -> Arrays:
-    """Returns the whole outputs of `program`, given its whole input `arrays`.
-
-    `is_of_matmul` says for each array whether it is an operand of the region's first matmul.
-    """
-    has_rows = [isinstance(value.form, Split) for value in program.inputs]
-    inputs = [
-        rows_first(array, form, tiles.rows) if isinstance(form, Split) else _widened(array)
-        for array, (_, form) in zip(arrays, program.inputs, strict=True)
-    ]
+def in_tiles(region: Region, program: Program, tiles: Tiles, *arrays: jax.Array) -> Arrays:
+    """Returns the whole outputs of the `program` of a `region`, given its whole input `arrays`."""
+    by_row, shared = _arranged(program, tiles, arrays)
+    widened = jax.tree.map(_widened, shared)
     # The matmul's operands differ from layer to layer. All else with rows must seem to do so too,
     # or JAX would move the masks out of a scan over the layers. See `_anchored`.
+    operands = {id(operand) for matmul in region.matmuls for operand in matmul.invars}
+    is_of_matmul = [id(value.atom) in operands for value in program.inputs]
     anchor = next(compress(arrays, is_of_matmul), arrays[0])
     row_numbers = _anchored(anchor, jnp.arange(tiles.rows))
-    by_row = [
-        array if belongs_to_matmul else _anchored(anchor, array)
-        for array, belongs_to_matmul in compress(zip(inputs, is_of_matmul, strict=True), has_rows)
-    ]
+    by_row = {
+        number: array if is_of_matmul[number] else _anchored(anchor, array)
+        for number, array in by_row.items()
+    }
 
     # The backward pass computes a tile again, except for the log-normalizer of an LM head. Saving
     # other reductions is unsafe. The derivative of a maximum compares it with its operands, which
     # may be rounded differently the second time. It would then be NaN.
     @partial(jax.checkpoint, policy=jax.checkpoint_policies.save_only_these_names(LOG_NORMALIZER))
-    def of_tile(tile: tuple[jax.Array, Arrays]) -> Arrays:
-        rows, own_arrays = tile
-        remaining = iter(own_arrays)
-        values = [
-            rows_in_place(next(remaining), form, shape(atom), tiles.rows)
-            if isinstance(form, Split)
-            else narrow(array, whole)
-            for array, whole, (atom, form) in zip(arrays, inputs, program.inputs, strict=True)
-        ]
-        results = run(program, values, Part(size=len(rows), count=tiles.rows, rows=rows))
-        return [
-            rows_first(result, form, len(rows)) if isinstance(form, Split) else result
-            for result, (_, form) in zip(results, program.outputs, strict=True)
-        ]
+    def of_tile(carry: Numbered, tile: Tile) -> tuple[Numbered, Arrays]:
+        rows, own = tile
+        whole = jax.tree.map(_without_conversion, shared, widened)
+        return carry, _run_tile(program, tiles, rows, own | whole)
 
+    _, outputs = _scan(of_tile, {}, tiles, (row_numbers, by_row), program.outputs)
+    return outputs
+
+
+def only_loss(program: Program, varying: Iterable[Atom]) -> int | None:
+    """Returns the position of a scalar output, if no other has a derivative by `varying` inputs."""
+    reached = with_derivative(program.steps, varying)
+    numbers = [number for number, value in enumerate(program.outputs) if value.atom in reached]
+    if len(numbers) != 1 or shape(program.outputs[numbers[0]].atom):
+        return None
+    return numbers[0]
+
+
+def in_one_pass(region: Region, program: Program, tiles: Tiles, *arrays: jax.Array) -> Arrays:
+    """Returns the same as `in_tiles`, and computes no tile twice if the program has an `only_loss`.
+
+    Each tile then takes the gradients of its share of that loss at once, and the backward pass only
+    scales them (Hsu et al. 2024, *Liger Kernel*, arXiv:2410.10989).
+    """
+
+    def plain(*arrays: jax.Array) -> Arrays:
+        return in_tiles(region, program, tiles, *arrays)
+
+    def derivative(primals: Sequence[jax.Array], tangents: Sequence[jax.Array]) -> Tree:
+        changes = {
+            number: tangent
+            for number, tangent in enumerate(tangents)
+            if not isinstance(tangent, SymbolicZero) and is_float(program.inputs[number].atom)
+        }
+        loss = only_loss(program, [program.inputs[number].atom for number in changes])
+        if loss is None:  # as if a learned mask also weights a metric
+            inputs = dict(enumerate(primals))
+            varying = {number: inputs[number] for number in changes}
+            return jax.jvp(lambda new: plain(*(inputs | new).values()), (varying,), (changes,))
+        outputs, gradients = _with_gradients(program, tiles, primals, loss, [*changes])
+        terms = (jnp.sum(_widened(gradients[n]) * _widened(changes[n])) for n in changes)
+        of_outputs = zero_from_primal(outputs, symbolic_zeros=True)
+        of_outputs[loss] = jnp.asarray(sum(terms), outputs[loss].dtype)
+        return outputs, of_outputs
+
+    function = jax.custom_jvp(plain)
+    function.defjvp(derivative, symbolic_zeros=True)
+    return function(*arrays)
+
+
+def _with_gradients(
+    program: Program, tiles: Tiles, arrays: Sequence[jax.Array], loss: int, varying: list[int]
+) -> tuple[Arrays, Numbered]:
+    """Returns the whole outputs, and the gradients of output `loss` by the `varying` inputs."""
+    by_row, shared = _arranged(program, tiles, arrays)
+    with_rows = [number for number in varying if number in by_row]
+
+    def add_tile(totals: Numbered, tile: Tile) -> tuple[Numbered, Arrays]:
+        rows, own = tile
+        inputs = own | shared
+
+        def share_of_loss(changed: Numbered) -> tuple[jax.Array, Arrays]:
+            results = _run_tile(program, tiles, rows, inputs | changed)
+            return results[loss], results
+
+        gradient = jax.grad(share_of_loss, has_aux=True)
+        gradients, results = gradient({number: inputs[number] for number in varying})
+        totals = {number: total + gradients[number] for number, total in totals.items()}
+        return totals, [*results, *(gradients[number] for number in with_rows)]
+
+    zeros = {n: jnp.zeros_like(_widened(array)) for n, array in shared.items() if n in varying}
+    values = [*program.outputs, *(program.inputs[number] for number in with_rows)]
+    totals, results = _scan(add_tile, zeros, tiles, (jnp.arange(tiles.rows), by_row), values)
+    count = len(program.outputs)
+    return results[:count], totals | dict(zip(with_rows, results[count:], strict=True))
+
+
+def _arranged(
+    program: Program, tiles: Tiles, arrays: Sequence[jax.Array]
+) -> tuple[Numbered, Numbered]:
+    """Returns the inputs that have rows as [rows, ...], and those that all tiles share."""
+    by_row = {}
+    shared = {}
+    for number, (array, (_, form)) in enumerate(zip(arrays, program.inputs, strict=True)):
+        if isinstance(form, Split):
+            by_row[number] = rows_first(array, form, tiles.rows)
+        else:
+            shared[number] = array
+    return by_row, shared
+
+
+def _run_tile(program: Program, tiles: Tiles, rows: jax.Array, inputs: Numbered) -> Arrays:
+    """Returns the outputs of one tile. Its `inputs` and its outputs have their `rows` first."""
+    values = [
+        rows_in_place(inputs[number], form, shape(atom), tiles.rows)
+        if isinstance(form, Split)
+        else inputs[number]
+        for number, (atom, form) in enumerate(program.inputs)
+    ]
+    results = run(program, values, Part(size=len(rows), count=tiles.rows, rows=rows))
+    return [
+        rows_first(result, form, len(rows)) if isinstance(form, Split) else result
+        for result, (_, form) in zip(results, program.outputs, strict=True)
+    ]
+
+
+def _scan(
+    body: Callable[[Numbered, Tile], tuple[Numbered, Arrays]],
+    carry: Numbered,
+    tiles: Tiles,
+    all_rows: Tile,
+    values: Sequence[Value],
+) -> tuple[Numbered, Arrays]:
+    """Returns the last carry, and the whole `values` of which `body` returns a tile's part."""
     looped_rows = tiles.rows - tiles.rows % tiles.size
-    full_tiles = jax.tree.map(partial(_in_tiles, looped_rows, tiles.size), (row_numbers, by_row))
-    stacks = jax.lax.map(of_tile, full_tiles)
+    full_tiles = jax.tree.map(partial(_stacked, looped_rows, tiles.size), all_rows)
+    carry, stacks = jax.lax.scan(body, carry, full_tiles)
     last: Sequence[jax.Array | None] = [None] * len(stacks)
     if looped_rows < tiles.rows:
-        last = of_tile(jax.tree.map(lambda rows: rows[looped_rows:], (row_numbers, by_row)))
-    return [*map(partial(_assembled, tiles), program.outputs, stacks, last)]
+        carry, last = body(carry, jax.tree.map(lambda rows: rows[looped_rows:], all_rows))
+    return carry, [*map(partial(_assembled, tiles), values, stacks, last)]
 
 
-def _in_tiles(count: int, size: int, rows: jax.Array) -> jax.Array:
+def _stacked(count: int, size: int, rows: jax.Array) -> jax.Array:
     """Returns the first `count` of some `rows` as [tiles, size, ...]."""
     return rows[:count].reshape(count // size, size, *rows.shape[1:])
 

@@ -131,15 +131,14 @@ def test_sliced_logits_that_stay_whole_get_a_note_with_their_size(name):
     assert f"about {2 * SIZE * SIZE * 4 / 1e9:.2g} GB" in notes[0].text
 
 
-@pytest.mark.parametrize(("few_passes", "maxima"), [(True, 1), (False, 2)])
-def test_the_backward_pass_reuses_the_normalizer_of_our_loss(few_passes, maxima):
+def test_the_backward_pass_reuses_the_normalizer_of_our_loss():
     def in_chunks(w):
         x, targets = jnp.ones((2, SIZE, 4)), jnp.zeros((2, SIZE), int)
-        rewrite = replacing("head", partial(find_head, 50, few_passes=few_passes), [])
-        return call_rewritten(lambda: CrossEntropy().terms(x @ w, targets, {})[0].sum(), rewrite)
+        rewrite = replacing("head", partial(find_head, 50), [])
+        return call_rewritten(lambda: CrossEntropy().terms(x @ w, targets, {})[0], rewrite).sum()
 
     program = jax.jit(jax.value_and_grad(in_chunks)).lower(jnp.ones((4, SIZE))).as_text()
-    assert program.count("applies stablehlo.maximum") == maxima
+    assert program.count("applies stablehlo.maximum") == 1
 
 
 def test_only_the_logits_of_one_device_count():
