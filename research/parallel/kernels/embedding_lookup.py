@@ -14,8 +14,8 @@ axes, some versions of XLA crash.
 
 A user's module has lookups of its own, such as `nnx.Embed`. Inside a `shard_map` that leaves two
 axes to the partitioner, XLA computes wrong groups of devices for a split table, and ends the
-process. `whole_tables` gathers the table there, as FSDP gathers any other weight. The same
-holds for the split logits from which a user's loss takes those of the targets:
+process. `whole_tables` gathers the table there, as FSDP gathers any other weight. Split logits stay
+split, because a masked sum takes those of the targets.
 
     rows = gather table indexes      ->    whole = sharding_constraint[replicated] table
                                            rows = gather whole indexes
@@ -34,7 +34,12 @@ from jax.sharding import PartitionSpec as P
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import Atom, Nesting
+from research.parallel.jaxprs.rewriting import Atom, Nesting, as_call
+from research.parallel.kernels.sharded_head import (
+    added_at_labels,
+    entries_at_labels,
+    has_one_label_each,
+)
 from research.parallel.spmd.layout import axes_of_dimension, axes_of_spec, partition_spec
 from research.parallel.spmd.mesh import summable
 
@@ -173,7 +178,7 @@ def is_in_own_module(nesting: Nesting) -> bool:
 
 
 def whole_tables(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
-    """Returns a lookup with a whole table, if XLA could not partition it."""
+    """Returns a lookup with a whole table or by a mask, if XLA could not partition it."""
     if not equation.primitive.name.startswith(("gather", "scatter")):
         return None
     if not _is_lookup(equation, is_in_own_module(nesting)):
@@ -182,9 +187,17 @@ def whole_tables(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
     if not mesh:
         return None
     is_manual = [axis in mesh.manual_axes for axis, size in mesh.shape.items() if size > 1]
-    if any(is_manual) and is_manual.count(False) >= 2:
-        return _with_whole_table(equation)
-    return None
+    if not any(is_manual) or is_manual.count(False) < 2:
+        return None
+    if has_one_label_each(equation):
+        return [as_call(equation, partial(_by_mask, equation))]
+    return _with_whole_table(equation)
+
+
+def _by_mask(lookup: JaxprEqn, *operands: jax.Array) -> jax.Array:
+    if lookup.primitive.name == "gather":
+        return entries_at_labels(lookup, *operands).reshape(shape(lookup.outvars[0]))
+    return added_at_labels(lookup, *operands)
 
 
 def _innermost_manual_mesh(nesting: Nesting) -> AbstractMesh | None:

@@ -4,13 +4,21 @@ In a loop over chunks of tokens, XLA would gather the head for each chunk, and r
 gradient. So the head gets two leading dimensions, the *parts*, with an entry for each device that
 has its own tokens. A device adds the gradients of its chunks to its own entry, and the parts are
 summed once after the loop.
+
+To look up the logit of a label, XLA would gather a split vocabulary. A masked sum needs only an
+all-reduce of one number for each token.
 """
 
+import math
 from functools import partial
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
+from jax.lax import GatherScatterMode
 
+from research.parallel.dimensions.rules import shape
+from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.spmd.layout import (
     axes_of_dimension,
     axes_of_spec,
@@ -70,3 +78,58 @@ def sum_over_parts(gradients: jax.Array) -> jax.Array:
         axis_names={*axes_of_spec(parts)},
         check_vma=False,
     )(summable(gradients)).astype(gradients.dtype)
+
+
+# The logit of a label -----------------------------------------------------------------------------
+
+
+def has_one_label_each(lookup: JaxprEqn) -> bool:
+    """Returns whether a gather reads one float of each row, or a scatter adds to one."""
+    if lookup.primitive.name not in ("gather", "scatter-add") or not is_float(lookup.invars[0]):
+        return False
+    tokens = shape(lookup.invars[0])[:-1]
+    numbers = lookup.params["dimension_numbers"]
+    if lookup.primitive.name == "gather":
+        entries = shape(lookup.outvars[0])
+        indexed = numbers.start_index_map
+        index_axes = numbers.start_indices_batching_dims
+    else:
+        entries = shape(lookup.invars[2])
+        indexed = numbers.scatter_dims_to_operand_dims
+        index_axes = numbers.scatter_indices_batching_dims
+    pairs = sorted(zip(index_axes, numbers.operand_batching_dims, strict=True))
+    batched = [axis for _, axis in pairs if shape(lookup.invars[0])[axis] > 1]
+    return (
+        indexed == (len(tokens),)
+        and batched == [axis for axis, size in enumerate(tokens) if size > 1]
+        and math.prod(entries) == math.prod(tokens)
+    )
+
+
+def entries_at_labels(gather: JaxprEqn, logits: jax.Array, labels: jax.Array) -> jax.Array:
+    """Returns the result of a `gather` that `has_one_label_each`, in the shape of the tokens."""
+    is_chosen, is_in_range = _mask_of_labels(gather, logits, labels)
+    entries = summable(jnp.where(is_chosen, logits, 0)).sum(-1).astype(logits.dtype)
+    if gather.params["mode"] == GatherScatterMode.FILL_OR_DROP:
+        return jnp.where(is_in_range, entries, jnp.array(gather.params["fill_value"], logits.dtype))
+    # JAX reads the nearest entry for a label out of range, but drops its gradient.
+    return jnp.where(is_in_range, entries, jax.lax.stop_gradient(entries))
+
+
+def added_at_labels(
+    scatter: JaxprEqn, logits: jax.Array, labels: jax.Array, terms: jax.Array
+) -> jax.Array:
+    """Returns the result of a `scatter` that `has_one_label_each`."""
+    is_chosen, is_in_range = _mask_of_labels(scatter, logits, labels)
+    terms = jnp.where(is_in_range, terms.reshape(is_in_range.shape), 0)
+    return logits + jnp.where(is_chosen, terms[..., None], 0)
+
+
+def _mask_of_labels(
+    lookup: JaxprEqn, logits: jax.Array, labels: jax.Array
+) -> tuple[jax.Array, jax.Array]:
+    """Returns the nearest entry to each label as a mask, and whether the label means that entry."""
+    labels = labels.reshape(logits.shape[:-1])
+    nearest = jnp.clip(labels.astype(int), 0, logits.shape[-1] - 1)
+    clips = lookup.params["mode"] == GatherScatterMode.CLIP
+    return jnp.arange(logits.shape[-1]) == nearest[..., None], (labels == nearest) | clips

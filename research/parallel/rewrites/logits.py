@@ -32,7 +32,13 @@ from research.parallel.jaxprs.rewriting import (
     shape_of,
 )
 from research.parallel.kernels.log_normalizer import log_normalizer
-from research.parallel.kernels.sharded_head import PARTS, copies_of_head, parts_along
+from research.parallel.kernels.sharded_head import (
+    PARTS,
+    copies_of_head,
+    entries_at_labels,
+    has_one_label_each,
+    parts_along,
+)
 from research.parallel.rewrites.patterns import (
     Costly,
     Graph,
@@ -236,30 +242,13 @@ def _for_split_vocabulary(step: Step) -> Step:
         return step
     if is_call_of(equation, NORMALIZER):
         return replace(step, function=lambda logits, _: [log_normalizer(logits[0])])
-    if equation.primitive.name != "gather":
-        return step
-    *tokens, _ = shape(equation.invars[0])
-    numbers = equation.params["dimension_numbers"]
-    pairs = zip(numbers.start_indices_batching_dims, numbers.operand_batching_dims, strict=True)
-    batched = [axis for _, axis in sorted(pairs) if tokens[axis] > 1]
-    takes_one_entry = (
-        numbers.start_index_map == (len(tokens),)
-        and batched == [axis for axis, size in enumerate(tokens) if size > 1]
-        and math.prod(shape(equation.outvars[0])) == math.prod(tokens)
-    )
-    return replace(step, function=partial(_entries, step)) if takes_one_entry else step
+    if equation.primitive.name == "gather" and has_one_label_each(equation):
+        return replace(step, function=partial(_entries, step))
+    return step
 
 
 def _entries(gather: Step, operands: list[jax.Array], part: Part) -> list[jax.Array]:
-    """Returns one entry for each token as a masked sum, which keeps the vocabulary sharded."""
-    logits, indices = operands
-    options = gather.equation.params
-    index = indices.reshape(logits.shape[:-1])
-    nearest = jnp.clip(index.astype(int), 0, logits.shape[-1] - 1)
-    is_chosen = jnp.arange(logits.shape[-1]) == nearest[..., None]
-    entries = jnp.where(is_chosen, logits, 0).sum(-1, dtype=logits.dtype)
-    if options["mode"] == jax.lax.GatherScatterMode.FILL_OR_DROP:
-        entries = jnp.where(index == nearest, entries, options["fill_value"])
+    entries = entries_at_labels(gather.equation, *operands)
     [(result, form)] = gather.writes
     return [entries.reshape(shape_of_part(shape(result), form, part.size, part.count))]
 
