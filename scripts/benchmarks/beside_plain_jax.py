@@ -1,0 +1,93 @@
+"""Compares the cost of Reigen's steps with the same models sharded by hand, for absent H100s.
+
+    python scripts/benchmarks/beside_plain_jax.py [--workloads scan-64 clip] [--messages] [--quick]
+
+Both sides have the same model and options of XLA, and `research.inspect` reads both programs. By
+hand, the model also gets constraints on its activations, Megatron's shardings, cuDNN's attention,
+a checkpoint for each block if the workload has remat, and a scan that accumulates gradients.
+All figures are those of one device, and times are estimates. It needs the extra gpu-compiler.
+"""
+
+import json
+import math
+import os
+import statistics
+from pathlib import Path
+
+from harness import results
+from harness.by_hand import steps
+from harness.by_hand.workloads import WORKLOADS
+
+from research.cost.inspect_program import Inspection
+from research.parallel.spmd.compilation import WITHOUT_CUDNN
+
+TIME = "estimated ms"
+GOALS = {"memory GB": 1.1, "sent GB": 1.25, TIME: 1.05}
+"""The largest ratios to the hand version that we aim for."""
+# No figure depends on machine code or on cuDNN's plans.
+FASTER_COMPILATION = f" --xla_gpu_disable_gpuasm_optimizations=true --{WITHOUT_CUDNN}=true"
+
+Figures = dict[str, float]
+
+
+def figures_of(inspection: Inspection, batch: int, tokens: int, prints: bool) -> Figures:
+    """Returns what a device holds, computes and sends. It `prints` the largest messages."""
+    assert inspection.time is not None
+    for row in inspection.messages[:6] if prints else ():
+        subject = row["parameter"] or row["code"]
+        print(f"  {row['sent'] / 1e9:6.2f} GB {row['collective']} over {row['axes']}: {subject}")
+    units = {"steps": 1, "examples": batch, "tokens": batch * tokens}[inspection.unit]
+    return {
+        "memory GB": inspection.memory.total / 1e9,
+        "TFLOPs": inspection.flops * units / math.prod(inspection.mesh.values()) / 1e12,
+        "sent GB": sum(row["sent"] for row in inspection.messages) / 1e9,
+        TIME: inspection.time.total * 1e3,
+    }
+
+
+def compare(name: str, known: dict[str, Figures], prints: bool) -> dict[str, Figures]:
+    """Returns the figures of both sides and their ratios. `known` sides are not compiled."""
+    workload = WORKLOADS[name]
+    sides = dict(known)
+    for side, inspect in (("by hand", steps.by_hand), ("reigen", steps.by_reigen)):
+        if side not in sides:
+            sides[side] = figures_of(inspect(workload), workload.batch, workload.tokens, prints)
+        line = ", ".join(f"{value:.2f} {unit}" for unit, value in sides[side].items())
+        print(f"{name}, {side}: {line}", flush=True)
+    ratio = {unit: sides["reigen"][unit] / value for unit, value in sides["by hand"].items()}
+    return sides | {"ratio": ratio}
+
+
+def main() -> None:
+    """Compiles, prints a table and writes the result."""
+    parser = results.parser(__doc__)
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, help="only these")
+    parser.add_argument("--messages", action="store_true", help="print the largest collectives")
+    parser.add_argument("--hand-from", type=Path, help="result file with the hand versions' costs")
+    options = parser.parse_args()
+    os.environ["XLA_FLAGS"] = os.environ.get("XLA_FLAGS", "") + FASTER_COMPILATION
+    names = options.workloads or (["scan-8"] if options.quick else list(WORKLOADS))
+    earlier = json.loads(options.hand_from.read_text())["workloads"] if options.hand_from else {}
+    provenance = results.provenance()
+
+    compared = {}
+    for name in names:
+        known = {"by hand": earlier[name]["by hand"]} if name in earlier else {}
+        compared[name] = compare(name, known, options.messages)
+    ratios = {name: sides["ratio"] for name, sides in compared.items()}
+    rows = [[name, *(f"{value:.2f}" for value in ratios[name].values())] for name in names]
+    results.table(["Reigen ÷ by hand", *ratios[names[0]]], rows)
+    for unit, limit in GOALS.items():
+        largest = max(ratio[unit] for ratio in ratios.values())
+        print(results.goal(f"largest ratio of {unit}", largest, limit, " ×"))
+    mean = statistics.geometric_mean(ratio[TIME] for ratio in ratios.values())
+    print(results.goal("geometric mean of the times", mean, 1, " ×"))
+
+    if options.output or not options.workloads:  # a part must not replace the published whole
+        result = {"benchmark": "beside_plain_jax", "provenance": provenance}
+        result |= {"workloads": compared, "mean ratio of times": mean}
+        results.write("beside_plain_jax", result, options)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,208 @@
+"""A workload's step with AdamW: by hand, by `research.shard`, and in a run."""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import nnx
+from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
+from jax.tree_util import KeyPath
+
+import research
+from harness.by_hand.models import Network, Problem, in_microbatches, narrow, problem_of
+from harness.by_hand.workloads import AXES, BATCH_AXES, Workload
+from research import Tree
+from research.cost.inspect_program import Inspection
+from research.cost.topology import compiling_for
+from research.data import Dataset, own_dataset
+
+OPTIMIZER = optax.adamw(1e-3)
+WRITE_THE_WIDTH = ("o", "down", "embed", "patch", "time", "text", "lora_b")
+"""The weights whose last dimension is the model's width."""
+
+
+def topology_of(workload: Workload) -> str:
+    """Returns the absent GPUs of a workload."""
+    return f"h100:{math.prod(workload.mesh.values())}"
+
+
+def step_with(gradient: Callable[..., Tree], workload: Workload) -> Callable[..., Tree]:
+    """Returns the training step around a function like `jax.value_and_grad`."""
+
+    def step(state: Tree, batch: Tree, frozen: Tree, key: jax.Array) -> Tree:
+        weights, moments = state
+        (loss, aux), gradients = gradient(weights, batch, frozen, key)
+        updates, moments = OPTIMIZER.update(gradients, moments, weights)
+        if workload.loss == "returned logits":
+            aux = aux.argmax(-1)
+        return (optax.apply_updates(weights, updates), moments), (loss, aux)
+
+    return step
+
+
+def arguments_of(
+    problem: Problem, mesh: Mesh | AbstractMesh, shardings: Callable[[Tree], Tree]
+) -> tuple[Tree, ...]:
+    """Returns the sharded shapes that a step takes."""
+    state = problem.weights, jax.eval_shape(OPTIMIZER.init, problem.weights)
+    state, frozen = (
+        jax.tree.map(lambda leaf, sharding: leaf.update(sharding=sharding), tree, shardings(tree))
+        for tree in (state, problem.frozen)
+    )
+    by_rows = NamedSharding(mesh, jax.P(BATCH_AXES))
+    batch = jax.tree.map(lambda leaf: leaf.update(sharding=by_rows), problem.batch)
+    return state, batch, frozen, jax.eval_shape(jax.random.key, 0)
+
+
+# By hand ------------------------------------------------------------------------------------------
+
+
+def by_hand(workload: Workload) -> Inspection:
+    """Returns the cost of the step in plain JAX."""
+    problem = problem_of(workload, by_hand=True)
+    mesh = AbstractMesh(tuple(workload.mesh.values()), AXES, (AxisType.Auto,) * len(AXES))
+
+    def shardings(tree: Tree) -> Tree:
+        return jax.tree.map(partial(NamedSharding, mesh), megatron_specs(workload, tree))
+
+    arguments = arguments_of(problem, mesh, shardings)
+    gradient = jax.value_and_grad(problem.loss, has_aux=True)
+    if workload.microbatches > 1 and workload.loss != "clip":  # its loss has its own loop
+        gradient = partial(accumulated, gradient, workload.microbatches)
+    if workload.zero == 1 or workload.fsdp == 1:
+        gradient = partial(with_whole_weights, gradient, workload)
+    results = megatron_specs(workload, arguments[0]), None
+    step = jax.jit(step_with(gradient, workload), out_shardings=results, donate_argnums=0)
+    return research.inspect(step, *arguments, topology=topology_of(workload))
+
+
+def megatron_specs(workload: Workload, tree: Tree) -> Tree:
+    """Returns specs in which `fsdp` splits the model's width, and `tensor` the other dimension."""
+
+    def spec_of(path: KeyPath, leaf: jax.Array) -> jax.P:
+        if leaf.ndim < 2:
+            return jax.P()
+        name = path[-1].key
+        spec = ["tensor", "fsdp"] if name in WRITE_THE_WIDTH else ["fsdp", "tensor"]
+        if workload.experts and name in ("up", "down"):
+            spec.insert(0, "expert")
+        return jax.P(*[None] * (leaf.ndim - len(spec)), *spec)
+
+    return jax.tree.map_with_path(spec_of, tree)
+
+
+def accumulated(
+    gradient: Callable[..., Tree], count: int, weights: Tree, batch: Tree, *others: Tree
+) -> Tree:
+    """Returns the mean over `count` microbatches. It is exact only if their masks count equally."""
+
+    def add(total: Tree, part: Tree) -> Tree:
+        result, gradients = gradient(weights, part, *others)
+        return jax.tree.map(jnp.add, total, gradients), result
+
+    zeros = jax.tree.map(lambda weight: jnp.zeros(weight.shape), weights)
+    parts = jax.tree.map(partial(in_microbatches, count=count), batch)
+    total, (losses, aux) = jax.lax.scan(add, zeros, parts)
+    return (losses.mean(), aux), jax.tree.map(lambda summed: summed / count, total)
+
+
+def with_whole_weights(
+    gradient: Callable[..., Tree], workload: Workload, weights: Tree, batch: Tree, *others: Tree
+) -> Tree:
+    """Implements data parallelism and ZeRO-1. Weights and gradients travel once, in bfloat16."""
+    specs = megatron_specs(workload, weights)
+
+    def gathered(shard: jax.Array, spec: jax.P) -> jax.Array:
+        return jax.lax.all_gather(narrow(shard), "fsdp", axis=spec.index("fsdp"), tiled=True)
+
+    def reduced(whole: jax.Array, spec: jax.P) -> jax.Array:
+        axis = spec.index("fsdp")
+        shard = jax.lax.psum_scatter(narrow(whole), "fsdp", scatter_dimension=axis, tiled=True)
+        return jax.lax.pmean(shard, "data").astype(jnp.float32) / workload.fsdp
+
+    def of_device(shards: Tree, rows: Tree, others: Tree) -> Tree:
+        result, gradients = gradient(jax.tree.map(gathered, shards, specs), rows, *others)
+        return jax.lax.pmean(result, BATCH_AXES), jax.tree.map(reduced, gradients, specs)
+
+    inputs = specs, jax.P(BATCH_AXES), jax.P()
+    mapped = jax.shard_map(of_device, in_specs=inputs, out_specs=(jax.P(), specs), check_vma=False)
+    return mapped(weights, batch, others)
+
+
+# By Reigen ----------------------------------------------------------------------------------------
+
+
+def by_reigen(workload: Workload) -> Inspection:
+    """Returns the cost of the step of the unedited model."""
+    if workload.is_run:
+        return research.inspect(experiment_of(workload), topology=topology_of(workload))
+    problem = problem_of(workload, by_hand=False)
+    with compiling_for(topology_of(workload)) as devices:
+        sharded = research.shard(
+            *problem,
+            jax.eval_shape(jax.random.key, 0),
+            mesh=Mesh(np.reshape(devices, tuple(workload.mesh.values())), AXES),
+            has_aux=True,
+            zero=workload.zero,
+            microbatches=workload.microbatches,
+            remat=workload.remat,
+        )
+        step = sharded.jit(step_with(sharded.value_and_grad, workload), donate_argnums=0)
+        return research.inspect(step, *arguments_of(problem, sharded.mesh, sharded.shardings))
+
+
+class Decoder(nnx.Module):
+    """The same decoder as a Flax module."""
+
+    def __init__(self, workload: Workload):
+        self.network = Network(workload, by_hand=False)
+        shapes = problem_of(workload, by_hand=False).weights
+        self.weights = nnx.data(jax.tree.map(lambda x: nnx.Param(jnp.zeros(x.shape)), shapes))
+
+    def __call__(self, tokens: jax.Array) -> jax.Array:
+        """Returns the logits."""
+        logits, _ = self.network.logits(nnx.pure(self.weights), tokens)
+        return logits
+
+
+@dataclass(frozen=True)
+class Model:
+    """The config of a `Decoder`."""
+
+    workload: Workload
+
+    def build(self, specification: object, rngs: nnx.Rngs) -> Decoder:
+        """Returns the module."""
+        return Decoder(self.workload)
+
+
+@dataclass(frozen=True)
+class Tokens:
+    """Random tokens for one batch."""
+
+    batch: int
+    length: int
+    classes: int
+
+    def load(self) -> Dataset:
+        """Returns a training and a validation split."""
+        shape = 2, self.batch, self.length
+        train, validation = np.random.default_rng(0).integers(0, self.classes, shape, np.int32)
+        splits = (train, train), (validation, validation)
+        return own_dataset(*splits, name="noise", classes=self.classes)
+
+
+def experiment_of(workload: Workload) -> research.Experiment:
+    """Returns a run of the workload. It also computes an accuracy and two norms."""
+    return research.Experiment(
+        model=Model(workload),
+        data=Tokens(workload.batch, workload.tokens, workload.vocabulary),
+        mesh=research.MeshConfig(**workload.mesh),
+        optimizer=research.AdamW(microbatches=workload.microbatches, clip=None),
+        compute=research.ComputeConfig(remat="full" if workload.remat else None),
+    )
