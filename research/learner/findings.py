@@ -327,6 +327,8 @@ def _loss(learner: Learner) -> str:
         return f"targets with the label {loss.ignore} do not count"
     if not isinstance(loss, FunctionLoss):
         return ""
+    if loss.is_unproven:
+        return f"{loss.name} counts as a sum over single examples, without a proof"
     if not loss.needs_whole_batch:
         return f"{loss.name} is a sum over single examples"
     reason = "compares examples" if loss.compares_examples else "uses outputs of the whole batch"

@@ -14,7 +14,7 @@ from research.base.configuration import is_shipped
 from research.errors import UserError, place_of_error
 from research.hosts.group.log import warn_once
 from research.losses.cross_entropy import BinaryCrossEntropy, CrossEntropy
-from research.losses.function import ROWS, FunctionLoss, LossFunction, examined
+from research.losses.function import ROWS, FunctionLoss, LossFunction, examined, is_proven_sum
 from research.losses.loss import Loss, TargetLoss
 from research.losses.objective import (
     FunctionObjective,
@@ -46,6 +46,7 @@ def fitting_loss(
     model: Any,
     specification: Specification,
     is_independent: bool | None = None,
+    batch_size: int = ROWS,
 ) -> Loss:
     """Returns the loss for the `choice` of a user, who can also write a function. `is_independent`
     is the user's statement about the examples of a batch, if there is one.
@@ -61,7 +62,7 @@ def fitting_loss(
         return loss
     module = _module(model, specification)
     if isinstance(loss, FunctionLoss) or not isinstance(loss, Loss):
-        return _function_loss(loss, module, specification)
+        return _function_loss(loss, module, specification, batch_size)
     outputs, batch = _outputs(module, specification, 2), specification.batch(2)
     if (
         not _is_own(loss)
@@ -111,7 +112,10 @@ def _is_own(loss: Loss) -> bool:
 
 
 def _function_loss(
-    choice: FunctionLoss | LossFunction, module: nnx.Module, specification: Specification
+    choice: FunctionLoss | LossFunction,
+    module: nnx.Module,
+    specification: Specification,
+    batch_size: int,
 ) -> FunctionLoss:
     """Returns the loss of a user's function, which knows what it needs of a batch."""
     is_stated = isinstance(choice, FunctionLoss)
@@ -121,6 +125,14 @@ def _function_loss(
     shared = tuple(i for i, (a, b) in pairs if a.shape[:1] + b.shape[:1] != (ROWS, ROWS + 1))
     parameters, batch = nnx.to_pure_dict(nnx.state(module, nnx.Param)), specification.batch(ROWS)
     loss = examined(replace(loss, shared_outputs=shared), outputs, batch, parameters, is_stated)
+    is_trusted = not (is_stated or loss.needs_whole_batch)
+    if is_trusted and not is_proven_sum(loss, outputs, batch, parameters, max(batch_size, ROWS)):
+        loss = replace(loss, is_unproven=True)
+        warn_once(
+            f"the loss {loss.name} may compare the examples of a batch, but microbatches, stages "
+            "and evaluations compute it on parts: if it does, use --independent-examples False "
+            "and one microbatch, and otherwise --independent-examples True"
+        )
     if loss.guess:
         warn_once(loss.guess)
     weights = batch.get("weights")

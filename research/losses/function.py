@@ -24,6 +24,9 @@ positive numbers or for probabilities, so the first kind of outputs for which it
 A function without such a kind counts as a sum, with a warning. One that draws random numbers gets
 two batches instead, and the same with some examples exchanged: the total of a sum stays the same.
 `Experiment.independent_examples` states the answer instead.
+
+That trial can show that a function compares examples, but not that it is a sum: the 8 hardest of 5
+examples are all of them. So a run warns unless `is_proven_sum` holds at the size of its batch.
 """
 
 import inspect
@@ -37,10 +40,12 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.losses.loss import Batch, Loss, Totals, checked_totals, scaled
 from research.models.specification import with_positions
+from research.parallel.microbatches.row_sums import RowSums
 from research.parallel.rewrites.precision import pinned
 
 LossFunction = Callable[..., tuple[Any, Any, dict[str, Any]]]
@@ -67,6 +72,8 @@ class FunctionLoss(Loss):
     compares_examples: bool = field(default=False, kw_only=True)  # type: ignore[misc]
     shared_outputs: tuple[int, ...] = field(default=(), kw_only=True)
     """Positions of the model's outputs that belong to the whole batch, such as scalars."""
+    is_unproven: bool = field(default=False, kw_only=True)
+    """Whether it counts as a sum over examples only because a trial has found nothing else."""
 
     @property
     def _further(self) -> dict[str, inspect.Parameter]:
@@ -272,6 +279,27 @@ def examined(
         "single examples: state --independent-examples True or False"
     )
     return loss
+
+
+def is_proven_sum(
+    loss: FunctionLoss, outputs: Tree, batch: Batch, parameters: Tree, rows: int
+) -> bool:
+    """Returns whether the table of dimensions proves that `loss` adds up `rows` single examples.
+
+    The arguments are shapes, for any number of examples.
+    """
+
+    def totals(examples: tuple[Tree, Batch], key: jax.Array) -> Totals:
+        given = loss.given(jax.tree.map(jnp.zeros_like, parameters), jax.random.split(key, rows))
+        return given.totals(*examples)
+
+    if not loss.takes_weights:  # `totals` would call the function for each example
+        batch = {name: leaf for name, leaf in batch.items() if name != "weights"}
+    try:
+        sums = RowSums.of(totals, (outputs, batch), jax.eval_shape(jax.random.key, 0), rows)
+    except (UserError, TypeError, ValueError):  # it has a callback, or takes only fewer rows
+        return False
+    return sums is not None and not sums.reads_positions
 
 
 def exchanged(first: Any, second: Any) -> tuple[Any, Any]:

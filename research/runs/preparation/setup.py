@@ -200,7 +200,8 @@ def _objective_of(experiment: Experiment, model: Any, specification: Specificati
     """Returns what `experiment` minimizes. Raises UserError if it does not fit model and data."""
     chosen, stated = experiment.objective, experiment.independent_examples
     if chosen is None:
-        return fitting_loss(experiment.loss, model, specification, stated)
+        batch_size = max(experiment.batch_sizes.parts.values())
+        return fitting_loss(experiment.loss, model, specification, stated, batch_size)
 
     def fitted(function: ObjectiveFunction) -> FunctionObjective:
         return fitting_objective(function, model, specification, bool(stated))
