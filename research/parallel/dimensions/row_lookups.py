@@ -3,7 +3,8 @@
     x[arange(n), action]    ->    vmap(lambda row, index: row[index])(x, action)
 
 JAX makes the row numbers one column of a gather's indices, so any result might read any row. A
-batching dimension of the gather says the same without them.
+batching dimension of the gather says the same without them. So does one of a scatter, as in
+`x.at[arange(n), action].set(1)`.
 """
 
 from collections.abc import Mapping
@@ -14,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 
+from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.jaxprs.rewriting import Nesting, inlined, rewritten_program
 
@@ -22,7 +24,7 @@ Origins = Mapping[Var, JaxprEqn | np.ndarray]
 
 
 def with_batched_lookups(program: ClosedJaxpr) -> ClosedJaxpr:
-    """Returns a program with the same results, whose gathers have no column of row numbers."""
+    """Returns a program with the same results, whose lookups have no column of row numbers."""
     constants = {
         variable: np.asarray(value)
         for variable, value in zip(program.jaxpr.constvars, program.consts, strict=True)
@@ -34,7 +36,7 @@ def with_batched_lookups(program: ClosedJaxpr) -> ClosedJaxpr:
         return constants | {result: each for each in jaxpr.eqns for result in each.outvars}
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
-        if equation.primitive.name != "gather":
+        if not equation.primitive.name.startswith(("gather", "scatter")):
             return None
         return _batched(equation, origins_in(nesting[-1][0]))
 
@@ -42,12 +44,15 @@ def with_batched_lookups(program: ClosedJaxpr) -> ClosedJaxpr:
 
 
 def _is_concrete_index(value: jax.Array) -> bool:
-    return not isinstance(value, jax.core.Tracer) and jnp.issubdtype(value.dtype, jnp.integer)
+    is_index = jnp.issubdtype(value.dtype, jnp.integer) or value.dtype == bool
+    return is_index and not isinstance(value, jax.core.Tracer)
 
 
-def _batched(gather: JaxprEqn, origins: Origins) -> list[JaxprEqn] | None:
-    table, indices = gather.invars
-    numbers = gather.params["dimension_numbers"]
+def _batched(lookup: JaxprEqn, origins: Origins) -> list[JaxprEqn] | None:
+    table, indices, *updates = lookup.invars
+    # The numbers of a scatter have the same five fields as those of its transpose, a gather.
+    stated = lookup.params["dimension_numbers"]
+    numbers = jax.lax.GatherDimensionNumbers(*stated)
     joined = origins.get(indices) if isinstance(indices, Var) else None
     if not isinstance(joined, JaxprEqn) or joined.primitive.name != "concatenate":
         return None
@@ -82,11 +87,16 @@ def _batched(gather: JaxprEqn, origins: Origins) -> list[JaxprEqn] | None:
         start_indices_batching_dims=tuple(pairs.values()),
     )
 
-    def look_up(table: jax.Array, *columns: jax.Array) -> jax.Array:
-        options = {name: gather.params[name] for name in ("slice_sizes", "mode", "fill_value")}
-        return jax.lax.gather(table, jnp.concatenate(columns, -1), batched_numbers, **options)
+    parameters = lookup.params | {
+        "dimension_numbers": type(stated)(*batched_numbers),
+        "indices_are_sorted": False,
+    }
 
-    return inlined(gather, look_up, [table, *others.values()], gather.outvars)
+    def look_up(table: jax.Array, *arrays: jax.Array) -> list[jax.Array]:
+        indices = jnp.concatenate(arrays[: len(others)], -1)
+        return bind(lookup, [table, indices, *arrays[len(others) :]], parameters)
+
+    return inlined(lookup, look_up, [table, *others.values(), *updates], lookup.outvars)
 
 
 def _counts_along(atom: Atom, origins: Origins) -> int | None:
@@ -115,6 +125,8 @@ def _counts_along(atom: Atom, origins: Origins) -> int | None:
 
 def _tests_sign(predicate: Atom, index: Atom, origins: Origins) -> bool:
     test = origins.get(predicate) if isinstance(predicate, Var) else None
+    if isinstance(test, np.ndarray):  # NumPy has compared its own indices
+        return not test.any()
     if not isinstance(test, JaxprEqn) or test.primitive.name != "lt":
         return False
     compared, bound = test.invars

@@ -9,6 +9,10 @@ Such lines may take sizes from their arrays, as a capacity does. So their equati
 second trace, the *twin*, for the size of a microbatch. The n-th equation with some primitive in one
 trace stands for the n-th in the other, if both traces have equally many.
 
+Integers that follow from row numbers, such as `positions + length * arange(n)`, may index these
+rows. So the twin computes them from its own numbers. A value leaves the twin only where the place
+of its rows is known.
+
 The results then differ from those of the whole batch, so the caller warns.
 """
 
@@ -19,13 +23,16 @@ from functools import partial
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
+import numpy as np
+from jax.extend.core import JaxprEqn, Literal, Var, jaxprs_in_params
 from jax.extend.core.primitives import copy_p
 
+from research.parallel.dimensions.propagation import Places, Propagation, splits_of
 from research.parallel.dimensions.rules import Atom, Reduction, rule_of, shape
 from research.parallel.dimensions.sorted_rows import filled_with
-from research.parallel.dimensions.splits import Split, divide
+from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import Fact, Late, Part, Step, Value, variables
+from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.microbatches.growth import Growth, growth_of_results
 from research.parallel.microbatches.own_draws import draws_in, with_own_draws
 from research.parallel.microbatches.phases import Phases, Plan
@@ -59,7 +66,13 @@ class Alone:
         self._only_in_twin: set[Var] = set()  # such as the scores of all pairs
         self._averaged: set[Var] = set()
         self._prints: list[Step] = []
-        self._row_numbers: set[Var] = set()
+        self._need_whole_batch: set[Var] = set()
+        """The variables of the twin for which a microbatch has no right value."""
+        self._numbered = {variable for variable in phases.traced.constants if _is_integer(variable)}
+        """The values that may follow from the numbers of the rows, or from their count."""
+        self._propagation = Propagation(self._count)
+        self._rows_of_whole: Places = {}
+        """The places of the rows in the data that are computed before the parts."""
 
     def plan(self) -> Plan | None:
         """Returns the plan, or None if a microbatch would need indices into the whole batch."""
@@ -76,7 +89,7 @@ class Alone:
                 self._offer(equation)
         plan = phases.plan(also_prints=self._prints)
         computed = {result for step in plan.parts.steps for result in step.equation.outvars}
-        if not self._row_numbers.isdisjoint(computed):
+        if not self._need_whole_batch.isdisjoint(computed):
             return None
         return replace(plan, averaged=frozenset(self._averaged), alone_from=self._first)
 
@@ -125,16 +138,11 @@ class Alone:
     def _facts(self, equation: JaxprEqn, twin: JaxprEqn, late: Late) -> list[Fact]:
         """Returns what the results of the twin count as. A formula of sums stays `late`: the
         equations after the parts compute it from the sums of all microbatches."""
-        operands = [*map(self._phases.proof.fact, equation.invars)]
-        splits = [fact if type(fact) is Split else None for fact in operands]
-        proven = divide(equation, self._count, splits) if any(splits) else None
         reads_rows = any(map(_differing_axes, equation.invars, twin.invars))
         facts: list[Fact] = []
         for number, (result, own) in enumerate(zip(equation.outvars, twin.outvars, strict=True)):
             if _differing_axes(result, own):
-                known = [Value(result, proven.results[number])] if proven else []
-                similar = [*known, *map(Value, equation.invars, splits)]
-                facts.append(self._rows_of(result, own, similar) or late)
+                facts.append(self._rows_of(equation, twin, number) or late)
             elif not reads_rows:
                 facts.append(late)
             elif reduction := self._reduction(equation, twin, number):
@@ -144,20 +152,29 @@ class Alone:
                 facts.append(Reduction.SUM)
         return facts
 
-    def _rows_of(self, variable: Var, twin: Var, similar: Sequence[Value] = ()) -> Split | None:
-        """Returns where a variable has the examples, by its shape in both traces. They lie as in
-        the first `similar` value with a dimension of that size, or else one after another."""
+    def _axis_of_rows(self, variable: Var, twin: Var) -> int | None:
+        """Returns the one axis whose length is in proportion to the examples, in both traces."""
         axes = _differing_axes(variable, twin)
+        if len(axes) != 1:
+            return None
         length = shape(variable)[axes[0]]
         is_proportional = length * self._size == shape(twin)[axes[0]] * self._count
-        if len(axes) > 1 or length % self._count or not is_proportional:
+        return axes[0] if is_proportional and length % self._count == 0 else None
+
+    def _rows_of(self, equation: JaxprEqn, twin: JaxprEqn, number: int) -> Split | None:
+        """Returns where result `number` has the examples, if that is known. An axis with several
+        entries for each example may have them one after another, or in turns."""
+        result = equation.outvars[number]
+        axis = self._axis_of_rows(result, twin.outvars[number])
+        if axis is None:
             return None
-        strides = (
-            form.stride
-            for atom, form in similar
-            if isinstance(form, Split) and shape(atom)[form.axis] == length
-        )
-        return Split(axes[0], next(strides, length // self._count))
+        if shape(result)[axis] == self._count:
+            return Split(axis)
+        facts = map(self._phases.proof.fact, equation.invars)
+        pairs = zip(facts, splits_of(equation.invars, self._rows_of_whole), strict=True)
+        operands = [fact if type(fact) is Split else of_whole for fact, of_whole in pairs]
+        split = self._propagation.results(equation, operands)[number]
+        return split if split and split.axis == axis else None
 
     def _reduction(self, equation: JaxprEqn, twin: JaxprEqn, number: int) -> Reduction | None:
         """Returns the reduction over the examples that a result is, or None for any other."""
@@ -191,16 +208,39 @@ class Alone:
         self._add_twin_up_to(equation)
         twin = self._twin_of(equation)
         phases = self._phases
-        for result, own in zip(equation.outvars, twin.outvars if twin else (), strict=False):
+        if self._reads_row_numbers(equation, twin):
+            self._numbered.update(result for result in equation.outvars if not is_float(result))
+        if twin is None:
+            return
+        for number, (result, own) in enumerate(zip(equation.outvars, twin.outvars, strict=True)):
             fact = phases.proof.fact(result)
-            if not _differing_axes(result, own) or (rows := self._rows_of(result, own)) is None:
+            if (axis := self._axis_of_rows(result, own)) is None:
                 continue
-            if type(fact) is Split and fact.axis == rows.axis:
+            if type(fact) is Split and fact.axis == axis and result not in self._numbered:
                 self._link(Value(result, fact), Value(own, None))
             elif fact is None and result in phases.of_data and result not in phases.trained:
-                self._link(Value(result, rows), Value(own, None))
-                if jnp.issubdtype(result.aval.dtype, jnp.signedinteger):  # type: ignore[attr-defined]
-                    self._row_numbers.add(own)  # it may be a permutation of the batch
+                self._offer_whole(result, own, axis, self._rows_of(equation, twin, number))
+
+    def _offer_whole(self, result: Var, own: Var, axis: int, rows: Split | None) -> None:
+        """Gives the twin its `rows` of data or noise that are computed for the whole batch."""
+        if rows is not None:
+            self._rows_of_whole[result] = rows
+        elif result in self._phases.of_batch:
+            self._need_whole_batch.add(own)
+        # Noise belongs to no example yet, so any division of it is right.
+        consecutive = Split(axis, shape(result)[axis] // self._count)
+        self._link(Value(result, rows or consecutive), Value(own, None))
+        if jnp.issubdtype(shape_of(result).dtype, jnp.signedinteger):
+            self._need_whole_batch.add(own)  # it may be a permutation of the batch
+            self._numbered.add(result)
+
+    def _reads_row_numbers(self, equation: JaxprEqn, twin: JaxprEqn | None) -> bool:
+        """Returns whether an equation counts the rows, or reads integers that may do so."""
+        if any(_is_integer(v) and v in self._numbered for v in variables(equation.invars)):
+            return True
+        if twin is None:
+            return equation.primitive.name == "iota"
+        return _counts_rows(equation, twin)
 
     def _twin_of(self, equation: JaxprEqn) -> JaxprEqn | None:
         position = self._positions.get(id(equation))
@@ -256,6 +296,26 @@ def _positions_in_twin(whole: Sequence[JaxprEqn], twin: Sequence[JaxprEqn]) -> d
 def _differing_axes(atom: Atom, twin: Atom) -> list[int]:
     pairs = enumerate(zip(shape(atom), shape(twin), strict=True))
     return [axis for axis, (whole, own) in pairs if whole != own]
+
+
+def _is_integer(atom: Atom) -> bool:
+    return jnp.issubdtype(shape_of(atom).dtype, jnp.integer)
+
+
+def _counts_rows(equation: JaxprEqn, twin: JaxprEqn) -> bool:
+    """Returns whether an equation or its body has `arange(n)`, or an integer that depends on n."""
+    if equation.primitive is not twin.primitive:
+        return True
+    if equation.primitive.name == "iota":
+        axis = equation.params["dimension"]
+        return equation.params["shape"][axis : axis + 1] != twin.params["shape"][axis : axis + 1]
+    for operand, own in zip(equation.invars, twin.invars, strict=False):
+        if not (isinstance(operand, Literal) and isinstance(own, Literal)):
+            continue
+        if _is_integer(operand) and not np.array_equal(operand.val, own.val):
+            return True
+    bodies = zip(jaxprs_in_params(equation.params), jaxprs_in_params(twin.params), strict=False)
+    return any(any(map(_counts_rows, body.eqns, own.eqns)) for body, own in bodies)
 
 
 def _unchanged(operands: list[jax.Array], _: Part) -> list[jax.Array]:
