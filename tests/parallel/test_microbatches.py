@@ -264,8 +264,69 @@ def test_a_large_assembled_value_gets_a_note():
     w, x = jnp.ones((2, 1024)), jnp.ones((1024, 2))
     sharded = research.shard(loss, w, x, mesh={}, microbatches=2)
     jax.eval_shape(sharded.value_and_grad, w, x)
-    [note] = sharded.notes
+    note, second_pass = sharded.notes
+    assert "forward twice" in second_pass.text and __file__ in second_pass.place
     assert "[1024, 1024] of 4 MB is assembled" in note.text and __file__ in note.place
+
+
+def test_gradients_of_bfloat16_weights_are_summed_in_float32():
+    """In bfloat16, 256 + 1 is 256."""
+    w, x = jnp.ones((1, 1), "bfloat16"), np.ones((512, 1), "f4")
+    sharded = research.shard(lambda w, x: (x @ w).sum(), w, x, mesh={}, microbatches=512)
+    _, gradient = sharded.value_and_grad(w, x)
+    assert (gradient.dtype, gradient.item()) == (w.dtype, 512)
+
+
+@pytest.mark.parametrize("zero", [1, 3])
+def test_rows_of_any_dtype_return_in_their_order(zero):
+    def loss(blocks, batch, key):
+        x = network(blocks[:1], batch["x"])
+        signs = jnp.sign(x)
+        return x.mean(), (x, x.max(0), signs.astype("int4"), signs.astype("float8_e4m3fn"))
+
+    options = {"mesh": {"data": 2, "fsdp": 2}, "zero": zero, "microbatches": 2, "has_aux": True}
+    both = computed(loss, **options)[0], plain(loss, has_aux=True)
+    assert_close(*jax.tree.map(lambda array: np.asarray(array, "f4"), both))
+
+
+def gates(h):
+    top, chosen = jax.lax.top_k(h, 2)
+    return jnp.zeros_like(h).at[jnp.arange(len(h))[:, None], chosen].set(jax.nn.softmax(top))
+
+
+def doubled_maximum(h):
+    return h.at[np.arange(len(h)), h.argmax(1)].add(h.max(1))
+
+
+def by_offsets(h):
+    return h * h.ravel()[h.argmax(1) + HIDDEN * jnp.arange(len(h))][:, None]
+
+
+def by_columns(h):
+    return h * jnp.take(h.T, len(h) * h.argmax(1) + np.arange(len(h)))[:, None]
+
+
+@pytest.mark.parametrize("layer", [gates, doubled_maximum, by_offsets, by_columns])
+def test_a_microbatch_indexes_its_rows_by_its_own_numbers(layer, capsys):
+    def loss(blocks, batch, key):
+        return ((network(blocks, batch["x"], layer) - batch["y"]) ** 2).mean()
+
+    found, rows = computed(loss)
+    assert_close(found, plain(loss))
+    assert rows < ROWS // 2
+    # An offset could reach into the next row, so only the scatters have a proof.
+    assert ("may mix" in capsys.readouterr().err) == (layer in (by_offsets, by_columns))
+
+
+def test_rows_that_an_unknown_kernel_has_flattened_meet_their_own_targets():
+    def loss(blocks, batch, key):
+        h = jax.lax.stop_gradient(batch["x"] @ blocks[0]["up"])
+        stacked = jax.ShapeDtypeStruct((2 * len(h), HIDDEN), h.dtype)
+        views = jax.pure_callback(lambda h: np.concatenate([h, np.abs(h)]), stacked, h)
+        outputs = (views @ blocks[0]["down"]).reshape(2, -1, WIDTH)
+        return ((outputs - batch["y"]) ** 2).mean()
+
+    assert_close(computed(loss)[0], plain(loss))
 
 
 # What each microbatch computes alone --------------------------------------------------------------

@@ -6,9 +6,10 @@ instead, once after the last microbatch. `scattered_once` is for stages 1 and 2 
 each device a shard of any such sum.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import compress
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,9 +17,9 @@ from jax.flatten_util import ravel_pytree
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
-from research.parallel.pipelines.pipeline import Batch, add_gradient, at
+from research.parallel.pipelines.pipeline import Batch, add_gradient, at, empty_sums, zeros
 from research.parallel.spmd.fsdp import placed_like, whole_parameters
-from research.parallel.spmd.layout import axes_of_dimension, into_microbatches
+from research.parallel.spmd.layout import axes_of_dimension, from_microbatches, into_microbatches
 from research.parallel.spmd.mesh import sum_of_devices, summable
 
 Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Tree, Tree]]]
@@ -30,6 +31,32 @@ GradientFunction = Callable[[Tree, Tree, Batch], Gradient]
 
 LARGEST_IN_BUCKET = 2**18
 """Number of values above which copying an array costs more than a message of its own."""
+
+
+class ByExample(NamedTuple):
+    """A part of a report that is joined and not summed, so each device keeps its own rows."""
+
+    rows: jax.Array
+    """[examples, ...]"""
+
+
+def _is_by_example(node: Tree) -> bool:
+    return isinstance(node, ByExample)
+
+
+def sums_and_rows(report: Tree) -> tuple[Tree, list[jax.Array]]:
+    """Returns a `report` whose parts `ByExample` are empty, and their rows."""
+    nodes, structure = jax.tree.flatten(report, _is_by_example)
+    sums = [jax.tree.map(lambda _: None, node) if _is_by_example(node) else node for node in nodes]
+    return jax.tree.unflatten(structure, sums), jax.tree.leaves([*filter(_is_by_example, nodes)])
+
+
+def with_rows(sums: Tree, rows: Iterable[jax.Array]) -> Tree:
+    """Inverts `sums_and_rows`."""
+    remaining = map(ByExample, rows)
+    return jax.tree.map(
+        lambda node: next(remaining) if _is_by_example(node) else node, sums, is_leaf=_is_by_example
+    )
 
 
 def batch_gradient(objective: Objective, parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
@@ -53,25 +80,27 @@ def accumulated_gradient(
     must be false for a model or a loss that needs complete microbatches. `in_bucket` makes that
     reduction a `bucketed_sum`.
     """
-    manual_axes = {"data"} if by_device else set()
 
-    def sum_gradients(parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
+    def over_microbatches(parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:
         gradient = partial(batch_gradient, objective, parameters)
-        gradients, (sums, buffers) = _accumulated(gradient, buffers, batch, microbatches)
-        if manual_axes:
-            add = bucketed_sum if in_bucket else sum_of_devices
-            gradients, sums = add((gradients, sums), "data")
-        return gradients, (sums, buffers)
+        return _accumulated(gradient, buffers, batch, microbatches)
 
-    if not manual_axes:
-        return sum_gradients(parameters, buffers, batch)
-    return jax.shard_map(
-        sum_gradients,
+    def of_device(*arguments: Tree) -> Tree:
+        gradients, (report, buffers) = over_microbatches(*arguments)
+        sums, rows = sums_and_rows(report)
+        add = bucketed_sum if in_bucket else sum_of_devices
+        return add((gradients, sums), "data"), buffers, rows
+
+    if not by_device:
+        return over_microbatches(parameters, buffers, batch)
+    (gradients, sums), buffers, rows = jax.shard_map(
+        of_device,
         in_specs=(P(), P(), P("data")),
-        out_specs=P(),
-        axis_names=manual_axes,
+        out_specs=(P(), P(), P("data")),
+        axis_names={"data"},
         check_vma=False,
     )(parameters, buffers, batch)
+    return gradients, (with_rows(sums, rows), buffers)
 
 
 def bucketed_sum(tree: Tree, axis: str) -> Tree:
@@ -97,19 +126,20 @@ def _accumulated(
     if microbatches == 1:
         return gradient(buffers, batch)
     split_batch = jax.tree.map(lambda rows: into_microbatches(rows, microbatches), batch)
-    shapes = jax.eval_shape(lambda rows: gradient(buffers, rows), at(split_batch, 0))
-    gradients, (sums, _) = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
+    shapes, (report, _) = jax.eval_shape(lambda rows: gradient(buffers, rows), at(split_batch, 0))
+    sums, _ = sums_and_rows(report)
 
-    def accumulate(carry: tuple[Tree, Tree], rows: Batch) -> tuple[tuple[Tree, Tree], None]:
+    def accumulate(carry: tuple[Tree, Tree], part: Batch) -> tuple[tuple[Tree, Tree], Tree]:
         total, buffers = carry
-        gradients, (sums, buffers) = gradient(buffers, rows)
+        gradients, (report, buffers) = gradient(buffers, part)
+        sums, rows = sums_and_rows(report)
         with jax.named_scope("accumulation"):
-            return (jax.tree.map_with_path(add_gradient, total, (gradients, sums)), buffers), None
+            return (jax.tree.map_with_path(add_gradient, total, (gradients, sums)), buffers), rows
 
-    ((gradients, sums), buffers), _ = jax.lax.scan(
-        accumulate, ((gradients, sums), buffers), split_batch
-    )
-    return gradients, (sums, buffers)
+    start = empty_sums(shapes), zeros(sums)
+    ((gradients, sums), buffers), rows = jax.lax.scan(accumulate, (start, buffers), split_batch)
+    gradients = jax.tree.map(lambda total, like: total.astype(like.dtype), gradients, shapes)
+    return gradients, (with_rows(sums, map(from_microbatches, rows)), buffers)
 
 
 def scattered_gradient(
@@ -145,19 +175,22 @@ def scattered_once(
     mesh = jax.sharding.get_abstract_mesh()
     axes = tuple(axis for axis in ("data", "fsdp") if mesh.shape[axis] > 1)
 
-    def of_device(*arguments: Tree) -> Gradient:
+    def of_device(*arguments: Tree) -> Tree:
         with whole_parameters():
-            gradients, (sums, buffers) = gradient(*arguments)
-        return jax.tree.map(lambda g: g[None], gradients), (jax.lax.psum(sums, axes), buffers)
+            gradients, (report, buffers) = gradient(*arguments)
+        sums, rows = sums_and_rows(report)
+        parts = jax.tree.map(lambda g: g[None], gradients)  # [data × fsdp, ...] outside
+        return (parts, rows), (jax.lax.psum(sums, axes), buffers)
 
-    parts, rest = jax.shard_map(  # [data × fsdp, ...]
+    (parts, rows), (sums, buffers) = jax.shard_map(
         of_device,
         in_specs=(P(), P(), P(axes)),
         out_specs=(P(axes), P()),
         axis_names={*axes},
         check_vma=False,
     )(parameters, others, batch)
-    return jax.tree.map(partial(_scattered_sum, axes), parts, shards), rest
+    gradients = jax.tree.map(partial(_scattered_sum, axes), parts, shards)
+    return gradients, (with_rows(sums, rows), buffers)
 
 
 def _scattered_sum(

@@ -19,7 +19,8 @@ The parameters are nested dicts with their layers in stacks. See `layer_stacks/`
 
     shared     the weights outside of the repeated layers, such as the embedding and the head
     terms      the scalars whose sum is differentiated
-    report     any other results, such as a count of tokens; they are summed over the batch too
+    report     any other results, such as a count of tokens; they are summed over the batch too,
+               except for those `ByExample`
     buffers    state without a gradient, as of BatchNorm; a microbatch passes it to the next one
 
 "Stage" has two meanings. `zero` is the stage of ZeRO, and `stages` are those of a pipeline.
@@ -41,6 +42,8 @@ from research.parallel.gradients.accumulation import (
     accumulated_gradient,
     scattered_gradient,
     scattered_once,
+    sums_and_rows,
+    with_rows,
 )
 from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, with_rewrites
 from research.parallel.jaxprs.side_effects import manual_callbacks
@@ -53,7 +56,7 @@ from research.parallel.rewrites.local_examples import with_local_examples
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.user_cudnn import local_attention
 from research.parallel.spmd.fsdp import gather_once, whole_parameters
-from research.parallel.spmd.layout import into_microbatches, is_split
+from research.parallel.spmd.layout import from_microbatches, into_microbatches, is_split
 from research.parallel.spmd.mesh import platform
 
 
@@ -159,7 +162,8 @@ def summed_report(report_of: Callable[[Batch], Tree], batch: Batch, microbatches
     if microbatches == 1:
         return report_of(batch)
     parts = jax.tree.map(lambda rows: into_microbatches(rows, microbatches), batch)
-    return jax.tree.map(partial(jnp.sum, axis=0), jax.lax.map(report_of, parts))
+    terms, rows = sums_and_rows(jax.lax.map(report_of, parts))
+    return with_rows(jax.tree.map(partial(jnp.sum, axis=0), terms), map(from_microbatches, rows))
 
 
 @dataclass(frozen=True)

@@ -3,10 +3,10 @@
     loss = Σ_i m_i · ℓ_i(w) / Σ_i m_i + λ·|w|²    →    s = Σ_i m_i · ℓ_i(w)         in the parts
                                                       loss = s / Σ_i m_i + λ·|w|²    after them
 
-Microbatches, stages and devices can only add. So each share is encoded as a term of a sum: rows and
-extremes stand among zeros, at the numbers of their rows. A part differentiates the products of its
-shares and their cotangents. These are known in advance if the loss is linear in the shares, and
-otherwise after a first forward pass.
+The rows of the parts are joined, and stay on their devices. So are extremes, with a copy for each
+row. A pipeline can only add, so there the rows stand among zeros. A part differentiates the
+products of its shares and their cotangents. These are known in advance if the loss is linear in the
+shares, and otherwise after a first forward pass.
 """
 
 import math
@@ -23,11 +23,13 @@ from research.base import Tree
 from research.parallel.dimensions.execution import keeps_its_mesh, run
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
-from research.parallel.dimensions.steps import Fact, Part, whole_program, with_derivative
+from research.parallel.dimensions.steps import Fact, Part, variables, whole_program, with_derivative
+from research.parallel.gradients.accumulation import ByExample
 from research.parallel.jaxprs.rewriting import Note, place_of, pruned
 from research.parallel.microbatches.phases import Plan, work_of
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pipeline import on_current_mesh
+from research.parallel.spmd.layout import partition_spec
 
 Arrays = list[jax.Array]
 EXTREMES = {Reduction.MAX: jnp.max, Reduction.MIN: jnp.min}
@@ -77,6 +79,11 @@ class _Share:
     def is_key(self) -> bool:
         return jnp.issubdtype(self.dtype, jax.dtypes.prng_key)
 
+    @property
+    def has_rows(self) -> bool:
+        """Whether its total has a row for each example."""
+        return self.form not in (None, Reduction.SUM)
+
     def summable(self, value: jax.Array, size: int) -> jax.Array:
         """Returns the value of a part with `size` rows, which come first, in the type of a sum."""
         if isinstance(self.form, Split):
@@ -85,19 +92,23 @@ class _Share:
             return jax.random.key_data(value)
         is_inexact = jnp.issubdtype(self.dtype, jnp.inexact) or self.divisor > 1
         least = jnp.float32 if is_inexact else jnp.uint8
+        if self.dtype.itemsize == 1 and self.dtype != bool:  # JAX promotes no float8 or int4
+            return jnp.asarray(value).astype(least if is_inexact else jnp.int16)
         return jnp.asarray(value).astype(jnp.promote_types(self.dtype, least))
 
     def term(self, summable: jax.Array, rows: jax.Array) -> jax.Array:
-        """Returns what a part with these `rows` adds to the total."""
+        """Returns what a part with these `rows` adds to the total, or its rows of the total."""
         if self.form is Reduction.SUM:
             return summable
         if self.form is None:  # all parts have the same value
             return jnp.where(rows[0] == 0, summable, 0)
         sizes = summable.shape[1:] if isinstance(self.form, Split) else summable.shape
-        return jnp.zeros((self.count, *sizes), summable.dtype).at[rows].set(summable)
+        return jnp.broadcast_to(summable, (len(rows), *sizes))
 
     def value(self, total: jax.Array) -> jax.Array:
         """Returns the variable's value, given the `total` of all terms."""
+        if self.has_rows:
+            total = _on_their_devices(total)
         if self.is_key:
             total = jax.random.wrap_key_data(total, dtype=self.dtype)  # type: ignore[arg-type]
         if isinstance(self.form, Split):
@@ -118,10 +129,21 @@ class _Share:
         return jnp.zeros_like(jax.eval_shape(of_all, whole))
 
 
+def _on_their_devices(rows: jax.Array) -> jax.Array:
+    """Returns `rows` [examples, ...], split like the batch. XLA shards their other dimensions."""
+    mesh = jax.sharding.get_abstract_mesh()
+    [axes] = partition_spec(("batch",), rows.shape[:1], mesh, strict=False)
+    if axes is None:
+        return rows
+    others = [jax.P.UNCONSTRAINED] * (rows.ndim - 1)
+    return jax.lax.with_sharding_constraint(rows, jax.P(axes, *others))
+
+
 class BatchSums:
     """The three phases of `loss(weights, batch, others)`, whose first result is the loss."""
 
-    def __init__(self, request: Request, plan: Plan):
+    def __init__(self, request: Request, plan: Plan, has_stages: bool):
+        self._has_stages = has_stages
         self._request = request
         self._plan = plan
         self._mesh = jax.sharding.get_abstract_mesh()
@@ -146,7 +168,7 @@ class BatchSums:
 
     def of_part(
         self, weights: Tree, others: Tree, given: ForParts, cotangents: ForParts, rows: jax.Array
-    ) -> tuple[Arrays, Arrays]:
+    ) -> tuple[Arrays, list[jax.Array | ByExample]]:
         """Returns the terms to differentiate for these `rows`, and the terms of the totals."""
         count = self._plan.count
         inputs = jax.tree.leaves((weights, others))
@@ -159,12 +181,18 @@ class BatchSums:
         objective = []
         terms = []
         for share, value, cotangent in zip(self._shares, values, cotangents.joined(), strict=True):
-            summable = share.summable(value, len(rows))
-            terms.append(jax.lax.stop_gradient(share.term(summable, rows)))
+            term = share.term(share.summable(value, len(rows)), rows)
+            terms.append(self._reported(share, jax.lax.stop_gradient(term), rows))
             if cotangent is not None:
-                own = summable if isinstance(share.form, Split) else share.term(summable, rows)
-                objective.append(jnp.sum(cotangent * own).real)
+                objective.append(jnp.sum(cotangent * term).real)
         return objective, terms
+
+    def _reported(self, share: _Share, term: jax.Array, rows: jax.Array) -> jax.Array | ByExample:
+        if not share.has_rows:
+            return term
+        if self._has_stages:
+            return jnp.zeros((share.count, *term.shape[1:]), term.dtype).at[rows].set(term)
+        return ByExample(_on_their_devices(term))
 
     def _plan_here(self) -> Plan:
         """Returns the plan for the current mesh, whose stages and devices may be manual."""
@@ -204,6 +232,13 @@ class BatchSums:
         found = iter(jax.grad(self._loss)([*compress(totals, flags)], flags, arguments, totals))
         forms = [share.form for share in self._shares]
         return ForParts.of([next(found) if flag else None for flag in flags], forms)
+
+    @property
+    def place_of_loss(self) -> str | None:
+        """The user's first line that reads what the parts return."""
+        shares = {share.variable for share in compress(self._shares, self._has_cotangent)}
+        after = (step.equation for step in self._plan.after.steps)
+        return next((place_of(each) for each in after if shares & {*variables(each.invars)}), None)
 
     def is_linear(self) -> bool:
         """Returns whether the `cotangents` are the same for all totals, unlike those of a root."""

@@ -91,7 +91,8 @@ class Settings:
         if len(sizes) != 1 or () in sizes:
             raise UserError(
                 f"the batch has the shapes {jax.tree.map(jnp.shape, batch)}, but all its arrays "
-                "need the examples first: pass the others as further arguments of the loss"
+                "need the examples first: pass the others as further arguments of the loss, or "
+                "for packed graphs, stack one pack for each device and `jax.vmap` over the packs"
             )
         [(size,)] = sizes
         divisors = {"replica": replicas}

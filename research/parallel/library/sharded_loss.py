@@ -56,6 +56,10 @@ from research.parallel.spmd.layout import constrain, num_parts
 ALONE = "each microbatch computes what may mix examples as if it were the batch"
 """The note of a loss whose layers mix examples, as BatchNorm does."""
 
+SECOND_PASS = (
+    "the network runs forward twice, because the loss is not linear in what the microbatches return"
+)
+
 OfPart = Callable[[list[jax.Array], Batch, Others], tuple[Tree, Tree]]
 """`of_part(weights, part, others)` returns the terms to differentiate, and a report. Both are
 summed over the parts. A part has its `examples`, and the numbers of their `rows` in the batch."""
@@ -156,7 +160,7 @@ class ShardedLoss:
         """Runs the loss before, in and after the microbatches, as the `plan` divides it."""
         if plan.alone_from is not None:
             self._tell_of_mixing(plan.alone_from)
-        sums = BatchSums(request, plan)
+        sums = BatchSums(request, plan, has_stages=self.stages is not None)
         add_notes(self.notes, sums.notes())
         given = sums.given(*arguments)  # what the parts read of all that runs before them
         frozen = self.frozen_layers(arguments.others)
@@ -183,11 +187,14 @@ class ShardedLoss:
             by_row = jax.tree.map(_sharded_as_batch, (given.by_row, cotangents.by_row))
             model = self._summed_function(of_part, frozen, is_separable)
             batch = _with_row_numbers(by_row, plan.count)
-            return self._sum(model, arguments.weights, batch, backward, is_separable)
+            report, gradients = self._sum(model, arguments.weights, batch, backward, is_separable)
+            return Outcome(jax.tree.leaves(report), gradients)
 
         if backward and sums.is_linear():
             totals = sums.zeros()  # the cotangents are the same for any totals
         else:  # the totals are the result, or the cotangents need them, as for a contrastive loss
+            if backward:
+                add_notes(self.notes, [Note(SECOND_PASS, sums.place_of_loss, is_replaced=False)])
             totals = over_parts(sums.no_cotangents(), backward=False).result
         if not backward:
             return Outcome(sums.finish(*arguments, totals), [])

@@ -173,7 +173,12 @@ def zeros(shapes: Tree) -> Tree:
 
 def empty_sums(parameters: Tree) -> Tree:
     """Returns zeros like `parameters`, with at least 32 bits, to which gradients are added."""
-    return jax.tree.map(lambda w: jnp.zeros(w.shape, jnp.promote_types(w.dtype, "f4")), parameters)
+    return jax.tree.map(lambda w: jnp.zeros(w.shape, dtype_of_sum(w.dtype)), parameters)
+
+
+def dtype_of_sum(dtype: jnp.dtype) -> jnp.dtype:
+    """Returns the dtype in which floats are summed. JAX promotes no float8 by itself."""
+    return dtype if dtype.itemsize >= 4 else jnp.dtype(jnp.float32)
 
 
 def at(tree: Tree, index: jax.Array | int | tuple[int, ...]) -> Tree:
@@ -197,6 +202,7 @@ def add(first: Tree | None, second: Tree) -> Tree:
 def add_gradient(path: KeyPath, total: jax.Array, term: jax.Array) -> jax.Array:
     """Returns `total` with the gradient of one more microbatch. An `OVERWRITTEN` variable keeps the
     largest one, so that a scale fits all microbatches."""
+    term = jnp.asarray(term, total.dtype)
     if jax.tree_util.DictKey(OVERWRITTEN) in path:
         return jnp.where(abs(term) > abs(total), term, total)
     return total + term

@@ -431,6 +431,11 @@ def into_microbatches(rows: jax.Array, microbatches: int) -> jax.Array:
     return split.swapaxes(0, 1)
 
 
+def from_microbatches(stack: jax.Array) -> jax.Array:
+    """Inverts `into_microbatches`."""
+    return jax.lax.collapse(stack.swapaxes(0, 1), 0, 2)
+
+
 @dataclass(frozen=True)
 class BatchLayout:
     """The sharded rows of a batch. A row is one example, or the batch of one client or member."""

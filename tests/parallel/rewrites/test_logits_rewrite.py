@@ -23,6 +23,7 @@ from tests.own_models.axes import (
     token_batch,
 )
 from tests.own_models.test_unedited_attention import Net
+from tests.parallel.test_microbatches import clipped
 
 SIZE = 12  # of the tokens and of the vocabulary, so that a wrong axis fits
 by_optax = optax.softmax_cross_entropy_with_integer_labels
@@ -46,6 +47,14 @@ def ours(z, targets):
     return jnp.stack(jax.tree.leaves(totals)) / targets.size
 
 
+def with_accuracy(z, targets, mask):
+    return (by_optax(z, targets) * mask).mean() + ((z.argmax(-1) > targets) * mask).mean()
+
+
+def distilled(student, teacher):
+    return optax.softmax_cross_entropy(student, jax.nn.softmax(teacher))
+
+
 REPLACED = {
     "optax": of_logits(by_optax),
     "log_softmax": of_logits(picked),
@@ -64,6 +73,13 @@ REPLACED = {
     "by position": lambda x, w, b, t: by_optax(x @ w * b[:, None], t),
     "penalty": of_logits(with_penalty_first),
     "negative labels": of_logits(lambda z, t: jnp.nan_to_num(picked(z, 3 * t - 20))),
+    "masked mean": of_logits(lambda z, t: (by_optax(z, t) * (t > 2)).sum() / (t > 2).sum()),
+    "mean of means": of_logits(lambda z, t: (by_optax(z, t).sum(1) / t.sum(1) + 1).mean()),
+    "learned mask": lambda x, w, b, t: with_accuracy(x @ w, t, mask=b),
+    "by example": of_logits(lambda z, t: jax.nn.log_sigmoid(by_optax(z, t).mean(1)).sum()),
+    "clipped gradient": of_logits(lambda z, t: clipped(by_optax(z, t)).mean()),
+    "distilled": lambda x, w, b, t: distilled(x @ w, x**2 @ w[::-1]).mean(),
+    "distilled by token": lambda x, w, b, t: distilled(x @ w, x**2 @ w),
 }
 LEFT = {
     "returned": of_logits(lambda z, t: by_optax(z, t)[..., None] + z),
@@ -139,6 +155,30 @@ def test_the_backward_pass_reuses_the_normalizer_of_our_loss():
 
     program = jax.jit(jax.value_and_grad(in_chunks)).lower(jnp.ones((4, SIZE))).as_text()
     assert program.count("applies stablehlo.maximum") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "matmuls"),
+    [("masked mean", 3), ("mean of means", 3), ("ours", 3), ("distilled", 6), ("by example", 4)],
+)
+def test_only_a_loss_that_is_no_sum_over_tokens_computes_its_head_twice(name, matmuls):
+    """A head has one matmul forward, and two backward."""
+
+    def in_chunks(x, w):
+        loss = partial(REPLACED[name], x, w, jnp.ones(SIZE), jnp.ones((2, SIZE), int))
+        return call_rewritten(loss, replacing("head", partial(find_head, 50), [])).sum()
+
+    gradient = jax.jit(jax.value_and_grad(in_chunks, (0, 1)))
+    program = gradient.lower(jnp.ones((2, SIZE, 4)), jnp.ones((4, SIZE))).as_text()
+    assert program.count("stablehlo.dot_general") == matmuls
+
+
+def test_a_loss_in_one_pass_takes_a_shorter_last_chunk_on_a_mesh():
+    def loss(x, w, b, t):
+        return by_optax((jnp.einsum("btd,vd->btv", x, w.T) + b)[:, :-1], t[:, 1:]).mean()
+
+    with jax.set_mesh(MeshConfig(data=1, fsdp=2, tensor=4).build()):
+        assert compare(loss, 17, (find_sliced_head, find_head)) == [True, True]
 
 
 def test_only_the_logits_of_one_device_count():
