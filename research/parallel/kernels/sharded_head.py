@@ -110,8 +110,14 @@ def entries_at_labels(gather: JaxprEqn, logits: jax.Array, labels: jax.Array) ->
     """Returns the result of a `gather` that `has_one_label_each`, in the shape of the tokens."""
     is_chosen, is_in_range = _mask_of_labels(gather, logits, labels)
     entries = summable(jnp.where(is_chosen, logits, 0)).sum(-1).astype(logits.dtype)
+    return as_gathered(gather, entries, is_in_range)
+
+
+def as_gathered(gather: JaxprEqn, entries: jax.Array, is_in_range: jax.Array) -> jax.Array:
+    """Returns the result of a `gather`, given the `entries` at its `nearest_indices`."""
     if gather.params["mode"] == GatherScatterMode.FILL_OR_DROP:
-        return jnp.where(is_in_range, entries, jnp.array(gather.params["fill_value"], logits.dtype))
+        fill = jnp.full_like(entries, gather.params["fill_value"])
+        return jnp.where(is_in_range, entries, fill)
     # JAX reads the nearest entry for a label out of range, but drops its gradient.
     return jnp.where(is_in_range, entries, jax.lax.stop_gradient(entries))
 
@@ -129,7 +135,14 @@ def _mask_of_labels(
     lookup: JaxprEqn, logits: jax.Array, labels: jax.Array
 ) -> tuple[jax.Array, jax.Array]:
     """Returns the nearest entry to each label as a mask, and whether the label means that entry."""
-    labels = labels.reshape(logits.shape[:-1])
-    nearest = jnp.clip(labels.astype(int), 0, logits.shape[-1] - 1)
-    clips = lookup.params["mode"] == GatherScatterMode.CLIP
-    return jnp.arange(logits.shape[-1]) == nearest[..., None], (labels == nearest) | clips
+    *tokens, vocabulary = logits.shape
+    nearest, is_in_range = nearest_indices(lookup, labels.reshape(tokens), vocabulary)
+    return jnp.arange(vocabulary) == nearest[..., None], is_in_range
+
+
+def nearest_indices(lookup: JaxprEqn, indices: jax.Array, size: int) -> tuple[jax.Array, jax.Array]:
+    """Returns `indices` clipped to an axis of this `size`, and where a `lookup` means these."""
+    nearest = jnp.clip(indices.astype(int), 0, size - 1)
+    if lookup.params["mode"] == GatherScatterMode.CLIP:
+        return nearest, jnp.ones_like(nearest, bool)
+    return nearest, indices == nearest

@@ -11,6 +11,7 @@ A weight gets no constraint itself. A loop over layers would save its gathered c
 pass, whereas XLA gathers it again there.
 """
 
+import math
 from collections.abc import Sequence
 from functools import cache
 
@@ -22,7 +23,7 @@ from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.propagation import Places, Propagation, Splits, splits_of
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.splits import Split
+from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float, rewritten_program
 from research.parallel.kernels.embedding_lookup import is_in_own_module
@@ -51,8 +52,11 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
         return examples.bodies(call, operands).get(body, {})
 
     @cache
-    def stated_in(body: Jaxpr, around: Nesting) -> set[Var]:
-        return _stated_otherwise(body, places_in(body, around))
+    def wanted_in(body: Jaxpr, around: Nesting) -> Places:
+        places = places_in(body, around)
+        stated = _stated_otherwise(body, places)
+        places = _with_noise(body, places, examples.count)
+        return {variable: split for variable, split in places.items() if variable not in stated}
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         if equation.primitive.name not in READ_WEIGHTS or not is_in_own_module(nesting):
@@ -60,12 +64,10 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
         if jax_internals.mesh_of(equation) != examples.mesh:
             return None  # the user's explicit axes or `shard_map` decide
         body, _ = nesting[-1]
-        places = places_in(body, nesting[:-1])
+        places = wanted_in(body, nesting[:-1])
         [result] = equation.outvars
-        if result not in places or result in stated_in(body, nesting[:-1]):
-            return None
         operands = splits_of(equation.invars, places)
-        if not _has_weights_to_gather(equation, operands):
+        if result not in places or not _should_gather_weights(equation, operands):
             return None
 
         def constrained(*arrays: jax.Array) -> jax.Array:
@@ -110,7 +112,8 @@ class _Examples(Propagation):
         spec = getattr(equation.params["sharding"], "spec", jax.P())
         stated = self._as_stated(equation.outvars[0], spec)
         if stated is None:
-            return [split if split.axis in equation.params["unconstrained_dims"] else None]
+            is_left_open = split.axis < len(spec) and spec[split.axis] is jax.P.UNCONSTRAINED
+            return [split if is_left_open else None]
         return [split if stated.axis == split.axis else None]
 
     def _as_stated(self, variable: Var, spec: jax.P) -> Split | None:
@@ -133,10 +136,32 @@ def _stated_otherwise(program: Jaxpr, places: Places) -> set[Var]:
     return stated
 
 
-def _has_weights_to_gather(equation: JaxprEqn, operands: Splits) -> bool:
-    for operand, split in zip(equation.invars, operands, strict=True):
-        rank = len(shape(operand))
-        may_be_experts = rank > 2 and is_split("expert")  # they stay, and receive their tokens
-        if split is None and is_float(operand) and rank > 1 and not may_be_experts:
-            return True
-    return False
+def _with_noise(program: Jaxpr, places: Places, count: int) -> Places:
+    """Adds the values that meet the examples row by row without depending on them, such as the
+    embedded times of a diffusion model."""
+    decided = set(places)
+    for equation in program.eqns:
+        is_stated = equation.primitive.name == "sharding_constraint"
+        if is_stated or not decided.isdisjoint(variables(equation.invars)):
+            decided.update(equation.outvars)
+    places = dict(places)
+    for equation in reversed(program.eqns):
+        results = splits_of(equation.outvars, places)
+        if any(results) and (forms := divide(equation, count, results=results)):
+            for operand, form in zip(equation.invars, forms.operands, strict=True):
+                if isinstance(operand, Var) and operand not in decided and isinstance(form, Split):
+                    places.setdefault(operand, form)
+    return places
+
+
+def _should_gather_weights(equation: JaxprEqn, operands: Splits) -> bool:
+    """Returns whether one operand has no examples, and is smaller than those of all devices. For a
+    few rows of a huge table, XLA may rightly send the rows."""
+    whole = [atom for atom, split in zip(equation.invars, operands, strict=True) if split is None]
+    if len(whole) != 1 or not is_float(whole[0]):
+        return False
+    [weights] = whole
+    if len(shape(weights)) > 2 and is_split("expert"):
+        return False  # experts stay, and receive their tokens
+    activations = (atom for atom in (*equation.invars, *equation.outvars) if atom is not weights)
+    return math.prod(shape(weights)) <= sum(math.prod(shape(atom)) for atom in activations)

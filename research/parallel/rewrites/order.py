@@ -11,11 +11,13 @@ from research.base import Tree
 from research.parallel.compiling.checked_programs import Compilation
 from research.parallel.jaxprs.rewriting import Note, Rewrite, with_rewrites
 from research.parallel.rewrites.attention import AttentionOptions, find_attention
+from research.parallel.rewrites.embeddings import sharded_embeddings
 from research.parallel.rewrites.experts import with_local_experts
 from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.one_hot_experts import with_sent_tokens
 from research.parallel.rewrites.patterns import Find, replacing
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
+from research.parallel.spmd.layout import is_split
 from research.parallel.spmd.mesh import platform
 
 MAX_LOGITS = 2**29
@@ -87,6 +89,11 @@ def _one_hot_experts(settings: RewriteSettings, notes: list[Note]) -> Rewrite | 
     return with_sent_tokens(notes) if settings.experts and _devices_along("expert") > 1 else None
 
 
+def _embeddings(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    is_split_twice = is_split("vocab") and is_split("embed")
+    return sharded_embeddings if settings.max_logits and is_split_twice else None
+
+
 def _sliced_head(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
     if not settings.max_logits:
         return None
@@ -119,6 +126,7 @@ REWRITES = (
     Row(_one_hot_experts),
     Row(_sliced_head, since=2),
     Row(_head_in_chunks),
+    Row(_embeddings),
 )
 """All rewrites. Each gets the program that those before it have left."""
 

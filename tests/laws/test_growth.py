@@ -1,0 +1,119 @@
+"""Law of growth: with the same work for each device, more devices cost a device no more.
+
+A ring sends (n - 1) / n of an array, so the law counts whole arrays: the payloads of collectives.
+"""
+
+import contextlib
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import research
+from research.cost.collectives import collectives
+from research.cost.flops import matrix_flops
+from research.cost.hlo import parse
+from research.cost.topology import compiling_for
+from research.parallel.gradients import step
+from research.parallel.spmd.compilation import compile_program
+
+ROWS, TOKENS, WIDTH, WORDS, LAYERS = 4, 2048, 256, 16_384, 2
+cross_entropy = optax.softmax_cross_entropy_with_integer_labels
+
+
+def floats(*shape):
+    return jax.ShapeDtypeStruct(shape, "float32")
+
+
+WEIGHTS = {
+    "embed": floats(WORDS, WIDTH),
+    "blocks": {"up": floats(LAYERS, WIDTH, 4 * WIDTH), "down": floats(LAYERS, 4 * WIDTH, WIDTH)},
+    "head": floats(WIDTH, WORDS),
+}
+BYTES = 4 * sum(weight.size for weight in jax.tree.leaves(WEIGHTS))
+
+
+def features(w, tokens):
+    def block(x, w):
+        return x + jax.nn.gelu(x @ w["up"]) @ w["down"], None
+
+    return jax.lax.scan(block, w["embed"][tokens], w["blocks"])[0]
+
+
+def language_model(w, tokens):
+    return cross_entropy(features(w, tokens) @ w["head"], tokens).mean(), ()
+
+
+def returned_rows(w, tokens):
+    x = features(w, tokens)
+    return jnp.square(x).mean(), x
+
+
+class Cost(NamedTuple):
+    memory: int
+    flops: float
+    payload: int
+
+
+def cost_of(loss, mesh, topology=None, **options):
+    """Returns the cost of one device, in a program for CPUs or for a `topology`."""
+    rows = ROWS * mesh.get("data", 1) * mesh["fsdp"]
+    with compiling_for(topology) if topology else contextlib.nullcontext(jax.devices()) as devices:
+        grid = np.resize(np.array(devices), tuple(mesh.values()))
+        tokens = jax.ShapeDtypeStruct((rows, TOKENS), "int32")
+        mesh = jax.sharding.Mesh(grid, tuple(mesh))
+        sharded = research.shard(loss, WEIGHTS, tokens, mesh=mesh, has_aux=True, **options)
+        w = jax.tree.map(lambda w, s: w.update(sharding=s), WEIGHTS, sharded.shardings(WEIGHTS))
+        tokens = tokens.update(sharding=sharded.batch_sharding)
+        lowered = sharded.jit(sharded.value_and_grad).lower(w, tokens)
+        with jax.set_mesh(sharded.mesh):
+            compiled = compile_program(lowered)
+    program, memory = parse(compiled.as_text()), compiled.memory_analysis()
+    sent = collectives(program, dict(sharded.mesh.shape), one_branch=True)
+    payload = sum(each.payload * each.calls for each in sent)
+    held = memory.temp_size_in_bytes + memory.output_size_in_bytes
+    return Cost(held, matrix_flops(program), payload)
+
+
+def assert_no_growth(few, many):
+    """A tenth is for vectors with one number for each token. A gathered batch would double."""
+    for name, before, after in zip(Cost._fields, few, many, strict=True):
+        assert after <= 1.1 * before, name
+
+
+def test_fsdp_sends_three_times_the_weights_whatever_the_devices_and_the_chunks():
+    few, many = (cost_of(language_model, {"fsdp": n}) for n in (2, 8))
+    assert_no_growth(few, many)
+    assert many.payload <= 3 * BYTES
+    assert many.flops == pytest.approx(6 * ROWS * TOKENS * (BYTES / 4 - WORDS * WIDTH))
+
+
+def test_the_law_notices_examples_that_leave_their_devices(monkeypatch):
+    monkeypatch.setattr(step, "with_local_examples", lambda batch, program: program)
+    assert cost_of(language_model, {"fsdp": 8}).payload > 3 * BYTES
+
+
+def test_rows_that_leave_the_microbatches_stay_sharded():
+    meshes = ({"data": n, "fsdp": 2} for n in (2, 4))
+    assert_no_growth(*(cost_of(returned_rows, mesh, microbatches=2) for mesh in meshes))
+
+
+def test_three_axes_gather_no_logits():
+    mesh = {"data": 2, "fsdp": 2, "tensor": 2}
+    cost = cost_of(language_model, mesh, microbatches=2, kernels=False)
+    assert cost.payload < 4 * ROWS * TOKENS * WORDS
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("axes", "options"),
+    [({}, {}), ({}, {"remat": True}), ({"tensor": 2}, {}), ({"stage": 2}, {})],
+    ids=["plain", "remat", "tensor", "stage"],
+)
+def test_nothing_grows_from_8_to_64_gpus_along_fsdp(axes, options):
+    pytest.importorskip("jax_plugins")
+    meshes = (axes | {"fsdp": n} for n in (8, 64))
+    assert_no_growth(*(cost_of(language_model, mesh, "h100:128", **options) for mesh in meshes))
