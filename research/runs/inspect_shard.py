@@ -123,6 +123,7 @@ def _inspect(
         flops=inspection.flops / (rows or 1),
         warnings=(*inspection.warnings, *slow),
         passes=_summary(sharded, weights),
+        derived=f"rules={sharded._derived_rules}" if sharded._derived_rules else "",
         remat_option="remat",
         choices=choices,
         settings=setting_texts(stated | {"loss": sharded._loss._function}),

@@ -1,5 +1,6 @@
 """`research.inspect` and `research.plan` answer in Python what the commands print."""
 
+import ast
 import base64
 import io
 import json
@@ -44,6 +45,31 @@ def own_step(**settings):
         return optax.apply_updates(weights, updates), state, value
 
     return step, *jax.eval_shape(lambda: (weights, optimizer.init(weights), x))
+
+
+def test_the_derived_rules_of_an_own_step_give_the_same_shardings():
+    step, weights, *rest = own_step(mesh={"tensor": 4})
+    rules = ast.literal_eval(research.inspect(step, weights, *rest).derived.removeprefix("rules="))
+    assert [*rules.values()] == [("tensor", None), (None, "tensor")]
+    stated, *_ = own_step(mesh={"tensor": 4}, rules=rules)
+    assert stated.sharded.shardings(weights) == step.sharded.shardings(weights)
+
+
+def test_a_step_that_is_sharded_by_hand_has_the_costs_of_its_formulas():
+    def arguments(devices):
+        mesh = jax.sharding.AbstractMesh((devices,), ("x",), jax.sharding.AxisType.Auto)
+        by_rows = jax.NamedSharding(mesh, jax.P("x"))
+        return np.ones((16, 8)), jax.ShapeDtypeStruct((32, 16), "float32", sharding=by_rows)
+
+    step = jax.jit(jax.grad(lambda w, x: jnp.tanh(x @ w).sum()))
+    found = research.inspect(step, *arguments(4))
+    [message] = found.messages
+    assert (message["collective"], message["axes"]) == ("all-reduce", "x")
+    assert message["sent"] == 2 * (16 * 8 * 4) * 3 / 4
+    assert found.flops == 2 * (2 * 32 * 16 * 8)
+    assert "all-reduce" in found._repr_html_()
+    with pytest.raises(UserError, match="there are 8 devices: name a topology with at least 16"):
+        research.inspect(step, *arguments(16))
 
 
 def test_an_own_step_names_the_line_of_its_largest_message_and_keeps_names_as_text():

@@ -28,7 +28,12 @@ from research.parallel.spmd.layout import (
     rule_of,
 )
 from research.parallel.weight_rules.axis_names import STAGE_NAMES, for_all_dimensions, resolve_axes
-from research.parallel.weight_rules.derived_rules import Unplaced, unnamed_axes, with_derived_axes
+from research.parallel.weight_rules.derived_rules import (
+    Unplaced,
+    as_rules,
+    unnamed_axes,
+    with_derived_axes,
+)
 from research.parallel.weight_rules.sharding_rules import Weight, match_rules
 
 
@@ -45,6 +50,8 @@ class Placement:
         self.rules = settings.rules
         self.zero = settings.zero
         self.has_rounds = settings.chunks > settings.stages
+        self.derived: dict[str, Axes] = {}
+        """The rules for the parameters that repeat what `shardings` has derived, if anything."""
 
     def shardings(self) -> list[NamedSharding]:
         """Returns the shardings of the trained weights, and then those of the frozen ones.
@@ -56,7 +63,10 @@ class Placement:
             self._annotated_axes(number) if names is None else names
             for number, names in enumerate(ruled)
         ]
-        axes = self._with_derived_axes(axes)
+        if (completed := self._with_derived_axes(axes)) != axes:
+            pairs = zip(self.trained, completed, strict=False)
+            self.derived = as_rules({leaf.name: names or () for leaf, names in pairs})
+        axes = completed
         for number, leaf in enumerate(self._weights):
             # A rule for a parameter is an order. Annotations are written for some other mesh.
             is_wish = leaf.annotation is not None and ruled[number] is None

@@ -100,7 +100,9 @@ class Sharded:
         self._annotated_names = _names_in_annotations(leaves)
         weights = find_weights(loss, example, leaves, jaxpr, settings)
         blocks = find_blocks(weights, settings, loss.has_flat_names)
-        shardings = Placement(weights, blocks, settings).shardings()
+        placement = Placement(weights, blocks, settings)
+        shardings = placement.shardings()
+        self._derived_rules = placement.derived
         self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero)
         self._warn_of_replicated_weights()
 
