@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from research.losses import (
     AbsoluteError,
     BinaryCrossEntropy,
@@ -223,3 +224,20 @@ def test_an_error_in_the_users_model_has_its_shapes() -> None:
 
     with pytest.raises(UserError, match=r"fails for a batch with inputs float32 \(2, 4\): "):
         fitting_loss(None, Wide(), THREE_NUMBERS)
+
+
+@pytest.mark.parametrize(
+    ("kept", "is_sum"),
+    [(lambda x: x, True), (lambda x: jnp.sort(x)[-8:], False), (lambda x: x[:8], False)],
+    ids=["all", "hardest", "first"],
+)
+def test_only_a_proof_at_the_size_of_the_batch_spares_a_loss_its_warning(kept, is_sum, capsys):
+    def loss(outputs, batch):
+        errors = kept(jnp.square(outputs - batch["targets"]).sum(1))
+        return errors.sum(), len(errors), {}
+
+    warn_once.cache_clear()
+    fitting_loss(loss, Layers(), THREE_NUMBERS, is_independent=True, batch_size=32)
+    assert capsys.readouterr().err == ""
+    fitting_loss(loss, Layers(), THREE_NUMBERS, batch_size=32)
+    assert ("may compare the examples" in capsys.readouterr().err) != is_sum

@@ -85,7 +85,7 @@ class ComputeConfig:
     rewrite_version: Annotated[int, KNOWN_VERSION] = field(
         default=NEWEST_VERSION, kw_only=True, metadata={IF_ABSENT: 1}
     )
-    """Version of the rewrites, with which a stored run keeps its program. From 2 on, kernels also
+    """Version of the rewrites, with which a stored run keeps its kernels. From 2 on, kernels also
     take attention with added masks, biases, caps, dropout or reshapes, attention on TPUs, experts
     with a scale each, and a head whose logits are sliced."""
 

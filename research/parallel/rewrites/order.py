@@ -58,7 +58,7 @@ class Row(NamedTuple):
 
     build: Build
     since: int = 1
-    """The version that has added it. A run stores its version, and so keeps its program."""
+    """The version that has added it. A run stores its version, and gets no later rewrite."""
 
 
 def pattern(name: str, find: Find) -> Build:
