@@ -228,7 +228,7 @@ class ReplicatedLoop:
         check_parameters(own[0])
         self._find_layers(own[0])
         # The rule keeps the precision of parameters that `init` only rounds.
-        is_wrapped = jax.tree.structure(own[0]) != jax.tree.structure(parameters)
+        is_wrapped = jax.tree.structure(own[0]) != jax.tree.structure(parameters)  # type: ignore[operator]
         return own, self._rule.init(select(own[0] if is_wrapped else parameters, *TRAINED))
 
     def _copies(self, replica: Tree) -> Tree:

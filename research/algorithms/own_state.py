@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from flax import nnx
 from flax.errors import FlaxError
@@ -136,7 +137,7 @@ def _is_typed_key(leaf: Tree) -> bool:
 
 def _may_be_legacy_key(name: str, leaf: Tree) -> bool:
     # The counters of NNX for a stack of two layers have the dtype and the shape of a key.
-    if not _has_dtype(leaf, jnp.uint32) or name.endswith("count"):
+    if not _has_dtype(leaf, np.uint32) or name.endswith("count"):
         return False
     return bool(leaf.shape[-1:] == jax.eval_shape(jax.random.PRNGKey, 0).shape)
 
