@@ -95,7 +95,7 @@ def with_derived_axes(jaxpr: Jaxpr, weights: Sequence[Unplaced], mesh: Mesh) -> 
             if axis in unnamed[weight.tree]:
                 axes[number] = with_axis(axis, axes[number], len(weight.shape), dimension)
     if "tensor" in wanted and "tensor" in unnamed_axes(axes, mesh):
-        raise _nothing_to_split(weights, mesh.shape["tensor"])
+        raise _nothing_to_split(jaxpr, weights, mesh.shape["tensor"])
     return axes
 
 
@@ -109,14 +109,26 @@ def _tensor_dimensions(
     return split
 
 
-def _nothing_to_split(weights: Sequence[Unplaced], devices: int) -> UserError:
+def _nothing_to_split(jaxpr: Jaxpr, weights: Sequence[Unplaced], devices: int) -> UserError:
     by_size = sorted(weights, key=lambda weight: -math.prod(weight.shape))
     largest = listed([f"{weight.name} {list(weight.shape)}" for weight in by_size], 3)
+    fix = f"give {setting('sharding.rules')}, or use {setting('mesh.fsdp')}"
+    if sizes := _indivisible_sizes(jaxpr, len(weights), devices):
+        named = listed([*map(str, sizes)], 3)
+        fix = f"make the dimensions of size {named} multiples of {devices}, {fix}"
     return UserError(
         f"{setting('mesh.tensor', devices)} finds no matmul to split, and would replicate "
-        f"{largest}: make their sizes multiples of {devices}, give {setting('sharding.rules')}, or "
-        f"use {setting('mesh.fsdp')}"
+        f"{largest}: {fix}"
     )
+
+
+def _indivisible_sizes(jaxpr: Jaxpr, count: int, devices: int) -> list[int]:
+    """Returns the sizes that keep `devices` from a split. There are none if it has another
+    obstacle, as in `x @ w @ w`, which would split both dimensions of `w`."""
+    groups = _Groups(jaxpr, count, devices=1)
+    chosen = _choose_groups(groups, taken=set())
+    sizes = {size for dimension, size in enumerate(groups.sizes) if groups.of(dimension) in chosen}
+    return sorted((size for size in sizes if size > 1 and size % devices), reverse=True)
 
 
 def split_dimensions(
