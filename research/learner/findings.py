@@ -1,5 +1,6 @@
 """Describes the facts that a learner has inferred about a user's module and loss."""
 
+import math
 import operator
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -9,6 +10,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 from flax import nnx
+from jax.sharding import Mesh
 
 from research.base import Tree
 from research.base.plain_text import listed
@@ -18,15 +20,19 @@ from research.learner.learner import Learner
 from research.learner.objectives import Turns, switches_fields
 from research.learner.state import Batch
 from research.learner.traits import Traits, traits_of
-from research.losses import CrossEntropy, FunctionLoss
+from research.losses import CrossEntropy, FunctionLoss, Loss
 from research.losses.objective import function_name
 from research.models.model import inputs_of
 from research.models.wrapping import any_module, modes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.compute import types_of
-from research.models.wrapping.pipeline_stages import staged_layers
+from research.models.wrapping.pipeline_stages import large_lists, staged_layers, staged_list
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
+from research.models.wrapping.tracing import Trace
 from research.optimizers.groups import name_of
+from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.pipelines.schedules import Schedule
+from research.parallel.pipelines.work import Estimate, Staging
 from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
 from research.parallel.spmd.layout import path_text
 
@@ -60,6 +66,7 @@ def findings(learner: Learner) -> dict[str, str]:
         "noise": _noise(learner),
         "blocks": _blocks(learner),
     }
+    lines |= {name: estimate.line for name, estimate in _estimates(learner).items()}
     return {name: line for name, line in lines.items() if line}
 
 
@@ -95,6 +102,39 @@ def unreached(learner: Learner) -> Iterator[str]:
     yield from _missed_rewrites(learner)
     yield from _unexpected_dtypes(learner)
     yield from _unused_mesh_axes(learner)
+    yield from (estimate.warning for estimate in _estimates(learner).values() if estimate.warning)
+
+
+def _estimates(learner: Learner) -> dict[str, Estimate]:
+    """Returns the estimates for stages and remat of a user's model, by the names of their lines."""
+    estimates: dict[str, Estimate] = {}
+    pipeline = learner.pipeline
+    has_remat = learner.compute.remat in REMAT_POLICIES
+    if learner.structure.is_model or not (pipeline or has_remat):
+        return estimates
+    trace = learner.analysis.trace(True)
+    work = trace.work()
+    layers = staged_list(learner.shapes, work.paths) if pipeline or learner.scans_blocks else None
+    if pipeline and layers:
+        is_separable = isinstance(learner.loss, Loss) and pipeline.separates_examples
+        rows = learner.batch_size or learner.mesh.size * learner.microbatches
+        staging = staging_of(trace, pipeline.schedule, learner.mesh, rows, is_separable)
+        others = large_lists(learner.shapes, work.paths)
+        estimates["work"] = work.on_stages(layers, others, staging)
+    if has_remat:
+        estimates["memory"] = work.with_remat(layers)
+    return estimates
+
+
+def staging_of(
+    trace: Trace, schedule: Schedule, mesh: Mesh, rows: int, is_separable: bool
+) -> Staging:
+    """Returns how a run's pipeline treats a batch of so many `rows`. It pads a stage's examples."""
+    in_microbatch = max(rows // (schedule.microbatches * mesh.shape["data"]), 1)
+    own_examples = None
+    if is_separable:
+        own_examples = math.ceil(in_microbatch / schedule.stages) / in_microbatch
+    return Staging(schedule, own_examples, may_share=not any(jax.tree.leaves(trace.changes)))
 
 
 def _missed_rewrites(learner: Learner) -> Iterator[str]:

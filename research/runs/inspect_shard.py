@@ -176,5 +176,6 @@ def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
     if layers := passes.layers:
         scan = f"run in a scan, with remat {layers.scan.remat}"
         lines["blocks"] = f"{layers.count} of `{layers.name}` {scan}"
+    lines |= {name: estimate.line for name, estimate in sharded._estimates().items()}
     lines["rewritten"] = "; ".join(f"{note.text} at {note.place}" for note in sharded.notes)
     return {name: line for name, line in lines.items() if line}

@@ -550,7 +550,9 @@ def as_repeated(
 
     if all(_differences(with_absolute_paths(given), stored) for stored in versions):
         # A run stores what the open settings have meant, such as the noise for a budget.
-        first = given.replace(steps=versions[min(1, len(steps))].run.steps)
+        earliest = versions[min(1, len(steps))]
+        blocks = given.pipeline.blocks or earliest.pipeline.blocks  # another mesh may derive others
+        first = given.replace({"pipeline.blocks": blocks}, steps=earliest.run.steps)
         first = with_fixed_start(first)
         resolved = prepare(first, secret=load_secret(folder)).experiment
         if found := min((_differences(resolved, stored) for stored in versions), key=len):

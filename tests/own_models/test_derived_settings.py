@@ -1,6 +1,7 @@
 """A mesh alone is enough for a model without annotations: a run derives its rules and blocks."""
 
 import shlex
+from dataclasses import dataclass
 
 import jax
 import jax.numpy as jnp
@@ -10,12 +11,13 @@ from flax import linen, nnx
 
 import research
 from research.errors import UserError
+from research.learner.findings import unreached
 from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.parallel.weight_rules.derived_rules import as_rules, split_dimensions
 from research.parallel.weight_rules.sharding_rules import Weight, match_rules
 from research.runs.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
-from research.runs.preparation.summary import print_inferred
+from research.runs.preparation.summary import inferred, print_inferred
 from tests.own_models import gpt, parallel_gpt
 from tests.own_models.axes import VOCABULARY, Built, experiment_of, specs
 
@@ -142,6 +144,14 @@ def test_sizes_that_do_not_divide_are_listed():
         setup_of(gpt.GPTConfig(layers=1), {"tensor": 3})
 
 
+@pytest.mark.parametrize("width", [32, 33])
+def test_sizes_are_not_blamed_where_no_size_would_help(width):
+    weights = {"w": np.ones((width, width), "f4")}
+    x = np.ones((4, width), "f4")
+    with pytest.raises(UserError, match=r"\]: give rules, or use"):
+        research.shard(lambda p, x: (x @ p["w"] @ p["w"]).sum(), weights, x, mesh={"tensor": 2})
+
+
 @pytest.mark.parametrize(
     ("sizes", "expected"),
     [((2, 2), ["a"]), ((2, 3, 2, 3), ["a"]), ((5, 2, 2, 2, 7), ["a[1:4]"]), ((2, 3, 4), [])],
@@ -169,7 +179,54 @@ def test_several_lists_of_blocks_are_listed():
         return model
 
     with pytest.raises(UserError, match=r"blocks \(66% of the weights\), others \(33%"):
-        setup_of(Built(make), {"stage": 2})
+        setup_of(Built(make), {}, compute=research.ComputeConfig(scan=True))
+    # The model never calls the others.
+    assert setup_of(Built(make), {"stage": 2}).derived == "--pipeline.blocks blocks"
+
+
+class TwoLists(nnx.Module):
+    def __init__(self, rngs):
+        self.embed = nnx.Embed(VOCABULARY, 16, rngs=rngs)
+        self.encoder = nnx.List(nnx.Linear(16, 16, rngs=rngs) for _ in range(3))
+        self.decoder = nnx.List(nnx.Linear(16, 16, rngs=rngs) for _ in range(4))
+
+    def __call__(self, tokens):
+        x = memory = self.embed(tokens)
+        for layer in self.encoder:
+            memory = jnp.tanh(layer(memory))
+        for layer in self.decoder:
+            x = jnp.tanh(layer(x) + memory)
+        return self.embed.attend(x)
+
+
+@dataclass(frozen=True)
+class TwoListsConfig:
+    def build(self, specification, rngs):
+        return TwoLists(rngs)
+
+
+def test_a_run_chooses_its_list_by_the_busiest_stage_and_warns_of_another():
+    """Of 8 equal matmuls, a stage has 2 of the encoder, the decoder's first, and half of the last
+    4. With the decoder, it has 3 + 2 + 3 + 1 / 2: the loss reads the encoder's result too."""
+    setup = setup_of(TwoListsConfig(), {"stage": 2}, compute=research.ComputeConfig(remat="full"))
+    assert setup.experiment.pipeline.blocks == "encoder"
+    assert "estimated 62%" in inferred(setup)["work"]
+    assert "remat covers" in inferred(setup)["memory"]
+    assert not [*unreached(setup.training.functions.single)]
+
+    pipeline = research.PipelineConfig(blocks="decoder")
+    setup = setup_of(TwoListsConfig(), {"stage": 2, "fsdp": 2}, pipeline=pipeline)
+    [warning] = unreached(setup.training.functions.single)
+    assert "estimated 106%" in warning and "--pipeline.blocks encoder for 62%" in warning
+
+
+@pytest.mark.exhaustive
+def test_a_repeated_call_keeps_the_stored_list_on_a_mesh_that_would_choose_another(tmp_path):
+    experiment = experiment_of(TwoListsConfig(), optimizer=research.SGD(microbatches=4))
+    options = {"steps": 0, "directory": tmp_path / "run", "if_exists": "resume"}
+    research.train(experiment, mesh={"data": 1, "stage": 4}, **options)  # the encoder is too short
+    run = research.train(experiment, mesh={"data": 1, "stage": 2}, **options)
+    assert research.load(run).experiment.pipeline.blocks == "decoder"
 
 
 @pytest.mark.exhaustive

@@ -161,8 +161,10 @@ def test_an_encoder_and_a_decoder_with_flat_names_are_two_lists():
     def loss(weights, x):
         return plain([weights[name] for name in names], x)
 
-    with pytest.raises(UserError, match="several lists.*blocks='decoder_layer'"):
-        research.shard(loss, dict(zip(names, BLOCKS[:4], strict=True)), X, mesh={"stage": 2})
+    weights = dict(zip(names, BLOCKS[:4], strict=True))
+    sharded = research.shard(loss, weights, X, mesh={"stage": 2})
+    assert "blocks: 2 of `encoder_layer`" in repr(sharded)  # the stages share what follows it
+    assert_like_plain_jax(sharded, loss, weights, X)
 
 
 def attention(weights, tokens):

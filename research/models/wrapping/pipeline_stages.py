@@ -297,8 +297,28 @@ def _nodes(module: nnx.Module) -> dict[str, tuple[Path, Any]]:
 
 
 def repeated_blocks(module: nnx.Module) -> dict[str, float]:
-    """Returns the `large_layers` of a module by the names that `--pipeline.blocks` takes, with
-    their shares of the weights."""
+    """Returns the names of the `large_lists` of a module, with their shares of the weights."""
+    paths, shapes = _Weights.of(module)
+    total = sum(shape.size for shape in shapes)
+    return {layers.name: size_of(shapes, layers) / total for layers in large_lists(module, paths)}
+
+
+def staged_list(module: nnx.Module, paths: list[Path]) -> Repeated:
+    """Returns the `staged_layers` of a module whose weights have these `paths`."""
+    parent, count = staged_layers(module) or ((), 0)
+    stack = stack_of(module)
+    columns: dict[Path, list[int]] = {}
+    for member in stack.members or [parent]:
+        for number, path in enumerate(paths):
+            if is_below(path, member):
+                columns.setdefault(stack.stored_path(path), []).append(number)
+    name = stack.name or path_text(parent)
+    return Repeated(name, count, [*columns.values()], is_stacked=not stack.members)
+
+
+def large_lists(module: nnx.Module, order: list[Path]) -> list[Repeated]:
+    """Returns the `large_layers` of a module by the names that `--pipeline.blocks` takes. Their
+    leaves are positions in this `order` of its weights."""
     paths, shapes = _Weights.of(module)
     lists: dict[tuple[Path, ...], Repeated] = {}  # the last name of a list counts
     for name, stack in _lists(_nodes(module), paths).items():
@@ -315,9 +335,10 @@ def repeated_blocks(module: nnx.Module) -> dict[str, float]:
         # The first sizes of plain matrices, or of convolutions, may agree by chance.
         if {shapes[n].ndim for n in layers.leaves} not in ({2}, {4}) and layers.name not in names
     ]
-    total = sum(shape.size for shape in shapes)
+    positions = {path: position for position, path in enumerate(order)}
+    numbers = {number: positions[path] for number, path in enumerate(paths) if path in positions}
     large = large_layers([*stacks, *lists.values()], shapes)
-    return {layers.name: size_of(shapes, layers) / total for layers in large}
+    return [layers.renumbered(numbers) for layers in large]
 
 
 def _named_blocks(module: Any, name: str) -> Blocks | None:

@@ -16,6 +16,8 @@ from research.models.wrapping.any_module import Structure, buffers_of, check_sam
 from research.models.wrapping.effects import recording_layers
 from research.models.wrapping.sharding_annotations import collecting_names
 from research.parallel.jaxprs.rewriting import pruned
+from research.parallel.layer_stacks.paths import keys_of
+from research.parallel.pipelines.work import Work
 
 
 class Inputs(NamedTuple):
@@ -53,6 +55,13 @@ class Trace(NamedTuple):
         """Returns whether the outputs depend on each input."""
         jaxpr = self.program.jaxpr
         return self.as_inputs(pruned(jaxpr)[1][-len(jaxpr.invars) :])  # without constants
+
+    def work(self) -> Work:
+        """Returns the work and the activations of the call."""
+        trained = jax.tree.leaves_with_path(self.inputs.parameters)
+        frozen = jax.tree.leaves_with_path(self.inputs.frozen)
+        paths = [keys_of(path) for path, _ in (*trained, *frozen)]
+        return Work(self.program.jaxpr, paths, len(trained))
 
 
 def trace_of(

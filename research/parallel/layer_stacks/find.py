@@ -64,20 +64,16 @@ class BlocksName(NamedTuple):
 
 
 def find_layers(
-    paths: list[Path],
-    jaxpr: Jaxpr,
-    name: str | None,
-    takes_largest: bool,
-    has_flat_names: bool = False,
-) -> Repeated:
-    """Returns the layers with this `name` (None: the only large ones). The first inputs of `jaxpr`
-    are the leaves at these `paths`. Raises UserError if there are none, or several large ones,
-    unless it `takes_largest`. A tree with Haiku's flat names also has Haiku's numbers."""
+    paths: list[Path], jaxpr: Jaxpr, name: str | None, has_flat_names: bool = False
+) -> list[Repeated]:
+    """Returns the layers with this `name`, or for None all `large_layers`. The first inputs of
+    `jaxpr` are the leaves at these `paths`. Raises UserError if there are none. A tree with Haiku's
+    flat names also has Haiku's numbers."""
     shapes = [*map(shape_of, jaxpr.invars[: len(paths)])]
     wanted = None if name is None else BlocksName.parse(name)
     if wanted is not None and wanted.part is not None:
         numbered = _with_first_numbers(_without_counters(paths)) if has_flat_names else paths
-        return _slice_of_list(wanted.path, wanted.part, numbered, shapes)._replace(name=str(name))
+        return [_slice_of_list(wanted.path, wanted.part, numbered, shapes)._replace(name=str(name))]
 
     found = _all_layers(paths, jaxpr, has_flat_names)
     if not found:
@@ -87,20 +83,13 @@ def find_layers(
             "`stage` and `remat`"
         )
     large = large_layers(found, shapes)
-    if takes_largest:
-        large = large[:1]
-    chosen = large
-    if wanted is not None:
-        chosen = [layers for layers in found if layers.name == wanted.path][:1]
-    if len(chosen) != 1:
-        cause = (
-            "the parameters have several lists of blocks"
-            if name is None
-            else f"{name} is no list of equal blocks"
-        )
+    if wanted is None:
+        return large
+    named = [layers for layers in found if layers.name == wanted.path]
+    if not named:
         choices = " or ".join(f"blocks={layers.name!r}" for layers in large)
-        raise UserError(f"{cause}: use {choices}")
-    return chosen[0]
+        raise UserError(f"{name} is no list of equal blocks: use {choices}")
+    return named[:1]
 
 
 def outer_layers(paths: list[Path], jaxpr: Jaxpr, has_flat_names: bool) -> list[Repeated]:

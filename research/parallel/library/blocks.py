@@ -22,8 +22,11 @@ from research.parallel.layer_stacks.find import (
     rows_taken_by,
 )
 from research.parallel.layer_stacks.paths import Path
+from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.library.frozen_weights import Weights
 from research.parallel.library.settings import Settings
+from research.parallel.pipelines.stages import Stages
+from research.parallel.pipelines.work import Estimate, Staging, Work
 
 
 class Blocks(NamedTuple):
@@ -33,6 +36,23 @@ class Blocks(NamedTuple):
     """The layers that run in a scan or on stages, with their trained and their frozen weights."""
     stacked: Sequence[Repeated] = ()
     """The lists that are sharded as stacks: the `layers`, and with stages all frozen lists."""
+    candidates: Sequence[Repeated] = ()
+    """The lists that the setting `blocks` could name."""
+    work: Work | None = None
+    staging: Staging | None = None
+
+    def estimates(self, stages: Stages | None, remat: str | None) -> dict[str, Estimate]:
+        """Returns the estimates for stages and remat, by the names of their lines."""
+        estimates: dict[str, Estimate] = {}
+        if self.layers is None or self.work is None:
+            return estimates
+        if stages and self.staging:
+            # A traced step knows more: the loss may mix examples, or need lockstep.
+            staging = self.staging._replace(schedule=stages.schedule, may_share=stages.shares_loss)
+            estimates["work"] = self.work.on_stages(self.layers, self.candidates, staging)
+        if remat in REMAT_POLICIES:
+            estimates["memory"] = self.work.with_remat(self.layers)
+        return estimates
 
 
 class _Tree(NamedTuple):
@@ -47,8 +67,11 @@ class _Tree(NamedTuple):
         return layers.renumbered(dict(enumerate(self.numbers)))
 
 
-def find_blocks(weights: Weights, settings: Settings, has_flat_names: bool) -> Blocks:
-    """Returns the blocks, if the `settings` need them. Raises UserError as `find_layers` does."""
+def find_blocks(weights: Weights, settings: Settings, has_flat_names: bool, rows: int) -> Blocks:
+    """Returns the blocks, if the `settings` need them, for a batch of so many `rows`.
+
+    Raises UserError as `find_layers` does.
+    """
     if settings.stages == 1 and settings.remat is None:
         return Blocks()
     trees = _trees(weights)
@@ -59,10 +82,11 @@ def find_blocks(weights: Weights, settings: Settings, has_flat_names: bool) -> B
     name = settings.pipeline.blocks
     leading = _leading_tree(lists, name)
     tree = trees[leading]
-    # Without stages, the other lists get remat too, so the choice among them matters little.
-    takes_largest = settings.stages == 1
-    found = find_layers(tree.paths, tree.jaxpr, name, takes_largest, has_flat_names)
-    layers = tree.among_all(found)
+    found = [*map(tree.among_all, find_layers(tree.paths, tree.jaxpr, name, has_flat_names))]
+    work = Work(weights.jaxpr, [leaf.path for leaf in weights.leaves], len(weights.trained))
+    staging = _staging(settings, rows) if settings.stages > 1 else None
+    # Without stages, the other lists get remat too, so the largest one runs in the scan.
+    layers = work.best_for_stages(found, staging) if staging else found[0]
 
     # Trained lists join only a frozen one. Among themselves, `blocks` has chosen.
     for candidates in lists[1:] if leading == 0 else lists:
@@ -72,9 +96,16 @@ def find_blocks(weights: Weights, settings: Settings, has_flat_names: bool) -> B
                     layers = joined
                     break
     if settings.stages == 1:
-        return Blocks(layers, [layers])
+        return Blocks(layers, [layers], work=work)
     frozen_lists = [candidate for candidates in lists[1:] for candidate in candidates]
-    return Blocks(layers, [*frozen_lists, layers])
+    return Blocks(layers, [*frozen_lists, layers], lists[leading], work, staging)
+
+
+def _staging(settings: Settings, rows: int) -> Staging:
+    config = settings.pipeline.on(settings.mesh.devices.flat[0].platform)
+    schedule = config.build(settings.stages, settings.microbatches)
+    parts = settings.microbatches * settings.mesh.shape["data"] * settings.stages
+    return Staging(schedule, own_examples=1 if rows % parts else 1 / settings.stages)
 
 
 def _trees(weights: Weights) -> list[_Tree]:

@@ -122,7 +122,7 @@ class Placement:
         if not lists:
             paths = [leaf.path for leaf in self._weights]
             with suppress(UserError):  # the model has no layers
-                lists = [find_layers(paths, self.jaxpr, None, takes_largest=True)]
+                lists = find_layers(paths, self.jaxpr, None)[:1]
         return {number for layers in lists if layers.is_stacked for number in layers.leaves}
 
     def _with_derived_axes(self, axes: list[Axes | None]) -> list[Axes | None]:

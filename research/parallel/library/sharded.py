@@ -99,7 +99,8 @@ class Sharded:
         leaves = leaves_of(shapes_of((loss.hide_static(parameters), *hide_static(others))))
         self._annotated_names = _names_in_annotations(leaves)
         weights = find_weights(loss, example, leaves, jaxpr, settings)
-        blocks = find_blocks(weights, settings, loss.has_flat_names)
+        rows = jax.tree.leaves(example.batch)[0].shape[0]
+        blocks = find_blocks(weights, settings, loss.has_flat_names, rows)
         placement = Placement(weights, blocks, settings)
         shardings = placement.shardings()
         self._derived_rules = placement.derived
@@ -109,6 +110,9 @@ class Sharded:
         # Put the passes together.
         self._compilation = Compilation()
         self._compilation.pipeline = _stages(blocks.layers, settings)
+        self._estimates = partial(blocks.estimates, self._compilation.pipeline, settings.remat)
+        self._warned: set[str] = set()
+        self._warn_of_estimates()
         trained = {number: number for number in range(len(weights.trained))}
         nesting = Nesting.of(blocks.layers and blocks.layers.renumbered(trained), len(trained))
         layers = None
@@ -169,23 +173,24 @@ class Sharded:
                 lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
             if settings.remat is not None:
                 lines["blocks"] += f", with remat {settings.remat}"
+        lines |= {name: line for name, (line, _) in self._estimates().items() if line}
         return "\n  ".join(["Sharded", *(f"{name}: {line}" for name, line in lines.items())])
 
     def _warn_of_replicated_weights(self) -> None:
         if warning := warning_of_fsdp(self.mesh, self._trees.by_name):
             warn_once(warning)
-        shares = shares_of_axes(self._trees.by_name)
-        fixes = {
-            "tensor": "add `rules`, first for {}, or use `fsdp`",
-            "stage": "most weights, such as {}, are outside of the blocks, so add `fsdp`",
-        }
-        for axis, fix in fixes.items():
-            is_helped = axis == "stage" and self.mesh.shape["fsdp"] > 1
-            if axis in shares and shares[axis].share < SMALL_SHARE and not is_helped:
-                warn_once(
-                    f"`{axis}` splits only {shares[axis].share:.0%} of the weights, and replicates "
-                    f"the others: {fix.format(shares[axis].largest_unsplit)}"
-                )
+        split = shares_of_axes(self._trees.by_name).get("tensor")
+        if split and split.share < SMALL_SHARE:
+            warn_once(
+                f"`tensor` splits only {split.share:.0%} of the weights, and replicates the "
+                f"others: add `rules`, first for {split.largest_unsplit}, or use `fsdp`"
+            )
+
+    def _warn_of_estimates(self) -> None:
+        for estimate in self._estimates().values():
+            if estimate.warning and estimate.line not in self._warned:
+                self._warned.add(estimate.line)
+                warn_once(estimate.warning)
 
     # The loss -----------------------------------------------------------------------------------
 
@@ -256,6 +261,8 @@ class Sharded:
             self._warn_of_idle_context(batch)
             if not backward:
                 return outcome
+            if self._passes.stages:  # only this trace shows whether they share the loss
+                self._warn_of_estimates()
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
 
     def _warn_of_idle_context(self, batch: Tree) -> None:

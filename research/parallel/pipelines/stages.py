@@ -82,13 +82,11 @@ class Stages:
         shared, batch, buffers = others
         schedule = self._safe_schedule(by_device) if backward else self._forward_schedule
         parameters, frozen = layers
-        # Stages that skip idle passes would have to wait for each other to share the loss.
-        has_small_ends = SMALL_ENDS * _size(parameters) > schedule.stages * _size(shared)
-        is_worth_sharing = not (schedule.skips_idle and has_small_ends)
+        may_share = is_worth_sharing(schedule, _size(parameters), _size(shared))
 
         def on_device(context: StageContext) -> tuple[Gradients, Tree]:
             context = context._replace(buffers=jax.tree.map(on_current_mesh, buffers))
-            parts = on_stage(model, context, is_worth_sharing)
+            parts = on_stage(model, context, may_share)
             if backward:
                 self.shares_loss = parts.loss_axis is not None
             return executor.run(parts, context)
@@ -148,6 +146,13 @@ class Stages:
         if not self.gathers_layers and self.schedule.rounds == 1:
             return rounds[0]
         return _as_stored(rounds, stored).reshape(-1, *rounds.shape[2:])[: self._count]
+
+
+def is_worth_sharing(schedule: Schedule, in_layers: int, shared: int) -> bool:
+    """Returns whether the stages should share the loss, given these numbers of parameters."""
+    # Stages that skip idle passes would have to wait for each other to share the loss.
+    has_small_ends = SMALL_ENDS * in_layers > schedule.stages * shared
+    return not (schedule.skips_idle and has_small_ends)
 
 
 def _size(weights: Tree) -> int:

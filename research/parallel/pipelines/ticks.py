@@ -125,9 +125,14 @@ class Ticks:
 
     def runs(self, name: str) -> float:
         """Returns how often a stage computes a pass, on average."""
+        return float(self.runs_by_stage(name).mean())
+
+    def runs_by_stage(self, name: str) -> np.ndarray:
+        """Returns how often each stage computes a pass, [stages]."""
         if self.schedule.skips_idle:
-            return float((self.units[name] != IDLE).sum() / self.schedule.stages)
-        return sum(len(ticks) for ticks, names in self.phases() if name in names)
+            return (self.units[name] != IDLE).sum(axis=0)
+        runs = sum(len(ticks) for ticks, names in self.phases() if name in names)
+        return np.full(self.schedule.stages, runs)
 
     def receivers(self, route: Route, ticks: range) -> np.ndarray:
         """Returns which stages get a message in each of the `ticks` of a loop, [ticks, stages]. In

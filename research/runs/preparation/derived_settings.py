@@ -5,6 +5,7 @@ They become ordinary settings of the experiment, which a run prints and stores.
 
 import shlex
 from dataclasses import replace
+from functools import cache, partial
 from typing import Any
 
 import jax
@@ -14,17 +15,18 @@ from jax.sharding import Mesh
 from research.base.configuration import is_shipped
 from research.errors import UserError, located
 from research.experiment import ComputeConfig, Experiment
+from research.learner.findings import staging_of
 from research.learner.objectives import totals_of
 from research.learner.state import Batch
-from research.losses import Objective
+from research.losses import Loss, Objective
 from research.losses.objective import ROWS
 from research.models.model import Model
 from research.models.specification import Specification
 from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
-from research.models.wrapping.pipeline_stages import repeated_blocks, user_class
-from research.models.wrapping.tracing import trace_of
+from research.models.wrapping.pipeline_stages import large_lists, repeated_blocks, user_class
+from research.models.wrapping.tracing import Trace, trace_of
 from research.parallel.spmd.layout import Axes, path_text
 from research.parallel.weight_rules.derived_rules import (
     Unplaced,
@@ -46,7 +48,7 @@ def with_derived_settings(
 ) -> tuple[Experiment, str]:
     """Returns `experiment` with all that its `computing_model` lacks, and the added options.
 
-    Raises UserError if the model has no blocks, several candidates, or no useful split.
+    Raises UserError if the model has no blocks, several candidates for a scan, or no useful split.
     """
     sharding, pipeline, options = experiment.sharding, experiment.pipeline, list[str]()
     has_rules = sharding.rules or sharding.axes
@@ -62,43 +64,58 @@ def with_derived_settings(
     has_unknown_names = any(variable.get_metadata("unknown_axes", ()) for variable in variables)
     stated = (variable.get_metadata("axes", ()) for variable in variables)
     derives_rules = may_derive_rules and not has_unknown_names and unnamed_axes(stated, mesh)
+    trace = cache(partial(_trace, module, loss, specification, mesh))
     with located(user_class(module)):
         if lacks_blocks and not find_blocks(module):
             option = "--compute.remat" if experiment.compute.remat else "--compute.scan"
-            blocks = _only_blocks(module, "--mesh.stage" if is_staged else option)
+            blocks, *others = _candidates(module, "--mesh.stage" if is_staged else option)
+            if is_staged and others:
+                blocks = _best_for_stages(experiment, module, trace(), loss, mesh)
             pipeline = replace(pipeline, blocks=blocks)
             options += ["--pipeline.blocks", blocks]
-        if derives_rules and (rules := _rules(module, loss, specification, mesh)):
+        if derives_rules and (rules := _rules(module, trace(), mesh)):
             sharding = replace(sharding, rules=rules)  # type: ignore[arg-type]
             options += ["--sharding.rules", *sharding.rules]
     return replace(experiment, sharding=sharding, pipeline=pipeline), shlex.join(options)
 
 
-def _only_blocks(module: nnx.Module, option: str) -> str:
+def _candidates(module: nnx.Module, option: str) -> list[str]:
+    """Returns the names of the lists of blocks, largest first."""
     found = repeated_blocks(module)
     if not found:
         raise UserError(
             f"{option} needs repeated blocks with equal parameters, and this model has no such "
             f"list: name the blocks with --pipeline.blocks, or leave out {option}"
         )
-    if len(found) > 1 and option != "--compute.remat":  # the largest runs in the scan
+    if len(found) > 1 and option == "--compute.scan":  # remat reaches all lists
         shares = ", ".join(f"{name} ({share:.0%} of the weights)" for name, share in found.items())
         raise UserError(
             f"{option} takes one list of repeated blocks, but this model has {shares}: choose one "
             "with --pipeline.blocks"
         )
-    return next(iter(found))
+    return [*found]
 
 
-def _rules(
-    module: nnx.Module, loss: Objective, specification: Specification, mesh: Mesh
-) -> dict[str, Axes]:
-    """Returns rules for the derived mesh axes. There are none for `expert` without a mixture."""
+def _best_for_stages(
+    experiment: Experiment, module: nnx.Module, trace: Trace, loss: Objective, mesh: Mesh
+) -> str:
+    config = experiment.pipeline.on(mesh.devices.flat[0].platform)
+    schedule = config.build(mesh.shape["stage"], experiment.optimizer.microbatches)
+    is_separable = isinstance(loss, Loss) and not loss.needs_whole_batch
+    staging = staging_of(trace, schedule, mesh, experiment.data.batch, is_separable)
+    work = trace.work()
+    return work.best_for_stages(large_lists(module, work.paths), staging).name
 
+
+def _trace(module: nnx.Module, loss: Objective, specification: Specification, mesh: Mesh) -> Trace:
     def objective(module: nnx.Module, batch: Batch) -> jax.Array:
         return totals_of(loss, module, batch, train=True)[0].loss
 
-    trace = trace_of(Structure(module), objective, specification.batch(ROWS), mesh)
+    return trace_of(Structure(module), objective, specification.batch(ROWS), mesh)
+
+
+def _rules(module: nnx.Module, trace: Trace, mesh: Mesh) -> dict[str, Axes]:
+    """Returns rules for the derived mesh axes. There are none for `expert` without a mixture."""
     variables = nnx.to_flat_state(nnx.state(module, nnx.Param))
     annotations = {path_text(path): each.get_metadata("axes", ()) for path, each in variables}
     trained, frozen = trace.inputs[:2]

@@ -6,7 +6,6 @@ import re
 import statistics
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 
 import jax
 import numpy as np
@@ -42,27 +41,19 @@ def right(model: str) -> dict[str, Tree]:
     """Compares the loss and its gradients on three axes with those of plain JAX on one device."""
     problem = problem_of(model, TINY)
     parameters = _random_parameters(problem.init)
-    shard = partial(research.shard, problem.loss, parameters, problem.batch, mesh=THREE_AXES)
-    blocks = None
     printed = io.StringIO()
     warn_once.cache_clear()  # an earlier model may have got the same warning
     try:
         with contextlib.redirect_stderr(printed), _compiling_fast():
-            try:
-                sharded = shard()
-            except UserError as error:  # do what the message advises, as a user would
-                if not (advice := re.search("blocks='([^']*)'", str(error))):
-                    raise
-                blocks = advice[1]
-                sharded = shard(blocks=blocks)
+            sharded = research.shard(problem.loss, parameters, problem.batch, mesh=THREE_AXES)
             placed = sharded.place(parameters)
             sharded.check(placed, problem.batch)
             _, gradients = jax.device_get(sharded.value_and_grad(placed, problem.batch))
             step = jax.make_jaxpr(sharded.value_and_grad)(placed, problem.batch)
     except UserError as error:
-        return {"verdict": "refused", "blocks": blocks, "message": str(error)}
+        return {"verdict": "refused", "message": str(error)}
     except RunError as error:
-        return {"verdict": "wrong", "blocks": blocks, "message": str(error)}
+        return {"verdict": "wrong", "message": str(error)}
     if not 0 < optax.tree.norm(gradients) < np.inf:
         raise ValueError("the gradients are zero or not finite, so their agreement shows nothing")
     # A loss that cannot be divided runs as a whole, which is right but is no pipeline.
@@ -70,7 +61,7 @@ def right(model: str) -> dict[str, Tree]:
     # A warning names a line of the collection, whose folder differs between machines.
     lines = re.sub(r"\S*/build/public_models/[^/]+/", "", printed.getvalue()).splitlines()
     warnings = [line for line in lines if line.startswith("warning")]
-    return {"verdict": verdict, "blocks": blocks, "warnings": warnings}
+    return {"verdict": verdict, "warnings": warnings}
 
 
 @contextlib.contextmanager

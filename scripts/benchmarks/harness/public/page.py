@@ -88,7 +88,7 @@ def _cells(measure: str, result: Tree | None) -> list[str]:
     if "error" in result:
         return ["fails"] * len(COLUMNS[measure])
     if measure == "right":
-        return [result["verdict"] + (" with `blocks=`" if result["blocks"] else "")]
+        return [result["verdict"] + (" with `blocks=`" if result.get("blocks") else "")]
     if measure == "kernels":
         in_cudnn = f"{result['in_cudnn']} of {result['attentions']}" if result["in_cudnn"] else "no"
         return [
