@@ -607,6 +607,8 @@ class StreamBatches:
         self._parts = 1
         self.has_failed = False
         """Whether all hosts have got an error in place of the same batch."""
+        self.is_exhausted = False
+        """Whether a batch was requested after the last one."""
         self.end = ""
         """A sentence about the end of the stream, as soon as its last batch is yielded."""
 
@@ -692,6 +694,7 @@ class StreamBatches:
                     ready.extend(found := _agreed(found))
                     has_ended = len(found) < at_once or isinstance(found[-1], Exception)
                 if not ready:
+                    self.is_exhausted = True
                     raise UserError(
                         f"the stream has no further batch of {self._sizes.at(step)} examples "
                         f"after step {step}: give it more examples, or more --data.epochs"

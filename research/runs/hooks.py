@@ -22,7 +22,7 @@ from research.data.streams import StreamBatches
 from research.errors import BudgetReached, UserError, in_one_line
 from research.hosts.group.log import errors_as_warnings, is_notebook, spinner, warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first, on_process_0, to_host
-from research.hosts.group.stopping import BY_CALLBACK, StopRequest
+from research.hosts.group.stopping import BY_CALLBACK, PhaseStopped, StopRequest, stop_point
 from research.hosts.launcher.supervision import GROWTH
 from research.learner.objectives import switches_fields
 from research.losses.objective import Context, at_step, described, explaining
@@ -92,6 +92,7 @@ class ActiveRun(Loop):
         self.setup, self.identity, self.resources = setup, identity, resources
         self.records: list[Record] = []  # those from before a resume, on process 0
         self.consumed: Consumed  # known when the state is restored
+        self.unlogged: Record | None = None  # of the restored step, if it lacks its evaluation
         best, is_private = self.config.keep_best, self.training.account is not None
         is_off = best is None or (best == AUTO and is_private)
         self.criterion = None if is_off else Criterion.of(best)  # of the best step
@@ -132,6 +133,19 @@ class ActiveRun(Loop):
     def end_here(self) -> None:
         """Makes the current step the last one of the run."""
         self.config, self.end = replace(self.config, steps=self.step), self.step
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the last step is taken and evaluated."""
+        return self.step >= self.config.steps and not self.lacks_evaluation
+
+    def _stops_without_batch(self) -> bool:
+        batches = self.training.batches
+        has_ended = isinstance(batches, StreamBatches) and batches.is_exhausted
+        if has_ended and self.unlogged is not None:  # only the last evaluation was missing
+            self.end_here()
+            return True
+        return super()._stops_without_batch()
 
     def track(self, tracker: Tracker) -> None:
         """Gives each record to `tracker`, and closes it at the end."""
@@ -208,6 +222,8 @@ def _record_spent_budget(run: ActiveRun) -> None:
 
 
 def _stop_at_budget(run: ActiveRun) -> None:
+    if run.lacks_evaluation:  # the scheduler has to start this run once more
+        return
     if (account := run.training.account) is not None and run.step == run.end < run.config.steps:
         raise BudgetReached(
             f"{account.summary(run.state)}: step {run.end + 1} of {run.config.steps} would cross "
@@ -378,6 +394,7 @@ def _evaluate_module(run: ActiveRun) -> None:
         return
 
     def add_results(results: dict[str, float], is_saved: bool) -> None:
+        stop_point()
         try:
             found = results_of(function, run.setup, run.state, run.step, taken=results)
         except UserError as error:
@@ -606,10 +623,16 @@ def _sample_text(run: ActiveRun) -> None:
     if learner.has_own_objective and not learner.structure.is_model:
         return  # only the user knows how to call this module
     tokenizer, tokens = run.setup.data.tokenizer, run.config.sample_tokens
-    if run.step == run.config.steps and tokens and tokenizer is not None:
+    if run.is_finished and tokens and tokenizer is not None:
         run.progress.enter("sampling")
         key = jax.random.key(run.config.seed)
-        [text] = texts_of(run.training.functions, run.state, tokenizer, [""], tokens, key)
+        try:
+            with run.stop.interrupting(run.step):
+                stop_point()
+                [text] = texts_of(run.training.functions, run.state, tokenizer, [""], tokens, key)
+        except PhaseStopped:
+            run.warn(f"the sample is left out: `research sample {run.folder.place}` prints one")
+            return
         run.progress.line(f"\nsample of {tokens} tokens:\n{text.strip()}\n")
         if is_first():
             with errors_as_warnings("sample.txt was not written"):
@@ -617,7 +640,7 @@ def _sample_text(run: ActiveRun) -> None:
 
 
 def _draw_examples(run: ActiveRun) -> None:
-    if run.step == run.config.steps and is_first():
+    if run.is_finished and is_first():
         run.progress.enter("drawing")
         with errors_as_warnings("clients.svg was not written"):
             draw_data(run.setup.data, run.folder.path)

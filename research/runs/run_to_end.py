@@ -56,7 +56,7 @@ from research.runs.preparation.summary import (
 from research.runs.results.load import run_at
 from research.runs.storage.checkpoints import Checkpoints
 from research.runs.storage.folder import OUTCOME, Outcome, RunFolder
-from research.runs.storage.metrics import Record, unlogged_record
+from research.runs.storage.metrics import unlogged_record
 from research.runs.storage.remote_checkpoints import copied
 from research.runs.storage.remote_runs import address_in, share
 
@@ -85,21 +85,22 @@ def running(
         # A run that cannot be restored changes nothing at its address.
         kept = run.config.keep_every, run.config.keep_checkpoints, run.criterion
         address_lacks, start = copying.enter_context(copied(folder, *kept)), run.step
-        unlogged = unlogged_record(folder.path, start) if restoring and start <= run.end else None
+        if restoring and start <= run.end:
+            run.unlogged = unlogged_record(folder.path, start)
         was_finished = Outcome.read(folder.path) == Outcome("finished", start, run.end)
         if opening.is_repeated and on_process_0(lambda: was_finished):  # maybe with its stream
             run.end_here()
-        if has_work := not restoring or start < run.end or unlogged is not None:
+        if has_work := not restoring or start < run.end or run.unlogged is not None:
             run.on_restore(run)
             _compile(run, opening)
             with _storing_outcome(run, was_finished):
-                yield _start(run, unlogged)
+                yield _start(run)
                 _finish(run)
         else:
             yield iter(())
         resources.close()  # the logs are complete before they are uploaded
         report_phase("ending")
-        if is_stopped := run.step < run.config.steps and not stop.is_end:
+        if is_stopped := not run.is_finished and not stop.is_end:
             with errors_as_warnings("the end of this run was not copied"):
                 copying.close()  # a scheduler must still learn that the run was stopped
     _report_end(run, is_stopped, address_lacks(run.step))
@@ -120,7 +121,7 @@ def _storing_outcome(run: ActiveRun, was_finished: bool) -> Iterator[None]:
     try:
         yield
         state = "ended" if run.stop.is_end else "stopped"
-        state = "finished" if run.step >= run.config.steps else state
+        state = "finished" if run.is_finished else state
     except (BudgetReached, Diverged) as error:
         state = "diverged" if isinstance(error, Diverged) else "stopped"
         raise
@@ -204,7 +205,7 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
     print_summary(compiled=f"in {training.compiling_seconds:.1f} s")
 
 
-def _start(run: ActiveRun, unlogged: Record | None) -> Iterator[bool]:
+def _start(run: ActiveRun) -> Iterator[bool]:
     run.progress, unit = run.new_progress(), run.setup.data.unit
     run.track(run.progress)
     run.on_start(run)
@@ -212,9 +213,9 @@ def _start(run: ActiveRun, unlogged: Record | None) -> Iterator[bool]:
     report_phase("training")
     feed = run.feed()
     run.resources.enter_context(run.progress)
-    newest = unlogged or (run.records[-1] if run.records else {"seconds": 0.0})
+    newest = run.unlogged or (run.records[-1] if run.records else {"seconds": 0.0})
     logger = MetricsLogger([], unit, run.training.units, run.step, newest["seconds"])
-    run.begin(logger, unlogged)
+    run.begin(logger, run.unlogged)
     return run.steps(feed, logger)
 
 
@@ -233,7 +234,7 @@ def _finish(run: ActiveRun) -> None:
 def _report_end(run: ActiveRun, is_stopped: bool, lacks_upload: bool) -> None:
     """Tells the user and a launcher where the run has ended. Raises Preempted after a stop."""
     reason, position = run.stop.signal_name or "stopped", f"step {run.step} of {run.config.steps}"
-    if run.step < run.config.steps and reason != GROWTH:
+    if not run.is_finished and reason != GROWTH:
         command = run.resume_command()
         if lacks_upload:
             log(

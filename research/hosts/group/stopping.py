@@ -2,20 +2,46 @@
 
 import contextlib
 import itertools
+import json
 import os
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import NamedTuple
 
 from research.hosts.group import processes
 from research.hosts.launcher.signals import SIGNALS, WARNINGS, handled
-from research.hosts.launcher.supervision import dumps_stacks
+from research.hosts.launcher.supervision import GROWTH, dumps_stacks
 
 BY_CALLBACK = "callback "
 """Beginning of the reason for a stop that the user's own function asks for."""
 
 AGREEMENT_SECONDS = 60
 """Time that the processes have to agree on the step at which they stop."""
+
+
+class PhaseStopped(BaseException):
+    """Ends a long phase on all processes. It is no error, so no handler of errors may catch it."""
+
+
+_check_phase: ContextVar[Callable[[], None]] = ContextVar("check_phase", default=lambda: None)
+
+
+def stop_point() -> None:
+    """Raises PhaseStopped if a signal stops the run here, within `StopRequest.interrupting`.
+
+    A long phase calls it before each batch, equally often on all processes.
+    """
+    _check_phase.get()()
+
+
+class _Point(NamedTuple):
+    """A place at which a run can stop. Later points compare as larger."""
+
+    step: int
+    batch: int = 0
+    """Number of a `stop_point` after this step (0: the end of the step itself)."""
 
 
 class StopRequest:
@@ -35,11 +61,11 @@ class StopRequest:
     1. In each process, a thread waits until the key `reason` appears in the coordination service.
        This costs a step nothing: `reached` takes a lock and compares two numbers.
     2. A process that got a signal writes `reason` in its next call of `reached`.
-    3. All threads wake and *hold the lock*. Each publishes the last step after which its process
-       continued. Process 0 takes the largest of these steps, and publishes the next one as the step
-       to stop at. Then the threads release the lock.
+    3. All threads wake and *hold the lock*. Each publishes the last step or `stop_point` after
+       which its process continued. Process 0 publishes the latest of these points, and all stop at
+       the next one. Then the threads release the lock.
 
-    So no process has passed this step before the agreement, and none can pass it meanwhile. In step
+    So no process has passed that one before the agreement, and none can pass it meanwhile. In step
     3, the threads wait only for each other, never for the training loops. So they finish even if
     one host has dispatched more steps than the others, and waits for them in a collective.
 
@@ -58,6 +84,7 @@ class StopRequest:
         """The signals that this process has received."""
         self._agreement: _Agreement | None = None
         self._handlers = contextlib.ExitStack()
+        self._batches = itertools.count(1)
 
     def __enter__(self) -> "StopRequest":
         free = [number for number in SIGNALS if number != signal.SIGUSR1 or not dumps_stacks()]
@@ -91,9 +118,28 @@ class StopRequest:
 
         Raises RuntimeError if a process did not answer in time.
         """
+        return self._reason_at(_Point(step)) is not None
+
+    @contextlib.contextmanager
+    def interrupting(self, step: int) -> Iterator[None]:
+        """Lets a signal end the work after `step` at its next `stop_point`."""
+
+        def check() -> None:
+            reason = self._reason_at(_Point(step, next(self._batches)))
+            # Nothing kills a run after these two requests, so its phase can finish.
+            if reason is not None and not reason.startswith((BY_CALLBACK, GROWTH)):
+                raise PhaseStopped
+
+        token = _check_phase.set(check)
+        try:
+            yield
+        finally:
+            _check_phase.reset(token)
+
+    def _reason_at(self, point: _Point) -> str | None:
         if self._agreement is None:
-            return self._reason is not None
-        return self._agreement.reached(step, self._reason)
+            return self._reason
+        return self._agreement.reason_at(point, self._reason)
 
     def announce(self, reason: str) -> None:
         """Stores the reason. Process 0 also prints it."""
@@ -124,13 +170,14 @@ class _Agreement:
         self.prefix = f"research/stop/{next(self._numbers)}"
         self.published = False
         self.lock = threading.Lock()
-        self.passed = -1  # last step after which this process continued
-        self.stop_at: int | None = None
+        self.passed = _Point(-1)  # last point after which this process continued
+        self.stop_after: _Point | None = None
+        self.reason: str | None = None  # the same on all processes
         self.failure: Exception | None = None
         self.thread = threading.Thread(target=self._wait, name="stop request", daemon=True)
         self.thread.start()
 
-    def reached(self, step: int, reason: str | None) -> bool:
+    def reason_at(self, point: _Point, reason: str | None) -> str | None:
         if reason is not None and not self.published:
             self._publish(reason)
             self.thread.join(AGREEMENT_SECONDS)  # otherwise this process would pass the step
@@ -139,10 +186,10 @@ class _Agreement:
                 raise RuntimeError(
                     f"the processes could not agree on a step to stop at: {self.failure}"
                 ) from self.failure
-            if self.stop_at is not None and step >= self.stop_at:
-                return True
-            self.passed = step
-            return False
+            if self.stop_after is not None and point > self.stop_after:
+                return self.reason
+            self.passed = point
+            return None
 
     def close(self) -> None:
         if self.thread.is_alive():
@@ -160,6 +207,9 @@ class _Agreement:
     def _get(self, key: str, seconds: float = AGREEMENT_SECONDS) -> str:
         return self.client.blocking_key_value_get(f"{self.prefix}/{key}", round(seconds * 1000))
 
+    def _get_point(self, key: str) -> _Point:
+        return _Point(*json.loads(self._get(key)))
+
     def _wait(self) -> None:
         try:
             reason = self._get("reason", seconds=10 * 365 * 86400)
@@ -168,13 +218,14 @@ class _Agreement:
             self.request.announce(reason)
             with self.lock:
                 self.client.key_value_set(
-                    f"{self.prefix}/passed/{processes.index()}", str(self.passed)
+                    f"{self.prefix}/passed/{processes.index()}", json.dumps(self.passed)
                 )
                 if processes.is_first():
                     last = max(
-                        int(self._get(f"passed/{other}")) for other in range(processes.count())
+                        self._get_point(f"passed/{other}") for other in range(processes.count())
                     )
-                    self.client.key_value_set(f"{self.prefix}/stop_at", str(last + 1))
-                self.stop_at = int(self._get("stop_at"))
+                    self.client.key_value_set(f"{self.prefix}/stop_after", json.dumps(last))
+                self.stop_after = self._get_point("stop_after")
+                self.reason = reason
         except Exception as error:
             self.failure = error

@@ -18,6 +18,7 @@ from research.data.federated.cohorts import EMPTY
 from research.data.sampling.batches import evaluated_examples
 from research.data.source import Example
 from research.errors import RunError
+from research.hosts.group.stopping import stop_point
 from research.losses import Totals
 
 IN_FLIGHT = 8
@@ -51,6 +52,7 @@ def sums_of(
     """Returns the sums of each batch, or of each example if `evaluate_batch` returns arrays."""
     totals = []
     for batch in batches:
+        stop_point()
         totals.append(evaluate_batch(state, batch))
         if len(totals) > IN_FLIGHT:
             totals[-IN_FLIGHT].loss.block_until_ready()
@@ -186,6 +188,7 @@ def sums_of_personal_models(
     last = len(held_out.clients) - 1
     totals = []
     for start in range(0, len(held_out.clients), cohorts.cohort):
+        stop_point()
         numbers = start + rows
         # Empty places fill up the last cohort.
         clients = np.where(numbers <= last, held_out.clients[np.minimum(numbers, last)], EMPTY)

@@ -3,7 +3,8 @@
 The device always has work: the loop reads the metrics of a step while later steps run. Before it
 saves, it reads the metrics of all steps so far. So no checkpoint holds parameters that are not
 finite, or that follow an update whose loss was not finite. It saves before it evaluates, so a crash
-in an evaluation does not lose the checkpoint.
+in an evaluation does not lose the checkpoint. A signal ends an evaluation between two batches, and
+a resume repeats it.
 
 `Steps.steps` is the generator that `train`, a `Stepper` and the server of Ray all consume. `Loop`
 adds the run folder to it.
@@ -31,7 +32,7 @@ from research.errors import Diverged, RunError, UserError
 from research.hosts.group import failures
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
-from research.hosts.group.stopping import StopRequest
+from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
 from research.hosts.launcher.supervision import report_phase, report_step
 from research.hosts.system.network import widen_send_buffers
 from research.optimizers.optimizer import SKIPPED_IN_STEP
@@ -103,6 +104,8 @@ class Steps:
         them."""
         self.on_record: Hooks[Record] = Hooks()
         """A step is logged."""
+        self.lacks_evaluation = False
+        """Whether a signal has ended the evaluation of this step. No step may follow it."""
         self._counts: dict[str, float] = {}
 
     def steps(self, feed: Iterator[Any], logger: "MetricsLogger") -> Iterator[bool]:
@@ -113,7 +116,7 @@ class Steps:
         self._logger, self._start, self._pace = logger, self.step, Pace()
         self._counts = self._counts if self.step else dict.fromkeys(COUNTED, 0.0)
         self._pending: deque[tuple[int, Any]] = deque()
-        is_last = self.step >= self.end
+        is_last = self.lacks_evaluation or self.step >= self.end
         while not is_last:
             try:
                 with self._pace.loading():
@@ -130,7 +133,7 @@ class Steps:
             uses_state = agenda.evaluates or agenda.saves or agenda.tasks
             record = self._read_pending(0 if uses_state else self.in_flight, agenda.evaluates)
             self._carry_out(agenda, record)
-            yield (is_last := agenda.stops or self.step >= self.end)
+            yield (is_last := agenda.stops or self.lacks_evaluation or self.step >= self.end)
 
     def batches_of(self, step: int) -> Sequence[int]:
         """Returns the numbers of the batches that have led to `step`. A push can have several."""
@@ -295,20 +298,34 @@ class Loop(Steps):
                 self.checkpoints.wait()
 
     def _evaluate(self, record: Record, is_saved: bool) -> None:
-        with self.paused("evaluating"):
-            try:
-                limit = self.config.evaluate_batches
-                results = self.training.evaluate(self.state, "validation", limit)
-            except (UserError, RunError, OSError):
-                if is_saved or count() > 1:
-                    raise
-                with kept(record, self.folder):  # a resume repeats the evaluation
-                    self.save(wait=True)
-                    raise
-            self.on_results(results, is_saved)
+        try:
+            with self.paused("evaluating"), self.stop.interrupting(self.step):
+                results = self._results(record, is_saved)
+        except PhaseStopped:
+            self.lacks_evaluation = True
+            if not is_saved:
+                self._save_unlogged(record)
+            self.progress.line(f"step {self.step}: the evaluation stops, and a resume repeats it")
+            return
         record = record | {f"validation_{name}": value for name, value in results.items()}
         self.on_record(record)
         self.on_evaluation(record, is_saved)
+
+    def _results(self, record: Record, is_saved: bool) -> dict[str, float]:
+        stop_point()
+        try:
+            results = self.training.evaluate(self.state, "validation", self.config.evaluate_batches)
+        except (UserError, RunError, OSError):
+            if not is_saved and count() == 1:
+                self._save_unlogged(record)
+            raise
+        self.on_results(results, is_saved)
+        return results
+
+    def _save_unlogged(self, record: Record) -> None:
+        """Saves the current step with its record, so that a resume repeats its evaluation."""
+        with kept(record, self.folder):
+            self.save(wait=True)
 
     def _what_is_kept(self) -> str:
         if (latest := self.checkpoints.latest()) is None:

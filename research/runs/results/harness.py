@@ -27,6 +27,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, log, spinner
 from research.hosts.group.processes import is_first
+from research.hosts.group.stopping import stop_point
 from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling, on_all_processes
@@ -271,6 +272,7 @@ class Scorer(TemplateLM):
         rows = min(len(numbers), max(1, self._tokens_of_batch // size))
         rows += -rows % self._parts  # the texts have to divide over the devices
         for start in range(0, len(numbers), rows):
+            stop_point()
             yield rows, numbers[start : start + rows]
 
     def _progress(self, name: str, total: int, is_hidden: bool) -> Any:

@@ -18,6 +18,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, spinner, warn_once
 from research.hosts.group.processes import is_first
+from research.hosts.group.stopping import stop_point
 from research.models import TransformerConfig
 from research.models.sampling.generation import DEFAULT, Sampling, generate
 from research.models.specification import Specification
@@ -160,6 +161,7 @@ def texts_of(
             show(texts[0] if all(finished) else ends.without_beginnings(texts[0]))
         if all(finished):
             break
+        stop_point()
     if show is not None:
         show(f"{texts[0]}\n")
     return texts

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[3]
 CONNECT = """
 import json, os, pathlib, random, signal, sys, time
 from research.parallel import processes
-from research.hosts.group.stopping import StopRequest
+from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
 from research.hosts.launcher.supervision import report_phase
 
 folder = pathlib.Path(sys.argv[1])
@@ -73,6 +73,18 @@ for trial in range(20):
     assert step is not None and step >= first + offset, (trial, step, offset)
     assert stop.signal_name == "SIGTERM"
     processes.barrier("trial")
+
+with StopRequest() as stop, stop.interrupting(7):  # all leave a long phase at the same batch
+    try:
+        for batch in range(10_000):
+            time.sleep(rng.random() * 0.004)
+            if index == 1 and batch == 20:
+                os.kill(os.getpid(), signal.SIGTERM)
+            stop_point()
+    except PhaseStopped:
+        pass
+    assert 20 <= batch < 9_999
+    assert set(processes.gather_from_processes("batch", str(batch))) == {str(batch)}
 
 with StopRequest() as stop:  # without a request: measures the cost per step
     began = time.thread_time()

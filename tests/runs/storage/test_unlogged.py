@@ -1,9 +1,16 @@
-"""A crash in an evaluation loses neither the steps before it nor their record."""
+"""A crash or a signal in an evaluation loses neither the steps before it nor their record."""
 
+import signal
+from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
 import pytest
 
+import research
 from research.algorithms.algorithm import Training
-from research.runs.storage.folder import complete_steps
+from research.errors import Preempted
+from research.runs.storage.folder import Outcome, complete_steps
 from research.runs.train import resume
 from tests.releases.stored import unpack, use_one_device, with_run
 
@@ -26,3 +33,55 @@ def test_a_resume_repeats_only_the_evaluation(step, tmp_path, monkeypatch, metri
     assert [record["loss"] for record in records] == pytest.approx(expected, rel=1e-4)  # rounding
     assert {record["step"] for record in records if "validation_loss" in record} == {2, step, 5}
     assert not (run / "unlogged.json").exists()
+
+
+X = np.arange(64, dtype=np.float32)[:, None] / 64
+Y = np.arange(64) % 2
+SMALL = research.Experiment(
+    model=research.LinearConfig(),
+    data=research.ArraysConfig(train=(X, Y), validation=(X + 1, Y), batch=4),
+    optimizer=research.SGD(learning_rate=0.1, schedule="constant"),
+    run=research.RunConfig(steps=4, log_every=1, evaluate_every=2, tensorboard=False),
+    mesh=research.MeshConfig(data=1),
+)
+
+
+@pytest.fixture
+def countdown(monkeypatch):
+    """Sends SIGTERM when evaluations have read `countdown.batches` batches, and counts on."""
+    left = SimpleNamespace(batches=0)
+
+    def counted(*arguments, read=Training.evaluation_batches):
+        for batch in read(*arguments):
+            left.batches -= 1
+            if left.batches == 0:
+                signal.raise_signal(signal.SIGTERM)
+            yield batch
+
+    monkeypatch.setattr(Training, "evaluation_batches", counted)
+    return left
+
+
+def test_a_signal_ends_an_evaluation_and_a_resume_repeats_it(countdown, tmp_path):
+    """An evaluation has 16 batches. Signals end the first one, its repetition, and the last one."""
+    run = tmp_path / "run"
+    for batches, step in [(3, 2), (3, 2), (16 + 3, 4)]:
+        countdown.batches = batches
+        with pytest.raises(Preempted, match=f"SIGTERM stopped this run at step {step} of 4"):
+            research.train(SMALL, directory=run, if_exists="resume")
+        assert countdown.batches == 0
+        assert complete_steps(run / "checkpoints")[-1] == step
+        assert Outcome.read(run) == Outcome("stopped", step, 4)
+    found = research.train(SMALL, directory=run, if_exists="resume").metrics
+    expected = research.train(SMALL, directory=tmp_path / "undisturbed").metrics
+    for name in ("step", "loss", "validation_loss"):
+        np.testing.assert_array_equal(found[name], expected[name])
+
+
+def test_a_run_that_ends_with_its_stream_finishes_after_a_signal(countdown, tmp_path):
+    data = replace(SMALL.data, train=lambda: zip(X[:8], Y[:8], strict=True))
+    countdown.batches = 3
+    with pytest.raises(Preempted, match="stopped this run at step 2"):
+        research.train(SMALL, directory=tmp_path, data=data)
+    assert resume(tmp_path, data=data).metrics["step"].tolist() == [1, 2]
+    assert Outcome.read(tmp_path) == Outcome("finished", 2, 4)
