@@ -26,7 +26,7 @@ from research.data.streams import StreamBatches
 from research.errors import BudgetReached, Diverged, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, warn, warn_once
-from research.hosts.group.processes import is_first, join_processes, on_process_0, to_host
+from research.hosts.group.processes import is_first, join, on_process_0, to_host
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
@@ -153,7 +153,7 @@ class Stepper:
 
     def __init__(self, experiment: Experiment | Path | str, **settings: Any):
         stop_saved_script()
-        join_processes()
+        join(uses_preemption_service=False)
         self._records: list[Record] = []
         self._origin = Origin()  # only process 0 needs it
         self._parent: RunFolder | None = None

@@ -17,7 +17,7 @@ from research.base.user_code.modules import stop_saved_script
 from research.data import DataConfig
 from research.errors import HoldsRun, UserError, is_interactive
 from research.experiment import Change, Experiment
-from research.hosts.group.processes import join_processes, on_process_0
+from research.hosts.group.processes import join_for_run, on_process_0
 from research.hosts.group.stopping import StopRequest
 from research.runs.branches import Fork
 from research.runs.opening import (
@@ -94,7 +94,7 @@ def train(
         (20, True)
     """
     stop_saved_script()
-    join_processes()
+    join_for_run()
     experiment = experiment.replace(**settings)
     check_same_experiment(experiment)
     if if_exists not in (None, "resume", "restart"):
@@ -155,7 +155,7 @@ def resume(
         30
     """
     stop_saved_script()
-    join_processes()
+    join_for_run()
     if (step := chosen_step(path)) is not None:
         raise UserError(
             f"this run was loaded with step={step!r}, but resume continues from the newest "
@@ -203,7 +203,7 @@ def branch(
         20
     """
     stop_saved_script()
-    join_processes()
+    join_for_run()
     check_type(NonNegativeInt, skip_batches := normalized(int, skip_batches), "skip_batches")
     check_range(NonNegativeInt, skip_batches, "branch.skip_batches")
     fork = Fork(normalized(int, chosen_step(path, step)), skip_batches)

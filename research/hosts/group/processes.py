@@ -16,6 +16,7 @@ functions, so that the launcher and `--help` start fast.
 import atexit
 import json
 import os
+import signal
 import socket
 import sys
 import threading
@@ -170,6 +171,9 @@ def join_processes() -> None:
     `train`, `resume`, `branch` and `Stepper` do so themselves. Call it first only if the script
     uses JAX before them. With RESEARCH_PROCESSES=1, each process stays alone.
 
+    As after `jax.distributed.initialize`, JAX's preemption service then catches SIGTERM, so that
+    Orbax's CheckpointManager saves. A handler that the script has already installed stays instead.
+
     Raises:
         UserError: JAX has already started its devices without the other processes.
         RunError: the processes did not connect.
@@ -178,6 +182,21 @@ def join_processes() -> None:
         >>> import research
         >>> research.join_processes()  # does nothing in a single process
     """
+    join(uses_preemption_service=signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)
+
+
+def join_for_run() -> None:
+    """Connects the processes of a run, which handles signals itself."""
+    join(uses_preemption_service=False)
+    is_main = threading.current_thread() is threading.main_thread()
+    if count() > 1 and is_main and (handler := signal.getsignal(signal.SIGTERM)) is not None:
+        # The script may have started the preemption service, whose handler Python does not see.
+        # It would swallow a signal while the run reads its data.
+        signal.signal(signal.SIGTERM, handler)
+
+
+def join(uses_preemption_service: bool) -> None:
+    """Connects the processes of a script, unless they are connected or stay alone."""
     if _is_alone or rendezvous() is not None or os.environ.get("RESEARCH_PROCESSES") == "1":
         return
     if (detected := ranks.detect_placement()) is None:
@@ -188,7 +207,7 @@ def join_processes() -> None:
             "connected: call research.join_processes() at the top of the script, or set "
             "RESEARCH_PROCESSES=1 if each process trains runs of its own"
         )
-    initialize()
+    initialize(uses_preemption_service=uses_preemption_service)
 
 
 def stay_alone() -> None:
@@ -197,12 +216,13 @@ def stay_alone() -> None:
     _is_alone = True
 
 
-def initialize(cpu_devices: int | None = None) -> None:
+def initialize(cpu_devices: int | None = None, uses_preemption_service: bool = False) -> None:
     """Connects to the other processes, if the environment names any. Call it before using JAX.
 
     Args:
         cpu_devices: number of CPU devices to simulate in this process; it then uses no other
             platform.
+        uses_preemption_service: whether JAX may catch SIGTERM, for a user's own loop.
 
     Raises:
         UserError: the variables are invalid, or a host has more processes than GPUs.
@@ -233,7 +253,8 @@ def initialize(cpu_devices: int | None = None) -> None:
     jax.config.update("jax_cpu_collectives_implementation", "gloo")
     # `StopRequest` replaces JAX's preemption service. The service ignores SIGINT, and catches
     # SIGTERM from now on, even during the first compilation, when nothing reacts to it.
-    jax.config.update("jax_enable_preemption_service", False)
+    if not uses_preemption_service:
+        jax.config.update("jax_enable_preemption_service", False)
     if address := os.environ.get("RESEARCH_ADDRESS"):
         set_address(address)
     if os.environ.get("RESEARCH_SERVICE") == "apart":

@@ -15,7 +15,14 @@ from research.hosts.group import processes
 from tests.ports import free_port
 
 SCRIPT = """
-import os, numpy as np, research
+import os, signal, time, numpy as np, research
+from jax.experimental.multihost_utils import reached_preemption_sync_point
+research.join_processes()
+signal.raise_signal(signal.SIGTERM)
+step = 0
+while not reached_preemption_sync_point(step):  # as Orbax asks in a user's own loop
+    step += 1
+    time.sleep(0.01)
 data = research.ArraysConfig(train=(np.eye(40), np.arange(40) % 2), validation=0.2, batch=8)
 experiment = research.Experiment(model=research.LinearConfig(), data=data)
 try:
