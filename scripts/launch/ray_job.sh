@@ -5,6 +5,20 @@
 # and access to the folder RUN.
 set -euo pipefail
 
+# --run.directory among the arguments means the same as RUN.
+previous=
+for word in "$@"; do
+  if [[ $previous == --run.directory || $word == --run.directory=* ]]; then
+    directory=${word#--run.directory=}
+    if [[ ${RUN:-$directory} != "$directory" ]]; then
+      echo "error: --run.directory is $directory, but RUN is $RUN: give only one of them" >&2
+      exit 2
+    fi
+    RUN=$directory
+  fi
+  previous=$word
+done
+
 RUN=${RUN:-runs/ray-$(date +%Y%m%d-%H%M%S)}  # an absolute path, or relative to the job's folder
 CPUS=${CPUS:-1}                              # per worker
 GPUS=${GPUS:-0}                              # per worker

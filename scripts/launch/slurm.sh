@@ -21,6 +21,20 @@ PROCESSES=${PROCESSES:-1} # per node; they divide its GPUs
 MAX_PROCESSES=$((PROCESSES * SLURM_NNODES))
 MIN_PROCESSES=${MIN_PROCESSES:-$(((MAX_PROCESSES + 1) / 2))} # on all nodes together
 MAX_RESTARTS=${MAX_RESTARTS:-100}
+
+# --run.directory among the arguments means the same as RUN.
+previous=
+for word in "$@"; do
+  if [[ $previous == --run.directory || $word == --run.directory=* ]]; then
+    directory=${word#--run.directory=}
+    if [[ ${RUN:-$directory} != "$directory" ]]; then
+      echo "error: --run.directory is $directory, but RUN is $RUN: give only one of them" >&2
+      exit 2
+    fi
+    RUN=$directory
+  fi
+  previous=$word
+done
 # A job that is queued again keeps its number, and therefore its run folder. Without a shared disk,
 # set RUN to an address such as s3://BUCKET/run.
 RUN=${RUN:-runs/slurm-$SLURM_JOB_ID}

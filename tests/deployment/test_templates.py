@@ -76,6 +76,19 @@ def test_another_node_requeues_a_job_without_its_first_node(slurm, tmp_path, nod
     assert ("requeue 12" in log.read_text()) == is_requeued
 
 
+@pytest.mark.parametrize("template", ["slurm.sh", "ray_job.sh"])
+@pytest.mark.parametrize("option", [["--run.directory", "my run"], ["--run.directory=my run"]])
+def test_a_template_keeps_the_given_directory(template, option, slurm, tmp_path):
+    (tmp_path / "ray").symlink_to(tmp_path / "research")
+    words = ["bash", LAUNCH / template, "configs/x.py", *option]
+    slurm |= {"STATUS": "0", "RAY_ADDRESS": "unused"}
+    both = subprocess.run(words, env=slurm, check=False, capture_output=True, text=True)
+    assert both.returncode == 2 and "--run.directory is my run, but RUN is" in both.stderr
+    del slurm["RUN"]
+    subprocess.run(words, env=slurm, check=True)
+    assert Path(slurm["LOG"]).read_text().endswith("--run.directory my run --resume\n")
+
+
 def test_a_ray_job_starts_or_continues_its_run(slurm: dict[str, str]) -> None:
     """`ray job submit` runs the command after `--` in a shell on the head node. Here it runs in a
     local shell."""
