@@ -10,6 +10,9 @@ In the last case, and if validation examples are held out, each host reads the w
 transforms only its own rows, and the batches are the same for any number of hosts. The state of a
 Hugging Face data set lacks its shuffle buffer, so a shuffled one is also read up to the position.
 
+A position has the digest of an example, which a resume verifies. If a library's state leads to
+another example, the resume reads up to the position instead.
+
 A stream may repeat, so training skips every example that has the content of a held-out one.
 """
 
@@ -243,6 +246,9 @@ class _Pass:
 
     def __init__(self, stream: "Stream", seed: int, epoch: int, part: int = 0, parts: int = 1):
         self.count = 0
+        self._stream = stream
+        self._last: object = None  # the example before the position
+        self._deferred: Exception | None = None  # from a look at the next example
         self._seed, self._pending = seed + epoch, deque[Any]()
         self._before: Any = None  # the state before the batch whose examples are pending
         self._taken, self._is_new = 0, True
@@ -270,17 +276,31 @@ class _Pass:
         return self
 
     def __next__(self) -> Any:
-        while not self._pending:
-            self._before, self._taken = self._state() if self._is_batched else None, 0
-            element = self._element()
-            self._pending.extend(_unbatched(element) if self._is_batched else [element])
+        self._fill(keeps_state=self._is_batched)
         self.count, self._taken = self.count + 1, self._taken + 1
-        return self._pending.popleft()
+        self._last = self._pending.popleft()
+        return self._last
 
     def position(self) -> dict[str, Any]:
-        """Returns the number of examples so far, a state, and the examples since that state."""
+        """Returns the number of examples so far, a state, the examples since that state, and the
+        digest of the `next` or the `last` example."""
         state, since = (self._before, self._taken) if self._pending else (self._state(), 0)
-        return {"count": self.count, "state": state, "since": since}
+        position = {"count": self.count, "state": state, "since": since}
+        if self._stream.fingerprint.random:  # no example has the same digest twice
+            return position
+        if state is None:  # a resume passes the last example, and the next one may never come
+            return position | {"last": self._digest(self._last)}
+        try:
+            return position | {"next": self._next_digest()}
+        except Exception as error:  # of the user's stream, and it belongs to the next batch
+            self._deferred = error
+            return position
+
+    def is_at(self, position: Mapping[str, object]) -> bool:
+        """Returns whether this pass has the example whose digest is in `position`, if any is."""
+        if "next" in position:
+            return position["next"] == self._next_digest()
+        return "last" not in position or position["last"] == self._digest(self._last)
 
     def move_to(self, position: Mapping[str, Any]) -> None:
         """Continues at a `position`, of which `count` is enough."""
@@ -298,6 +318,30 @@ class _Pass:
         elif is_loader(self._value) and hasattr(iterator, "_shutdown_workers"):
             iterator._shutdown_workers()  # an error's traceback would keep them, or the loader
             self._value._iterator = None
+
+    def _fill(self, keeps_state: bool) -> None:
+        """Reads until an example is pending. Raises StopIteration at the end."""
+        if self._deferred is not None:
+            raise self._deferred
+        while not self._pending:
+            self._before = self._state() if keeps_state else None
+            self._taken = 0
+            element = self._element()
+            self._pending.extend(_unbatched(element) if self._is_batched else [element])
+
+    def _next_digest(self) -> str:
+        try:
+            self._fill(keeps_state=True)
+        except StopIteration as end:
+            self._deferred = end
+            return "end"
+        return self._digest(self._pending[0])
+
+    def _digest(self, example: object) -> str:
+        if example is not None:
+            with suppress(UserError):  # its batch reports a bad example
+                return self._stream.content_of(example, self.count).hex()[:16]
+        return ""
 
     def _element(self) -> Any:
         if not self._is_new:
@@ -343,12 +387,33 @@ class _SteadyPass:
         if self._pass is not None:
             self._pass.close()
 
+    def _open_at_known(self) -> _Pass:
+        """Returns a new pass at the last known position. Warns if it has another example there."""
+        known = self._known
+        place = f"its position, after {known['count']:,} examples"
+        self._pass = self._open()  # so that an error closes it
+        self._pass.move_to(known)
+        if known.get("state") is not None and not self._pass.is_at(known):
+            print(
+                f"warning: the stream's state does not restore {place}: reading up to there",
+                file=sys.stderr,
+            )
+            self._pass.close()
+            self._pass = self._open()
+            self._pass.move_to({"count": known["count"]})
+        if not self._pass.is_at(known):
+            print(
+                f"warning: the stream now has another example at {place}, so this run may repeat "
+                "or skip some: keep the stream's content and order fixed",
+                file=sys.stderr,
+            )
+        return self._pass
+
     def _next(self) -> list[Any]:
         try:
             if self._pass is None:
-                self._pass = self._open()
-                since = self._known.get("since", 0) + self.count - self._known["count"]
-                self._pass.move_to(self._known | {"count": self.count, "since": since})
+                self._pass = self._open_at_known()
+                deque(islice(self._pass, self.count - self._known["count"]), maxlen=0)
                 if self._error is not None:
                     if self._pass.count < self.count:  # the function gave the same iterator
                         raise self._error
@@ -541,6 +606,8 @@ class _Reader:
         if (len(taken) < size and not stream.is_padded) or self._pass is None:
             self.left_over += len(taken)
             return None
+        # This comes first, because a transform may change an example in place.
+        position = {"epoch": self._epoch, "held_out": self._held_out, **self._pass.position()}
         own = [taken[row] for row in rows if row < len(taken)]
 
         def prepared(item: tuple[Any, int, int]) -> Example:
@@ -554,7 +621,6 @@ class _Reader:
             is_real = np.asarray(rows) < len(taken)
             chosen = np.where(is_real, is_real.cumsum() - 1, np.arange(len(rows)) % count(examples))
             examples = weighted(map_arrays(lambda x: x[chosen], examples), is_real.astype("f4"))
-        position = {"epoch": self._epoch, "held_out": self._held_out, **self._pass.position()}
         return _Batch(examples, indexes, position, not taken)
 
     def close(self) -> None:

@@ -83,7 +83,7 @@ def inputs_of(batches, start=0, steps=None):
 
 
 @pytest.mark.parametrize("make", KINDS)
-def test_each_epoch_has_each_example_once_and_a_resume_is_exact(make):
+def test_each_epoch_has_each_example_once_and_a_resume_is_exact(make, capsys):
     options = {"epochs": 2, "transform": noisy}
     whole = inputs_of(batches_of(make(), **options))
     assert sorted(whole[:100, 0]) == sorted(whole[100:, 0]) == list(range(100))
@@ -94,6 +94,31 @@ def test_each_epoch_has_each_example_once_and_a_resume_is_exact(make):
         before = inputs_of(first, steps=step)
         second.restore(first.position(), step)
         np.testing.assert_array_equal(np.concatenate([before, inputs_of(second, step)]), whole)
+    assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("make", [of_grain, long("hub", of_hub)])
+def test_a_state_that_leads_to_another_example_is_not_used(make, capsys):
+    """The state is stale, as with datasets 5.0.0 after a resume."""
+    early, late, resumed = (batches_of(make()) for _ in range(3))
+    inputs_of(early, steps=1)
+    inputs_of(late, steps=3)
+    position = json.loads(late.position())
+    position["parts"][0]["state"] = json.loads(early.position())["parts"][0]["state"]
+    resumed.restore(json.dumps(position), 3)
+    np.testing.assert_array_equal(inputs_of(resumed, 3), inputs_of(batches_of(make()))[24:])
+    assert "state does not restore its position, after 24" in capsys.readouterr().err
+
+
+def test_another_example_at_the_position_is_a_warning(capsys):
+    size = streams.SAMPLED + 8  # beyond the examples that identify a stream
+    numbers = list(range(3 * size))
+    first, second = (batches_of(lambda: map(example, numbers), size) for _ in range(2))
+    inputs_of(first, steps=1)
+    del numbers[size - 2]
+    second.restore(first.position(), 1)
+    inputs_of(second, 1, 1)
+    assert "now has another example at its position" in capsys.readouterr().err
 
 
 def test_a_shift_skips_examples_after_the_position():
