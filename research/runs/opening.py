@@ -53,6 +53,7 @@ from research.runs.inspect import check_measurements
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.autotune import autotune
 from research.runs.preparation.consumed import Consumed, with_budget
+from research.runs.preparation.evaluated import evaluated_digests, evaluation_settings
 from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.kernels import choose_kernels, record_kernels
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
@@ -91,7 +92,7 @@ from research.runs.storage.folder import (
     complete_steps,
     create_default_folder,
 )
-from research.runs.storage.kept_steps import Criterion
+from research.runs.storage.kept_steps import Criterion, Evaluated
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import environment, record_repository
 from research.runs.storage.remote_checkpoints import gather_checkpoints
@@ -153,6 +154,10 @@ class Opening:
     """The checkpoint of a request that only reads (None: the newest)."""
     kernels: KernelChoices = field(default_factory=KernelChoices)
     """The decisions with which the run continues."""
+    evaluated: dict[str, str] = field(default_factory=dict)
+    """The digests of the examples on which it evaluates from now on."""
+    has_same_evaluation: bool = True
+    """Whether the settings that choose these examples are the saved ones."""
 
     def prepare(self, prepare: Callable[..., RunSetup]) -> RunSetup:
         """Returns the setup after all checks that need no state. Records a new run or branch."""
@@ -188,6 +193,8 @@ class Opening:
             check_same_examples(saved, experiment, setup.data, folder, parent or folder.path)
         check_held_out(saved.data, experiment.data, setup.data, folder)
         check_storable(experiment.to_json(), "experiment")
+        self.evaluated = evaluated_digests(setup)
+        self.has_same_evaluation = evaluation_settings(saved) == evaluation_settings(experiment)
         print_changes(saved, experiment)
         _warn_of_higher_rate(saved, experiment, step)
         if parent is not None:
@@ -221,7 +228,8 @@ class Opening:
         if is_first():
             for file, content in setup.data.files().items():
                 folder.write(file, content)
-            folder.write("environment", self._environment(setup.experiment))
+            start = {"evaluated": Evaluated(0, evaluated_digests(setup))._asdict()}
+            folder.write("environment", self._environment(setup.experiment) | start)
             record_kernels(setup.kernels, folder)
             origin.write(folder.path)
             (consumed or Consumed.planned(setup.experiment, setup)).write(folder)
@@ -236,13 +244,25 @@ class Opening:
         if is_address(place):
             share(folder.path, place)
 
-    def record_start(self, experiment: Experiment, consumed: Consumed, step: int) -> None:
+    def record_start(
+        self,
+        experiment: Experiment,
+        consumed: Consumed,
+        step: int,
+        repeats_evaluation: bool = False,
+    ) -> None:
         """Records that the run continues after `step`. Process 0 calls it when the state is
         restored and the step is compiled, so a change that fails there is not stored."""
         if self.saved is not None:
             record_kernels(self.kernels, self.folder)
-            segment = Segment(secrets.token_hex(8), step)._asdict()
-            self.folder.add_environment(self._environment(experiment) | {"segment": segment})
+            first_evaluated = step if repeats_evaluation else step + 1
+            if self.has_same_evaluation and not Evaluated.read(self.folder):  # up to 0.9
+                first_evaluated = 0
+            start = {
+                "segment": Segment(secrets.token_hex(8), step)._asdict(),
+                "evaluated": Evaluated(first_evaluated, self.evaluated)._asdict(),
+            }
+            self.folder.add_environment(self._environment(experiment) | start)
             consumed.write(self.folder)
             self._record_changes(experiment, step)
 

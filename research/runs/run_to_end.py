@@ -198,7 +198,9 @@ def _compile(run: ActiveRun, opening: Opening) -> None:
     run.resources.callback(on_explain, None)
     if is_first():
         run.folder.check_owned()
-        opening.record_start(experiment, run.consumed, run.step)
+        opening.record_start(
+            experiment, run.consumed, run.step, repeats_evaluation=run.unlogged is not None
+        )
         with spinner("compiling"), errors_as_warnings("step.json was not written"):
             record_step(run.folder, training, mesh, run.step)
     run.checkpoints.segments = shared_segments(run.folder)

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from difflib import get_close_matches
-from functools import partial
+from functools import cached_property, partial
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -102,9 +102,20 @@ class LoadedTask:
         """The texts that a model has to score or to continue."""
         return [request for task in self.members["tasks"].values() for request in task.instances]
 
+    @property
+    def names(self) -> list[str]:
+        """The names with which its metrics begin."""
+        return [*self.members["tasks"], *self.members["groups"]]
+
+    @cached_property
+    def digest(self) -> str:
+        """The digest of its requests."""
+        texts = [request.args for request in self.requests]
+        return hashlib.sha256(repr(texts).encode()).hexdigest()
+
     def reports(self, metric: str) -> bool:
         """Returns whether a name such as `hellaswag/acc` belongs to this task."""
-        return metric.partition("/")[0] in (*self.members["tasks"], *self.members["groups"])
+        return metric.partition("/")[0] in self.names
 
     def check_length(self, tokenizer: Tokenizer, context: int) -> None:
         """Raises UserError if an answer has more tokens than the model's `context`."""
@@ -155,8 +166,7 @@ def load_tasks(config: RunConfig) -> list[LoadedTask]:
                 with explaining_task(name, own_folder, "--run."), _default_seeds():
                     _build_requests(task, config.task_examples)
             tasks.append(LoadedTask(name, members, config.task_examples))
-        texts = [request.args for task in tasks for request in task.requests]
-        return hashlib.sha256(repr(texts).encode()).hexdigest()
+        return " ".join(task.digest for task in tasks)
 
     if config.tasks and len(set(on_each_process("loading tasks", load))) > 1:
         raise UserError(

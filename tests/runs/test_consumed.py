@@ -15,6 +15,7 @@ from research.data.tokenizers.tokenizer import write_tokenizer
 from research.errors import UserError
 from research.runs.preparation.consumed import Consumed
 from research.runs.storage.folder import RunFolder, complete_steps
+from research.runs.storage.kept_steps import fetch_chosen
 from research.runs.storage.snapshot_files import memory_folder, snapshot_folder
 from research.tools.cli.main import main
 from tests.laws.run_folders import arrays
@@ -160,6 +161,25 @@ def test_each_checkpoint_has_the_context_of_its_steps(mixed):
         model = research.load(run, step).model
         assert model.schema.inputs.context == context
         assert model._functions.specification.shape == (context,)
+
+
+@pytest.mark.parametrize(
+    ("batches", "is_old", "best"), [(1, False, 8), (99, False, 6), (0, True, 6)]
+)
+def test_only_evaluations_of_the_same_examples_compete(batches, is_old, best, run, capsys):
+    """No loss can beat that of step 6. The whole split has 16 batches, so 99 change nothing."""
+    folder = RunFolder(run.path)
+    *earlier, last = folder.metrics.read_text().splitlines()
+    unbeatable = json.dumps(json.loads(last) | {"validation_loss": 0.0})
+    folder.metrics.write_text("\n".join([*earlier, unbeatable, ""]))
+    if is_old:
+        environment = folder.read("environment")
+        environment.pop("evaluated", None)
+        folder.write("environment", environment)
+    research.resume(run, steps=8, evaluate_batches=batches)
+    assert fetch_chosen(folder, "best", "loss") == best
+    assert research.run_table(run)["validation_step"].tolist() == [best]
+    assert ("replaces step 6 as the best one" in capsys.readouterr().err) == (best == 8)
 
 
 def test_a_damaged_record_is_named(run):

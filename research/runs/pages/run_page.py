@@ -47,7 +47,7 @@ from research.runs.storage.folder import (
 from research.runs.storage.guarantee import privacy_warning, spent_on_votes
 from research.runs.storage.metrics import Curves, Record, newest_media, page_columns, read
 from research.runs.storage.origin import Origin
-from research.runs.storage.table import total_parts, with_totals
+from research.runs.storage.table import evaluation_at, total_parts, with_totals
 
 LEFT_OUT = ("--run.directory", "--data.schema-text")
 """Options that say nothing about what a run computes, or that a file of the run shows."""
@@ -140,7 +140,7 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> dict[str
         "step": step,
         "steps": steps,
         "unit": read_json(path / "data.json").get("unit", "examples"),
-        "best": curves.best,
+        "best": evaluation_at("best", folder, columns),
         "last": {**curves.last, **votes},
         "columns": page_columns(columns) if curves.last else {},
         "privacy_warning": privacy_warning(path) if "epsilon" in columns else "",

@@ -165,7 +165,8 @@ def is_best_step(folder: RunFolder, loaded: LoadedRun, step: Step) -> bool:
     if step == "best" or loaded.step in ends or not _keeps_best(saved):
         return step == "best"
     kept = complete_steps(folder.checkpoints)
-    best = Criterion.of(run.keep_best).best(read(folder.metrics), kept)
+    criterion = Criterion.of(run.keep_best)
+    best = criterion.best(criterion.comparable(folder, read(folder.metrics)), kept)
     return best is not None and best["step"] == loaded.step
 
 

@@ -33,6 +33,7 @@ from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee
 from research.runs.storage.metrics import Curves, read
+from research.runs.storage.table import evaluation_at
 
 
 def print_summary(**lines: Any) -> None:
@@ -73,8 +74,8 @@ def print_result(folder: RunFolder, unit: str, start: int = 0) -> None:
     own = [record for record in records if record["step"] > start] or records
     speed = statistics.median(record[f"{unit}_per_second"] for record in own)
     print_summary(finished=f"after {clock(curves.last['seconds'])}, at {speed:,.0f} {unit}/s")
-    if curves.best:
-        loss, step = curves.best["validation_loss"], curves.best["step"]
+    if best := evaluation_at("best", folder, curves.arrays()):
+        loss, step = best["validation_loss"], best["step"]
         print_summary(best=f"validation loss {loss:.4f} at step {step}")
     if "epsilon" in curves.last:
         warning = privacy_warning(folder.path)

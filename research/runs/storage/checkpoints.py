@@ -14,6 +14,7 @@ If one process cannot write, all end with the same sentence (see `research.hosts
 
 import contextlib
 import json
+import math
 import shutil
 import sys
 import threading
@@ -558,10 +559,19 @@ class BestCheckpoint:
         """`records` are those of the steps so far, which only process 0 needs. All must call."""
         self._criterion, self._checkpoints = criterion, checkpoints
         kept = {*checkpoints.complete(), *steps_at_address(checkpoints.folder.parent)}
-        best = criterion.best(records, kept)
-        self._best: Record | None = json.loads(broadcast_from_process_0("best", json.dumps(best)))
-        if self._best is not None:
-            checkpoints.keep_as_best(int(self._best["step"]))
+        run = RunFolder(checkpoints.folder.parent)
+        so_far = criterion.best(criterion.comparable(run, records), kept)
+        to_beat = criterion.best(criterion.comparable(run, records, step=math.inf), kept)
+        shared = broadcast_from_process_0("best", json.dumps([so_far, to_beat]))
+        so_far, to_beat = json.loads(shared)
+        self._best: Record | None = to_beat
+        if so_far is not None and to_beat is None:
+            warn(
+                f"{criterion.name} now has other examples, so the next evaluation replaces step "
+                f"{so_far['step']} as the best one: copy that checkpoint if you need it"
+            )
+        if best := to_beat or so_far:
+            checkpoints.keep_as_best(int(best["step"]))
 
     def is_improved(self, record: Record, is_saved: bool) -> bool:
         """Returns whether the `record` of an evaluation is the new best one, whose step has to be

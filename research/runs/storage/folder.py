@@ -6,7 +6,7 @@ parent.json        the run and the step from which this run starts, if it has a 
 identity.json      the digest of the user's code, and the settings as they were given
 uncommitted.patch  the changes of the code in the user's repository since its commit
 format.json        the number of the folder's format
-environment.json   each start's versions, devices, git commit, command, and its `Segment`
+environment.json   each start's versions, devices, git commit, command, `Segment` and `Evaluated`
 kernels.json       on accelerators: the kernels that have failed their trial
 data.json          name and digest of the data
 schema.json        how raw records become inputs, and what the outputs mean

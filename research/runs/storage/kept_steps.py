@@ -8,18 +8,20 @@ What an earlier `keep_every` has kept stays: `history.json` has the settings of 
 
 A run keeps the checkpoint with the best evaluation beside its newest ones.
 It needs no file of its own: `metrics.jsonl` says which of the kept steps is the best one.
+Only evaluations of the same examples compete, and `environment.json` says which these are.
 A user chooses a checkpoint with `--step`: a number, or `best`.
 """
 
 import math
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 from typing import Any, Literal, NamedTuple
 
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import RunFolder, complete_steps
+from research.runs.storage.folder import RESTORE, RunFolder, complete_steps
 from research.runs.storage.metrics import Record, read
 from research.runs.storage.remote_runs import fetch_step, steps_at_address
 
@@ -68,6 +70,46 @@ DIRECTIONS = {
 """Last words of the names of metrics whose direction is known."""
 
 
+SPLIT = "validation split"
+
+
+class Evaluated(NamedTuple):
+    """The examples on which one start of a run evaluates."""
+
+    first_step: int
+    digests: dict[str, str]
+    """Digest of the examples of each task by its name, and of those of the `SPLIT`."""
+
+    @classmethod
+    def read(cls, folder: RunFolder) -> list["Evaluated"]:
+        """Returns the records of all starts, oldest first. Versions up to 0.9 wrote none."""
+        last = folder.read("environment", missing_ok=True)
+        try:
+            starts = [*last.get("earlier", ()), last]
+            stored = [start["evaluated"] for start in starts if "evaluated" in start]
+            return [cls(int(entry["first_step"]), dict(entry["digests"])) for entry in stored]
+        except (TypeError, ValueError) as error:
+            path = folder.path / "environment.json"
+            raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
+
+
+def have_same_examples(
+    folder: RunFolder, metric: str, steps: Iterable[float], reference: float
+) -> list[bool]:
+    """Returns for each of `steps` whether its `metric` has the examples of the step `reference`."""
+    starts = Evaluated.read(folder)
+    task = metric.removeprefix(PREFIX).partition("/")[0]
+
+    def digest_at(step: float) -> str | None:
+        for start in reversed(starts):
+            if start.first_step <= step:
+                return start.digests.get(task, start.digests.get(SPLIT))
+        return None
+
+    wanted = digest_at(reference)
+    return [digest_at(step) == wanted for step in steps]
+
+
 class Criterion(NamedTuple):
     """The metric by which evaluations are compared."""
 
@@ -89,6 +131,17 @@ class Criterion(NamedTuple):
                 f"use min:{name} or max:{name}"
             )
         return cls(PREFIX + name.removeprefix(PREFIX), 1 if direction == "min" else -1)
+
+    def comparable(
+        self, folder: RunFolder, records: Iterable[Record], step: float | None = None
+    ) -> list[Record]:
+        """Returns the evaluations that have the examples of `step` (None: of the newest one)."""
+        scored = [record for record in records if math.isfinite(record.get(self.name, math.nan))]
+        if not scored:
+            return []
+        steps = [record["step"] for record in scored]
+        reference = steps[-1] if step is None else step
+        return list(compress(scored, have_same_examples(folder, self.name, steps, reference)))
 
     def best(self, records: Iterable[Record], among: Container[int] | None = None) -> Record | None:
         """Returns the first record with the best finite value, of the steps `among` (None: all)."""
@@ -113,7 +166,8 @@ def fetch_chosen(folder: RunFolder, step: int | str, keep_best: str | None) -> i
     kept = sorted({*complete_steps(folder.checkpoints), *steps_at_address(folder.path)})
     choices = f"choose one of the steps {', '.join(map(str, kept))}" if kept else "train it first"
     if step == "best":
-        criterion, records = Criterion.of(keep_best), read(folder.metrics)
+        criterion = Criterion.of(keep_best)
+        records = criterion.comparable(folder, read(folder.metrics))
         chosen, best = criterion.best(records, kept), criterion.best(records)
         if chosen is None or best is None:
             raise UserError(f"no checkpoint of {folder.path} has a {criterion.name}: {choices}")

@@ -419,16 +419,12 @@ class Curves:
         self._columns: dict[str, array[float]] = {}
         self.last: Record = {}
         """The newest record."""
-        self.best: Record = {}
-        """The record with the lowest validation loss."""
         for record in records:
             self.add(record)
 
     def add(self, record: Record) -> None:
         """Adds the record of a later step."""
         self.last = record
-        if record.get("validation_loss", math.inf) < self.best.get("validation_loss", math.inf):
-            self.best = record
         for name in record:
             if name not in self._columns:
                 self._columns[name] = array("d", [math.nan]) * self._count

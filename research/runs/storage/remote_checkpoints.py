@@ -376,8 +376,10 @@ class _Copy(_Upload):
         complete, local = {*copied_steps(self._store)}, {*local_steps(self._folder.path)}
         older = {step for step in complete if step <= self._verified}
         # A run that has moved here from another machine has its best checkpoint only there.
-        best = self._criterion and self._criterion.best(read(self._folder.metrics), older)
-        self._retention.best = int(best["step"]) if best else None
+        if self._criterion is not None:
+            records = self._criterion.comparable(self._folder, read(self._folder.metrics))
+            best = self._criterion.best(records, older)
+            self._retention.best = int(best["step"]) if best else None
         begun = {*begun_steps(self._store)} - complete  # one wrong answer must not delete a step
         incomplete = {step for step in begun if self._store.read(digests_name(step)) is None}
         for step in sorted(incomplete | (older - self._retention.kept(older) - local)):

@@ -22,6 +22,7 @@ from research.base.paths import expand_home, is_address
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.runs.storage.folder import OUTCOME, RESTORE, Outcome, RunFolder, read_json, state_of
+from research.runs.storage.kept_steps import have_same_examples
 from research.runs.storage.metrics import read_columns
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import SEED, Identity, identity_of_run
@@ -207,12 +208,7 @@ class StoredRun:
         """Returns the record with the lowest validation loss, or the `last` one that has any."""
         if at not in ("best", "last"):
             raise UserError(f"--at must be best or last, but is {at}")
-        losses = self.columns.get("validation_loss", np.zeros(0))
-        if not len(rows := np.flatnonzero(np.isfinite(losses))):
-            return {}
-        row = rows[losses[rows].argmin() if at == "best" else -1]
-        record = {name: column[row].item() for name, column in self.columns.items()}
-        return {name: value for name, value in record.items() if not math.isnan(value)}
+        return evaluation_at(at, self.folder, self.columns)
 
     @property
     def error(self) -> str | None:
@@ -257,6 +253,18 @@ class StoredRun:
                 logged = column[~np.isnan(column)]
                 scores[name] = logged[-1].item() if len(logged) else math.nan
         return scores
+
+
+def evaluation_at(at: str, folder: RunFolder, columns: dict[str, np.ndarray]) -> dict[str, float]:
+    """Returns a run's `last` evaluation, or the `best` one of those with the same examples."""
+    losses = columns.get("validation_loss", np.zeros(0))
+    if not len(rows := np.flatnonzero(np.isfinite(losses))):
+        return {}
+    steps = columns["step"][rows].tolist()
+    rows = rows[have_same_examples(folder, "validation_loss", steps, steps[-1])]
+    row = rows[losses[rows].argmin() if at == "best" else -1]
+    record = {name: column[row].item() for name, column in columns.items()}
+    return {name: value for name, value in record.items() if not math.isnan(value)}
 
 
 def read_each(
