@@ -53,9 +53,9 @@ def phases(training) -> dict:
         programs.append(functions.jit(function, **options))
 
     settings = 1, CONTEXT, 512, jax.random.key(0), DEFAULT, None, True
-    _Reader(functions.model, state, *settings, record, {})
+    keys = _Reader(functions.model, state, *settings, record, {}).keys
     begin, more = programs
-    prompt = state, np.zeros((1, 256), np.int32), np.ones(1, np.int32), np.int32(0)
+    prompt = state, np.zeros((1, 256), np.int32), np.ones(1, np.int32), np.int32(0), keys
 
     def watch(state, batch):  # without its callbacks, which cannot be lowered for absent devices
         module = learner.module(state.parameters, state.buffers)
@@ -69,7 +69,10 @@ def phases(training) -> dict:
         "evaluate": (weights, lambda: functions.evaluate.lower(state, batch)),
         "export": (weights + 4 * layer.size, lambda: layer_at.lower(stack, (0,))),
         "find-nan": (share + weights, lambda: jax.jit(watch).lower(state, batch)),
-        "sample": (weights, lambda: more.lower(state, begin.eval_shape(*prompt)[1], np.int32(1))),
+        "sample": (
+            weights,
+            lambda: more.lower(state, begin.eval_shape(*prompt)[1], np.int32(1), keys),
+        ),
         "prompt": (weights, lambda: begin.lower(*prompt)),
     }
 

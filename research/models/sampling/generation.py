@@ -79,11 +79,12 @@ def generate(
         model_of: returns the model of a `state`: a function of tokens [batch, context].
         prompts: arrays with at least one token each.
         context: number of tokens that the model can read.
+        key: one random key, or one for each prompt.
         vocabulary: size of the vocabulary, if the model has more outputs.
         cached: whether a transformer keeps keys and values.
         jit: compiles a function that calls the model.
         programs: keeps the compiled programs for later calls with as many other `prompts`. All
-            arguments but these must be the same.
+            arguments but these and `key` must be the same.
     """
     texts = [list(map(int, prompt)) for prompt in prompts]
     # Every token reads the whole cache, so it is no longer than these texts can become.
@@ -129,7 +130,11 @@ class _Reader:
         programs: dict[str, Any],
     ):
         self._state, self._context = state, context
-        keys = jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(batch))
+        if jax.random.key_data(key).ndim == 1:
+            key = jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(batch))
+        # The keys are an argument of the programs, which later calls with other keys use again.
+        self.keys = np.asarray(jax.random.key_data(key))  # [batch, words]
+        generator = jax.random.key_impl(key)
 
         def model(state: Any) -> Any:
             model = model_of(state)
@@ -139,25 +144,28 @@ class _Reader:
                 return CachedTransformer(model)
             return WholeText(model)
 
-        def sample(logits: jax.Array, number: jax.Array) -> jax.Array:
+        def sample(logits: jax.Array, number: jax.Array, keys: jax.Array) -> jax.Array:
+            keys = jax.random.wrap_key_data(keys, impl=generator)
             keys_of_token = jax.vmap(jax.random.fold_in, (0, None))(keys, number)
             return jax.vmap(sampling.choose)(logits[:, :vocabulary], keys_of_token)
 
-        def begin(state: Any, tokens: jax.Array, lengths: jax.Array, number: jax.Array) -> Any:
+        def begin(
+            state: Any, tokens: jax.Array, lengths: jax.Array, number: jax.Array, keys: jax.Array
+        ) -> Any:
             reader, start = model(state), jnp.zeros_like(lengths)
             memory = reader.empty(batch, context if isinstance(reader, WholeText) else capacity)
             logits, memory = reader.read(memory, tokens, start, lengths - 1)
-            token = sample(logits, number)
+            token = sample(logits, number, keys)
             return constrain(token, None), (memory, token, lengths, number + 1)
 
-        def more(state: Any, texts: Any, count: jax.Array) -> Any:
+        def more(state: Any, texts: Any, count: jax.Array, keys: jax.Array) -> Any:
             reader = model(state)
 
             def step(place: jax.Array, carry: Any) -> Any:
                 (memory, token, lengths, number), tokens = carry
                 at = jnp.zeros_like(lengths)
                 logits, memory = reader.read(memory, token[:, None], lengths, at)
-                token = sample(logits, number)
+                token = sample(logits, number, keys)
                 tokens = tokens.at[:, place].set(token)
                 return (memory, token, lengths + 1, number + 1), tokens
 
@@ -183,12 +191,12 @@ class _Reader:
         for row, text in zip(tokens, texts, strict=True):
             row[: len(text)] = text
         lengths = np.array([len(text) for text in texts], np.int32)
-        token, self._texts = self._begin(self._state, tokens, lengths, np.int32(number))
+        token, self._texts = self._begin(self._state, tokens, lengths, np.int32(number), self.keys)
         return np.asarray(token)[:, None]
 
     def more(self, count: int) -> np.ndarray:
         """Returns the next `count` tokens of each text, [batch, count], at most `CHUNK`."""
-        tokens, self._texts = self._more(self._state, self._texts, np.int32(count))
+        tokens, self._texts = self._more(self._state, self._texts, np.int32(count), self.keys)
         return np.asarray(tokens)[:, :count]
 
 

@@ -242,7 +242,7 @@ class Scorer(TemplateLM):
                         self._tokenizer,
                         prompts,
                         options["max_gen_toks"],
-                        jax.random.key(0),
+                        _keys_of(np.resize(chosen, rows)),
                         Sampling(
                             options["temperature"] if options["do_sample"] else 0,
                             options.get("top_k") or None,
@@ -277,6 +277,11 @@ class Scorer(TemplateLM):
 
     def _progress(self, name: str, total: int, is_hidden: bool) -> Any:
         return tqdm(total=total, desc=name, disable=is_hidden or not is_first())
+
+
+def _keys_of(requests: np.ndarray) -> jax.Array:
+    """Returns a key for the number of each request, so that no sample depends on its batch."""
+    return jax.vmap(jax.random.fold_in, (None, 0))(jax.random.key(0), requests)
 
 
 class HarnessModel(Scorer):

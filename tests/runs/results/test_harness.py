@@ -13,7 +13,7 @@ import jax
 import pytest
 from flax import nnx
 
-from research import ImagesConfig, MLPConfig
+from research import ImagesConfig, MLPConfig, harness_model
 from research.data.tokenizers.tokenizer import SubwordTokenizer, write_tokenizer
 from research.errors import UserError
 from research.experiment import (
@@ -179,6 +179,14 @@ def test_a_mistake_in_a_task_is_named(
     changed_task(tasks, tmp_path, correct, wrong)
     with pytest.raises(UserError, match=f"--tasks questions cannot be used: {sentence}"):
         evaluate_tasks(run, ["questions"], tmp_path)
+
+
+def test_each_sampled_answer_has_its_own_key(run: Path) -> None:
+    from lm_eval.api.instance import Instance
+
+    options = {"until": [], "max_gen_toks": 12, "do_sample": True, "temperature": 100.0}
+    requests = 24 * [Instance("generate_until", {}, ("the", options), 0)]  # three batches
+    assert len(set(harness_model(run).generate_until(requests))) == 24  # of about 270¹² texts
 
 
 # During training ----------------------------------------------------------------------------------
