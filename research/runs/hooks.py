@@ -368,6 +368,7 @@ def _score_tasks(run: ActiveRun) -> None:
         mesh=setup.mesh,
         functions=setup.training.functions,
         tokenizer=setup.data.tokenizer,
+        rows_at_once=setup.training.rows_at_once,
     )
     criterion = run.criterion.name.removeprefix(PREFIX) if run.criterion else ""
 

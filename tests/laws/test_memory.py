@@ -212,3 +212,21 @@ def test_the_search_for_a_nan_keeps_no_copy_of_the_weights():
 
     with stepper._looking() as probe:
         assert probe.first_not_finite(stepper.state, batch, after).layer is None
+
+
+def test_scoring_needs_no_more_memory_than_a_step_with_microbatches(tmp_path):
+    instance = pytest.importorskip("lm_eval.api.instance")
+    (tmp_path / "text.txt").write_text("abc\n" * 4000)
+    experiment = research.Experiment(
+        model=Model(width=16),
+        data=research.TextConfig(
+            str(tmp_path / "text.txt"), tokenizer="byte", context=32, batch=64
+        ),
+        optimizer=research.SGD(microbatches=32),
+        mesh=research.MeshConfig(data=1),
+        run=research.RunConfig(steps=1, tensorboard=False, sample_tokens=0),
+    )
+    with peaks() as found:
+        model = research.harness_model(research.train(experiment, directory=tmp_path / "run"))
+        model.loglikelihood(64 * [instance.Instance("loglikelihood", {}, ("abc" * 9, "a"), 0)])
+    assert 0 < found["jit(score)"] <= found["jit(_step)"]

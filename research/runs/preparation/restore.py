@@ -86,6 +86,7 @@ class LoadedRun:
                 break
         self.mesh = run.mesh
         self.experiment, self.functions = run.experiment, run.training.functions
+        self.rows_at_once = run.training.rows_at_once
         self.account = run.training.account
         """The privacy budget, if there is one. It lacks the unit and the estimates of the data."""
         checkpoints = Checkpoints(folder.checkpoints, identity=folder.known_identity())

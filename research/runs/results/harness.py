@@ -109,15 +109,20 @@ class Scorer(TemplateLM):
         mesh: jax.sharding.Mesh,
         functions: Functions,
         tokenizer: Tokenizer,
+        rows_at_once: int,
     ):
-        """A batch has as many tokens as in training. Set `state` before the first request."""
+        """`rows_at_once` is the number of examples whose activations a training step holds. A batch
+        has no more tokens than these. Set `state` before the first request."""
         super().__init__()
         self.state: Tree = None
         """The state of the algorithm, which has the weights."""
         self.max_length = context_of(experiment, specification)
         """Largest number of tokens that the model can read."""
         self._mesh, self._functions, self._tokenizer = mesh, functions, tokenizer
-        self._tokens_of_batch = experiment.data.batch * specification.shape[0]
+        rows = max(1, min(rows_at_once, experiment.data.batch))
+        self._tokens_of_batch = rows * specification.shape[0]
+        # Log-likelihoods need all logits of a batch, of which a step may hold only a chunk.
+        self._scored_tokens = self._tokens_of_batch // functions.single.loss_chunks(rows)
         with jax.set_mesh(mesh):
             self._parts = num_parts("batch")
             is_flexible = isinstance(experiment.model, TransformerConfig)
@@ -203,7 +208,7 @@ class Scorer(TemplateLM):
         progress = self._progress("log-likelihoods", len(requests), disable_tqdm)
         with progress, jax.set_mesh(self._mesh):
             for size, numbers in by_size.items():
-                for rows, chosen in self._batches(numbers, size):
+                for rows, chosen in self._batches(numbers, self._scored_tokens // size):
                     inputs = np.zeros((rows, size), np.int32)
                     targets = np.full((rows, size), -1, np.int32)
                     for row, number in enumerate(chosen):
@@ -230,7 +235,9 @@ class Scorer(TemplateLM):
         with progress, jax.set_mesh(self._mesh):
             for key, numbers in by_options.items():
                 options: Any = normalize_gen_kwargs(requests[numbers[0]].args[1])
-                for rows, chosen in self._batches(numbers, self.max_length):
+                for rows, chosen in self._batches(
+                    numbers, self._tokens_of_batch // self.max_length
+                ):
                     prompts = [
                         self._cut(requests[number].args[0], options["max_gen_toks"])
                         for number in chosen
@@ -266,10 +273,10 @@ class Scorer(TemplateLM):
 
     # Batches --------------------------------------------------------------------------------------
 
-    def _batches(self, numbers: list[int], size: int) -> Iterator[tuple[int, list[int]]]:
-        """Yields the numbers of the requests in each batch of texts with `size` tokens, and before
-        them the number of rows, which is the same for all batches."""
-        rows = min(len(numbers), max(1, self._tokens_of_batch // size))
+    def _batches(self, numbers: list[int], max_rows: int) -> Iterator[tuple[int, list[int]]]:
+        """Yields the numbers of the requests in each batch, and before them the number of rows,
+        which is the same for all batches."""
+        rows = min(len(numbers), max(1, max_rows))
         rows += -rows % self._parts  # the texts have to divide over the devices
         for start in range(0, len(numbers), rows):
             stop_point()
@@ -293,7 +300,7 @@ class HarnessModel(Scorer):
         change: Callable[[Experiment], Experiment] = lambda e: e,
         step: Step = None,
     ):
-        """`change` changes the settings of the run. A batch has as many tokens as in training."""
+        """`change` changes the settings of the run. A batch has the tokens of a microbatch."""
         folder = RunFolder.existing(path)
         with own_source(folder), spinner("restoring"):
             loaded = LoadedRun(folder, change, chosen_step(path, step), only_weights=True)
@@ -303,6 +310,7 @@ class HarnessModel(Scorer):
             mesh=loaded.mesh,
             functions=loaded.functions,
             tokenizer=read_tokenizer(folder),
+            rows_at_once=loaded.rows_at_once,
         )
         self.state = loaded.state
         self.step = loaded.step
