@@ -23,8 +23,9 @@ import numpy as np
 from research.base.optional_packages import install_command
 from research.base.run_config import RunConfig
 from research.data import Tokenizer
-from research.errors import UserError
+from research.errors import RunError, UserError
 from research.hosts.group.processes import on_each_process
+from research.hosts.system.outages import despite_outages
 
 if TYPE_CHECKING:
     from lm_eval.api.instance import Instance
@@ -78,6 +79,8 @@ def explaining_task(name: str, own_folder: Path | str | None, section: str) -> I
     """Turns every error in loading a task into a UserError. A public task has no `own_folder`."""
     try:
         yield
+    except RunError:  # an outage that has lasted
+        raise
     except Exception as error:  # from YAML, Jinja, `datasets` and lm_eval
         fix = "check the connection to the Hugging Face Hub, or leave it out"
         if own_folder is not None:
@@ -159,8 +162,8 @@ def load_tasks(config: RunConfig) -> list[LoadedTask]:
         manager = task_manager(config.tasks, config.task_folder, "--run.")
         for name in dict.fromkeys(config.tasks):
             own_folder = config.task_folder if is_own(name, manager, config.task_folder) else None
-            with explaining_task(name, own_folder, "--run."), _default_seeds():
-                members = manager.load(manager.match_tasks([name]))
+            with explaining_task(name, own_folder, "--run."):
+                members = load_members(name, manager)
             for task in members["tasks"].values():
                 _check_supported(task)
                 with explaining_task(name, own_folder, "--run."), _default_seeds():
@@ -174,6 +177,16 @@ def load_tasks(config: RunConfig) -> list[LoadedTask]:
             "hosts the same task files and the same version of lm_eval"
         )
     return tasks
+
+
+def load_members(name: str, manager: "TaskManager") -> "TaskDict":
+    """Returns the tasks that `name` stands for, with their data. A job waits during an outage."""
+
+    def load() -> "TaskDict":
+        with _default_seeds():
+            return manager.load(manager.match_tasks([name]))
+
+    return despite_outages(load, f"the source of the task {name}")
 
 
 def _check_supported(task: "Task") -> None:

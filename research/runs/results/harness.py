@@ -11,6 +11,7 @@ another one, or for a generated text.
 
 import json
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, log, spinner
 from research.hosts.group.processes import is_first
 from research.hosts.group.stopping import stop_point
+from research.hosts.system.outages import despite_outages
 from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling, on_all_processes
@@ -39,7 +41,7 @@ from research.runs.results.load import chosen_step
 from research.runs.results.sample import context_of, read_tokenizer, texts_of
 from research.runs.storage.checkpoints import Step
 from research.runs.storage.folder import RunFolder
-from research.runs.tasks import explaining_task, is_own, task_manager
+from research.runs.tasks import explaining_task, is_own, load_members, task_manager
 
 try:
     import lm_eval
@@ -76,12 +78,12 @@ def evaluate_tasks(
     for name in tasks:
         if is_own(name, manager, task_folder):  # its mistakes are told before the run is restored
             with explaining_task(name, task_folder, "--"):
-                manager.load([name])
+                load_members(name, manager)
     model = HarnessModel(path, change, step)
+    names = manager.match_tasks(list(tasks))
+    evaluate = partial(lm_eval.simple_evaluate, model, tasks=names, task_manager=manager)
     try:
-        results = lm_eval.simple_evaluate(
-            model, tasks=manager.match_tasks(list(tasks)), task_manager=manager
-        )
+        results = despite_outages(evaluate, "the source of the tasks")  # it loads them first
     except OSError as error:
         raise UserError(
             f"the data of --tasks {' '.join(tasks)} cannot be read: check the connection to the "

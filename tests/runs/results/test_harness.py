@@ -370,3 +370,27 @@ def test_a_classifier_has_no_tasks(tmp_path: Path) -> None:
     run = RunConfig(directory=str(tmp_path / "run"), tasks=("hellaswag",))
     with pytest.raises(UserError, match=r"--run\.tasks scores language models"):
         train(Experiment(model=MLPConfig(), data=ImagesConfig(name="digits"), run=run))
+
+
+UNAVAILABLE_ONCE = """
+from pathlib import Path
+from urllib.error import HTTPError
+
+def documents(rows):
+    if not (failed := Path(__file__).with_name("failed")).exists():
+        failed.touch()
+        raise HTTPError("", 503, "Service Unavailable", None, None)
+    return rows
+"""
+
+
+def test_a_job_waits_for_the_server_of_a_task(
+    tasks: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RESEARCH_WAIT_SECONDS", "60")
+    (tmp_path / "unavailable.py").write_text(UNAVAILABLE_ONCE)
+    changed_task(
+        tasks, tmp_path, "test_split", "process_docs: !function unavailable.documents\ntest_split"
+    )
+    [task] = load_tasks(RunConfig(tasks=("questions",), task_folder=str(tmp_path)))
+    assert task.requests and (tmp_path / "failed").exists()
