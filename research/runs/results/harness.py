@@ -10,11 +10,13 @@ another one, or for a generated text.
 """
 
 import json
+import os
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import jax
 import jax.numpy as jnp
@@ -83,7 +85,9 @@ def evaluate_tasks(
     names = manager.match_tasks(list(tasks))
     evaluate = partial(lm_eval.simple_evaluate, model, tasks=names, task_manager=manager)
     try:
-        results = despite_outages(evaluate, "the source of the tasks")  # it loads them first
+        # With another rank, lm_eval returns no results. Each of our processes needs them.
+        with patch.dict(os.environ, LOCAL_RANK="0"):
+            results = despite_outages(evaluate, "the source of the tasks")  # it loads them first
     except OSError as error:
         raise UserError(
             f"the data of --tasks {' '.join(tasks)} cannot be read: check the connection to the "

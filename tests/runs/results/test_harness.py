@@ -152,10 +152,11 @@ def test_scores_are_those_of_the_exported_model(run: Path, tasks: Path, tmp_path
 
 
 def test_the_command_prints_and_stores_the_scores(
-    run: Path, tasks: Path, capsys: pytest.CaptureFixture[str]
+    run: Path, tasks: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from research.runs.results.harness import evaluate_tasks
 
+    monkeypatch.setenv("LOCAL_RANK", "1")  # as torchrun and some containers set it
     results = evaluate_tasks(run, ["questions"], tasks)
     accuracy = results["questions"]["acc,none"]
     assert f"|acc     |↑  |{accuracy:.4f}|" in capsys.readouterr().out
