@@ -187,7 +187,7 @@ class Opening:
         self.kernels = setup.kernels
         if parent is not None:
             setup = with_privacy_of_branch(setup, folder, saved, changed)
-        setup = _checked(with_noise_for_rest(setup, saved, changed, folder))
+        setup = _checked(with_noise_for_rest(setup, saved, changed, folder), saved)
         experiment = setup.experiment
         if parent is None or not (is_other_data or saved.algorithm != changed.algorithm):
             check_same_examples(saved, experiment, setup.data, folder, parent or folder.path)
@@ -306,10 +306,14 @@ def check_same_experiment(experiment: Experiment) -> None:
     check_same_run(seed=experiment.run.seed, **parts)
 
 
-def _checked(setup: RunSetup) -> RunSetup:
+def _checked(setup: RunSetup, saved: Experiment | None = None) -> RunSetup:
     """Returns `setup` with its fastest schedule. Raises UserError for what no run may do."""
     Criterion.of(setup.experiment.run.keep_best)
     check_measurements(setup)
+    for task in setup.tasks():
+        is_new = saved is None or task.name not in saved.run.tasks  # or each scoring warns
+        if is_new and setup.data.tokenizer is not None:
+            task.check_characters(setup.data.tokenizer)
     with spinner("measuring schedules"):
         return autotune(setup, log)
 

@@ -130,6 +130,16 @@ class LoadedTask:
                 f"at most {context}: leave out the task, or use a longer --data.context"
             )
 
+    def check_characters(self, tokenizer: Tokenizer) -> None:
+        """Raises UserError if a text cannot be encoded, so that every scoring would fail."""
+        texts = (
+            text for request in self.requests for text in request.args if isinstance(text, str)
+        )
+        try:
+            tokenizer.encode("".join(sorted(set[str]().union(*texts))))
+        except UserError as error:
+            raise UserError(f"--run.tasks {self.name} cannot be scored, because {error}") from None
+
     def scores(self, model: "LM") -> dict[str, float]:
         """Returns the scores of `model` as `TASK/METRIC`, or `TASK/METRIC/FILTER` if the task
         filters the answers. All processes must call this, and all get the same result or error."""

@@ -354,8 +354,9 @@ def test_only_the_first_examples_are_scored(tasks: Path) -> None:
         ("", "", "--data.context 16", "an answer of 19 tokens, but this model reads at most 16"),
         ("", "", "--run.task-folder nowhere", "--run.task-folder .*nowhere is no folder"),
         ("", "", "--run.tasks", "need --run.tasks"),
+        ("{{text}}", "Q{{text}}", "", "questions cannot be scored, because character 'Q'"),
     ],
-    ids=["file", "later-example", "unsafe", "long-answer", "folder", "no-tasks"],
+    ids=["file", "later-example", "unsafe", "long-answer", "folder", "no-tasks", "prompt"],
 )
 def test_a_task_that_cannot_be_used_is_refused_before_the_run_begins(
     correct: str, wrong: str, options: str, sentence: str, tasks: Path, tmp_path: Path
