@@ -158,6 +158,8 @@ class Opening:
     """The digests of the examples on which it evaluates from now on."""
     has_same_evaluation: bool = True
     """Whether the settings that choose these examples are the saved ones."""
+    tasks_started_in: str | None = None
+    """The current folder of the start that was given `run.task_folder` (None: this one)."""
 
     def prepare(self, prepare: Callable[..., RunSetup]) -> RunSetup:
         """Returns the setup after all checks that need no state. Records a new run or branch."""
@@ -183,6 +185,10 @@ class Opening:
             if parent is not None:
                 changed = with_parents_encoding(folder, saved, changed, is_other_data)
             setup = prepare(changed, secret=load_secret(folder))
+        if saved.run.task_folder and saved.run.task_folder == setup.experiment.run.task_folder:
+            self.tasks_started_in = folder.read("environment").get("tasks_started_in")
+            with spinner("reading tasks"):
+                setup.tasks(self.tasks_started_in)
         choose_kernels(setup, folder)
         self.kernels = setup.kernels
         if parent is not None:
@@ -276,6 +282,8 @@ class Opening:
     def _environment(self, experiment: Experiment) -> dict[str, Any]:
         """Returns the environment. That of a new run has the repository of the user's code."""
         found = formats.RUN.numbered(environment(experiment.run.seed) | self.launch)
+        if experiment.run.task_folder is not None:
+            found["tasks_started_in"] = self.tasks_started_in or str(self.current_folder.absolute())
         config = self.config
         if self.saved is not None and self.parent is None:
             return found

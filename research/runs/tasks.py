@@ -8,9 +8,10 @@ collective. `research.runs.results.harness` has the model that answers.
 """
 
 import hashlib
+import os
 import random
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager, suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
 from functools import cached_property, partial
@@ -161,9 +162,10 @@ class LoadedTask:
         return scores
 
 
-def load_tasks(config: RunConfig) -> list[LoadedTask]:
+def load_tasks(config: RunConfig, started_in: str | None = None) -> list[LoadedTask]:
     """Returns the tasks of a run. All processes must call this.
 
+    Relative paths in the user's tasks begin at the folder `started_in` (None: the current one).
     Raises UserError if a task cannot be loaded, or differs between the processes.
     """
     tasks: list[LoadedTask] = []
@@ -173,7 +175,7 @@ def load_tasks(config: RunConfig) -> list[LoadedTask]:
         for name in dict.fromkeys(config.tasks):
             own_folder = config.task_folder if is_own(name, manager, config.task_folder) else None
             with explaining_task(name, own_folder, "--run."):
-                members = load_members(name, manager)
+                members = load_members(name, manager, started_in if own_folder else None)
             for task in members["tasks"].values():
                 _check_supported(task)
                 with explaining_task(name, own_folder, "--run."), _default_seeds():
@@ -189,10 +191,14 @@ def load_tasks(config: RunConfig) -> list[LoadedTask]:
     return tasks
 
 
-def load_members(name: str, manager: "TaskManager") -> "TaskDict":
+def load_members(name: str, manager: "TaskManager", started_in: str | None = None) -> "TaskDict":
     """Returns the tasks that `name` stands for, with their data. A job waits during an outage."""
 
     def load() -> "TaskDict":
+        if started_in is not None and started_in != os.getcwd():
+            # The files may have moved, or lie in another folder on this host.
+            with suppress(FileNotFoundError, PermissionError), chdir(started_in), _default_seeds():
+                return manager.load(manager.match_tasks([name]))
         with _default_seeds():
             return manager.load(manager.match_tasks([name]))
 

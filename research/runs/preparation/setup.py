@@ -144,10 +144,11 @@ class RunSetup:
             self._weights = self._open_weights(self.experiment)
         return self._weights
 
-    def tasks(self) -> list[LoadedTask]:
-        """Returns the tasks of `--run.tasks`. All processes must make the first call."""
+    def tasks(self, started_in: str | None = None) -> list[LoadedTask]:
+        """Returns the tasks of `--run.tasks`. All processes must make the first call, which
+        passes `started_in` to `load_tasks`."""
         if self._tasks is None:
-            self._tasks = load_tasks(self.experiment.run)
+            self._tasks = load_tasks(self.experiment.run, started_in)
         return self._tasks
 
     def read_base(self) -> None:

@@ -396,3 +396,14 @@ def test_a_job_waits_for_the_server_of_a_task(
     )
     [task] = load_tasks(RunConfig(tasks=("questions",), task_folder=str(tmp_path)))
     assert task.requests and (tmp_path / "failed").exists()
+
+
+def test_a_resume_from_another_folder_finds_the_files_of_a_task(
+    tasks: Path, tmp_path: Path, metrics: Metrics, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changed_task(tasks, tmp_path, f"{tasks}/questions.jsonl", "questions.jsonl")
+    monkeypatch.chdir(tasks)
+    experiment = scored(tmp_path, tmp_path, "--run.tasks questions --run.steps 1")
+    run = train(experiment.replace(model=BigramsConfig()))
+    monkeypatch.chdir(tmp_path)
+    assert "validation_questions/acc" in metrics(resume(run, steps=2))[-1]
