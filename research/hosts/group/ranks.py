@@ -36,6 +36,8 @@ PORTS = (61440, 4096)
 STEP_STRIDE = 1021
 """Distance between the ports of a SLURM job's steps, which may run at the same time."""
 
+SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "csh", "tcsh", "fish")
+
 TPU_PORT = 8476
 
 TPU_LISTS = ("TPU_PROCESS_ADDRESSES_PATH", "TPU_PROCESS_ADDRESSES", "TPU_WORKER_HOSTNAMES")
@@ -65,6 +67,8 @@ def detect_placement(
     """
     if environment.get("RESEARCH_COORDINATOR") and "RESEARCH_PROCESSES" in environment:
         return _research(environment)
+    if environment.get("RESEARCH_PROCESSES") == "1":
+        return None
     placement = _open_mpi(environment) or _slurm(environment) or _tpu(environment)
     if not placement and may_use_tpus and environment is os.environ and (found := tpu_slice()):
         placement = Placement(*found)
@@ -128,6 +132,12 @@ def _slurm(environment: Mapping[str, str]) -> Placement | None:
     # only in processes that `srun` started.
     if "SLURM_STEP_NUM_TASKS" not in environment:
         return None
+    if environment["SLURM_STEP_NUM_TASKS"] != "1" and _is_in_terminal_shell(environment):
+        raise UserError(
+            f"this shell of `srun --pty` is one of {environment['SLURM_STEP_NUM_TASKS']} tasks, "
+            "but the others do not run your command: set RESEARCH_PROCESSES=1 to run it alone, or "
+            "start it with `srun --overlap`"
+        )
     host = first_host(environment.get("SLURM_STEP_NODELIST", "localhost"))
     job, step = (
         _number(environment, name) if environment.get(name, "").isdecimal() else 0
@@ -139,6 +149,21 @@ def _slurm(environment: Mapping[str, str]) -> Placement | None:
         _number(environment, "SLURM_PROCID"),
         environment.get("SLURMD_NODENAME"),
     )
+
+
+def _is_in_terminal_shell(environment: Mapping[str, str]) -> bool:
+    """Returns whether SLURM's task is an interactive shell. Only task 0 gets the terminal."""
+    if "SLURM_PTY_PORT" not in environment or environment.get("SLURM_PROCID") != "0":
+        return False
+    if "SLURM_TASK_PID" not in environment:
+        return True
+    # `srun --pty research ...` has the same variables, and so has a step that the shell starts.
+    try:
+        command = Path("/proc", environment["SLURM_TASK_PID"], "cmdline").read_bytes()
+    except OSError:
+        return False
+    program, *arguments = os.fsdecode(command).rstrip("\0").split("\0")
+    return Path(program).name in SHELLS and all(word.startswith("-") for word in arguments)
 
 
 def _open_mpi(environment: Mapping[str, str]) -> Placement | None:

@@ -1,5 +1,8 @@
 """The placement of a process, as SLURM, Open MPI, Kubernetes and TPU hosts describe it."""
 
+import subprocess
+import sys
+
 import pytest
 
 from research.errors import UserError
@@ -146,3 +149,19 @@ def test_the_addresses_of_tpu_processes_come_before_the_names_of_their_hosts(tmp
         detect_placement(in_file)
     file.write_text(addresses + "\n")
     assert detect_placement(in_file) == expected
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="SLURM runs on Linux")
+@pytest.mark.parametrize("script", [[], ["-c", "echo; read; read"]], ids=["shell", "script"])
+def test_an_interactive_shell_waits_for_no_other_task(script):
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+    with subprocess.Popen(["bash", "--norc", *script], **pipes) as task:
+        task.stdin.write(b"echo\n")
+        task.stdout.readline()  # it has started
+        terminal = {"SLURM_PTY_PORT": "1", "SLURM_PROCID": "0", "SLURM_TASK_PID": str(task.pid)}
+        assert detect_placement(SLURM | terminal | {"RESEARCH_PROCESSES": "1"}) is None
+        if script:
+            assert detect_placement(SLURM | terminal).processes == 4
+        else:
+            with pytest.raises(UserError, match="set RESEARCH_PROCESSES=1"):
+                detect_placement(SLURM | terminal)
