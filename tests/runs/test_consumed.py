@@ -182,6 +182,12 @@ def test_only_evaluations_of_the_same_examples_compete(batches, is_old, best, ru
     assert ("replaces step 6 as the best one" in capsys.readouterr().err) == (best == 8)
 
 
+def test_a_missing_record_is_named(run, capsys):
+    (run / "consumed.json").unlink()
+    Consumed.read(RunFolder(run.path), BASE)
+    assert "consumed.json is missing" in capsys.readouterr().err
+
+
 def test_a_damaged_record_is_named(run):
     stored = json.loads((run / "consumed.json").read_text())
     (run / "consumed.json").write_text(json.dumps(stored | {"skips": 3}))

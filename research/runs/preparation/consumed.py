@@ -12,10 +12,14 @@ from research.data import load_data
 from research.data.corpus.config import Mixture, TokensConfig
 from research.errors import UserError
 from research.experiment import Experiment
+from research.hosts.group.log import warn_once
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.folder import RESTORE, RunFolder, read_json
 from research.runs.storage.origin import Origin
 from research.runs.storage.table import total_parts
+
+FIRST_FORMAT = 8
+"""Format of run folders from which on each one has this file."""
 
 Parts = list[tuple[int, Any]]
 """Values, each with the step from which it holds."""
@@ -58,6 +62,12 @@ class Consumed(NamedTuple):
             except (TypeError, ValueError) as error:
                 raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
             return found
+        if folder.format >= FIRST_FORMAT:
+            warn_once(
+                f"{path} is missing, so the position in the data follows from the present "
+                "settings: if this run has skipped batches, or changed its batch, mixture or data, "
+                f"stop and {RESTORE}"
+            )
         found, context = cls.planned(saved), _context(saved)  # versions up to 0.7 had other files
         sizes = read_json(folder.path / "batch_sizes.json").get("from_steps", found.batch)
         units = total_parts(folder, read_json(folder.path / "step.json"))
