@@ -15,6 +15,7 @@ If one process cannot write, all end with the same sentence (see `research.hosts
 import contextlib
 import json
 import math
+import os
 import shutil
 import sys
 import threading
@@ -192,10 +193,17 @@ class Checkpoints:
         """Deletes the checkpoint that was the best one until after the last save."""
         self.wait()
         self._run.check_owned()
+        self._find_links()
         steps = {*self._manager.all_steps()} - self._skipped.keys()
         with self._explained():
             for step in sorted(steps - self._retention.kept(steps)):
                 self._manager.delete(step)
+
+    def _find_links(self) -> None:
+        """Keeps the checkpoints that are links, at which Orbax's deletion fails. All must call."""
+        steps = self._manager.all_steps() if is_first() else ()
+        linked = [step for step in steps if os.path.islink(self.folder / str(step))]
+        self._retention.linked = json.loads(broadcast_from_process_0("links", json.dumps(linked)))
 
     def latest(self) -> int | None:
         """Returns the step of the newest complete checkpoint."""
@@ -223,6 +231,7 @@ class Checkpoints:
         processes.fail_together("folder", self._run.loss())
         self._saving, self._position = step, self.position() if self.position else ""
         with self._explained():
+            self._find_links()
             while self._skipped:
                 self._remove_skipped(*self._skipped.popitem())
             if step in self._manager.all_steps():
@@ -236,8 +245,8 @@ class Checkpoints:
             self._is_durable = False
 
     def _remove_skipped(self, step: int, cause: Skip) -> None:
-        """Deletes a checkpoint that fails its digests. Any other one is only renamed."""
-        if cause is Skip.DAMAGED:
+        """Deletes a checkpoint that fails its digests. A link or any other one is only renamed."""
+        if cause is Skip.DAMAGED and step not in self._retention.linked:
             self._manager.delete(step)
             return
         aside = self.folder / f"{cause.value}-{step}-{time.strftime('%Y%m%dT%H%M%S')}"

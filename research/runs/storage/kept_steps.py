@@ -13,7 +13,7 @@ A user chooses a checkpoint with `--step`: a number, or `best`.
 """
 
 import math
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any, Literal, NamedTuple
@@ -37,6 +37,8 @@ class Retention:
     """Steps that were saved only as the best one. They do not count among the newest."""
     earlier: Sequence[tuple[int, int]] = ()
     """The result of `kept_for_good`. Later settings do not take back that promise."""
+    linked: Collection[int] = ()
+    """Steps whose folders the user has moved away and replaced by links. They stay."""
 
     def kept(self, steps: Iterable[int]) -> set[int]:
         """Returns those of `steps` that are kept."""
@@ -44,7 +46,8 @@ class Retention:
         regular = [step for step in ordered if step not in self.extra]
         multiples = [step for step in regular if self.every and step % self.every == 0]
         multiples += [s for s in ordered for end, n in self.earlier if s < end and s % n == 0]
-        return {*regular[-self.newest :], *multiples, *(s for s in ordered if s == self.best)}
+        chosen = [step for step in ordered if step == self.best or step in self.linked]
+        return {*regular[-self.newest :], *multiples, *chosen}
 
     def should_preserve(self, checkpoints: Sequence[Any], *, context: Any) -> list[bool]:
         """Answers for each checkpoint, as a preservation policy of Orbax."""

@@ -320,3 +320,11 @@ def test_only_the_failed_tasks_of_orbax_stay_out_of_the_log(tmp_path, caplog):
     gc.collect()
     logged = [str(record.exc_info[1]) for record in caplog.records if record.name == "asyncio"]
     assert logged == ["of the user"]
+
+
+def test_an_old_checkpoint_that_is_a_link_stays(tmp_path: Path) -> None:
+    save(folder := tmp_path / "checkpoints", 1)
+    (folder / "1").symlink_to((folder / "1").rename(tmp_path / "archived"))
+    save(folder, 2, 3, keep=1)
+    assert sorted(path.name for path in folder.iterdir()) == ["1", "3"]
+    assert check(tmp_path / "archived")
