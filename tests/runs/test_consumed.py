@@ -157,6 +157,7 @@ def test_a_context_that_joins_other_files_holds_out_other_tokens(mixed, tmp_path
 
 def test_each_checkpoint_has_the_context_of_its_steps(mixed):
     run = research.resume(research.train(mixed, steps=2), {"data.context": 3}, steps=3)
+    assert RunFolder(run.path).read("data")["shape"] == [3]
     for step, context in ((2, 2), (3, 3)):
         model = research.load(run, step).model
         assert model.schema.inputs.context == context

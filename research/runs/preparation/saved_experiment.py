@@ -60,6 +60,7 @@ from research.hosts.group.processes import count, on_process_0
 from research.hosts.system.cpu import create_virtual_devices, keep_threads, num_threads
 from research.hosts.system.jax_internals import has_backend
 from research.hosts.system.private_folders import Trust, check_private
+from research.models.specification import Specification
 from research.runs.preparation.private_schema import without_private_preparation
 from research.runs.storage.disk_errors import repeated
 from research.runs.storage.folder import RunFolder, complete_steps, read_json, write_atomically
@@ -134,7 +135,7 @@ def config_at(folder: RunFolder, step: int | None) -> dict[str, Any]:
 
 def context_at(folder: RunFolder, step: int | None) -> int | None:
     """Returns the `--data.context` of `config_at`, or None if the run is no language model on our
-    data. data.json and schema.json have that of the first step, but a resume can change it."""
+    data. data.json and schema.json may have that of another step: a resume can change it."""
     data = config_at(folder, step).get("data", {})
     is_text = data.get("type") in ("TextConfig", "TokensConfig", "ChatConfig")
     return data.get("context") if is_text else None
@@ -315,6 +316,16 @@ def save_changes(saved: Experiment, experiment: Experiment, folder: RunFolder, s
         if step or complete_steps(folder.checkpoints):  # or nothing has these settings
             folder.keep_config(saved.to_json(), step)
         save_experiment(experiment, folder)
+        _save_context(folder)
+
+
+def _save_context(folder: RunFolder) -> None:
+    """Writes the length of the sequences with which a run continues into data.json."""
+    if (context := context_at(folder, None)) is None:
+        return
+    data = folder.read("data")
+    if (stored := Specification.from_json(data)).shape != (context,):
+        folder.write("data", data | stored.with_context(context).to_json())
 
 
 class SentExperiment:
