@@ -8,6 +8,7 @@ used.
 import contextlib
 import os
 import platform
+import secrets
 import signal
 import socket
 import time
@@ -192,6 +193,10 @@ class Engine:
             cpus = max(1, round(self._count * options.cpus))
             settings |= {"num_cpus": cpus, "object_store_memory": STORE_BYTES}
             settings |= {"include_dashboard": False}
+            # A new cluster demands a token. Ray's own would be the same for all launches, in a
+            # file that other users may read.
+            if "RAY_AUTH_TOKEN_PATH" not in os.environ:
+                os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
         try:
             if address is not None:
                 _check_address(address)

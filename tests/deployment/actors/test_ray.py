@@ -3,6 +3,8 @@
 import json
 import os
 import signal
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -234,3 +236,22 @@ def test_a_killed_launch_can_be_resumed(
     assert sorted(step for line in lines for step in line["steps"]) == list(range(1200))
     assert lines[0]["epoch"] == 1 and lines[-1]["epoch"] == 2
     assert evaluate(folder)["step"] == 1200
+
+
+NEW_CLUSTER = """
+import os
+from research.deployment.actors.ray_engine import Engine, Options, import_ray
+
+engine, ray = Engine(Options(), 1, dict, lambda number: dict, print), import_ray()
+in_worker = ray.remote(lambda: (os.environ["RAY_AUTH_MODE"], os.environ["RAY_AUTH_TOKEN"]))
+assert ray.get(in_worker.remote()) == ("token", os.environ["RAY_AUTH_TOKEN"])
+engine.close()
+"""
+
+
+@pytest.mark.exhaustive
+def test_a_new_cluster_has_a_token_that_is_in_no_file(tmp_path: Path) -> None:
+    environment = {name: value for name, value in os.environ.items() if "RAY_A" not in name}
+    environment["HOME"] = str(tmp_path)
+    subprocess.run([sys.executable, "-c", NEW_CLUSTER], env=environment, check=True)
+    assert not (tmp_path / ".ray/auth_token").exists()
