@@ -467,7 +467,8 @@ class Sequence(RuleBasedStateMachine):
         ending = pytest.raises(SystemExit, match="killed") if is_killed else None
         with self._operation(name, variables) as output, ending or contextlib.nullcontext():
             research.resume(line.place, options)
-        assert f"restored step {start}" in output.getvalue(), output.getvalue()
+        printed = output.getvalue()
+        assert f"restored step {start}" in printed, f"did not restore step {start}:\n{printed}"
         if is_killed and line.is_local:
             Path(line.place, OUTCOME).unlink()
         line.settings = settings
@@ -506,7 +507,7 @@ class Sequence(RuleBasedStateMachine):
             states = line.states[1:]
             assert run.metrics["step"].tolist() == [state.step for state in states]
             losses = [state.loss for state in states]
-            np.testing.assert_allclose(run.metrics["loss"], losses, atol=TOLERANCE)
+            np.testing.assert_allclose(run.metrics["loss"], losses, atol=TOLERANCE, err_msg="loss")
             past = [(state.step, state.settings) for state in states]
             for step, settings in [*past, (None, line.settings)]:
                 config = config_at(folder, step)

@@ -89,6 +89,11 @@ def test_the_law_notices_a_planted_fault(fault, sequence, monkeypatch):
     operation()
     sequence.lines = [line]
     FAULTS[fault](monkeypatch)
-    with pytest.raises((AssertionError, UserError, pytest.fail.Exception)) as failure:
+    symptom = {
+        "abandoned-snapshot": "^did not restore step",
+        "copied-stacks": r"Not equal to tolerance .*\nlayers\.",
+        "held-out-share": "DID NOT RAISE .*UserError",
+        "permuted-layers": r"Not equal to tolerance .*\nloss\n",
+    }[fault]
+    with pytest.raises((AssertionError, pytest.fail.Exception), match=symptom):
         operation()
-    print(fault, str(failure.value)[:200])

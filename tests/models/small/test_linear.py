@@ -49,12 +49,25 @@ def test_tokens_are_rejected():
         model(jnp.zeros((2, 64), jnp.int32))
 
 
+class RandomLinear(LinearConfig):
+    """Starts at random weights. At zero, the logits would be right whatever the inputs are."""
+
+    def build(self, specification, rngs):
+        model = super().build(specification, rngs)
+        random = np.random.default_rng(1)
+        for parameter in (model.output.kernel, model.output.bias):
+            parameter[...] = jnp.asarray(random.normal(0, 0.1, parameter.shape), jnp.float32)
+        return model
+
+
 def test_every_mesh_gives_one_devices_loss_and_gradients(step, mesh):
     # 31 features do not divide over fsdp, and are not split.
     inputs = np.random.default_rng(0).normal(size=(16, 31)).astype(np.float32)
     specification = Specification(shape=(31,), outputs=10)
-    single = step(LinearConfig(), specification, inputs)
-    split = step(LinearConfig(), specification, inputs, mesh=mesh)
+    single = step(RandomLinear(), specification, inputs)
+    split = step(RandomLinear(), specification, inputs, mesh=mesh)
+    assert np.ptp(single[3], axis=0).min() > 0.1  # the logits depend on the example
+    np.testing.assert_allclose(split[3], single[3], atol=1e-6)  # sums of 31 products
     # Sums of 16 float32 numbers in another order.
     assert split[0] == pytest.approx(single[0], abs=1e-6)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), split[1], single[1])
