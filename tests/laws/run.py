@@ -99,6 +99,12 @@ class Run:
         with jax.set_mesh(self.mesh):
             return str(self.training.lower().compile().as_text())
 
+    def trained_program(self) -> str:
+        """Returns the step that `trace` runs, where the seed and the rates may be inputs."""
+        with jax.set_mesh(self.mesh):
+            self.training.compile()
+            return self.training.program_text()
+
 
 class Reference(NamedTuple):
     """What synchronous training of a case does on one device."""

@@ -46,12 +46,12 @@ def assert_sends_what_is_stated(run: Run) -> None:
                 key = (message.kind, message.dtype, message.parties, sometimes)
                 stated[key] += message.elements
     assert stated
-    assert sent_over_replica(run.program(), run.mesh) == stated
+    assert sent_over_replica(run.trained_program(), run.mesh) == stated
 
 
 @over_places(REPLICATED | only(ENSEMBLES, "batch-ensemble"))
-def test_every_message_is_stated(row: Row, place: str) -> None:
-    assert_sends_what_is_stated(row.run(place))
+def test_every_message_is_stated(row: Row, place: str, shared_run: Run) -> None:
+    assert_sends_what_is_stated(shared_run)
 
 
 @over_places(ASYNCHRONOUS | FEDERATED | only(ENSEMBLES, "snapshot-ensemble"))
@@ -74,18 +74,18 @@ def test_the_bytes_over_replica_are_stated(row: Row, place: str) -> None:
 
 
 @over_places(only(ENSEMBLES, "deep-ensemble"))
-def test_members_that_share_nothing_send_nothing(row: Row, place: str) -> None:
+def test_members_that_share_nothing_send_nothing(row: Row, place: str, shared_run: Run) -> None:
     """Not even a scalar over `replica`; and where every member has one device, nothing at all."""
-    run = row.run(place)
-    step = run.program()
+    run = shared_run
+    step = run.trained_program()
     assert not over_replica(step, run.mesh)
     alone = run.mesh.size == run.mesh.shape["replica"]
     assert alone == (not all_collectives(step))
 
 
 @over_places(ENSEMBLES)
-def test_a_prediction_of_an_ensemble_is_one_message(row: Row, place: str) -> None:
-    run = row.run(place)
+def test_a_prediction_of_an_ensemble_is_one_message(row: Row, place: str, shared_run: Run) -> None:
+    run = shared_run
     with jax.set_mesh(run.mesh):
         batch = next(run.training.evaluation_batches(run.setup.data.validation))
         for function in (run.functions.evaluate, run.functions.predict):

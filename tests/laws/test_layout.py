@@ -36,8 +36,10 @@ def side_by_side(algorithm: Algorithm) -> Algorithm:
 
 
 @over_places()
-def test_an_algorithm_computes_the_same_on_a_mesh_and_on_one_device(row: Row, place: str) -> None:
-    assert_equal_on_one_device(row, row.run(place))
+def test_an_algorithm_computes_the_same_on_a_mesh_and_on_one_device(
+    row: Row, place: str, shared_run: Run
+) -> None:
+    assert_equal_on_one_device(row, shared_run)
 
 
 def assert_equal_on_one_device(row: Row, here: Run) -> None:

@@ -1,6 +1,6 @@
 """Every law can fail: it catches a fault that is planted in the product.
 
-Each fault meets a case that CI also runs without it.
+Each fault meets a case that CI also runs without it. It gets new runs, never a shared one.
 """
 
 import traceback
@@ -89,8 +89,11 @@ def test_the_resume_law_catches_an_optimizer_state_that_is_lost(plant, tmp_path)
         return step, state._replace(optimizer=jax.tree.map(np.zeros_like, state.optimizer))
 
     plant(Checkpoints, "restore", forgetful)
+    run = SYNCHRONOUS.run(SYNCHRONOUS.places[0])
     with pytest.raises(AssertionError, match="without the resume"):
-        test_resume.test_an_algorithm_continues_bit_for_bit_from_a_checkpoint(SYNCHRONOUS, tmp_path)
+        test_resume.test_an_algorithm_continues_bit_for_bit_from_a_checkpoint(
+            SYNCHRONOUS, run, tmp_path
+        )
 
 
 def test_the_replica_law_catches_models_that_swap_their_results_side_by_side(plant):
@@ -111,7 +114,7 @@ def test_the_communication_law_catches_a_message_that_changes_no_result(monkeypa
 
     monkeypatch.setattr(Replicas, "sum", twice)
     with pytest.raises(AssertionError, match="all-reduce"):
-        test_communication.test_every_message_is_stated(DILOCO, DILOCO.places[0])
+        test_communication.assert_sends_what_is_stated(DILOCO.run(DILOCO.places[0]))
 
 
 def test_the_sensitivity_law_catches_a_clip_that_is_a_little_too_wide(plant):

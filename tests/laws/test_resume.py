@@ -13,13 +13,16 @@ from research.parallel.spmd.layout import batch_sharding, rows_of_this_process
 from research.parallel.spmd.mesh import MeshConfig
 from research.tools.checks.laws import compare_resumed
 from tests.laws.algorithms import Row, over_algorithms
+from tests.laws.run import Run
 
 
 @over_algorithms()
-def test_an_algorithm_continues_bit_for_bit_from_a_checkpoint(row: Row, tmp_path: Path) -> None:
+def test_an_algorithm_continues_bit_for_bit_from_a_checkpoint(
+    row: Row, shared_run: Run, tmp_path: Path
+) -> None:
     """All that an algorithm remembers is in its state (errors, momenta, centers, what workers have
-    fetched), or follows from the step."""
-    assert_continues(row.run(row.places[0]), row.run(row.places[0]), tmp_path)
+    fetched), or follows from the step. So the run that continues is a new one."""
+    assert_continues(shared_run, row.run(row.places[0]), tmp_path)
 
 
 def assert_continues(before, after, tmp_path):

@@ -97,7 +97,7 @@ def test_a_step_sends_what_theory_states(name: str, place: str) -> None:
     step = Step.of(
         here.functions, here.case.model, here.case.data.batch, pipeline_of(PLACES[place])
     )
-    found = collectives(here.program(), step.mesh)
+    found = collectives(here.trained_program(), step.mesh)
     assert sum(row.wire for row in expected_of_matrices(step)) > 1e4
     assert_as_stated(list(traffic(found, expected(step))))
 
