@@ -1,32 +1,35 @@
 """A plugin of pytest that stores how long tests take, and divides them into parts of equal time.
 
-`durations.json` has the mean seconds of a case of each slow function, on one core with empty
-caches.
+`durations.json` has the seconds of each slow case, on one core with empty caches. An entry of a
+whole function is a mean, and stands for its cases that have no entry.
 """
 
 import argparse
 import json
 import re
-from collections import defaultdict
 from pathlib import Path
-from statistics import mean
 
 import pytest
 
 FILE = Path(__file__).with_suffix(".json")
 STORED = json.loads(FILE.read_text(encoding="utf-8"))
-SLOW = 1.0
-"""Seconds of all cases together, from which a function is stored."""
+SLOW = 0.25
+"""Seconds from which a case is stored."""
 FAST_CASE, EXHAUSTIVE_CASE = 0.06, 20.0
-"""Estimates for functions that are not stored."""
+"""Estimates for cases that are not stored."""
+
+
+def case_of(test):
+    return test.removeprefix("tests/")
 
 
 def function_of(test):
-    return test.removeprefix("tests/").partition("[")[0]
+    return case_of(test).partition("[")[0]
 
 
 def seconds(test, is_exhaustive=False):
-    return STORED.get(function_of(test), EXHAUSTIVE_CASE if is_exhaustive else FAST_CASE)
+    estimate = STORED.get(function_of(test), EXHAUSTIVE_CASE if is_exhaustive else FAST_CASE)
+    return STORED.get(case_of(test), estimate)
 
 
 def parts_of(durations, count):
@@ -62,21 +65,22 @@ def pytest_collection_modifyitems(config, items):
 def pytest_terminal_summary(terminalreporter, config):
     if not config.getoption("--store-durations") or hasattr(config, "workerinput"):
         return
-    passed = {report.nodeid: report.duration for report in terminalreporter.getreports("passed")}
+    reports = terminalreporter.getreports("passed")
+    passed = {report.nodeid: report.duration for report in reports}
     for report in terminalreporter.getreports(""):  # of fixtures
         if report.nodeid in passed:
             passed[report.nodeid] += report.duration
-    store(passed)
+    store(passed, {report.nodeid for report in reports if "exhaustive" in report.keywords})
 
 
-def store(measured):
-    """Replaces the stored durations of the functions whose cases were `measured`."""
-    cases = defaultdict(list)
-    for test, duration in measured.items():
-        cases[function_of(test)].append(duration)
-    kept = {name: value for name, value in STORED.items() if name not in cases}
-    slow = {name: max(round(mean(d), 2), 0.01) for name, d in cases.items() if sum(d) >= SLOW}
-    write(kept | slow)
+def store(measured, exhaustive):
+    """Stores the seconds of each `measured` case that is slow, or has been taken for slow."""
+    cases = {
+        case_of(test): max(round(duration, 2), 0.01)
+        for test, duration in measured.items()
+        if max(duration, seconds(test, test in exhaustive)) >= SLOW
+    }
+    write(STORED | cases)
 
 
 def write(durations):

@@ -19,8 +19,10 @@ def prune(tests):
     kept = [line for line in lines if line.strip(' ",\n') not in stale]
     selection.LISTS.write_text("".join(kept), encoding="utf-8")
     selection.write_cases(selection.CASES, selection.SLOW_CASES & {*tests})
-    functions = durations.STORED.keys() & map(durations.function_of, tests)
-    durations.write({name: durations.STORED[name] for name in functions})
+    cases = {*map(durations.case_of, tests)}
+    means = {*map(durations.function_of, cases - durations.STORED.keys())}
+    used = durations.STORED.keys() & (cases | means)
+    durations.write({name: durations.STORED[name] for name in used})
 
 
 def pytest_sessionfinish(session, exitstatus):

@@ -1,10 +1,12 @@
 """`make test` and CI run what they promise, and a skip cannot pass for a success."""
 
+import json
 import os
 import re
 import subprocess
 import sys
 import tomllib
+from ctypes.util import find_library
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -101,11 +103,12 @@ def test_pruning_removes_only_stale_entries(tmp_path, monkeypatch):
     monkeypatch.setattr(selection, "CASES", cases)
     monkeypatch.setattr(selection, "SLOW_CASES", {*selection.read_cases(cases)})
     monkeypatch.setattr(durations, "FILE", seconds)
-    monkeypatch.setattr(durations, "STORED", {"a.py::f": 2, "b.py::g": 3})
-    prune(["tests/a.py::f[x[0]]", "tests/a.py::f[new]"])
+    used = {"a.py::f": 2, "c.py::h[x]": 4}
+    monkeypatch.setattr(durations, "STORED", used | {"b.py::g": 3, "c.py::h": 5, "c.py::h[y]": 6})
+    prune(["tests/a.py::f[x[0]]", "tests/a.py::f[new]", "tests/c.py::h[x]"])
     assert lists.read_text() == kept + "]\n"
     assert cases.read_text() == "a.py::f\n  [x[0]]\n"
-    assert seconds.read_text() == '{\n"a.py::f": 2\n}\n'
+    assert json.loads(seconds.read_text()) == used
 
 
 @pytest.mark.parametrize(
@@ -132,6 +135,33 @@ def test_a_download_skips_offline_but_not_in_ci(words, outcome, tmp_path, monkey
     (tmp_path / "test_download.py").write_text(source)
     done = run_pytest(tmp_path, "--disable-plugin-autoload", "-p", "tests.selection", *words)
     assert outcome in done.stdout
+
+
+def test_a_measured_case_has_its_own_seconds_and_others_keep_the_mean(tmp_path, monkeypatch):
+    monkeypatch.setattr(durations, "FILE", tmp_path / "seconds")
+    monkeypatch.setattr(durations, "STORED", {"f": 600, "f[old]": 7})
+    measured = {"tests/f[slow]": 30, "tests/f[fast]": 0.1, "tests/g": 0.1, "tests/h": 0.1}
+    durations.store(measured, exhaustive={"tests/h"})
+    stored = json.loads(durations.FILE.read_text())
+    assert stored == {"f": 600, "f[old]": 7, "f[slow]": 30, "f[fast]": 0.1, "h": 0.1}
+    assert [durations.seconds(f"tests/f[{case}]") for case in ("old", "new")] == [7, 600]
+
+
+ALLOCATORS = """
+import pathlib, subprocess
+def test():
+    assert "libtcmalloc" in pathlib.Path("/proc/self/maps").read_text()
+    assert b"libtcmalloc" not in subprocess.check_output(["cat", "/proc/self/maps"])
+"""
+
+
+def test_a_worker_has_the_fast_allocator_and_its_commands_have_the_usual_one(tmp_path):
+    if sys.platform != "linux" or not find_library("tcmalloc_minimal"):
+        pytest.skip("needs bash .ci/system_packages")
+    (tmp_path / "test_maps.py").write_text(ALLOCATORS)
+    plugins = "--disable-plugin-autoload", "-p", "xdist.plugin", "-p", "tests.allocator"
+    done = run_pytest(tmp_path, *plugins, "-n", "1")
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_parts_have_equal_times():
