@@ -1,4 +1,4 @@
-# The quick tests for each change, and all tests at night. Runners lack the data sets of
+# CI's tests for each change, and all tests at night. Runners lack the data sets of
 # $RESEARCH_DATA, so the tests that need them are skipped and listed. `.ci/run` allows no skip.
 name: tests
 
@@ -28,6 +28,25 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make lint test test-installed PYTHON=python ARGS=--no-skips
 
+  rest:
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [1, 2, 3, 4, 5, 6]
+    container:
+      image: python:3.12-bookworm
+      options: --init --privileged # several hosts are network namespaces
+    env:
+      FUZZ_EXAMPLES: 200 # as in .ci/run
+    steps:
+      - uses: actions/checkout@v5
+      - run: bash .ci/system_packages
+      - run: make setup EXTRA='torch ray federate lm-eval remote gpu-compiler sweeps wandb docs'
+      - run: make test-rest ARGS='-n 2 --part ${{ matrix.part }}/${{ strategy.job-total }}'
+
   all:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
@@ -44,3 +63,34 @@ jobs:
       - run: bash .ci/system_packages
       - run: make setup EXTRA='torch ray federate lm-eval remote compilers sweeps wandb docs'
       - run: make test-all ARGS='-n 2 --part ${{ matrix.part }}/${{ strategy.job-total }}'
+
+  manual:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [docs, notebooks]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: make setup PYTHON=python EXTRA='torch ray federate lm-eval remote gpu-compiler sweeps wandb docs'
+      - run: make ${{ matrix.target }}
+
+  # Shows whether the bounds of pyproject.toml can rise. No user gets these versions, so it may fail.
+  beyond-bounds:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: python -m pip install -e '.[dev]'
+      - run: python -m pip install --upgrade jax jaxlib flax
+      - run: python -m pytest -n 2 -m quick
