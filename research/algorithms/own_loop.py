@@ -45,9 +45,12 @@ from research.algorithms.own_state import (
     leaves_of,
     replaced,
     select,
+    stored_state,
+    used_part,
     warn_of_constant_key,
     warn_of_legacy_keys,
     with_folded_keys,
+    with_used_part,
 )
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.functions import is_finite, step_on_devices, where
@@ -201,7 +204,8 @@ class ReplicatedLoop:
             # A new function, since a cached trace would keep the arrays that `init` once read.
             start = jax.make_jaxpr(partial(self._start))(parameters)
         of_own, _ = self._with_placements(start, shardings_of(shapes))
-        of_rule = shardings_of(placed_state(self._rule.init, select(own[0], *TRAINED), self._mesh))
+        first = select(own[0], *TRAINED) if _is_wrapped(own, parameters) else own[0]
+        of_rule = shardings_of(placed_state(self._start_rule, first, self._mesh))
         of_one = of_own, of_rule
         if not is_traced(parameters):  # traced arrays do not show their shardings
             self._of_replica = of_one
@@ -228,8 +232,11 @@ class ReplicatedLoop:
         check_parameters(own[0])
         self._find_layers(own[0])
         # The rule keeps the precision of parameters that `init` only rounds.
-        is_wrapped = jax.tree.structure(own[0]) != jax.tree.structure(parameters)  # type: ignore[operator]
-        return own, self._rule.init(select(own[0] if is_wrapped else parameters, *TRAINED))
+        first = select(own[0], *TRAINED) if _is_wrapped(own, parameters) else parameters
+        return own, self._start_rule(first)
+
+    def _start_rule(self, first: Tree) -> Tree:
+        return stored_state(self._rule.init, first, *TRAINED)
 
     def _copies(self, replica: Tree) -> Tree:
         """Returns the states [replicas, ...], which differ only in the user's keys."""
@@ -333,7 +340,6 @@ class ReplicatedLoop:
 
     def _find_layers(self, parameters: Tree) -> None:
         """Checks the stated stacks, and notes the layers of lists, as for fragments."""
-        parameters = select(parameters, *TRAINED)
         self._depths = _depths_by_name(parameters)
         names = [name for name, _ in leaves_by_name(parameters)]
         for path in self._stacks or ():
@@ -441,7 +447,8 @@ class ReplicatedLoop:
     def _communicate(
         self, step: jax.Array, number: jax.Array, replica: Tree, result: Tree
     ) -> tuple[Tree, Tree]:
-        before, rule_state = replica
+        before, stored = replica
+        rule_state = used_part(stored, self._rule.init, before[0], *TRAINED)
         after, metrics = result
         alive = is_finite(select(after[0], *OF_MODEL)) if self._algorithm.drops_replicas() else None
         updated = [*where(alive, after, before)]
@@ -463,7 +470,7 @@ class ReplicatedLoop:
         metrics = where(alive, metrics, jax.tree.map(jnp.zeros_like, metrics))
         total = jax.tree.map(self.replicas.sum, metrics)
         mean = jax.tree.map(lambda x: x / context.num_alive, total)
-        return (tuple(updated), rule_state), mean
+        return (tuple(updated), with_used_part(stored, rule_state)), mean
 
     def _mean(self, state: LoopState) -> Tree:
         def average(leaf: jax.Array) -> jax.Array:
@@ -475,6 +482,11 @@ class ReplicatedLoop:
             return mean
         own_state, _ = self._of_replica
         return jax.lax.with_sharding_constraint(mean, own_state[0])
+
+
+def _is_wrapped(own: State, parameters: Tree) -> bool:
+    """Returns whether the user's `init` has put `parameters` into a tree such as a TrainState."""
+    return jax.tree.structure(own[0]) != jax.tree.structure(parameters)  # type: ignore[operator]
 
 
 def _check_type(state: object, kind: "type[LoopState | ServerState]") -> None:
@@ -630,9 +642,9 @@ class FederatedLoop:
         """Returns the server before the first round."""
         check_arrays(parameters, "parameters")
         check_parameters(parameters)
-        model = select(parameters, *OF_MODEL)
-        stages = self._aggregation.init(model)
-        return ServerState(jnp.int32(0), parameters, self._optimizer.init(model), stages)
+        optimizer = stored_state(self._optimizer.init, parameters, *OF_MODEL)
+        stages = stored_state(self._aggregation.init, parameters, *OF_MODEL)
+        return ServerState(jnp.int32(0), parameters, optimizer, stages)
 
     def round(
         self,
@@ -733,7 +745,8 @@ class FederatedLoop:
             jax.tree.structure(server.parameters), jax.tree.leaves(parameters)
         )
         change = difference(model, select(trained, *OF_MODEL))
-        update = self._aggregation.prepare(change, server.stages, server.round, client)
+        stages = used_part(server.stages, self._aggregation.init, server.parameters, *OF_MODEL)
+        update = self._aggregation.prepare(change, stages, server.round, client)
         is_finite = finite((change, update))  # a compression can hide NaN
         # The weight 0 is not enough, since 0 · NaN is NaN.
         return _Message(where(is_finite, update, zeros_like(update)), is_finite)
@@ -744,8 +757,10 @@ class FederatedLoop:
         updates, is_finite = jax.tree.map(lambda *x: jnp.stack(x), *messages)
         weight = jnp.where(is_finite, weight, 0)
         clients = jnp.arange(len(weight))
+        optimizer = used_part(server.optimizer, self._optimizer.init, server.parameters, *OF_MODEL)
+        stages = used_part(server.stages, self._aggregation.init, server.parameters, *OF_MODEL)
         mean = self._aggregation.combine(
-            StackedUpdates(updates, weight), jnp.sum(weight), clients, server.stages, server.round
+            StackedUpdates(updates, weight), jnp.sum(weight), clients, stages, server.round
         )
         has_enough = jnp.any(weight > 0) & (mean.num_updates >= self._aggregation.min_updates)
         model = select(server.parameters, *OF_MODEL)
@@ -754,13 +769,15 @@ class FederatedLoop:
         statistics = select(model, Role.STATISTIC)
         statistics = with_dtypes_of(statistics, difference(statistics, change))
         gradient = replaced(mean.update, zeros_like(change), Role.STATISTIC)
-        after = Server(model, (), server.optimizer, self._optimizer).step(gradient)
+        after = Server(model, (), optimizer, self._optimizer).step(gradient)
         updated = replaced(after.parameters, statistics, Role.STATISTIC)
         model, optimizer, stages = where(
             has_enough,
             (updated, after.optimizer_state, mean.stages),
-            (model, server.optimizer, server.stages),
+            (model, optimizer, stages),
         )
+        optimizer = with_used_part(server.optimizer, optimizer)
+        stages = with_used_part(server.stages, stages)
         parameters = replaced(server.parameters, model, *OF_MODEL)
         state = ServerState(server.round + 1, parameters, optimizer, stages)
         return state, _Outcome(is_finite, has_enough)

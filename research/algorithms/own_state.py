@@ -128,6 +128,72 @@ def replaced(tree: Tree, selected: Tree, *roles: Role) -> Tree:
     return jax.tree.unflatten(jax.tree.structure(tree), values)
 
 
+# Checkpoints --------------------------------------------------------------------------------------
+
+# Users restore checkpoints into the result of `loop.init`, so its structure must stay as released:
+# a rule, a stage or a server's optimizer stores a state for every array of the first entry. It
+# computes only with the part for its `roles`, and the rest is carried along unchanged.
+
+
+def stored_state(init: Callable[[Tree], Tree], first: Tree, *roles: Role) -> Tree:
+    """Returns `init(first)`, or only the state for these `roles` if that is no part of it."""
+    used = init(select(first, *roles))
+    # No release could compute with a typed key, so no checkpoint has a state for one.
+    if _has_only(first, roles) or any(map(_is_typed_key, jax.tree.leaves(first))):
+        return used
+    arrays = jax.tree.map(jnp.asarray, first)  # the step of a new TrainState is a Python number
+    return with_used_part(init(arrays), used)
+
+
+def used_part(stored: Tree, init: Callable[[Tree], Tree], first: Tree, *roles: Role) -> Tree:
+    """Returns the part of a `stored_state` that is like `init(select(first, *roles))`."""
+    if _has_only(first, roles):
+        return stored
+    like = jax.eval_shape(lambda tree: init(tree), select(first, *roles))
+    positions = _positions(like, stored)
+    if positions is None:
+        return stored
+    leaves = jax.tree.leaves(stored)
+    return jax.tree.unflatten(jax.tree.structure(like), [leaves[n] for n in positions])
+
+
+def with_used_part(stored: Tree, used: Tree) -> Tree:
+    """Returns `stored` with the arrays of `used`, or only `used` if they have no place in it."""
+    positions = _positions(used, stored)
+    if positions is None:
+        return used
+    leaves, structure = jax.tree.flatten(stored)
+    for position, leaf in zip(positions, jax.tree.leaves(used), strict=True):
+        leaves[position] = leaf
+    return jax.tree.unflatten(structure, leaves)
+
+
+def _has_only(tree: Tree, roles: Sequence[Role]) -> bool:
+    return all(leaf.role in roles for leaf in leaves_of(tree))
+
+
+def _positions(part: Tree, whole: Tree) -> list[int] | None:
+    """Returns the position of each leaf of `part` in `whole`, or None if one is missing."""
+
+    def labels(tree: Tree) -> list[str]:
+        leaves = jax.tree.leaves_with_path(tree)
+        return [f"{jax.tree_util.keystr(path)} {np.shape(leaf)}" for path, leaf in leaves]
+
+    def in_any_fragment(label: str) -> str:
+        # Streaming DiLoCo deals out modules in turn, so the unused ones shift the others.
+        return re.sub(r"^\.exchange\[\d+\]", ".exchange[]", label)
+
+    known = {label: position for position, label in enumerate(labels(whole))}
+    known |= {in_any_fragment(label): position for label, position in known.items()}
+    positions = []
+    for label in labels(part):
+        position = known.get(label, known.get(in_any_fragment(label)))
+        if position is None:
+            return None
+        positions.append(position)
+    return positions if len({*positions}) == len(positions) else None
+
+
 # Random keys --------------------------------------------------------------------------------------
 
 

@@ -10,7 +10,16 @@ from flax import nnx
 from flax.training import train_state
 
 from research import MeshConfig
-from research.algorithms import DiLoCo, FederatedLoop, LocalSGD, ReplicatedLoop, SlowMo
+from research.aggregation import CenteredClipping
+from research.algorithms import (
+    DiLoCo,
+    FederatedLoop,
+    LocalSGD,
+    ReplicatedLoop,
+    SlowMo,
+    StreamingDiLoCo,
+)
+from research.communication import Sign
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from tests.algorithms.test_own_loop import alone, move
@@ -106,6 +115,45 @@ def test_a_server_optimizes_parameters_and_averages_statistics(library, capsys):
     server = loop.round(loop.init(first), [[ROWS[:2]], [ROWS[2:]]], weights=[1, 3])
     assert numbers(read(server.parameters)) == pytest.approx([-3 * 2.5, 0, 2.5 / 2, 0])
     assert not capsys.readouterr().err
+
+
+def restored(template, leaves):
+    return jax.tree.unflatten(jax.tree.structure(template), leaves)
+
+
+def keep(state, batch):
+    return state, {}
+
+
+def test_replicas_continue_from_a_released_state():
+    loop = ReplicatedLoop(alone, keep, DiLoCo(replicas=2, period=1))
+    # The statistic and the parameter, then the start of each, then the velocity of each.
+    rows = [np.full(2, value, "f4") for value in (1, 2, 3, 4, 5, 6)]
+    state = restored(loop.init({"batch_stats": 0.0, "params": 0.0}), [7, *rows])
+    state, _ = loop.step(state, ROWS)
+    velocity = 0.9 * 6 + 2
+    moved = 4 - 0.7 * (2 + 0.9 * velocity)
+    found = [row[0] for row in jax.tree.leaves(jax.device_get(state.replicas))]
+    assert found == pytest.approx([1, moved, 3, moved, 5, velocity])
+
+
+def test_fragments_keep_their_released_structure():
+    layer = {"w": ZERO}
+    first = {"batch_stats": {"a": layer}, "params": {"a": layer, "b": layer}}
+    loop = ReplicatedLoop(alone, keep, StreamingDiLoCo(replicas=2, exchange=Sign()))
+    state, _ = loop.step(loop.init(first), ROWS)
+    assert [jax.tree.map(len, errors.own) for errors in state.replicas[1].exchange] == [
+        {"batch_stats": {"a": {"w": 2}}, "params": {"a": {"w": None}, "b": {"w": 2}}},
+        {"batch_stats": {"a": {"w": None}}, "params": {"a": {"w": 2}, "b": {"w": None}}},
+    ]
+
+
+def test_a_server_continues_from_a_released_state():
+    loop = FederatedLoop(alone, keep, [CenteredClipping()], optax.sgd(1.0, momentum=0.5))
+    # The moment and the parameter, then the momentum of each, then the last update of each.
+    leaves = [7, *np.float32([1, 2, 3, 6, 5, 0])]
+    server = restored(loop.init({"opt_state": 0.0, "params": 0.0}), leaves)
+    assert numbers(loop.round(server, [[ROWS]] * 3)) == [8, 1, 2 - 0.5 * 6, 3, 0.5 * 6, 5, 0]
 
 
 @pytest.mark.parametrize("shared", [False, True])
