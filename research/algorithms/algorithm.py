@@ -384,8 +384,6 @@ class Training:
     mean_client_steps: float | None = None
     """Local steps of a client in a step of the run, averaged over clients, if there are clients."""
     traced: bool = False  # whether the step is compiled for a profiler
-    queues_collectives: bool = False
-    """Whether a GPU may start a collective of the step before the previous one has ended."""
     has_examples: bool = True
     """Whether the examples of a step are here, and not at the sites of a federation."""
 
@@ -518,7 +516,7 @@ class Training:
         for first, layout in self.layouts.parts.items():
             if layout.count not in programs:
                 start = time.perf_counter()
-                options = self.deterministic, self.traced, self.queues_collectives
+                options = self.deterministic, self.traced
                 programs[layout.count] = compile_on_all_processes(self._lowered_at(first), *options)
                 self.compiling_seconds += time.perf_counter() - start
                 release_freed_memory()

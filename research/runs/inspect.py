@@ -194,9 +194,7 @@ def data_for_shapes(experiment: Experiment) -> Dataset:
 
 def _compile(lowered: jax.stages.Lowered, training: Training) -> jax.stages.Compiled:
     try:
-        return compile_program(
-            lowered, training.deterministic, queues_collectives=training.queues_collectives
-        )
+        return compile_program(lowered, training.deterministic)
     except jax.errors.JaxRuntimeError as error:
         if "RESOURCE_EXHAUSTED" not in str(error):
             raise

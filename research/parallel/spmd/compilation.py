@@ -73,11 +73,6 @@ XLA_MEMORY_SHARE = 0.8
 COMMAND_BUFFERS = "xla_gpu_enable_command_buffer"
 """Option of XLA with the kinds of operations that it records as CUDA graphs."""
 
-OVERLAP_LIMIT = "xla_gpu_experimental_parallel_collective_overlap_limit"
-"""Option of XLA with the number of collectives that may have started and not ended. They share one
-stream, so they still run in the same order on all GPUs. With the default of 1, the reduce-scatters
-of sequence parallelism take every place beside a matmul, and a GPU waits for the all-gathers."""
-
 DETERMINISTIC = "xla_gpu_deterministic_ops"
 """Option of XLA that fixes the order of sums, and chooses kernels without timing them."""
 
@@ -201,19 +196,12 @@ def _flag(name: str) -> str | None:
     return values[-1].strip("\"'").lower() if values else None
 
 
-def compile_program(
-    lowered: Lowered,
-    deterministic: bool = False,
-    traced: bool = False,
-    queues_collectives: bool = False,
-) -> Any:
+def compile_program(lowered: Lowered, deterministic: bool = False, traced: bool = False) -> Any:
     """Compiles `lowered`, also for absent GPUs. Raises UserError if the GPUs lack its kernels."""
     options = compiler_options(deterministic)
     if traced and options is not None and _flag(COMMAND_BUFFERS) is None:
         # CUDA graphs hide operations from a profiler's trace (openxla/xprof, issue 3070).
         options[COMMAND_BUFFERS] = ""
-    if queues_collectives and options is not None and _flag(OVERLAP_LIMIT) is None:
-        options[OVERLAP_LIMIT] = 2
     try:
         return lowered.compile(options)
     except jax.errors.JaxRuntimeError as error:
@@ -235,10 +223,7 @@ def compile_program(
 
 
 def compile_on_all_processes(
-    lowered: Lowered,
-    deterministic: bool = False,
-    traced: bool = False,
-    queues_collectives: bool = False,
+    lowered: Lowered, deterministic: bool = False, traced: bool = False
 ) -> Compiled:
     """Compiles `lowered`, the result of `jax.jit(...).lower(...)`, and waits for all processes.
 
@@ -250,7 +235,7 @@ def compile_on_all_processes(
     is_shared = _share_programs()
     if is_shared and not is_first():
         barrier("compilation by process 0", COMPILE_SECONDS)
-    compiled = compile_program(lowered, deterministic, traced, queues_collectives)
+    compiled = compile_program(lowered, deterministic, traced)
     if is_shared and is_first():
         barrier("compilation by process 0", COMPILE_SECONDS)
     barrier("compilation", COMPILE_SECONDS)

@@ -15,7 +15,6 @@ from operator import itemgetter
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import Mesh
 
 from research.base import Tree
 from research.parallel.jaxprs.surroundings import AROUND
@@ -37,15 +36,6 @@ def can_split(length: int) -> bool:
     """Returns whether the current mesh has a `tensor` axis that can split `length` tokens."""
     parts = num_parts("heads")
     return parts > 1 and length % (parts * num_parts("sequence")) == 0
-
-
-def gains_from_queued_collectives(model_config: object, mesh: Mesh) -> bool:
-    """Returns whether the collectives of several pieces are ready at the same time in a step.
-
-    A pipeline keeps the options of XLA with which its program was checked for deadlocks.
-    """
-    is_asked = bool(getattr(model_config, "sequence_parallel", False))
-    return is_asked and mesh.shape["tensor"] > 1 and mesh.shape["stage"] == 1
 
 
 def run_split(

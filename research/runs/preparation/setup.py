@@ -57,7 +57,6 @@ from research.parallel.spmd.compilation import (
     enable_compilation_cache,
     omit_source_locations,
 )
-from research.parallel.spmd.sequence_parallel import gains_from_queued_collectives
 from research.privacy.keys import RunSecret, StepKeys
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights
@@ -131,7 +130,6 @@ class RunSetup:
         # reveal their difference.
         self.training.deterministic = experiment.run.deterministic or self.needs_secret
         self.training.traced = bool(experiment.run.profile)
-        self.training.queues_collectives = gains_from_queued_collectives(experiment.model, mesh)
         place = experiment.run.initialize_from
         if experiment.adapter is not None and place is not None:
             learner = self.training.functions.single

@@ -29,7 +29,6 @@ class _Program(NamedTuple):
     name: str
     lower: Callable[[], jax.stages.Lowered]
     must_fit: bool = True  # into the memory of a device
-    is_step: bool = False
 
 
 def check_topology(experiment: Experiment, topology: str) -> list[str]:
@@ -60,15 +59,12 @@ def _programs(run: RunSetup) -> Iterator[_Program]:
     yield _Program("the initialization", training.functions.init.lower)
     schedules = experiment.algorithm.schedules(training.functions.models_per_device)
     if not schedules:
-        yield _Program("the training step", training.lower, is_step=True)
+        yield _Program("the training step", training.lower)
     for number, (name, algorithm) in enumerate(schedules.items()):
         # `auto` leaves out schedules that are too large. The first one needs the least memory.
         other = run.with_experiment(replace(experiment, algorithm=algorithm))
         yield _Program(
-            f"the training step with schedule {name}",
-            other.training.lower,
-            must_fit=number == 0,
-            is_step=True,
+            f"the training step with schedule {name}", other.training.lower, must_fit=number == 0
         )
     yield _Program("the evaluation", lambda: _lower_evaluation(training))
 
@@ -81,11 +77,7 @@ def _lower_evaluation(training: Training) -> Any:
 
 def _problem(run: RunSetup, program: _Program) -> str | None:
     try:
-        compiled = compile_program(
-            program.lower(),
-            run.training.deterministic,
-            queues_collectives=program.is_step and run.training.queues_collectives,
-        )
+        compiled = compile_program(program.lower(), run.training.deterministic)
     except UserError:
         raise
     except Exception as error:  # of JAX, of XLA or of the user's code

@@ -1,6 +1,5 @@
 """What trains on a CPU compiles for accelerators, or `research check --topology` says why not."""
 
-import os
 import re
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
@@ -19,7 +18,7 @@ from research.experiment import Experiment, ImagesConfig, TextConfig, Transforme
 from research.hosts.group.log import warn_once
 from research.models.decoder.attention import choose_kernel
 from research.parallel.kernels import blockwise_attention, grouped_matmul
-from research.parallel.spmd.compilation import OVERLAP_LIMIT, compile_on_all_processes
+from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.side_by_side import side_by_side
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.setup import RunSetup
@@ -115,29 +114,13 @@ def test_a_profiled_step_has_no_command_buffers(monkeypatch):
     assert seen[0]["xla_gpu_enable_command_buffer"] == ""
 
 
-@pytest.mark.parametrize(("flags", "most"), [("", 2), (f"--{OVERLAP_LIMIT}=1", 1)])
-def test_sequence_parallelism_queues_a_collective_behind_the_running_one(flags, most, monkeypatch):
+def test_sequence_parallelism_runs_one_collective_at_a_time():
     options = "--mesh.tensor 2 --model.sequence-parallel True --model.attention xla"
     run = setup_for("h100:2", options)
-    monkeypatch.setenv("XLA_FLAGS", f"{os.environ.get('XLA_FLAGS', '')} {flags}".strip())
     with compiling_for("h100:2"), jax.set_mesh(run.mesh):
         run.training.compile()
     events = re.findall(r" (?:all-\w+|reduce-scatter)-(start|done)\(", run.training.program_text())
-    assert max(accumulate(1 if event == "start" else -1 for event in events)) == most
-
-
-@pytest.mark.exhaustive
-def test_a_check_queues_collectives_only_in_the_step_as_a_run_does(monkeypatch):
-    limits, sound = [], jax.stages.Lowered.compile
-
-    def watched(program, options):
-        limits.append(options.get(OVERLAP_LIMIT))
-        return sound(program, options)
-
-    monkeypatch.setattr(jax.stages.Lowered, "compile", watched)
-    options = "--mesh.tensor 2 --model.sequence-parallel True --model.attention xla"
-    assert check_topology(override(BASE, options.split(), "test"), "h100:2") == []
-    assert limits == [None, 2, None]  # the initialization, the step and the evaluation
+    assert max(accumulate(1 if event == "start" else -1 for event in events)) == 1
 
 
 def test_absent_gpus_compile_again_without_the_plans_of_cudnn():
