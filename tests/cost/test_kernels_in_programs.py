@@ -9,11 +9,13 @@ import pytest
 from research.cost.flops import matrix_flops
 from research.cost.hlo import parse
 from research.experiment import Experiment, MeshConfig, TextConfig, TransformerConfig
+from research.parallel.spmd.compilation import GPU_OPTIONS
 from research.runs.inspect import inspect_experiment
 from research.tools.cli.options import override
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 MODEL = TransformerConfig(layers=1, width=128, heads=2, vocabulary_size=256, dtype="bfloat16")
+TENSOR = "--model.unroll 1 --mesh.fsdp 1 --mesh.tensor 8 --data.batch 4"
 
 
 def compiled(experiment, topology):
@@ -85,12 +87,7 @@ def test_a_kernel_is_counted_although_its_text_has_several_lines():
             "--data.batch 64",
             3.5,
         ),
-        (
-            "llama3_8b",
-            "h200:8",
-            "--model.unroll 1 --mesh.fsdp 1 --mesh.tensor 8 --data.batch 4",
-            0.4,
-        ),
+        ("llama3_8b", "h200:8", TENSOR, 0.42),  # 0.414 s; only queued collectives reach 0.4 s
     ],
     ids=["expert", "context", "stage", "tensor"],
 )
@@ -99,3 +96,10 @@ def test_an_axis_stays_close_to_its_limit(name, topology, options, seconds):
     assert found.attention == "cudnn" and found.memory.total < 0.9 * 141e9
     assert found.time.lower_bound <= seconds
     assert found.time.matmuls > 0.8 * seconds  # less would mean an overlooked kernel
+
+
+@pytest.mark.exhaustive
+def test_queued_collectives_bring_tensor_closer_to_its_limit(monkeypatch):
+    # A user sets this in XLA_FLAGS, which XLA reads only once in a process.
+    monkeypatch.setitem(GPU_OPTIONS, "xla_gpu_experimental_parallel_collective_overlap_limit", 2)
+    assert inspect_config("llama3_8b", "h200:8", TENSOR).time.lower_bound <= 0.4  # 0.393 s
