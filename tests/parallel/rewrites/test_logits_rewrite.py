@@ -72,6 +72,11 @@ REPLACED = {
     "one example": lambda x, w, b, t: by_optax(x[:1] @ w, t[:1]),
     "by position": lambda x, w, b, t: by_optax(x @ w * b[:, None], t),
     "penalty": of_logits(with_penalty_first),
+    "labels of -100": of_logits(
+        lambda z, t: jnp.take_along_axis(
+            jax.nn.log_softmax(z), jnp.where(t < 4, -100, t)[..., None], -1, "promise_in_bounds"
+        )
+    ),
     "negative labels": of_logits(lambda z, t: jnp.nan_to_num(picked(z, 3 * t - 20))),
     "masked mean": of_logits(lambda z, t: (by_optax(z, t) * (t > 2)).sum() / (t > 2).sum()),
     "mean of means": of_logits(lambda z, t: (by_optax(z, t).sum(1) / t.sum(1) + 1).mean()),
