@@ -79,7 +79,8 @@ def read_terms(
     found = [_as_mask(reader, attention, term) for term in terms]
     masks = [mask for mask in found if mask is not None]
     biases = [term.operand for term, mask in zip(terms, found, strict=True) if mask is None]
-    if biases[1:] or not all(_is_learned(graph, bias.array) for bias in biases):
+    are_learned = (_is_looked_up(graph, b.array) and graph.is_learned(b.array) for b in biases)
+    if biases[1:] or not all(are_learned):
         # The kernel would round it to bfloat16, which ALiBi's large distances do not survive.
         raise NearMiss("it adds a bias to its scores that is no learned table")
     bias = biases[0] if biases else None
@@ -166,7 +167,7 @@ def is_repeated(graph: Graph, operand: Labelled, labels: list[int]) -> bool:
     )
 
 
-def _is_learned(graph: Graph, atom: Atom) -> bool:
+def _is_looked_up(graph: Graph, atom: Atom) -> bool:
     """Returns whether the entries of an array are looked up in a table, as those of T5 and Swin."""
     origin = graph.origin(atom)
     if not isinstance(origin, JaxprEqn):
@@ -174,4 +175,4 @@ def _is_learned(graph: Graph, atom: Atom) -> bool:
     if origin.primitive.name == "gather":
         return True
     is_moved = origin.primitive.name in (*MOVES, "convert_element_type")
-    return is_moved and _is_learned(graph, origin.invars[0])
+    return is_moved and _is_looked_up(graph, origin.invars[0])

@@ -17,6 +17,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
+from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import (
     JAX,
     PACKAGE,
@@ -24,10 +25,12 @@ from research.parallel.jaxprs.rewriting import (
     Note,
     Rewrite,
     caller_of,
+    needed_for,
     place_of,
     scan_inputs,
     shape_of,
 )
+from research.parallel.rewrites.roles import RoleFinder
 
 ELEMENTWISE = {"add", "sub", "mul", "div", "neg", "abs", "sign", "max", "exp", "log", "tanh"}
 ELEMENTWISE |= {"and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "select_n", "is_finite"}
@@ -92,6 +95,15 @@ class Graph:
         origins: dict[int, Origin] = {id(v): e for e in self.equations for v in e.outvars}
         origins |= zip(map(id, program.constvars), getattr(program, "consts", ()), strict=False)
         self.origins = ChainMap(origins, *outer_origins)
+        self.learned: Callable[[], set[Var]] = set
+        """Returns the program's floats that depend on a parameter. Few patterns need them."""
+
+    def is_learned(self, atom: Atom) -> bool:
+        """Returns whether a variable depends on a parameter, also within an opened function."""
+        sources = (
+            operand for each in needed_for(self.equations, [atom]) for operand in each.invars
+        )
+        return not self.learned().isdisjoint(variables([atom, *sources]))
 
     def origin(self, atom: Atom) -> Origin:
         """Returns the equation or the constant behind a variable, or None for an input."""
@@ -189,6 +201,7 @@ class _PatternRewrite:
         self._find = find
         self._notes = notes
         self._graphs: dict[tuple[int, ...], Graph] = {}
+        self._roles_in = RoleFinder()
 
     def __call__(self, updated: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         graph = self._graph(nesting)
@@ -216,6 +229,7 @@ class _PatternRewrite:
             graph = Graph(program, passed, outer.origins)
         else:
             graph = Graph(program)
+        graph.learned = lambda: self._roles_in(nesting).learned
         self._graphs[key] = graph
         for equation in graph.equations:
             replacement = self._find(graph, equation)

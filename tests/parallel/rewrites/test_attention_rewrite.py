@@ -9,7 +9,7 @@ import pytest
 from flax import linen, nnx
 
 from research import MeshConfig
-from research.parallel.jaxprs.rewriting import call_rewritten
+from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.rewrites import attention
 from research.parallel.rewrites.patterns import replacing
 from tests.absent_gpus import on_absent_gpu
@@ -175,6 +175,10 @@ LEFT = {
     "soft cap": (partial(by_einsum, before=lambda x: causal(jnp.tanh(x))), "(tanh)"),
     "bias": (partial(by_einsum, before=lambda x: causal(x - 0.1 * distances())), "(sub)"),
     "dropout": (partial(by_einsum, after=dropout), "dropout"),
+    "table of ALiBi": (
+        partial(by_einsum, before=lambda x: x + (-0.1 * jnp.arange(LENGTH))[abs(distances())]),
+        "no learned table",
+    ),
     "added bias": (partial(by_einsum, before=lambda x: x + 1.0 * (distances() < 0)), "a bias"),
     "weak mask": (partial(by_einsum, before=partial(causal, fill=-3.0)), "(select_n)"),
     "scale by head": (partial(by_einsum, before=lambda x: x * jnp.arange(4)[:, None, None]), "mul"),
@@ -201,7 +205,12 @@ def inputs(batch=2, heads=HEADS, dtype=np.float32):
 
 def rewritten(function, notes, options=attention.DEFAULTS):
     find = partial(attention.find_attention, options=options)
-    return lambda *x: call_rewritten(partial(function, *x), replacing("attention", find, notes))
+
+    def call(*arrays):  # the queries count as learned
+        rewrites = [replacing("attention", find, notes)]
+        return with_rewrites(partial(function, *arrays), arrays[:1], rewrites, notes)()
+
+    return call
 
 
 def assert_same_results(function, notes, arrays, options=attention.DEFAULTS):
