@@ -63,6 +63,8 @@ class Compiler(Compilation):
     """Whether a program whose first argument is a state tells its step to a user's functions."""
     has_own_module: bool = False
     """Whether the model or its loss is a user's, rather than one of this package."""
+    splits_convolutions: bool = False
+    """Whether the model has convolutions on several devices. A `vmap` gives them groups."""
     may_map: bool = True
     """Whether a program may call the model in a `shard_map`."""
     widens_sums: bool = False
@@ -76,7 +78,8 @@ class Compiler(Compilation):
 
     def jit(self, function: Callable[..., Any], **options: Any) -> "Program":
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
-        function = partitionable(function, self.may_map) if self.has_own_module else function
+        if self.has_own_module or self.splits_convolutions:
+            function = partitionable(function, self.may_map)
         function = with_wide_sums(function) if self.widens_sums else function
         function = with_our_axes(function) if self.renames_axes else function
         return Program(self, _telling_step(function) if self.tells_step else function, options)
@@ -216,6 +219,8 @@ class PlacedModel:
     def _new_compiler(self, outside: Sequence[str]) -> Compiler:
         compiler = Compiler(self.frozen)
         compiler.has_own_module = not self.structure.is_model
+        has_convolution = any(isinstance(node, nnx.Conv) for _, node in nnx.iter_graph(self.shapes))
+        compiler.splits_convolutions = has_convolution and self.mesh.size > 1
         compiler.may_map = self.mesh.size > 1 or bool(outside)
         compiler.widens_sums = self.compute.dtype is not None
         compiler.renames_axes = bool({"shard_map", "get_abstract_mesh"} & words_in(self.shapes))

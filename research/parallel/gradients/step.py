@@ -52,6 +52,7 @@ from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.parts import Layered, Layers, in_a_scan
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh
 from research.parallel.pipelines.stages import Stages
+from research.parallel.rewrites.grouped_convolutions import aligned_groups
 from research.parallel.rewrites.local_examples import with_local_examples
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.user_cudnn import local_attention
@@ -288,8 +289,8 @@ def add_notes(kept: list[Note], notes: list[Note]) -> None:
 def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
     """Returns `function` with the same results, in a form that XLA can partition.
 
-    XLA fails at some of a user's callbacks, lookups in tables, and calls of cuDNN. These rewrites
-    repair that, so unlike those of `rewrites/`, they have no switch for the user and leave no note.
+    XLA fails at some callbacks, lookups in tables, grouped convolutions and calls of cuDNN. These
+    rewrites repair that, so they have no switch for the user and leave no note.
     `may_map` allows a `shard_map` around callbacks, which a single device does not need.
     """
 
@@ -299,6 +300,8 @@ def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callab
         rewrites: list[Rewrite] = []
         if may_map:
             rewrites.append(manual_callbacks)
+        if num_split_axes:
+            rewrites.append(aligned_groups)
         # XLA fails at a lookup in a split table beside one manual and two automatic axes.
         if num_split_axes >= 3:
             rewrites.append(whole_tables)

@@ -1,0 +1,81 @@
+"""Gives convolutions with groups a form that XLA partitions rightly (JAX 0.10 to 0.12).
+
+`vmap` makes a group of each example or model, as in MAML and DP-SGD. If devices split the groups,
+XLA derives the result's sharding from the input's, but permutes its axes in the wrong direction.
+The result is then wrong, without an error. Both directions agree if the two arrays have one layout:
+
+    y = conv[CHWN -> HWNC] x k      ->      y = transpose (conv[CHWN -> CHWN] x k)
+
+XLA also aborts, or is wrong, if devices split the channels within a group. So constraints keep each
+group whole. Devices still split the examples of a grouped layer, such as ResNeXt's.
+"""
+
+import math
+from functools import partial
+
+import jax
+from jax.extend.core import JaxprEqn
+
+from research.hosts.system import jax_internals
+from research.parallel.jaxprs.rewriting import Nesting, inlined
+
+
+def aligned_groups(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+    """Returns a grouped convolution with one layout for input and result, and with whole groups."""
+    if equation.primitive.name != "conv_general_dilated":
+        return None
+    if equation.params["feature_group_count"] == equation.params["batch_group_count"] == 1:
+        return None
+    mesh = jax_internals.mesh_of(equation)
+    devices = math.prod(size for axis, size in mesh.shape.items() if axis not in mesh.manual_axes)
+    if devices == 1:
+        return None
+    convolve = partial(_convolve, equation, devices)
+    return inlined(equation, convolve, equation.invars, equation.outvars)
+
+
+def _convolve(equation: JaxprEqn, devices: int, x: jax.Array, kernel: jax.Array) -> jax.Array:
+    options = dict(equation.params)
+    layout = options["dimension_numbers"]
+    options["dimension_numbers"] = layout._replace(out_spec=layout.lhs_spec)
+    order = [layout.lhs_spec[layout.out_spec.index(axis)] for axis in range(x.ndim)]
+    if stated := options["out_sharding"]:
+        names = dict(zip(order, stated.spec, strict=False))
+        options["out_sharding"] = stated.update(spec=jax.P(*map(names.get, range(x.ndim))))
+
+    batch_axis, feature_axis, *_ = layout.lhs_spec
+    has_batch_groups = options["batch_group_count"] > 1
+    groups = options["batch_group_count"] * options["feature_group_count"]
+    group_axis = batch_axis if has_batch_groups else feature_axis
+    is_depthwise = groups == x.shape[group_axis] == kernel.shape[layout.rhs_spec[0]]
+    whole_axes = []
+    if groups % devices and not is_depthwise:  # a shard could end within a group
+        x = _whole_along(x, group_axis)
+        kernel = _whole_along(kernel, layout.rhs_spec[0])
+        whole_axes.append(feature_axis)
+    if has_batch_groups and not is_depthwise:
+        whole_axes.append(batch_axis)
+    if has_batch_groups and jax.__version_info__ < (0, 12):
+        x = _over_all_or_none(x, feature_axis, devices)
+        kernel = _over_all_or_none(kernel, layout.rhs_spec[1], devices)
+    y = _whole_along(equation.primitive.bind(x, kernel, **options), *whole_axes)
+    return y.transpose(order)
+
+
+def _whole_along(array: jax.Array, *axes: int) -> jax.Array:
+    if not axes or jax.sharding.get_abstract_mesh().explicit_axes:  # these take no constraints
+        return array
+    names = [None if axis in axes else jax.P.UNCONSTRAINED for axis in range(array.ndim)]
+    return jax.lax.with_sharding_constraint(array, jax.P(*names))
+
+
+def _over_all_or_none(array: jax.Array, summed_axis: int, devices: int) -> jax.Array:
+    """Splits an axis over all devices or none. The XLA of JAX 0.10 adds the partial sums of all
+    devices, also of those that hold copies."""
+    mesh = jax.sharding.get_abstract_mesh()
+    split = tuple(name for name in mesh.auto_axes if mesh.shape[name] > 1)
+    if len(split) < 2 or mesh.explicit_axes:
+        return array
+    if array.shape[summed_axis] % devices:
+        return _whole_along(array, summed_axis)
+    return jax.lax.with_sharding_constraint(array, jax.P(*[None] * summed_axis, split))
