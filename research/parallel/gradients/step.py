@@ -181,6 +181,8 @@ class SummedFunction:
     """The shapes and shardings of the weights. Only `layers` need them."""
     notes: list[Note] = field(default_factory=list)
     """Each trace adds the patterns that the rewrites have replaced or left."""
+    closed_over: Tree = ()
+    """Further frozen weights that the function reads, such as DPO's reference model."""
 
     def __call__(self, parameters: Tree, buffers: Tree, batch: Batch) -> Tree:
         """Returns the result of the `function` for one microbatch, without pipeline stages."""
@@ -275,6 +277,7 @@ class SummedFunction:
         `call` closes over the `weights`. The rewrites need them to tell weights from other arrays.
         """
         notes: list[Note] = []
+        weights = weights, self.closed_over
         finish = None if batch is None else partial(with_local_examples, batch)
         result = with_rewrites(call, weights, rewrites_for(self.rewrites, notes), notes, finish)()
         add_notes(self.notes, notes)

@@ -10,7 +10,7 @@ from research.errors import UserError
 from research.parallel.layer_stacks.find import Repeated
 from research.parallel.layer_stacks.paths import Path, nested
 from research.parallel.layer_stacks.stacks import join_at, split_at
-from research.parallel.library.frozen_weights import Shape, Weights
+from research.parallel.library.frozen_weights import Shape, Weights, known_end
 from research.parallel.library.trees import LAYERS, Nesting, names_of
 from research.parallel.library.user_loss import Others
 
@@ -23,6 +23,8 @@ class FrozenLayers(NamedTuple):
     """Which leaves of the `others` belong to the layers."""
     stored: Tree
     """The shapes and shardings of the stacks."""
+    weights: list[jax.Array]
+    """All frozen weights among the `others`, also those outside of the layers."""
 
     def stacked(self) -> Tree:
         """Returns the stack [layers, ...] of each frozen array of a layer, in a nested dict."""
@@ -57,9 +59,15 @@ def frozen_layers(
     A call may differ from the example: it may pass a tree by name, or None for a teacher.
     """
     leaves = jax.tree.leaves(others)
-    if layers is None:
-        return FrozenLayers(others, Nesting.of(None, len(leaves)), {})
     places = _places(others, fixed_paths)
+    known = {(leaf.path, leaf.shape) for leaf in weights.leaves}
+    arrays = [
+        array
+        for array, place in zip(leaves, places, strict=True)
+        if known_end(place.path, array.shape, known) is not None
+    ]
+    if layers is None:
+        return FrozenLayers(others, Nesting.of(None, len(leaves)), {}, arrays)
     free = {place: number for number, place in enumerate(places)}
     numbers: dict[int, int] = {}
     stored: list[jax.ShapeDtypeStruct | None] = [None] * len(leaves)
@@ -77,7 +85,7 @@ def frozen_layers(
             "shapes that `shard` got, or call `shard` again for another model"
         )
     nesting = Nesting.of(frozen, len(leaves))
-    return FrozenLayers(others, nesting, _only_layers(nesting.stacked(stored)))
+    return FrozenLayers(others, nesting, _only_layers(nesting.stacked(stored)), arrays)
 
 
 class _Place(NamedTuple):

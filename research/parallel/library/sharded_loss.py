@@ -235,6 +235,7 @@ class ShardedLoss:
             layers=layers,
             shards=Weights(self.division.shards, frozen.stored),
             notes=self.notes,
+            closed_over=frozen.weights,
         )
 
     def _sum(
