@@ -355,7 +355,7 @@ def test_each_static_argument_is_searched_for_hangs(options, monkeypatch):
 def test_weights_in_bfloat16_differ_only_by_rounding(mesh, zero):
     weights, x = jax.tree.map(lambda x: jnp.asarray(x, jnp.bfloat16), (WEIGHTS, X))
     sharded = research.shard(mean_of_squares, weights, x, mesh=mesh, zero=zero, microbatches=2)
-    sharded.check(weights, x)
+    assert sharded.check(weights, x)
 
 
 @pytest.mark.parametrize(("error", "is_rounding"), [(2e-8, True), (1e-4, False)])
@@ -404,7 +404,7 @@ def test_bfloat16_reaches_every_matmul_and_keeps_the_gradient_near(microbatches)
     program = str(jax.make_jaxpr(sharded.value_and_grad)(WEIGHTS, X))
     assert {*re.findall(r":(\w+)\[[\d,]*\]\S* = dot_general", program)} == {"bf16"}
     assert [each.is_replaced for each in sharded.notes] == [True]
-    sharded.check(WEIGHTS, X)
+    assert sharded.check(WEIGHTS, X)
 
 
 def mean_of_squares(weights, x):

@@ -10,6 +10,10 @@ from research.base import Tree
 
 LAST_BITS = 2**-22
 """Share of a number in float32 that a few roundings may change."""
+SPREADS = 4
+"""Accepted error, in multiples of the effect of a disturbance."""
+NEGLIGIBLE = 1e-4
+"""Share of the largest change below which that of another array may be rounding alone."""
 
 
 def first_differing_array(
@@ -41,7 +45,7 @@ def first_differing_array(
             error = np.linalg.norm((result - right)[~is_equal])
             change = _norm(start - right)
             spread = max((_norm(other - right) for other in others), default=0)
-        bound = share * change + LAST_BITS * _norm(right) + 4 * spread
+        bound = share * change + LAST_BITS * _norm(right) + SPREADS * spread
         is_only_rounding = spread > share * _norm(right)
         if is_only_rounding:
             bound = max(bound, LAST_BITS * largest)
@@ -52,6 +56,28 @@ def first_differing_array(
 
     problems = jax.tree.map_with_path(problem, expected, found, initial, *disturbed)
     return next(iter(jax.tree.leaves(problems)), None)
+
+
+def undecided_arrays(expected: Tree, initial: Tree, disturbed: Sequence[Tree]) -> list[str]:
+    """Returns the names of the arrays for which `first_differing_array` may accept half of the
+    right change, or which have NaN."""
+
+    def distance(array: jax.Array, other: jax.Array) -> float:
+        with np.errstate(invalid="ignore"):  # of ∞ - ∞
+            return _norm(_numbers(array) - _numbers(other))
+
+    changes = jax.tree.map(distance, expected, initial)
+    largest = max(jax.tree.leaves(changes), default=0)
+
+    def name(path: KeyPath, change: float, right: jax.Array, *others: jax.Array) -> str | None:
+        spread = max((distance(other, right) for other in others), default=0)
+        # A quarter leaves room for the accepted share, and for the rounding of the wrong array.
+        is_hidden = change > NEGLIGIBLE * largest and SPREADS * spread > change / 4
+        if is_hidden or np.isnan(_numbers(right)).any():
+            return jax.tree_util.keystr(path, simple=True, separator=".")
+        return None
+
+    return jax.tree.leaves(jax.tree.map_with_path(name, changes, expected, *disturbed))
 
 
 def _norm(numbers: np.ndarray) -> float:

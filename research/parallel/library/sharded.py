@@ -6,23 +6,19 @@ from typing import NoReturn
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding, use_abstract_mesh
 
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import warn, warn_once
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.gradients.step import Division, partitionable
-from research.parallel.jaxprs.rewriting import Note, equations_of
+from research.parallel.jaxprs.rewriting import Note
+from research.parallel.jaxprs.widening import Widening
 from research.parallel.layer_stacks.find import Repeated, outer_lists
 from research.parallel.library.blocks import find_blocks
-from research.parallel.library.comparison import (
-    IN_16_BITS,
-    IN_FLOAT32,
-    difference_from_one_device,
-)
+from research.parallel.library.comparison import compare_with_one_device, tolerance_of
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_layers import frozen_layers
 from research.parallel.library.frozen_weights import Leaf, find_weights, leaves_of
@@ -90,7 +86,7 @@ class Sharded:
         example = shapes_of(loss.arguments(parameters, batch, others, {}))
         settings.check_batch(example.batch)
         jaxpr = loss.jaxpr(example, self.mesh)
-        self._has_16_bits = settings.dtype is not None or _has_16_bits(jaxpr)
+        self._tolerance = tolerance_of(jaxpr, settings)
         if loss.explicit_axes:
             text = f"XLA chooses the shardings that the model states for {loss.explicit_axes}"
             self.notes.append(Note(text, "its `out_sharding` and `reshard`", False))
@@ -372,25 +368,30 @@ class Sharded:
 
         return traced
 
-    def check(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> None:
+    def check(self, parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> bool:
         """Compares the loss, its further results and its gradients with plain JAX on one device.
 
+        With fewer than 32 bits or on accelerators, it also runs both programs at full precision.
+        Returns True if they agree. Warns and returns False if rounding could hide a fault.
         Raises RunError with the first array that differs by more than rounding explains.
         """
-        result, gradients = self.value_and_grad(parameters, batch, *others, **named)
-        is_float32 = not self._has_16_bits and self.mesh.devices.flat[0].platform == "cpu"
-        cause = difference_from_one_device(
-            self._loss,
-            arguments=self._loss.arguments(parameters, batch, others, named),
-            result=result if self._loss.has_aux else (result, None),
-            gradients=jax.tree.leaves(gradients),
-            tolerance=IN_FLOAT32 if is_float32 else IN_16_BITS,
-        )
-        if cause is None:
-            return
+
+        def results(widening: Widening | None) -> Tree:
+            function: Callable[..., Tree] = self.value_and_grad
+            if widening:
+                function = self.jit(partial(widening.call, function))
+            return function(parameters, batch, *others, **named)
+
+        arguments = self._loss.arguments(parameters, batch, others, named)
+        verdict = compare_with_one_device(self._loss, arguments, results, self._tolerance)
+        mixing = ""
         if places := [note.place for note in self.notes if note.text == ALONE]:
-            cause += f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
-        raise RunError(f"on {describe(self.mesh)}, the {cause}")
+            mixing = f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
+        if verdict.fault:
+            raise RunError(f"on {describe(self.mesh)}, the {verdict.fault}{mixing}")
+        if verdict.doubt:
+            warn(f"`check` cannot decide on {describe(self.mesh)}, because {verdict.doubt}{mixing}")
+        return verdict.doubt is None
 
 
 def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:
@@ -412,12 +413,6 @@ def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:
         layers.length,
         has_full_remat=settings.remat == "full",
     )
-
-
-def _has_16_bits(jaxpr: Jaxpr) -> bool:
-    results = (result for equation in equations_of(jaxpr) for result in equation.outvars)
-    dtypes = {getattr(result.aval, "dtype", None) for result in results}
-    return any(dtype in ("bfloat16", "float16") for dtype in dtypes)
 
 
 def _names_in_annotations(leaves: list[Leaf]) -> list[str]:

@@ -15,10 +15,10 @@ import io
 import itertools
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import jax
@@ -32,7 +32,7 @@ from research.data.user_examples import indexed, leaves
 from research.errors import Preempted, UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import log
-from research.parallel.library.differences import first_differing_array
+from research.parallel.library.differences import first_differing_array, undecided_arrays
 from research.parallel.spmd.mesh import describe
 from research.runs.inspect import inspect_experiment
 from research.runs.preparation.restore import LoadedRun
@@ -170,16 +170,39 @@ def updates_equal_plain_flax(trial: Trial) -> Iterator[str]:
         try:
             setup = trial.synchronous(settings, meshes)
             form += f" ({describe(setup.mesh)})"
-            if problem := _difference_from(trial.reference, setup):
+            updates = _compare_updates(trial.reference, setup)
+            if problem := updates.problem:
                 yield f"{form}, {problem} in plain Flax: report this, and avoid these settings"
                 return
-            log(f"  equal {form}")
+            log(f"  {updates.agreement(form)}")
         except UserError as error:
             log(f"  not compared {form}: {error}")
 
 
+class _Updates(NamedTuple):
+    """The outcome of a comparison with plain Flax."""
+
+    problem: str | None = None
+    undecided: Sequence[str] = ()
+    """The parameters for which rounding could hide a factor of 2 in each update."""
+    num_parameters: int = 0
+
+    def agreement(self, form: str) -> str:
+        """Says how much a comparison without a problem has shown."""
+        if not self.undecided:
+            return f"equal {form}"
+        count = len(self.undecided)
+        arrays = f"{count} of {self.num_parameters} arrays, such as {self.undecided[0]}"
+        if 2 * count < self.num_parameters:  # Adam makes a step of a gradient that is only rounding
+            return f"equal {form}, but cannot decide {arrays}"
+        return (
+            f"cannot decide {form}, because rounding could hide a factor of 2 in {arrays}: check "
+            "the model in float32, or with fewer layers"
+        )
+
+
 @jax.default_matmul_precision("highest")  # accelerators would round to fewer bits
-def _difference_from(reference: Reference, setup: RunSetup) -> str | None:
+def _compare_updates(reference: Reference, setup: RunSetup) -> _Updates:
     steps, learner = first_steps(setup, 2, keep=True), setup.training.functions.single
     noise, share = NARROW if reference.has_16_bits or learner.compute.dtype else WIDE
     with jax.set_mesh(reference.setup.mesh):
@@ -188,11 +211,15 @@ def _difference_from(reference: Reference, setup: RunSetup) -> str | None:
         plain = (
             reference.train(*first, learner.microbatches, noise * (n > 0), n) for n in range(5)
         )
+        undecided = []
         for step, trees in enumerate(zip(found, *plain, strict=True), 1):
             for start, own, right, *disturbed in zip(first, *trees, strict=True):
                 if problem := first_differing_array(own, right, start, share, disturbed):
-                    return f"after update {step}, {problem}"
-    return None
+                    return _Updates(f"after update {step}, {problem}")
+            _, right, *disturbed = (parameters for parameters, _ in trees)
+            undecided.append({*undecided_arrays(right, first[0], disturbed)})
+    in_all_updates = sorted(set.intersection(*undecided))
+    return _Updates(undecided=in_all_updates, num_parameters=len(jax.tree.leaves(first[0])))
 
 
 def microbatches_change_nothing(trial: Trial) -> Iterator[str]:

@@ -131,6 +131,17 @@ def test_dropout_batch_norm_adam_bfloat16_and_noisy_algorithms_are_not_blamed(la
     assert "2 microbatches change the loss" in printed
 
 
+class Chaotic(nnx.Linear):
+    def __call__(self, x):
+        return jnp.sin(100 * super().__call__(x).astype(jnp.bfloat16)).astype(x.dtype)
+
+
+@pytest.mark.exhaustive
+def test_updates_that_rounding_decides_are_not_called_equal(capfd):
+    assert not [*UPDATES(Trial(EXPERIMENT.replace(model=Model(Chaotic, 1), microbatches=1)))]
+    assert "cannot decide without stages" in capfd.readouterr().out
+
+
 def test_a_balance_loss_that_microbatches_change_is_found_unless_it_is_stated():
     assert not list(MICROBATCHES(Trial(EXPERIMENT)))
     balanced = EXPERIMENT.replace(model=Model(layers=1, network=Balanced), loss=with_balance)

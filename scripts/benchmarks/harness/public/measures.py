@@ -47,7 +47,7 @@ def right(model: str) -> dict[str, Tree]:
         with contextlib.redirect_stderr(printed), _compiling_fast():
             sharded = research.shard(problem.loss, parameters, problem.batch, mesh=THREE_AXES)
             placed = sharded.place(parameters)
-            sharded.check(placed, problem.batch)
+            is_decided = sharded.check(placed, problem.batch)
             _, gradients = jax.device_get(sharded.value_and_grad(placed, problem.batch))
             step = jax.make_jaxpr(sharded.value_and_grad)(placed, problem.batch)
     except UserError as error:
@@ -56,6 +56,8 @@ def right(model: str) -> dict[str, Tree]:
         return {"verdict": "wrong", "message": str(error)}
     if not 0 < optax.tree.norm(gradients) < np.inf:
         raise ValueError("the gradients are zero or not finite, so their agreement shows nothing")
+    if not is_decided:
+        raise ValueError("rounding could hide a wrong gradient, so the agreement shows nothing")
     # A loss that cannot be divided runs as a whole, which is right but is no pipeline.
     verdict = "right" if has_pipeline(step.jaxpr) else "no pipeline"
     # A warning names a line of the collection, whose folder differs between machines.

@@ -1,0 +1,112 @@
+"""With few bits, `check` still tells faults from rounding, and equal models stay equal."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import research
+from research.errors import RunError
+from research.parallel.jaxprs.widening import Widening
+from research.parallel.library.sharded_loss import ShardedLoss
+
+
+def exhaustive(*values):
+    return pytest.param(*values, marks=pytest.mark.exhaustive)
+
+
+def normal(*shape, seed=0):
+    return np.random.default_rng(seed).normal(size=shape).astype(np.float32)
+
+
+def residual_network(weights, x):
+    """ReLU and BatchNorm amplify the rounding of 16 such blocks beyond a factor of 2."""
+
+    def block(x, w):
+        hidden = jax.nn.relu(jax.nn.standardize(x @ w["up"], axis=0))
+        return jax.nn.relu(x + jax.nn.standardize(hidden @ w["down"], axis=0)), None
+
+    x, _ = jax.lax.scan(block, x, weights["blocks"])
+    return -jax.nn.log_softmax(x).diagonal().mean()
+
+
+@pytest.mark.parametrize(
+    ("stored", "dtype", "factor"),
+    [
+        ("float32", "bfloat16", 2),
+        *(exhaustive("float32", "bfloat16", factor) for factor in (0, 0.5, 1)),
+        *(exhaustive("float32", dtype, factor) for dtype in (None, "float8") for factor in (1, 2)),
+        *(exhaustive("bfloat16", None, factor) for factor in (1, 2)),
+        *(exhaustive("float16", None, factor) for factor in (1, 2)),
+    ],
+)
+def test_check_notices_a_wrong_factor_at_16_blocks(stored, dtype, factor, monkeypatch):
+    sound = ShardedLoss.__call__
+
+    def scaled(*arguments):
+        outcome = sound(*arguments)
+        return outcome._replace(gradients=optax.tree.scale(factor, outcome.gradients))
+
+    monkeypatch.setattr(ShardedLoss, "__call__", scaled)
+    up, down = normal(2, 16, 128, 128) / 8
+    arrays = {"blocks": {"up": up, "down": down}}, normal(16, 128, seed=1)
+    weights, x = jax.tree.map(lambda array: jnp.asarray(array, stored), arrays)
+    sharded = research.shard(residual_network, weights, x, mesh={"fsdp": 2}, dtype=dtype)
+    if factor == 1:
+        assert sharded.check(weights, x)
+    else:
+        with pytest.raises(RunError, match="gradient.blocks.down differs"):
+            sharded.check(weights, x)
+
+
+@pytest.mark.parametrize("function", [lambda y: jnp.sin(1e7 * y), jnp.sqrt], ids=["chaos", "NaN"])
+def test_check_cannot_decide_without_a_sound_reference(function, capsys):
+    w, x = normal(64), normal(2, 64, seed=1)
+    sharded = research.shard(lambda w, x: function(x * w).mean(), w, x, mesh={})
+    assert not sharded.check(w, x)
+    assert "`check` cannot decide" in capsys.readouterr().err
+
+
+def test_widening_reaches_loops_and_remat_and_names_what_still_rounds():
+    def function(x):
+        cube = jax.checkpoint(lambda x: x * x * x, policy=lambda *_, **__: True)
+
+        def turn(x, _):
+            return jax.lax.cond(x > 0, cube, jnp.negative, x), None
+
+        gradient = jax.grad(lambda x: jax.lax.scan(turn, x, length=2)[0])(x)
+        return gradient, jax.pure_callback(lambda x: x, x, x * x)
+
+    widening = Widening()
+    x = 1 + 2**-7
+    gradient, rounded = jax.jit(lambda x: widening.call(function, x))(jnp.bfloat16(x))
+    assert gradient == pytest.approx(9 * x**8, rel=1e-6)  # a few roundings of float32
+    assert rounded == 1 + 2**-6
+    assert widening.kernels == {"pure_callback"}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"mesh": {}},
+        {"mesh": {"data": 2}, "microbatches": 2},
+        exhaustive({"mesh": {"fsdp": 2}, "remat": True, "zero": 1}),
+        exhaustive({"mesh": {"stage": 2}}),
+    ],
+    ids=str,
+)
+def test_a_frozen_reference_is_rounded_like_the_model(options):
+    def scores(weights, x):
+        x = x @ weights["stem"].T
+        for w in weights["blocks"]:
+            x = jnp.tanh(x @ w)
+        return x @ weights["stem"]
+
+    def loss(weights, x, reference):
+        return jnp.abs(scores(weights, x) - scores(reference, x)).mean()
+
+    weights = {"stem": normal(8, 4), "blocks": [*normal(2, 8, 8) / 3]}
+    x = normal(16, 4, seed=1)
+    sharded = research.shard(loss, weights, x, weights, dtype="bfloat16", **options)
+    assert sharded.value_and_grad(weights, x, weights)[0] == 0
