@@ -297,7 +297,7 @@ def is_proven_sum(
         batch = {name: leaf for name, leaf in batch.items() if name != "weights"}
     try:
         sums = RowSums.of(totals, (outputs, batch), jax.eval_shape(jax.random.key, 0), rows)
-    except (UserError, TypeError, ValueError):  # it has a callback, or takes only fewer rows
+    except Exception:  # a user's function may refuse more rows than a microbatch has, in any way
         return False
     return sums is not None and not sums.reads_positions
 

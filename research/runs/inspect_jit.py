@@ -16,7 +16,7 @@ from jax.stages import Wrapped
 from research.base import Tree
 from research.cost.inspect_program import read_step, slow_types
 from research.cost.topology import compiling_for
-from research.errors import UserError
+from research.errors import UserError, in_one_line
 from research.parallel.library.meshes import with_axes
 from research.parallel.library.trees import ARRAYS, names_of
 from research.parallel.spmd.compilation import compile_program
@@ -66,12 +66,13 @@ def _on_devices(mesh: Mesh | AbstractMesh, devices: Sequence[jax.Device]) -> Mes
 
 
 def _inspect(step: Wrapped, arguments: tuple[Tree, ...], mesh: Mesh) -> ShardInspection:
-    def placed(leaf: Tree) -> Tree:
+    def placed(leaf: Tree, default: jax.P | None = None) -> Tree:
         if not isinstance(leaf, ARRAYS):
             return leaf
-        spec = getattr(getattr(leaf, "sharding", None), "spec", jax.P())
+        spec = getattr(getattr(leaf, "sharding", None), "spec", default)
+        sharding = None if spec is None else NamedSharding(mesh, spec)
         dtype = jax.dtypes.canonicalize_dtype(leaf.dtype, allow_extended_dtype=True)
-        return jax.ShapeDtypeStruct(leaf.shape, dtype, sharding=NamedSharding(mesh, spec))
+        return jax.ShapeDtypeStruct(leaf.shape, dtype, sharding=sharding)
 
     arguments = jax.tree.map(placed, arguments)
     began = time.perf_counter()
@@ -79,11 +80,9 @@ def _inspect(step: Wrapped, arguments: tuple[Tree, ...], mesh: Mesh) -> ShardIns
         try:
             lowered = step.lower(*arguments)
         except ValueError as error:
-            if "incompatible devices" not in str(error):
-                raise
             raise UserError(
-                "the step names other devices than those that it is inspected for: give its "
-                "constraints and `out_shardings` a PartitionSpec in place of a NamedSharding"
+                f"the step fails on the mesh {dict(mesh.shape)} ({in_one_line(error)}): give its "
+                "arguments their shardings, and name only a PartitionSpec in the step and its `jit`"
             ) from error
         lowering_ended = time.perf_counter()
         compiled = compile_program(lowered)
@@ -91,7 +90,7 @@ def _inspect(step: Wrapped, arguments: tuple[Tree, ...], mesh: Mesh) -> ShardIns
     seconds = lowering_ended - began, time.perf_counter() - lowering_ended
 
     weights = {
-        "/".join(names_of(path[1:])) or "parameters": leaf
+        "/".join(names_of(path[1:])) or "parameters": placed(leaf, default=jax.P())
         for path, leaf in jax.tree.leaves_with_path(arguments[:1])
         if isinstance(leaf, ARRAYS)
     }

@@ -318,15 +318,44 @@ def test_a_microbatch_indexes_its_rows_by_its_own_numbers(layer, capsys):
     assert ("may mix" in capsys.readouterr().err) == (layer in (by_offsets, by_columns))
 
 
-def test_rows_that_an_unknown_kernel_has_flattened_meet_their_own_targets():
-    def loss(blocks, batch, key):
-        h = jax.lax.stop_gradient(batch["x"] @ blocks[0]["up"])
-        stacked = jax.ShapeDtypeStruct((2 * len(h), HIDDEN), h.dtype)
-        views = jax.pure_callback(lambda h: np.concatenate([h, np.abs(h)]), stacked, h)
-        outputs = (views @ blocks[0]["down"]).reshape(2, -1, WIDTH)
-        return ((outputs - batch["y"]) ** 2).mean()
+def two_views(h):
+    """Hides that the rows of an example are not neighbors."""
+    stacked = jax.ShapeDtypeStruct((2 * len(h), HIDDEN), h.dtype)
+    h = jax.lax.stop_gradient(h)
+    return jax.pure_callback(lambda h: np.concatenate([h, np.abs(h)]), stacked, h)
 
-    assert_close(computed(loss)[0], plain(loss))
+
+def through_slots(h):
+    """Has a one-hot mixture's dispatch, with room for every token."""
+    tokens = jnp.concatenate([h, h**2])
+    is_chosen = (tokens[:, 0] > 0).astype(int)
+    dispatch = jax.nn.one_hot(is_chosen.cumsum() * is_chosen - 1, len(tokens))
+    return dispatch @ jnp.tanh(dispatch.T @ tokens)
+
+
+def against_targets(outputs, batch):
+    return ((jnp.tanh(outputs).reshape(2, -1, WIDTH) - batch["y"]) ** 2).mean()
+
+
+def variance(outputs, batch):
+    return outputs.var(0).sum()
+
+
+@pytest.mark.parametrize(
+    ("layer", "finish", "is_divided"),
+    [
+        (two_views, against_targets, True),
+        (two_views, variance, False),
+        (through_slots, variance, True),
+    ],
+)
+def test_flattened_rows_leave_a_microbatch_only_in_a_known_order(layer, finish, is_divided):
+    def loss(blocks, batch, key):
+        return finish(layer(batch["x"] @ blocks[0]["up"]) @ blocks[0]["down"], batch)
+
+    found, rows = computed(loss)
+    assert_close(found, plain(loss))
+    assert (rows < ROWS) == is_divided
 
 
 # What each microbatch computes alone --------------------------------------------------------------

@@ -67,6 +67,8 @@ def test_a_step_that_is_sharded_by_hand_has_the_costs_of_its_formulas():
     assert (message["collective"], message["axes"]) == ("all-reduce", "x")
     assert message["sent"] == 2 * (16 * 8 * 4) * 3 / 4
     assert found.flops == 2 * (2 * 32 * 16 * 8)
+    stated = jax.jit(step, in_shardings=(jax.P("x"), jax.P("x")))
+    assert research.inspect(stated, *arguments(4)).flops == found.flops
     assert "all-reduce" in found._repr_html_()
     with pytest.raises(UserError, match="there are 8 devices: name a topology with at least 16"):
         research.inspect(step, *arguments(16))

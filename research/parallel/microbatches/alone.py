@@ -27,7 +27,8 @@ import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var, jaxprs_in_params
 from jax.extend.core.primitives import copy_p
 
-from research.parallel.dimensions.propagation import Places, Propagation, splits_of
+from research.parallel.dimensions.proof import Options, Proof
+from research.parallel.dimensions.propagation import Places, Propagation, Splits, splits_of
 from research.parallel.dimensions.rules import Atom, Reduction, rule_of, shape
 from research.parallel.dimensions.sorted_rows import filled_with
 from research.parallel.dimensions.splits import Split
@@ -71,16 +72,20 @@ class Alone:
         self._numbered = {variable for variable in phases.traced.constants if _is_integer(variable)}
         """The values that may follow from the numbers of the rows, or from their count."""
         self._propagation = Propagation(self._count)
-        self._rows_of_whole: Places = {}
-        """The places of the rows in the data that are computed before the parts."""
+        self._places: Places = {}
+        """The places of rows that the proof lacks: in whole data, or beside an expert's slots."""
+        self._unplaced: dict[Var, int] = {}
+        """The length of the axis of each value in the twin whose rows have an unknown order."""
 
     def plan(self) -> Plan | None:
-        """Returns the plan, or None if a microbatch would need indices into the whole batch."""
+        """Returns the plan, or None if a microbatch would need more than its own rows."""
         phases = self._phases
         phases.proof.constants.update(self._twin.constants)
         for variable, twin in zip(phases.traced.inputs, self._twin.inputs, strict=True):
             self._link(Value(variable, phases.proof.fact(variable)), Value(twin, None))
         for equation in phases.traced.equations:
+            if self._compares_unplaced_rows(equation):
+                return None
             steps = phases.prove(equation)
             if self._runs_alone(equation, steps):
                 self._add_alone(equation, steps)
@@ -92,6 +97,24 @@ class Alone:
         if not self._need_whole_batch.isdisjoint(computed):
             return None
         return replace(plan, averaged=frozenset(self._averaged), alone_from=self._first)
+
+    def _compares_unplaced_rows(self, equation: JaxprEqn) -> bool:
+        """Returns whether an equation after the network needs rows that cannot be assembled. It can
+        stay in the twin if it treats each entry of their axis alone, or only reduces them."""
+        lengths = [self._unplaced[v] for v in variables(equation.invars) if v in self._unplaced]
+        may_mix = self._everywhere or any(result in self._network for result in equation.outvars)
+        if not lengths or may_mix or equation.primitive.name == "reshape":
+            return False
+        twin = self._twin_of(equation)
+        if twin is None:
+            return True
+        facts = [
+            Split(axes[0])
+            if (axes := _differing_axes(atom, own))
+            else self._phases.proof.fact(atom)
+            for atom, own in zip(equation.invars, twin.invars, strict=True)
+        ]
+        return any(step.is_late for step in Proof(Options(lengths[0])).prove(equation, facts))
 
     def _runs_alone(self, equation: JaxprEqn, steps: Sequence[Step]) -> bool:
         operands = variables(equation.invars)
@@ -131,9 +154,18 @@ class Alone:
             phases.proof.facts[result] = fact
             if twin is None or (fact is late and _differing_axes(result, twin.outvars[number])):
                 self._only_in_twin.add(result)
+                self._follow_in_twin(equation, twin, number)
             elif fact is not late:
                 self._link(Value(twin.outvars[number], None), Value(result, fact))
                 phases.shares.add(result)
+
+    def _follow_in_twin(self, equation: JaxprEqn, twin: JaxprEqn | None, number: int) -> None:
+        """Notes what is known of the rows of result `number`, which stays in the twin."""
+        result = equation.outvars[number]
+        if split := self._propagated(equation)[number]:
+            self._places[result] = split
+        if twin and (axis := self._axis_of_rows(result, twin.outvars[number])) is not None:
+            self._unplaced[result] = shape(result)[axis]
 
     def _facts(self, equation: JaxprEqn, twin: JaxprEqn, late: Late) -> list[Fact]:
         """Returns what the results of the twin count as. A formula of sums stays `late`: the
@@ -170,11 +202,14 @@ class Alone:
             return None
         if shape(result)[axis] == self._count:
             return Split(axis)
-        facts = map(self._phases.proof.fact, equation.invars)
-        pairs = zip(facts, splits_of(equation.invars, self._rows_of_whole), strict=True)
-        operands = [fact if type(fact) is Split else of_whole for fact, of_whole in pairs]
-        split = self._propagation.results(equation, operands)[number]
+        split = self._propagated(equation)[number]
         return split if split and split.axis == axis else None
+
+    def _propagated(self, equation: JaxprEqn) -> Splits:
+        facts = map(self._phases.proof.fact, equation.invars)
+        pairs = zip(facts, splits_of(equation.invars, self._places), strict=True)
+        operands = [fact if type(fact) is Split else place for fact, place in pairs]
+        return self._propagation.results(equation, operands)
 
     def _reduction(self, equation: JaxprEqn, twin: JaxprEqn, number: int) -> Reduction | None:
         """Returns the reduction over the examples that a result is, or None for any other."""
@@ -224,7 +259,7 @@ class Alone:
     def _offer_whole(self, result: Var, own: Var, axis: int, rows: Split | None) -> None:
         """Gives the twin its `rows` of data or noise that are computed for the whole batch."""
         if rows is not None:
-            self._rows_of_whole[result] = rows
+            self._places[result] = rows
         elif result in self._phases.of_batch:
             self._need_whole_batch.add(own)
         # Noise belongs to no example yet, so any division of it is right.
