@@ -85,7 +85,9 @@ def test_a_constraint_names_our_axes(style):
         if equation.primitive.name == "sharding_constraint"
         and equation.outvars[0].aval.shape[-1] == HIDDEN
     ]
-    assert found == [expected]
+    # Ours follow the lookup, surround both blocks, and precede the head.
+    ours = P(("data", "fsdp"), P.UNCONSTRAINED, P.UNCONSTRAINED)
+    assert found == [ours, expected, *[ours] * 5]
 
 
 @pytest.mark.exhaustive
