@@ -105,7 +105,17 @@ PLAIN_FLAX = [
     for part, form, unit in [("step", ".1ms", "ms"), ("start", ".1f", "s")]
 ]
 
+BY_HAND = json.loads((BENCHMARKS / "results" / "beside_plain_jax.json").read_text())["workloads"]
+
 FIGURES = {
+    "beside_plain_jax": [
+        "an estimated {mean ratio of times:.2f} times",
+        *(
+            f"| `{name}` |" + "".join(f" {{workloads/{name}/ratio/{unit}:.2f}} |" for unit in ratio)
+            for name, sides in BY_HAND.items()
+            for ratio in [sides["ratio"]]
+        ),
+    ],
     "beside_maxtext_fsdp": PROGRAMS,
     "beside_maxtext_tensor": PROGRAMS,
     "beside_maxtext_cpu": [beside("MaxText")],
