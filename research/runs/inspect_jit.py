@@ -79,10 +79,10 @@ def _inspect(step: Wrapped, arguments: tuple[Tree, ...], mesh: Mesh) -> ShardIns
     with jax.set_mesh(mesh):
         try:
             lowered = step.lower(*arguments)
-        except ValueError as error:
+        except (TypeError, ValueError, LookupError) as error:
             raise UserError(
-                f"the step fails on the mesh {dict(mesh.shape)} ({in_one_line(error)}): give its "
-                "arguments their shardings, and name only a PartitionSpec in the step and its `jit`"
+                f"the step fails on the mesh {dict(mesh.shape)} ({in_one_line(error)}): pass the "
+                "arguments of a call with their shardings, and name only PartitionSpecs in the step"
             ) from error
         lowering_ended = time.perf_counter()
         compiled = compile_program(lowered)

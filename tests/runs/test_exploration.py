@@ -195,7 +195,8 @@ def test_a_candidate_goes_into_the_library():
 @pytest.mark.parametrize(
     ("call", "sentence"),
     [
-        (lambda: research.inspect(jax.jit(loss), 1, 2), "a function from `sharded.jit`"),
+        (lambda: research.inspect(jax.jit(loss), 1, 2), "pass the arguments of a call"),
+        (lambda: research.inspect(loss, 1, 2), "a function from `jax.jit` or `sharded.jit`"),
         (lambda: research.inspect(EXPERIMENT, "h100:8"), "with settings by name"),
         (lambda: research.inspect(EXPERIMENT, mesh=[{}], topology="x:1"), "x:1 is unknown"),
         (lambda: research.plan(EXPERIMENT, devices=0), "devices=0 must be 1 or more"),
