@@ -66,7 +66,8 @@ def test_the_manual_uses_only_public_names():
         describes_internals = file.name in ("CONTRIBUTING.md", "structure.md", "upgrading.md")
         paths = internal_paths(text, with_prose=not describes_internals)
         if file.name == "CONTRIBUTING.md":  # its guide shows a new file of the package itself
-            paths = {path for path in paths if not path.startswith("research.parallel.rewrit")}
+            tools = "research.parallel.rewrites", "research.parallel.jaxprs.rewriting"
+            paths = {path for path in paths if not path.startswith(tools)}
         if paths:
             found[file.name] = paths
     assert not found

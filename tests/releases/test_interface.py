@@ -155,9 +155,8 @@ def test_the_list_of_exceptions_never_grows():
 @pytest.mark.parametrize("module", NEEDS_EXTRA)
 def test_names_and_parameters_that_need_an_extra(module):
     pytest.importorskip(NEEDS_EXTRA[module])
-    names = dict(
-        line.partition(" ")[::2] for each in RELEASES[3::-1] for line in lines(each, "name")
-    )
+    since_0_5 = RELEASES[RELEASES.index("df62713a") :: -1]
+    names = dict(line.partition(" ")[::2] for each in since_0_5 for line in lines(each, "name"))
     places = [place for place in names if place.startswith(f"{module}:")]
     assert places
     for place in places:

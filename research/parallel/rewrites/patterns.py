@@ -110,9 +110,15 @@ class Graph:
         return atom.val if isinstance(atom, Literal) else self.origins.get(id(atom))
 
     def after(
-        self, *first: JaxprEqn, follows: Callable[[JaxprEqn], bool] = lambda equation: True
+        self, first: JaxprEqn, follows: Callable[[JaxprEqn], bool] = lambda equation: True
     ) -> Iterator[JaxprEqn]:
-        """Yields the equations that depend on the `first` ones through those that it `follows`."""
+        """Yields the equations that depend on `first` through equations that it `follows`."""
+        return self.after_any([first], follows)
+
+    def after_any(
+        self, first: Sequence[JaxprEqn], follows: Callable[[JaxprEqn], bool] = lambda equation: True
+    ) -> Iterator[JaxprEqn]:
+        """Yields the equations that come `after` any of the `first` ones."""
         reached = {id(result) for equation in first for result in equation.outvars}
         for equation in self.equations:
             if not reached.isdisjoint(map(id, equation.invars)):
@@ -153,7 +159,7 @@ class Graph:
             raise NearMiss("something else reads one of its intermediate results")
         # The new equations take the place of the last old one, where all inputs exist. Equations
         # before it that read an output move behind it.
-        between = takewhile(lambda e: e is not old[-1], self.after(*old) if len(old) > 1 else ())
+        between = takewhile(lambda e: e is not old[-1], self.after_any(old) if len(old) > 1 else ())
         moved = [equation for equation in between if id(equation) not in replaced]
         if any(id(equation) in self.edits or equation.effects for equation in (*old, *moved)):
             raise NearMiss("it is interleaved with another pattern or an effect")

@@ -103,7 +103,7 @@ class Region(NamedTuple):
 
         It also has the small values on the way to a reader, such as the maximum of a row.
         """
-        later = [*graph.after(*matmuls)]
+        later = [*graph.after_any(matmuls)]
         between = needed_for(later, [operand for each in readers for operand in each.invars])
         inside = {*map(id, [*matmuls, *readers, *between])}
         equations = [equation for equation in graph.equations if id(equation) in inside]
