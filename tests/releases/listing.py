@@ -2,6 +2,7 @@
 
     cd RELEASE && PYTHONPATH=. python PATH/tests/releases/listing.py > interface.txt
 
+Use the oldest Python: with later ones, `Run` has a hook of pathlib that the oldest lacks.
 A name is exported if a module has it in `__all__`, or if the README, the docs, a notebook, a config
 or an experiment imports it. The listing has one kind of line for each part:
 

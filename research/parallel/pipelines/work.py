@@ -23,6 +23,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 from research.base.spelling import setting
+from research.hosts.system.jax_internals import source_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import (
@@ -220,8 +221,8 @@ class Work:
         if not any(sizes.values()):
             return Estimate()
         # The copy of an equation in the flat program keeps its source.
-        sources = {id(equation.source_info) for equation in _checkpointed(self._jaxpr)}
-        uncovered = [equation for equation in network if id(equation.source_info) not in sources]
+        sources = {id(source_of(equation)) for equation in _checkpointed(self._jaxpr)}
+        uncovered = [equation for equation in network if id(source_of(equation)) not in sources]
         if layers is not None:
             uncovered = _without(uncovered, self._checkpointed_by_cut(layers))
         share = 1 - sum(sizes[id(equation)] for equation in uncovered) / sum(sizes.values())
