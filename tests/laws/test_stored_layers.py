@@ -177,6 +177,7 @@ def test_a_stepper_takes_the_state_of_one_with_another_schedule(capsys):
         research.Stepper(BASE, model=Model("list", 4), seed=seed, **LAYOUTS[layout][1])
         for seed, layout in enumerate(["zb-v", "interleaved"])
     )
+    capsys.readouterr()  # the first run of a process warns of these data
     second.state = first.state
     found = [layer.linear.kernel[...] for layer in second.module.layers]
     np.testing.assert_array_equal(found, kernels(4))
