@@ -42,7 +42,7 @@ KEY_OF_LOOPS = 0x7FFF_FFFF
 
 
 class Role(Enum):
-    """What an array of the state is."""
+    """The kind of an array in the state."""
 
     PARAMETER = auto()  # floats of which nothing else is known
     DOUBTFUL = auto()  # floats beside those that Flax calls parameters

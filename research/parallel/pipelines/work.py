@@ -76,7 +76,7 @@ class _Parts(NamedTuple):
     inside: list[JaxprEqn]
     after: list[JaxprEqn]
     around: list[JaxprEqn]
-    """Those that the loss needs besides the layers: a second tower, or a long skip connection."""
+    """The further equations that the loss needs: a second tower, or a long skip connection."""
 
 
 class _Passes(NamedTuple):
