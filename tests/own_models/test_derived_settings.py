@@ -206,8 +206,8 @@ class TwoListsConfig:
 
 
 def test_a_run_chooses_its_list_by_the_busiest_stage_and_warns_of_another():
-    """Of 8 equal matmuls, a stage has 2 of the encoder, the decoder's first, and half of the last
-    4. With the decoder, it has 3 + 2 + 3 + 1 / 2: the loss reads the encoder's result too."""
+    """The model has 8 equal matmuls. A stage has 2 of the encoder, the decoder's first, and half of
+    the last 4. With the decoder, it has 3 + 2 + 3 + 1 / 2, since the loss reads the encoder too."""
     setup = setup_of(TwoListsConfig(), {"stage": 2}, compute=research.ComputeConfig(remat="full"))
     assert setup.experiment.pipeline.blocks == "encoder"
     assert "estimated 62%" in inferred(setup)["work"]

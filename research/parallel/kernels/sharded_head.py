@@ -60,7 +60,8 @@ def sum_over_parts(gradients: jax.Array) -> jax.Array:
     mesh = jax.sharding.get_abstract_mesh()
     parts = partition_spec((*PARTS, None, "vocab"), gradients.shape, mesh, strict=False)
     (width,) = partition_spec(("embed",), gradients.shape[2:3], mesh, strict=False)
-    batch, sequence = axes_of_dimension(parts[0]), axes_of_dimension(parts[1])
+    batch = axes_of_dimension(parts[0])
+    sequence = axes_of_dimension(parts[1])
     scattered = width if width in batch else None
 
     def add(own: jax.Array) -> jax.Array:

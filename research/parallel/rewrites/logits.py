@@ -2,8 +2,8 @@
 
 The program's own operations run on each chunk (`tiling.py`), so a loss keeps its formula. If that
 is one sum over the tokens, the chunks reach as far as this sum, and take their gradients at once.
-Otherwise, as for DPO, the backward pass computes each chunk again. Either way, a step gathers the
-head once and reduces its gradient once (`kernels/sharded_head.py`).
+Otherwise, as for DPO, the backward pass computes each chunk again. Either way, a microbatch gathers
+the head once and reduces its gradient once (`kernels/sharded_head.py`).
 
 Most losses drop the last position first. `find_sliced_head` moves that slice before the head:
 
