@@ -63,7 +63,7 @@ from research.communication import Replicas, StepContext, sent
 from research.communication.collective import DEVICE, leaves_by_name
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.learner.placed_model import Compiler, Program, shardings_of
+from research.learner.placed_model import Compiler, ModelProgram, shardings_of
 from research.learner.stack import check_divides, stacked_sharding
 from research.models.parameters import Parameter, depths_in_lists, without_model
 from research.optimizers import Optimizer
@@ -85,7 +85,7 @@ class LoopState(NamedTuple):
     replicas: Tree  # (state of the user's loop, state of the algorithm), arrays [replicas, ...]
 
 
-class _LoopStep(Program):
+class _LoopStep(ModelProgram):
     """A compiled step that explains the arguments which `jax.jit` refuses before it traces."""
 
     def __call__(self, *arguments: Tree) -> Tree:

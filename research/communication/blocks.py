@@ -83,7 +83,7 @@ NOWHERE = SIDE**2
 """A position outside of every block."""
 
 
-class Blocks(NamedTuple):
+class ArrayBlocks(NamedTuple):
     """The blocks of an array with `size` numbers. The last one is filled up with zeros."""
 
     size: int
@@ -92,7 +92,7 @@ class Blocks(NamedTuple):
     kept: int  # numbers that are sent of each block
 
     @classmethod
-    def of(cls, size: int, share: float) -> "Blocks":
+    def of(cls, size: int, share: float) -> "ArrayBlocks":
         """Returns the blocks of which this `share` is sent. Small arrays are one smaller block."""
         side = min(SIDE, math.isqrt(max(size - 1, 0)) + 1)
         return cls(size, side, -(-size // side**2), max(1, round(share * side**2)))
@@ -130,10 +130,10 @@ def largest_of_blocks(
     """
     encode, decode = (encode_in_two_bits, decode_two_bits) if two_bits else (_exact, _first)
 
-    def blocks_of(name: str, leaf: Any, describe: Describe) -> Blocks | Tiles:
+    def blocks_of(name: str, leaf: Any, describe: Describe) -> ArrayBlocks | Tiles:
         if tiles:
             return Tiles.of(name, leaf.shape, share, per_tile, describe)
-        return Blocks.of(math.prod(describe(name).own_shape(leaf)), share)
+        return ArrayBlocks.of(math.prod(describe(name).own_shape(leaf)), share)
 
     def init(like: Tree) -> Tree:
         return jax.tree.map(jnp.zeros_like, like)
@@ -143,7 +143,7 @@ def largest_of_blocks(
         alive = jnp.ones((), bool) if context.alive is None else context.alive
 
         def average_leaf(
-            blocks: Blocks | Tiles, x: jax.Array, e: jax.Array
+            blocks: ArrayBlocks | Tiles, x: jax.Array, e: jax.Array
         ) -> tuple[jax.Array, jax.Array]:
             bases = [cosines(side) for side in blocks.sides] if cosine else []
             total = decay * e + jnp.where(alive, x, 0)

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from research.communication.message import wire_share
-from research.cost.hlo import Array, Computation, Instruction, Program, Visit, parse
+from research.cost.hlo import Array, Computation, HloProgram, Instruction, Visit, parse
 
 KINDS = (
     "all-gather",
@@ -61,7 +61,7 @@ class Collective:
 
 
 def collectives(
-    program: Program | str, mesh: Mapping[str, int], one_branch: bool = False
+    program: HloProgram | str, mesh: Mapping[str, int], one_branch: bool = False
 ) -> list[Collective]:
     """Returns the collectives of a compiled program, or of its text. `mesh` has the size of each
     axis. With `one_branch`, a conditional counts only with the branch that sends most."""
@@ -101,7 +101,9 @@ def _chain(instruction: Instruction) -> tuple[str, ...] | None:
     return instruction.opcode, number[1], instruction.attribute("channel_id") or ""
 
 
-def collectives_of(program: Program, visit: Visit, mesh: Mapping[str, int]) -> Iterator[Collective]:
+def collectives_of(
+    program: HloProgram, visit: Visit, mesh: Mapping[str, int]
+) -> Iterator[Collective]:
     """Yields the collective of an instruction, if it is one. An all-reduce of several arrays may
     count as an all-reduce and a reduce-scatter."""
     instruction = visit.instruction
@@ -168,7 +170,7 @@ _SAME_ELEMENTS = ("bitcast", "copy", "transpose", "convert", "reshape", "get-tup
 
 
 def _num_slices(
-    program: Program, computation: Computation, instruction: Instruction, number: int, count: int
+    program: HloProgram, computation: Computation, instruction: Instruction, number: int, count: int
 ) -> int:
     """Returns the number of slices of an all-reduced array, if each device uses only one of them.
 
@@ -184,7 +186,7 @@ def _num_slices(
     return min((_slices_of_value(program, computation, leaf) for leaf in leaves), default=1)
 
 
-def _slices_of_value(program: Program, computation: Computation, value: Instruction) -> int:
+def _slices_of_value(program: HloProgram, computation: Computation, value: Instruction) -> int:
     """Returns the same for a `value`, which may be in a fusion."""
     slices = []
     if value.is_root:

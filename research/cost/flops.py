@@ -10,11 +10,11 @@ import re
 
 import numpy as np
 
-from research.cost.hlo import Array, Computation, Instruction, Program, Visit, pass_of
+from research.cost.hlo import Array, Computation, HloProgram, Instruction, Visit, pass_of
 from research.parallel.kernels.custom_kernels import stated_work
 
 
-def matrix_flops(program: Program, trips: float = 1, branches: bool = True) -> float:
+def matrix_flops(program: HloProgram, trips: float = 1, branches: bool = True) -> float:
     """Returns the FLOPs of one run of `program` on one device.
 
     Loops of unknown length count `trips` times. A conditional counts with its costliest branch, or
@@ -31,7 +31,7 @@ def _work(visit: Visit) -> int:
     return visit.times * flops_of(visit.instruction, visit.computation)
 
 
-def flops_by_pass(program: Program) -> dict[str, float]:
+def flops_by_pass(program: HloProgram) -> dict[str, float]:
     """Returns the FLOPs of an average stage in each pass of a pipeline, such as `forward`."""
     totals: dict[str, float] = {}
     for visit in program.visits(_work):

@@ -125,7 +125,7 @@ class Frame(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Program:
+class HloProgram:
     """The computations of a compiled program."""
 
     computations: dict[str, Computation]
@@ -228,7 +228,7 @@ def bits_of(dtype: str) -> int:
     return int(found[1])
 
 
-def parse(text: str) -> Program:
+def parse(text: str) -> HloProgram:
     """Returns the program in XLA's text. Raises ValueError if it has no entry."""
     computations: dict[str, Computation] = {}
     entry = ""
@@ -248,7 +248,7 @@ def parse(text: str) -> Program:
                 current.instructions[instruction.name] = instruction
     if not entry:
         raise ValueError("no ENTRY computation: this is not the text of a compiled program")
-    return Program(computations, entry, _frames(text))
+    return HloProgram(computations, entry, _frames(text))
 
 
 def _frames(text: str) -> tuple[Frame, ...]:

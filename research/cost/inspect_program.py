@@ -27,7 +27,7 @@ from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import Traffic, expected, traffic
 from research.cost.flops import flops_by_pass, is_attention, matrix_flops, scores_of
 from research.cost.hardware import Hardware, hardware_of
-from research.cost.hlo import Array, Computation, Instruction, Program, parse, pass_of
+from research.cost.hlo import Array, Computation, HloProgram, Instruction, parse, pass_of
 from research.cost.origins import Origins
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
@@ -56,7 +56,7 @@ class SavedResults:
     operations: tuple[str, ...]  # in JAX, such as `dot_general`
 
 
-def saved_results(program: Program) -> tuple[SavedResults, ...]:
+def saved_results(program: HloProgram) -> tuple[SavedResults, ...]:
     """Returns what the layers save for the backward pass, largest first."""
     groups: dict[Array, list[str]] = defaultdict(list)
     if any(pass_of(visit.instruction) for visit in program.visits()):
@@ -81,7 +81,7 @@ def saved_results(program: Program) -> tuple[SavedResults, ...]:
     return tuple(sorted(found, key=lambda each: -each.bytes))
 
 
-def _saved(program: Program) -> Iterator[tuple[Array, str]]:
+def _saved(program: HloProgram) -> Iterator[tuple[Array, str]]:
     """Yields each array that a backward loop gets from a forward loop, with its operation."""
     for visit in program.visits():
         backward, computation = visit.instruction, visit.computation
@@ -99,7 +99,7 @@ def _saved(program: Program) -> Iterator[tuple[Array, str]]:
                 yield part.arrays[0], _operation(program, body, result)
 
 
-def _saved_without_loops(program: Program) -> Iterator[tuple[Array, str]]:
+def _saved_without_loops(program: HloProgram) -> Iterator[tuple[Array, str]]:
     """Yields each result of the forward pass that the backward pass reads, with its operation."""
     seen: set[tuple[str, str]] = set()
     for visit in program.visits():
@@ -115,7 +115,7 @@ def _saved_without_loops(program: Program) -> Iterator[tuple[Array, str]]:
                 yield value.arrays[0], value.source.rpartition("/")[2]
 
 
-def _saved_in_slots(program: Program) -> list[tuple[Array, str]]:
+def _saved_in_slots(program: HloProgram) -> list[tuple[Array, str]]:
     """Returns each array [slots, ...] in which a stage saves its layers' results, with its
     operation. The forward pass also stores its output, in the same slots as the loss does."""
     stores: dict[str, dict[str, list[tuple[Array, str]]]] = {"forward": {}, "loss": {}}
@@ -147,7 +147,7 @@ def _unchanged(computation: Computation, instruction: Instruction) -> Instructio
     return instruction
 
 
-def _origin(program: Program, computation: Computation, value: Instruction) -> tuple[Any, Any]:
+def _origin(program: HloProgram, computation: Computation, value: Instruction) -> tuple[Any, Any]:
     """Returns the computation and the instruction from which a `value` comes."""
     caller = value = _unchanged(computation, value)
     if value.opcode == "parameter" and computation.name in program.fusions:
@@ -164,7 +164,7 @@ def _origin(program: Program, computation: Computation, value: Instruction) -> t
     return _origin(program, inner, inner.instructions[result])
 
 
-def _operation(program: Program, computation: Computation, value: Instruction) -> str:
+def _operation(program: HloProgram, computation: Computation, value: Instruction) -> str:
     """Returns the operation in JAX that has computed a `value`."""
     computation, value = _origin(program, computation, value)
     if value.opcode == "dynamic-update-slice":  # into the array of all layers or microbatches
@@ -339,7 +339,7 @@ def read_step(
     seconds: tuple[float, float],
     hardware: Any = None,
     deterministic: bool = False,
-) -> tuple[Inspection, Program, list[Collective]]:
+) -> tuple[Inspection, HloProgram, list[Collective]]:
     """Returns all that needs no formula, and so is known of a step in a user's own loop too."""
     text, sizes, device = str(compiled.as_text()), dict(mesh.shape), mesh.devices.flat[0]
     program, hardware = parse(text), hardware or hardware_of(device.device_kind)
@@ -390,7 +390,7 @@ def _held(step: Step) -> Held:
     return parameters + frozen, gathered, gradients, optimizer, bytes_per_device(state) + frozen
 
 
-def _unplanned_workspace(program: Program, mesh: jax.sharding.Mesh) -> int:
+def _unplanned_workspace(program: HloProgram, mesh: jax.sharding.Mesh) -> int:
     """Returns the bytes of deterministic attention that the program's memory leaves out.
 
     For absent GPUs, cuDNN builds no plans, so each call states an empty workspace. The calls run
@@ -470,7 +470,7 @@ def slow_types(compiled: jax.stages.Compiled) -> Iterator[str]:
 # Messages ----------------------------------------------------------------------------------------
 
 
-def _theory(program: Program, found: list[Collective], step: Step) -> Iterator[Expected]:
+def _theory(program: HloProgram, found: list[Collective], step: Step) -> Iterator[Expected]:
     """Yields the expected messages. Over `replica`, algorithms state the sum of all branches."""
     both = found, collectives(program, step.mesh)
     for row in expected(step):
@@ -487,7 +487,7 @@ def _float32_gathers(found: list[Collective], step: Step) -> Iterator[str]:
         yield f"{size / 1e6:,.0f} MB of parameters are gathered in float32, twice what is needed"
 
 
-def _by_origin(found: list[Collective], program: Program) -> tuple[dict[str, Any], ...]:
+def _by_origin(found: list[Collective], program: HloProgram) -> tuple[dict[str, Any], ...]:
     """Returns the collectives by the user's lines and parameters, largest first."""
     origins = Origins(program)
     rows: dict[tuple[str, ...], dict[str, Any]] = {}
@@ -514,7 +514,7 @@ def _by_origin(found: list[Collective], program: Program) -> tuple[dict[str, Any
 
 
 def _pipeline(
-    program: Program, found: list[Collective], schedule: Schedule, recomputes: bool, bubble: Any
+    program: HloProgram, found: list[Collective], schedule: Schedule, recomputes: bool, bubble: Any
 ) -> Pipeline:
     return Pipeline(
         schedule=schedule.name,
@@ -543,7 +543,7 @@ def compiled_ticks(found: list[Collective]) -> int:
 # Arithmetic --------------------------------------------------------------------------------------
 
 
-def _attention(program: Program) -> str | None:
+def _attention(program: HloProgram) -> str | None:
     if any(is_attention(visit.instruction) for visit in program.visits()):
         return "cudnn"
     is_splash = any("splash_mha" in visit.instruction.name for visit in program.visits())

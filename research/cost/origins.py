@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from research.base.plain_text import listed
-from research.cost.hlo import Computation, Instruction, Program, branches_of
+from research.cost.hlo import Computation, HloProgram, Instruction, branches_of
 from research.errors import user_place
 
 MOVES = {
@@ -63,7 +63,7 @@ def without_layer_numbers(name: str) -> str:
 class Origins:
     """Finds the origins of the instructions of one `program`."""
 
-    def __init__(self, program: Program):
+    def __init__(self, program: HloProgram):
         self._program = program
         self._lines: dict[int, str] = {}  # by stack frame
         self._arguments: dict[_Value, list[str]] = {}

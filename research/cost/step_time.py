@@ -26,8 +26,8 @@ from research.cost.hardware import Hardware, Rates, best_case, calibrated
 from research.cost.hlo import (
     Array,
     Computation,
+    HloProgram,
     Instruction,
-    Program,
     Visit,
     bits_of,
     branches_of,
@@ -63,7 +63,7 @@ class Kernel:
         return computing, max(rates.of_matmul(computing, self.bytes), SHORTEST - computing)
 
 
-def kernel_of(instruction: Instruction, computation: Computation, program: Program) -> Kernel:
+def kernel_of(instruction: Instruction, computation: Computation, program: HloProgram) -> Kernel:
     """Returns the work of `instruction`."""
     inner = program.computations.get(instruction.attribute("calls") or "")
     if inner is not None:
@@ -196,7 +196,7 @@ Bubble = Callable[[Mapping[str, float]], float]
 
 
 def step_time(
-    program: Program, mesh: Mapping[str, int], hardware: Hardware, bubble: Bubble | None = None
+    program: HloProgram, mesh: Mapping[str, int], hardware: Hardware, bubble: Bubble | None = None
 ) -> StepTime:
     """Returns the estimated time of a compiled step on the GPUs of `mesh`, and its lower bound."""
     bound = _timeline(best_case(hardware), program, mesh, hardware, bubble)
@@ -206,7 +206,7 @@ def step_time(
 
 def time_at(
     rates: Rates,
-    program: Program,
+    program: HloProgram,
     mesh: Mapping[str, int],
     hardware: Hardware,
     bubble: Bubble | None = None,
@@ -217,7 +217,7 @@ def time_at(
 
 def _timeline(
     rates: Rates,
-    program: Program,
+    program: HloProgram,
     mesh: Mapping[str, int],
     hardware: Hardware,
     bubble: Bubble | None,
@@ -250,7 +250,9 @@ class _KernelRun(NamedTuple):
 class _Timeline:
     """Adds up the time of a program while it follows its schedule."""
 
-    def __init__(self, rates: Rates, program: Program, mesh: Mapping[str, int], hardware: Hardware):
+    def __init__(
+        self, rates: Rates, program: HloProgram, mesh: Mapping[str, int], hardware: Hardware
+    ):
         self.rates, self.program, self.mesh, self.hardware = rates, program, mesh, hardware
         self.seconds = {"matmuls": 0.0, "memory": 0.0, "communication": 0.0}
         self.kernels: list[_KernelRun] = []
@@ -469,13 +471,13 @@ def scope_of(instruction: Instruction) -> str:
     return "/".join([*filter(None, [direction]), *list(dict.fromkeys(scopes))[:2]]) or "other"
 
 
-def instructions_of(program: Program) -> dict[str, Instruction]:
+def instructions_of(program: HloProgram) -> dict[str, Instruction]:
     """Returns all instructions by their names, which the events of a trace have."""
     computations = program.computations.values()
     return {name: each for part in computations for name, each in part.instructions.items()}
 
 
-def measured_time(trace: Any, program: Program, module: str, steps: int) -> dict[str, Any]:
+def measured_time(trace: Any, program: HloProgram, module: str, steps: int) -> dict[str, Any]:
     """Returns the seconds of an average step on an average device, from a `ProfileData`.
 
     `compute` is the time in which a device runs kernels, `communication` the time in which it only

@@ -38,7 +38,7 @@ from research.parallel.layer_stacks.find import outer_lists
 from research.parallel.layer_stacks.paths import Path, keys_of
 from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.layer_scan import LayerScan
-from research.parallel.pipelines.parts import Layers
+from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Own, on_current_mesh
 from research.parallel.spmd.layout import path_text
 
@@ -77,7 +77,7 @@ def with_cut_blocks(
     )
 
 
-def _layers(structure: Structure, loss: Objective, shards: Tree, buffers: Tree) -> Layers:
+def _layers(structure: Structure, loss: Objective, shards: Tree, buffers: Tree) -> ModelLayers:
     """Returns the blocks of a module, and how they run."""
     module = structure.shapes()
     path, count = staged_layers(module) or ((), 0)
@@ -91,7 +91,7 @@ def _layers(structure: Structure, loss: Objective, shards: Tree, buffers: Tree) 
     head = None
     if reads_single_tokens(module, loss):
         head = partial(_head, structure, loss, path, structure.weights.values, buffers)
-    return Layers(
+    return ModelLayers(
         stack=replace(stack_of(module), path=path),
         name=path_text(path),
         count=count,

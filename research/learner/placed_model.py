@@ -76,13 +76,13 @@ class Compiler(Compilation):
         super().__init__()
         self.frozen = frozen or FrozenWeights()
 
-    def jit(self, function: Callable[..., Any], **options: Any) -> "Program":
+    def jit(self, function: Callable[..., Any], **options: Any) -> "ModelProgram":
         """Returns `jax.jit(function, **options)`, for a function that may call the model."""
         if self.has_own_module or self.splits_convolutions:
             function = partitionable(function, self.may_map)
         function = with_wide_sums(function) if self.widens_sums else function
         function = with_our_axes(function) if self.renames_axes else function
-        return Program(self, _telling_step(function) if self.tells_step else function, options)
+        return ModelProgram(self, _telling_step(function) if self.tells_step else function, options)
 
 
 def _telling_step(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -95,7 +95,7 @@ def _telling_step(function: Callable[..., Any]) -> Callable[..., Any]:
     return told
 
 
-class Program(CheckedProgram):
+class ModelProgram(CheckedProgram):
     """A compiled function that gets the frozen weights before its arguments."""
 
     def __init__(self, compiler: Compiler, function: Callable[..., Any], options: dict[str, Any]):

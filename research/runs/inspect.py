@@ -21,7 +21,7 @@ from research.base.configuration import is_shipped, short_repr
 from research.cost.advice import has_repeated_blocks
 from research.cost.flops import matrix_flops
 from research.cost.hardware import Hardware, hardware_of, peak_flops
-from research.cost.hlo import Program, parse
+from research.cost.hlo import HloProgram, parse
 from research.cost.inspect_program import (
     Choices,
     Inspection,
@@ -378,7 +378,7 @@ class Tracer:
         loop.progress.line(f"traced steps {first} to {loop.step} into {self._folder}: `{command}`")
 
 
-def _with_scopes(source: Path, target: Path, program: Program, module: str) -> None:
+def _with_scopes(source: Path, target: Path, program: HloProgram, module: str) -> None:
     """Copies a trace for Perfetto, with the scope of each operation in front of its name."""
     instructions = instructions_of(program)
     trace = json.loads(gzip.decompress(source.read_bytes()))

@@ -24,9 +24,9 @@ from research.cost.planner.own_time import Counts
 from research.cost.planner.search import (
     MAX_TOO_LARGE,
     Budget,
+    Implementation,
     Plan,
     Planning,
-    Program,
     Setting,
     corrected,
     estimate,
@@ -82,7 +82,7 @@ def plan_experiment(
     hours_between_failures: float,
     budget: Budget | None = None,
     with_replicas: bool = False,
-    program: Program = "research",
+    program: Implementation = "research",
     num_compiled: int = 0,
     bar: ProgressBar | None = None,
 ) -> Planning:
@@ -172,7 +172,7 @@ def plan_experiment(
     )
 
 
-def _check_compiler(name: str, program: Program) -> None:
+def _check_compiler(name: str, program: Implementation) -> None:
     cause = "research plan has no formulas for this model, and must compile it for GPUs"
     if program != "research":
         raise UserError(f"{cause}: leave out --program {program}")

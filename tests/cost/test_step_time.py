@@ -5,7 +5,7 @@ import pytest
 from research.cost.collectives import collectives
 from research.cost.flops import flops_by_pass, matrix_flops
 from research.cost.hardware import BEST_MATMULS, HARDWARE, best_case
-from research.cost.hlo import Program, parse
+from research.cost.hlo import HloProgram, parse
 from research.cost.step_time import SHORTEST, StepTime, step_time, time_at
 
 H200 = HARDWARE["h200"]
@@ -44,7 +44,7 @@ def program(*lines: str) -> str:
     return f"HloModule test\n{FUSIONS}\nENTRY %main (x: {MATRIX}) -> {MATRIX} {{\n{inner}\n}}\n"
 
 
-def at_best(parsed: Program, mesh: dict[str, int]) -> StepTime:
+def at_best(parsed: HloProgram, mesh: dict[str, int]) -> StepTime:
     return time_at(best_case(H200), parsed, mesh, H200)
 
 

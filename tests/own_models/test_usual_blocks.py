@@ -16,7 +16,7 @@ from research.errors import UserError
 from research.models.parameters import Parameter
 from research.parallel.kernels.grouped_matmul import MOSAIC_GPU, multiply
 from research.parallel.pipelines.cutting import cut
-from research.parallel.pipelines.graph import Graph, layer_scope
+from research.parallel.pipelines.graph import LayerGraph, layer_scope
 from research.runs.storage.checkpoints import Checkpoints
 from tests.own_models.axes import VOCABULARY, Built, assert_same, learner_of, step_of, token_batch
 
@@ -140,7 +140,9 @@ def test_layers_are_of_one_kind_unless_their_operations_or_derivatives_differ():
         return x.sum(), buffers
 
     program = cut(
-        Graph(function, jnp.eye(2), 5, False, others := (jnp.ones((3, 2)), ())), others, "layers"
+        LayerGraph(function, jnp.eye(2), 5, False, others := (jnp.ones((3, 2)), ())),
+        others,
+        "layers",
     )
     assert program.kinds.tolist() == [0, 0, 2, 3, 0]
     assert program.shapes == [(3, 2)]
@@ -157,7 +159,9 @@ def kinds_of(*functions):
         return x.sum(), buffers
 
     w = jnp.eye(128, dtype=jnp.bfloat16)
-    return cut(Graph(function, w, len(functions), False, (w, ())), (w, ()), "layers").kinds.tolist()
+    return cut(
+        LayerGraph(function, w, len(functions), False, (w, ())), (w, ()), "layers"
+    ).kinds.tolist()
 
 
 def test_kernels_of_pallas_are_of_one_kind_unless_their_bodies_or_index_maps_differ():

@@ -36,7 +36,7 @@ from research.parallel.spmd.compilation import HOPPER
 REMATS: tuple[Saved, ...] = get_args(Saved)
 MAX_TOO_LARGE = 3
 """Number of meshes that a report lists although they do not fit."""
-Program = Literal["research", "megatron"]
+Implementation = Literal["research", "megatron"]
 """The program of a step: that of this project, or one that communicates like Megatron-LM. That one
 always sends activations during its matmuls."""
 
@@ -50,7 +50,7 @@ class Setting:
     pipeline: PipelineConfig = PipelineConfig()
     optimizer_bytes: int = 8
     """Size of the optimizer's state per parameter."""
-    program: Program = "research"
+    program: Implementation = "research"
     named_axes: tuple[str, ...] = ()
     """Mesh axes to name in the options of every plan, because the config splits them."""
     zero: int | None = None

@@ -49,7 +49,7 @@ from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, wi
 from research.parallel.jaxprs.side_effects import manual_callbacks
 from research.parallel.kernels.embedding_lookup import whole_tables
 from research.parallel.layer_stacks.stacks import join_at, split_at
-from research.parallel.pipelines.parts import Layered, Layers, in_a_scan
+from research.parallel.pipelines.parts import Layered, ModelLayers, in_a_scan
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.grouped_convolutions import aligned_groups
@@ -175,7 +175,7 @@ class SummedFunction:
     rewrites: RewriteSettings
     frozen: Tree
     """The weights without gradients, in the same form as the parameters."""
-    layers: Layers | None = None
+    layers: ModelLayers | None = None
     """The layers that run in a scan or on stages (None: the function runs in one piece)."""
     shards: Weights = Weights(None, None)
     """The shapes and shardings of the weights. Only `layers` need them."""
@@ -237,7 +237,7 @@ class SummedFunction:
         of_layers = jax.tree.map(stages.in_order, gradients.layers, trained_shards)
         return join_at(of_layers, gradients.shared, path), (report, buffers)
 
-    def _layered(self, layers: Layers) -> Layered:
+    def _layered(self, layers: ModelLayers) -> Layered:
         """Returns the function with the weights of its layers as a separate argument.
 
         The cut finds the equations of each layer by following these weights through the trace.
@@ -266,7 +266,7 @@ class SummedFunction:
         stored = None if layers.gather_own_weights else self._shards_of_layers(layers)
         return Layered(rewritten, layers, stored)
 
-    def _shards_of_layers(self, layers: Layers) -> tuple[Tree, Tree]:
+    def _shards_of_layers(self, layers: ModelLayers) -> tuple[Tree, Tree]:
         """Returns the shapes and shardings of the trained stacks, and those of the frozen ones."""
         trained, frozen = (split_at(tree, layers.stack.path).layers for tree in self.shards)
         return trained, frozen

@@ -29,7 +29,7 @@ from research.parallel.pipelines.stages import Stages
 from research.parallel.pipelines.work import Estimate, Staging, Work
 
 
-class Blocks(NamedTuple):
+class FoundBlocks(NamedTuple):
     """The repeated blocks of a loss. Their leaves are numbers among `Weights.leaves`."""
 
     layers: Repeated | None = None
@@ -67,13 +67,15 @@ class _Tree(NamedTuple):
         return layers.renumbered(dict(enumerate(self.numbers)))
 
 
-def find_blocks(weights: Weights, settings: Settings, has_flat_names: bool, rows: int) -> Blocks:
+def find_blocks(
+    weights: Weights, settings: Settings, has_flat_names: bool, rows: int
+) -> FoundBlocks:
     """Returns the blocks, if the `settings` need them, for a batch of so many `rows`.
 
     Raises UserError as `find_layers` does.
     """
     if settings.stages == 1 and settings.remat is None:
-        return Blocks()
+        return FoundBlocks()
     trees = _trees(weights)
     lists = [
         [*map(tree.among_all, outer_layers(tree.paths, tree.jaxpr, has_flat_names))]
@@ -96,9 +98,9 @@ def find_blocks(weights: Weights, settings: Settings, has_flat_names: bool, rows
                     layers = joined
                     break
     if settings.stages == 1:
-        return Blocks(layers, [layers], work=work)
+        return FoundBlocks(layers, [layers], work=work)
     frozen_lists = [candidate for candidates in lists[1:] for candidate in candidates]
-    return Blocks(layers, [*frozen_lists, layers], lists[leading], work, staging)
+    return FoundBlocks(layers, [*frozen_lists, layers], lists[leading], work, staging)
 
 
 def _staging(settings: Settings, rows: int) -> Staging:

@@ -15,7 +15,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.layer_stacks.find import find_layers
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.library.blocks import Blocks
+from research.parallel.library.blocks import FoundBlocks
 from research.parallel.library.frozen_weights import Leaf, Weights
 from research.parallel.library.settings import Settings
 from research.parallel.library.user_loss import warn_of_unknown_name
@@ -40,7 +40,7 @@ from research.parallel.weight_rules.sharding_rules import Weight, match_rules
 class Placement:
     """The weights of a traced loss, and the settings that decide their shardings."""
 
-    def __init__(self, weights: Weights, blocks: Blocks, settings: Settings):
+    def __init__(self, weights: Weights, blocks: FoundBlocks, settings: Settings):
         self._weights = [*weights.trained, *weights.frozen]
         self.trained = weights.trained
         self.frozen = weights.frozen

@@ -42,7 +42,7 @@ from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
 from research.parallel.library.user_loss import UserLoss, user_constraints
 from research.parallel.pipelines.layer_scan import LayerScan
-from research.parallel.pipelines.parts import Layers
+from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import agree_on_kernels
 from research.parallel.rewrites.precision import with_wide_sums
@@ -114,7 +114,7 @@ class Sharded:
         layers = None
         if blocks.layers is not None:
             shared_paths = nesting.shared(loss.weight_paths)
-            layers = Layers(
+            layers = ModelLayers(
                 stack=nesting.stack,
                 name=blocks.layers.name,
                 count=blocks.layers.length,

@@ -46,7 +46,7 @@ from research.parallel.library.trees import LAYERS, Nesting, abstract_value
 from research.parallel.library.user_loss import Arguments, Others, UserLoss
 from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import Request, plan_for
-from research.parallel.pipelines.parts import Layers
+from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import RewriteSettings
@@ -84,7 +84,7 @@ class ShardedLoss:
     """The shapes and shardings of the weights."""
     nesting: Nesting
     """The place of each weight in the nested dict that a step takes."""
-    layers: Layers | None
+    layers: ModelLayers | None
     """The repeated layers, if they run in a scan or on stages."""
     frozen_layers: Callable[[Others], FrozenLayers]
     """Finds the frozen weights of the layers, such as the base of LoRA, in a call."""

@@ -6,7 +6,7 @@
     z = attend(y, mask, w1)           layer 1   gets y, and sends z
     loss = mean(z @ table.T)          rest      `leave` gets z
 
-The model runs as it is written. Every operation of its `Graph` belongs to one of three groups:
+The model runs as it is written. Every operation of its `LayerGraph` belongs to one of three groups:
 
     free     needs no parameter of the layers: embeddings, masks, positions, keys, empty caches.
              Each stage computes those that it needs.
@@ -51,7 +51,7 @@ from research.parallel.jaxprs.rewriting import (
     shape_of,
 )
 from research.parallel.jaxprs.side_effects import PRINTS, unknown_effect, with_effects
-from research.parallel.pipelines.graph import Graph, Operation, inputs_of, needed_operations
+from research.parallel.pipelines.graph import LayerGraph, Operation, inputs_of, needed_operations
 from research.parallel.pipelines.kinds import form_of, type_of_value
 from research.parallel.pipelines.pipeline import at, unless_dummy
 
@@ -78,7 +78,7 @@ class _Layer(NamedTuple):
     free: list[Var]
 
 
-def cut(graph: Graph, others: Tree, name: str, runs_once: bool = False) -> "Cut":
+def cut(graph: LayerGraph, others: Tree, name: str, runs_once: bool = False) -> "Cut":
     """Returns the parts of a `graph`, whose layers are at the path `name`.
 
     The first of its `others` are the shared parameters. The last is a tuple of buffers, and the
@@ -117,7 +117,7 @@ class Cut:
     """For each layer, the new values of its buffers. A buffer's number counts from the end, so it
     is the same among the inputs and the outputs of the graph."""
 
-    def __init__(self, graph: Graph, others: Tree):
+    def __init__(self, graph: LayerGraph, others: Tree):
         self.graph = graph
         self._num_layers = len(graph.parameters)
         self._num_buffers = len(others[-1])
@@ -267,7 +267,7 @@ class _OfScan(Cut):
 
     keeps_scan = True
 
-    def __init__(self, graph: Graph, others: Tree, scan: JaxprEqn):
+    def __init__(self, graph: LayerGraph, others: Tree, scan: JaxprEqn):
         super().__init__(graph, others)
         self._follow_gradients()
         self._scan = scan
@@ -456,7 +456,7 @@ class _Sources(NamedTuple):
 class _OfLayers(Cut):
     """The parts of a function whose layers have operations of their own."""
 
-    def __init__(self, graph: Graph, others: Tree, name: str, runs_once: bool):
+    def __init__(self, graph: LayerGraph, others: Tree, name: str, runs_once: bool):
         super().__init__(graph, others)
         self._name = name
         if jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1:

@@ -62,7 +62,7 @@ class FurtherLayers(NamedTuple):
     lists: Sequence[Repeated]
 
 
-class Graph:
+class LayerGraph:
     """The operations of `function(layers, others)`, without the calls around layers.
 
     `layers` is a list of `count` trees like `layer`, or one tree [count, ...] if it `is_stacked`.
@@ -431,7 +431,7 @@ def _equations(operations: Iterable[Operation]) -> list[JaxprEqn]:
 
 
 def _operands(equation: JaxprEqn) -> list[Var]:
-    """Returns the inputs of an equation of a `Graph`, which has no literals."""
+    """Returns the inputs of an equation of a `LayerGraph`, which has no literals."""
     return cast(list[Var], equation.invars)
 
 

@@ -32,7 +32,7 @@ from research.parallel.layer_stacks.find import Repeated
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.layer_stacks.stacks import Stack
 from research.parallel.pipelines.cutting import Cut, cut
-from research.parallel.pipelines.graph import FurtherLayers, Graph
+from research.parallel.pipelines.graph import FurtherLayers, LayerGraph
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.pipeline import (
     Batch,
@@ -52,7 +52,7 @@ Leave = Callable[[Tree, Tree, Batch, Own, Tree], Tree]
 
 
 @dataclass(frozen=True)
-class Layers:
+class ModelLayers:
     """The repeated layers of a model, and how they run."""
 
     stack: Stack
@@ -80,7 +80,7 @@ class Layered:
     """`function(layers, (shared, batch, buffers))` returns ((terms, report), new buffers). The sum
     of the terms is differentiated. A layer is a pair of parameters and frozen weights. The function
     takes a list of them if their stack has members, and else one pair of stacks [count, ...]."""
-    layers: Layers
+    layers: ModelLayers
     stored: Tree
     """The shapes and shardings of the stacks (None: the layers gather their own weights)."""
 
@@ -94,7 +94,7 @@ class Layered:
         _, frozen = layer
         num_frozen = len(jax.tree.leaves(frozen))
         is_stacked = not layers.stack.members
-        graph = Graph(self.function, layer, layers.count, is_stacked, others, num_frozen)
+        graph = LayerGraph(self.function, layer, layers.count, is_stacked, others, num_frozen)
         if remat in REMAT_POLICIES and layers.further_lists is not None:
             graph.further_layers = FurtherLayers(REMAT_POLICIES[remat], layers.further_lists)
         return cut(graph, others, layers.name, not may_repeat)

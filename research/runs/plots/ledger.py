@@ -64,7 +64,7 @@ class Claim(NamedTuple):
     cause: str = ""  # of a failure, and how it was examined
 
 
-class Program(NamedTuple):
+class OutsideComparison(NamedTuple):
     """A comparison with outside code on equal inputs: a file of `experiments/same_program/`."""
 
     method: str
@@ -84,7 +84,7 @@ class Paper(NamedTuple):
     claims: Sequence[Claim] = ()
     same_setting: bool = True
     """Whether model, data and settings are the source's. If not, no trained number is compared."""
-    programs: Sequence[Program] = ()
+    programs: Sequence[OutsideComparison] = ()
 
 
 def read_paper(path: Path, full: bool = False) -> list[Number]:
@@ -118,10 +118,12 @@ def load_paper(path: Path, full: bool = False) -> Paper:
     return Paper(numbers, claims, content.get("same_setting", True), programs)
 
 
-def read_programs(experiments: Path) -> list[Program]:
+def read_programs(experiments: Path) -> list[OutsideComparison]:
     """Returns all comparisons with outside code in a folder of experiments."""
     paths = sorted(matching(experiments / "same_program", "*.json"))
-    return [_record(Program, read_json(path, fix="correct it"), str(path)) for path in paths]
+    return [
+        _record(OutsideComparison, read_json(path, fix="correct it"), str(path)) for path in paths
+    ]
 
 
 def is_same_setting(path: Path) -> bool:
@@ -138,7 +140,7 @@ def _paper(path: Path) -> dict[str, Any]:
     return content
 
 
-Entry = TypeVar("Entry", Number, Claim, Program)
+Entry = TypeVar("Entry", Number, Claim, OutsideComparison)
 RELATIONS = ("above", "below", "near")
 
 
@@ -436,7 +438,7 @@ def _range(choices: Sequence[Row]) -> str:
     return f"; {len(texts)} choices give {texts[0]} to {texts[-1]}" if len(texts) > 1 else ""
 
 
-def judge_program(program: Program) -> Finding:
+def judge_program(program: OutsideComparison) -> Finding:
     """Returns the finding of a comparison with outside code."""
     address = f"https://github.com/{program.repository}/tree/{program.commit}"
     code = f"[{program.repository}]({address})" + ", the authors'" * program.by_authors

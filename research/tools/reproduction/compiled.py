@@ -13,7 +13,7 @@ import jax
 from matplotlib.axes import Axes
 
 from research.cost.collectives import Collective, collectives
-from research.cost.hlo import Program, parse
+from research.cost.hlo import HloProgram, parse
 from research.cost.topology import compiling_for
 from research.data import TextConfig
 from research.experiment import Experiment, MeshConfig
@@ -32,7 +32,7 @@ MB, GB = 1e6, 1e9
 class CompiledProgram:
     """The program of one GPU, with its messages and its memory."""
 
-    program: Program
+    program: HloProgram
     messages: list[Collective]
     arguments: int  # bytes; in a step: parameters, optimizer state and batch
     memory: int  # bytes of the arguments, the results and all temporaries, as XLA plans them

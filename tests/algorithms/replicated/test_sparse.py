@@ -7,7 +7,7 @@ from scipy.fft import dctn, idctn
 from research.algorithms import SPARTA, DeMo, SparseLoCo
 from research.algorithms.replicated.engine.rule import messages_before
 from research.communication import Replicas, sent
-from research.communication.blocks import Blocks, cosines
+from research.communication.blocks import ArrayBlocks, cosines
 from tests.algorithms.replicated.one_device import CLOSE, copy_to_replicas, rule_of, shapes, train
 
 COUNT = 4
@@ -97,7 +97,7 @@ def test_demo_gives_signs_to_the_optimizer() -> None:
 
 @pytest.mark.parametrize(("size", "side", "number"), [(1, 1, 1), (10, 4, 1), (4097, 64, 2)])
 def test_small_arrays_are_small_blocks(size: int, side: int, number: int) -> None:
-    blocks = Blocks.of(size, share=0.01)
+    blocks = ArrayBlocks.of(size, share=0.01)
     assert (blocks.side, blocks.number, blocks.kept >= 1) == (side, number, True)
     x = np.arange(size, dtype=np.float32)
     np.testing.assert_array_equal(blocks.join(blocks.cut(x), x.shape), x)

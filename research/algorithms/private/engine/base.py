@@ -38,7 +38,7 @@ from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
 from research.algorithms.private.engine.clipping import (
     ClipMicrobatch,
     ClippedSum,
-    Layers,
+    LinearLayers,
     ghost,
     obstacle,
     padded_batch,
@@ -329,7 +329,7 @@ class PrivateFunctions(Functions):
         single = self.single
         loss = single.loss
         assert isinstance(loss, Loss)
-        traces: list[Layers] = []
+        traces: list[LinearLayers] = []
 
         def examine(weights: Tree, parameters: Tree, buffers: Tree, batch: Batch) -> None:
             batch = batch | {"keys": jax.random.split(jax.random.key(0), rows)}

@@ -302,7 +302,7 @@ class KernelGradients(NamedTuple):
         return jnp.einsum("pi,po->io", x, delta, precision=EXACT)
 
 
-class Layers(NamedTuple):
+class LinearLayers(NamedTuple):
     """The linear layers and convolutions, as the trace of a microbatch shows them."""
 
     uses: dict[Path, list[tuple[jax.ShapeDtypeStruct, jax.ShapeDtypeStruct]]]
@@ -429,7 +429,7 @@ def _forward(
 
 def traced_layers(
     structure: Structure, loss: Loss, parameters: Tree, buffers: Tree, rows: Batch
-) -> Layers:
+) -> LinearLayers:
     """Traces the losses of these `rows`, and follows the examples through the program."""
 
     def forward(model: tuple[Tree, Tree], rows: Batch) -> tuple[Totals, dict[Path, list[Any]]]:
@@ -440,23 +440,23 @@ def traced_layers(
     program, shapes = jax.make_jaxpr(forward, return_shape=True)(model, rows)
     uses = shapes[1]
     if count == 1:  # every entry belongs to the one example
-        return Layers(uses, dict.fromkeys(uses, Split(0)))
+        return LinearLayers(uses, dict.fromkeys(uses, Split(0)))
 
     facts = [None] * len(jax.tree.leaves(model)) + [Split(0)] * len(jax.tree.leaves(rows))
     proof = follow(program, facts, count)
     totals, calls = jax.tree.unflatten(jax.tree.structure(shapes), program.jaxpr.outvars)
     if any(proof.fact(total) not in (None, Split(0)) for total in jax.tree.leaves(totals)):
-        return Layers(uses, None)
+        return LinearLayers(uses, None)
     splits = {}
     for path, [(x, y), *_] in calls.items():
         split = proof.fact(y)
         # A subclass of `Split` stands for rows that the model has sorted.
         if type(split) is not Split or proof.fact(x) != split:
-            return Layers(uses, None)
+            return LinearLayers(uses, None)
         splits[path] = split
     # One more example moves the later ones to other rows, which must not change their gradients.
     outputs = [Value(atom, proof.fact(atom)) for atom in program.jaxpr.outvars]
-    return Layers(uses, None if proof.program(outputs).needs_rows else splits)
+    return LinearLayers(uses, None if proof.program(outputs).needs_rows else splits)
 
 
 def _layers(model: Any) -> Iterator[tuple[Path, Any, Any]]:
