@@ -24,7 +24,7 @@ from research.base import Tree
 from research.base.plain_text import listed
 from research.errors import UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_once
-from research.parallel.dimensions.steps import DRAWS
+from research.parallel.jaxprs.primitives import DRAWS
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.library.trees import ARRAYS, names_of

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import linen, nnx
-from jax.extend.core import Jaxpr, Literal, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, Literal, Var
 from jax.tree_util import KeyPath
 
 from research.base import Tree
@@ -21,6 +21,8 @@ from research.models.wrapping.effects import (
 )
 from research.models.wrapping.tracing import Trace
 from research.parallel.dimensions.rules import shape
+from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.primitives import CALLS, RESHAPES, SLICES
 from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 
 
@@ -122,12 +124,14 @@ def _is_handed_on(jaxpr: Jaxpr, argument: int) -> bool:
 
 
 MOVES = {
-    *("reshape", "transpose", "squeeze", "broadcast_in_dim", "slice", "dynamic_slice", "gather"),
-    *("split", "concatenate", "stack", "unstack", "copy", "name", "stop_gradient"),
+    *RESHAPES,
+    *SLICES,
+    *("gather", "concatenate", "stack", "copy", "name", "stop_gradient"),
     *("sharding_constraint", "reshard", "optimization_barrier"),
 }
 """Primitives whose results are values of their operands."""
-CALLS = {"jit", "closed_call", "remat2", "checkpoint", "scan", "cond"}
+FOLLOWED = *CALLS, "scan", "cond"
+"""Primitives whose bodies show all uses. A custom derivative or the test of a `while` has more."""
 Uses = list[set[jnp.dtype | None]]
 """For each parameter, the types to which it is converted. None stands for any other use."""
 
@@ -172,10 +176,9 @@ def _follow(jaxpr: Jaxpr, arguments: list[set[int]], uses: Uses) -> list[set[int
         numbers: set[int] = set().union(*operands)
         if name in MOVES:
             known.update(dict.fromkeys(equation.outvars, numbers))
-        elif name in CALLS and numbers:
-            of_body = operands[1:] if name == "cond" else operands  # the first chooses a branch
-            for body in jaxprs_in_params(options):
-                results = _follow(body, of_body, uses)
+        elif numbers and (bodies := bodies_of(equation, FOLLOWED)):
+            for body in bodies:
+                results = _follow(body.jaxpr, body.inputs(operands), uses)
                 for variable, result in zip(equation.outvars, results, strict=True):
                     known[variable] = known.get(variable, set()) | result
                 if name == "scan":

@@ -44,6 +44,8 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.models.parameters import Describe, Parameter, without_model
 from research.optimizers.groups import check_patterns, first_match, name_of
+from research.parallel.jaxprs.bodies import Body, bodies_of
+from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, WITH_BODIES
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.optimizer_sharding import (
@@ -263,8 +265,6 @@ def _set(variable: ContextVar[Any], value: Any) -> Iterator[None]:
 Axes = tuple[frozenset[int], ...]
 NONE: frozenset[Any] = frozenset()
 
-MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
-
 
 class _Value(NamedTuple):
     """Known facts about an array of the traced model."""
@@ -340,7 +340,8 @@ class _Uses:
         return [read(each) for each in program.outvars]
 
     def _results(self, equation: Any, operands: list[_Value]) -> list[_Value]:
-        name, bodies = equation.primitive.name, _bodies(equation)
+        name = equation.primitive.name
+        bodies = bodies_of(equation, (*WITH_BODIES, *OTHER_CALLS, "shard_map"))
         if not bodies and any(operand.is_data for operand in operands):
             self.order |= {parameter: None for each in operands for parameter, _ in each.views}
         if name in MATMULS:
@@ -363,26 +364,22 @@ class _Uses:
         }
         return [result._replace(views=tuple(views))] * len(equation.outvars)
 
-    def _call(self, equation: Any, body: Any, operands: list[_Value]) -> list[_Value]:
+    def _call(self, equation: core.JaxprEqn, body: Body, operands: list[_Value]) -> list[_Value]:
         """Returns the results of a function, a branch or a loop."""
-        skipped = len(operands) - len(body.invars)  # the condition of a branch or loop
         arguments = [
             _fitted(operand, len(_shape(variable)))
-            for operand, variable in zip(operands[skipped:], body.invars, strict=True)
+            for operand, variable in zip(body.inputs(operands), body.jaxpr.invars, strict=True)
         ]
-        for operand, variable in zip(operands[skipped:], body.invars, strict=True):
-            for parameter, axes in operand.views:
-                if len(axes) > len(_shape(variable)):  # the body gets one slice at a time
-                    self.scanned |= {(parameter, axis) for axis in axes[0]}
-        results = self.follow(body, arguments)
-        if equation.primitive.name in ("scan", "while"):  # the carry enters the next iteration
-            pairs = zip(results, body.outvars, equation.outvars, strict=True)
-            layers = _joined([each for each, a, b in pairs if _shape(a) == _shape(b)]).layers
+        for stack in body.split(operands).stacks:
+            self.scanned |= {(name, axis) for name, axes in stack.views for axis in axes[0]}
+        results = self.follow(body.jaxpr, arguments)
+        if body.num_carried:  # the carry enters the next iteration
+            layers = _joined(results[: body.num_carried]).layers
             again = [
                 each if each.views else each._replace(layers=each.layers | layers)
                 for each in arguments
             ]
-            results = self.follow(body, again)
+            results = self.follow(body.jaxpr, again)
         return [
             _fitted(result, len(_shape(variable)))
             for result, variable in zip(results, equation.outvars, strict=True)
@@ -416,18 +413,6 @@ class _Uses:
             rank = len(_shape(equation.outvars[0]))
             views.append((name, tuple(placed.get(axis, NONE) for axis in range(rank))))
         return tuple(views)
-
-
-def _bodies(equation: Any) -> list[Any]:
-    """Returns the jaxprs that compute the results of an equation from its last operands."""
-    options = equation.params
-    found = [options[key] for key in ("jaxpr", "call_jaxpr", "body_jaxpr") if key in options]
-    bodies = [getattr(body, "jaxpr", body) for body in (*found, *options.get("branches", ()))]
-    return [
-        body
-        for body in bodies
-        if len(body.outvars) == len(equation.outvars) and len(body.invars) <= len(equation.invars)
-    ]
 
 
 def _dimensions(equation: Any, side: int) -> tuple[Sequence[int], Sequence[int]]:

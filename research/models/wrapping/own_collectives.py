@@ -23,8 +23,8 @@ from research.base import Tree
 from research.hosts.system.jax_internals import unbound_axes
 from research.models.wrapping.code_words import words_in
 from research.models.wrapping.pipeline_stages import user_class
+from research.parallel.jaxprs.primitives import CUSTOM
 from research.parallel.jaxprs.rewriting import (
-    CUSTOM,
     JAX,
     PACKAGE,
     Nesting,

@@ -32,15 +32,14 @@ from research.parallel.dimensions.steps import (
     variables,
     whole_program,
 )
+from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.primitives import CALLS, CUSTOM, WITH_BODIES
 from research.parallel.jaxprs.rewriting import (
-    CALLS,
-    CUSTOM,
     JAX,
     has_custom_gradient,
     is_custom_gradient,
     is_float,
     is_from,
-    scan_inputs,
 )
 
 SUM = Reduction.SUM
@@ -67,15 +66,15 @@ class Options:
     """Whether the program is the rule of a derivative, which nobody differentiates again."""
 
 
-Body = Jaxpr | ClosedJaxpr
+AnyJaxpr = Jaxpr | ClosedJaxpr
 
 
-def follow(program: Body, facts: Sequence[Fact], count: int) -> "Proof":
+def follow(program: AnyJaxpr, facts: Sequence[Fact], count: int) -> "Proof":
     """Returns the proof for a program whose inputs have `count` rows at some `facts`."""
     return Proof(Options(count)).of_body(program, facts)
 
 
-def as_steps(program: Body) -> Program | None:
+def as_steps(program: AnyJaxpr) -> Program | None:
     """Returns the steps that repeat all of a program, or None if one of its bodies has none."""
     jaxpr = _jaxpr(program)
     proof = follow(program, [None] * len(jaxpr.invars), count=1)
@@ -91,7 +90,7 @@ class Proof:
     facts: dict[Var, Fact] = field(default_factory=dict)
     steps: list[Step] = field(default_factory=list)
     sources: dict[Var, Step] = field(default_factory=dict)
-    _bodies: dict[object, tuple[Body, "Proof"]] = field(default_factory=dict)
+    _bodies: dict[object, tuple[AnyJaxpr, "Proof"]] = field(default_factory=dict)
     """The proofs of bodies. All layers of a model share those of JAX's functions."""
 
     def fact(self, atom: Atom) -> Fact:
@@ -109,7 +108,7 @@ class Proof:
         name = equation.primitive.name
         if step := sorted_rows.step_of_pattern(equation, facts, self.sources):
             return [step]
-        if name in (*CALLS, *CUSTOM, "cond", "scan", "while"):
+        if name in WITH_BODIES:
             steps = self._with_body(equation, facts)
         else:
             step = self._primitive(equation, facts)
@@ -120,7 +119,9 @@ class Proof:
             return [Step.whole(equation)]
         return [Step.whole(equation, _first_late(facts) or Late(equation))]
 
-    def of_body(self, body: Body, facts: Sequence[Fact], options: Options | None = None) -> "Proof":
+    def of_body(
+        self, body: AnyJaxpr, facts: Sequence[Fact], options: Options | None = None
+    ) -> "Proof":
         """Returns the proof for another program, whose inputs have these `facts`."""
         options = options or self.options
         key = id(body), tuple(facts), options
@@ -205,7 +206,7 @@ class Proof:
     def _carried(
         self,
         equation: JaxprEqn,
-        body: Body,
+        body: AnyJaxpr,
         fixed: Sequence[Fact],
         start: Sequence[Fact],
         rows: Sequence[Fact] = (),
@@ -273,18 +274,18 @@ class Proof:
         programs = self._jvp(step, *rules) if is_jvp else self._vjp(step, *rules)
         return [replace(step, bodies=(call, *programs))] if programs else []
 
-    def _of_rule(self, rule: Body, facts: Sequence[Fact]) -> "Proof":
+    def _of_rule(self, rule: AnyJaxpr, facts: Sequence[Fact]) -> "Proof":
         options = replace(self.options, follows_sums=True, is_derivative=True)
         return self.of_body(rule, facts, options)
 
-    def _jvp(self, step: Step, rule: Body) -> list[Program]:
+    def _jvp(self, step: Step, rule: AnyJaxpr) -> list[Program]:
         tangents = compress(step.operands, differentiable(step.equation))
         inner = self._of_rule(rule, [*step.operands, *tangents])
         of_floats = compress(step.results, map(is_float, step.equation.outvars))
         program = inner._complete(rule, [*step.results, *of_floats])
         return [program] if program else []
 
-    def _vjp(self, step: Step, forward: Body, backward: Body) -> list[Program]:
+    def _vjp(self, step: Step, forward: AnyJaxpr, backward: AnyJaxpr) -> list[Program]:
         first = self._of_rule(forward, step.operands)
         residuals = [*map(first.fact, _jaxpr(forward).outvars[len(step.results) :])]
         floats = [*compress(step.results, map(is_float, step.equation.outvars))]
@@ -309,7 +310,7 @@ class Proof:
     # From the proof of a body to its programs -----------------------------------------------------
 
     def _complete(
-        self, body: Body, forms: Sequence[Fact], selects_inputs: bool = False
+        self, body: AnyJaxpr, forms: Sequence[Fact], selects_inputs: bool = False
     ) -> Program | None:
         """Returns the program with all results of a body in these `forms`, if a part has them."""
         jaxpr = _jaxpr(body)
@@ -584,10 +585,10 @@ def _shifted(fact: Fact, axes: int) -> Fact:
     return replace(fact, axis=fact.axis + axes) if isinstance(fact, Split) else fact
 
 
-def body_of(equation: JaxprEqn) -> Body:
+def body_of(equation: JaxprEqn) -> AnyJaxpr:
     """Returns the program of a call, a scan or a custom derivative."""
     return equation.params["jaxpr" if "jaxpr" in equation.params else "call_jaxpr"]
 
 
-def _jaxpr(body: Body) -> Jaxpr:
+def _jaxpr(body: AnyJaxpr) -> Jaxpr:
     return getattr(body, "jaxpr", body)

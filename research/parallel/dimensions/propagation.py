@@ -11,10 +11,11 @@ only their place. A value whose place the table does not give has none here.
 from collections.abc import Sequence
 from dataclasses import replace
 
-from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.parallel.dimensions.splits import Split, divide
-from research.parallel.jaxprs.rewriting import CALLS, CUSTOM, Atom, scan_inputs
+from research.parallel.jaxprs.bodies import Body, bodies_of, scan_inputs
+from research.parallel.jaxprs.rewriting import Atom
 
 Splits = Sequence[Split | None]
 Places = dict[Var, Split]
@@ -59,27 +60,15 @@ class Propagation:
 
     def bodies(self, equation: JaxprEqn, operands: Splits) -> dict[Jaxpr, Places]:
         """Returns the places in each program that computes the results of a call or a loop."""
-        name = equation.primitive.name
-        if name == "scan":
-            body = equation.params["jaxpr"].jaxpr
-            constants, carry, stacks = scan_inputs(equation, operands)
-            rows = [_shifted(split, -1) for split in stacks]
-            return {body: self._of_loop(body, constants, carry, rows)}
-        if name == "while":
-            body = equation.params["body_jaxpr"].jaxpr
-            inputs = operands[equation.params["cond_nconsts"] :]
-            first_carry = equation.params["body_nconsts"]
-            return {body: self._of_loop(body, inputs[:first_carry], inputs[first_carry:], ())}
-        if name not in (*CALLS, *CUSTOM, "cond"):
-            return {}
-        inputs = operands[1:] if name == "cond" else operands  # the first chooses a branch
-        return {body: self._of_body(body, inputs) for body in jaxprs_in_params(equation.params)}
+        return {body.jaxpr: self._inside(body, operands) for body in bodies_of(equation)}
 
-    def _of_loop(self, body: Jaxpr, constants: Splits, carry: Splits, rows: Splits) -> Places:
+    def _inside(self, body: Body, operands: Splits) -> Places:
         """A carry may get its rows in a later iteration, as a state that starts from zeros does."""
+        constants, carry, stacks = body.split(operands)
+        rows = [_shifted(split, -1) for split in stacks]
         while True:
-            places = self._of_body(body, [*constants, *carry, *rows])
-            pairs = [*zip(carry, splits_of(body.outvars, places), strict=False)]
+            places = self._of_body(body.jaxpr, [*constants, *carry, *rows])
+            pairs = [*zip(carry, splits_of(body.jaxpr.outvars, places), strict=False)]
             if any(before and after and before != after for before, after in pairs):
                 return {}
             if all(before or not after for before, after in pairs):

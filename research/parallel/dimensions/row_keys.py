@@ -23,13 +23,11 @@ from jax.typing import ArrayLike
 from research.base.spelling import setting
 from research.hosts.group.log import warn_once
 from research.parallel.dimensions.rules import shape as shape_of_atom
+from research.parallel.jaxprs.primitives import BY_POSITION, RANDOM
 from research.parallel.jaxprs.rewriting import equations_of
 
 NAME = "rows"
 """Name of the generator, which the dtype of its keys shows."""
-BY_POSITION = "random_bits", "random_split"
-"""Primitives that compute each entry from the key and the entry's position."""
-RANDOM = (*BY_POSITION, "random_fold_in", "random_gamma", "random_poisson")
 Shape = tuple[int, ...]
 
 

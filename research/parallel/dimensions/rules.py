@@ -26,6 +26,7 @@ import jax
 from jax.extend.core import JaxprEqn
 
 from research.hosts.system import jax_internals
+from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import Atom
 
 Shape = tuple[int, ...]
@@ -487,17 +488,6 @@ def _by_key(equation: JaxprEqn) -> Rule:
     return _leading(equation, len(shape(equation.invars[0])))
 
 
-ELEMENTWISE = frozenset(
-    """abs acos acosh acospi add add_any and asin asinh asinpi atan atan2 atan2pi atanh atanpi
-    bessel_i0e bessel_i1e cbrt ceil clamp clz complex conj convert_element_type copy cos cosh cospi
-    digamma div eq eq_to erf erf_inv erfc exp exp2 exp2m1 expm1 floor fma fmuladd ge gt igamma
-    igamma_grad_a igammac imag integer_pow is_finite le le_to lgamma log log1p log2 log2p1 logistic
-    lt lt_to max min mul mulhi name ne neg nextafter not one_minus_square or polygamma
-    population_count pow pvary random_clone random_fold_in random_gamma_grad random_seed real
-    reduce_precision regularized_incomplete_beta rem reshard round rsqrt select_n
-    sharding_constraint shift_left shift_right_arithmetic shift_right_logical sign sin sinh sinpi
-    sqrt square stage stop_gradient sub tan tanh tanpi threefry2x32 xor zeta""".split()  # noqa: SIM905
-)
 CUMULATIVE = "cumlogsumexp", "cummax", "cummin", "cumprod", "cumsum"
 OF_MATRICES = "cholesky", "eigh", "lu", "qr", "svd", "triangular_solve"
 WINDOWS = (

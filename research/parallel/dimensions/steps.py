@@ -10,11 +10,9 @@ from jax.extend.core import JaxprEqn, Var
 
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.splits import Form, Split
+from research.parallel.jaxprs.primitives import CALLS, DRAWS
 from research.parallel.jaxprs.rewriting import is_float
 from research.parallel.jaxprs.side_effects import with_effects
-
-DRAWS = "random_bits", "random_split", "random_gamma"
-"""Primitives whose entries depend on their position in the whole array."""
 
 
 @dataclass(frozen=True)
@@ -193,7 +191,7 @@ def with_derivative(steps: Iterable[Step], sources: Iterable[Atom]) -> set[Var]:
         if not any(flags) or equation.primitive.name == "stop_gradient":
             continue
         results = equation.outvars
-        if len(step.bodies) == 1 and equation.primitive.name in ("jit", "remat2", "closed_call"):
+        if len(step.bodies) == 1 and equation.primitive.name in CALLS:
             [body] = step.bodies
             inputs = [value.atom for value, flag in zip(body.inputs, flags, strict=True) if flag]
             inner = with_derivative(body.steps, inputs)

@@ -15,7 +15,7 @@ import os
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import compress
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -35,28 +35,19 @@ from jax.sharding import AbstractMesh, use_abstract_mesh
 from research.base import Tree, paths
 from research.errors import user_place
 from research.hosts.system import jax_internals
+from research.parallel.jaxprs.primitives import CALLS, CUSTOM, LINEAR
 from research.parallel.jaxprs.surroundings import AROUND
 
 JAX = jax.__path__[0] + os.sep
 """The folder of JAX's source files."""
 PACKAGE = str(paths.PACKAGE) + os.sep
 """The folder of this package's source files."""
-CALLS = ("jit", "remat2", "closed_call")
-"""Primitives that run their body once, on their own operands."""
-CUSTOM = ("custom_jvp_call", "custom_vjp_call")
-"""Primitives of functions that have a custom derivative."""
-LINEAR = {
-    *("add", "add_any", "sub", "neg", "reduce_sum", "stop_gradient", "sharding_constraint"),
-    *("reshape", "squeeze", "broadcast_in_dim", "transpose", "slice", "concatenate", "stack"),
-}
-"""Primitives that are linear in all their operands together."""
 
 Atom = Var | Literal
 Nesting = tuple[tuple[Jaxpr, JaxprEqn], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
 Rewrite = Callable[[JaxprEqn, Nesting], list[JaxprEqn] | None]
 """`rewrite(equation, nesting)` returns the equations that replace one, or None."""
-Entry = TypeVar("Entry")
 
 
 class Note(NamedTuple):
@@ -483,35 +474,6 @@ def is_linear(equation: JaxprEqn, terms: set[Var], zeros: Container[Var] = ()) -
         return False
     # Any other operand would be counted once for each term.
     return all(operand in terms or operand in zeros for operand in equation.invars)
-
-
-class ScanInputs(NamedTuple, Generic[Entry]):
-    """The three slices of a sequence that has one entry for each operand of a scan."""
-
-    constants: list[Entry]
-    carry: list[Entry]
-    """The entries of the first carry."""
-    stacks: list[Entry]
-    """The entries of the arrays from which each iteration gets one row."""
-
-
-def scan_inputs(scan: JaxprEqn, inputs: Sequence[Entry]) -> ScanInputs[Entry]:
-    """Returns the `inputs` of a scan in three parts: constants, the first carry, and stacks."""
-    # Only a stack has another rank inside the body than outside.
-    body = scan.params["jaxpr"]
-    first_stack = _count_equal_ranks(scan.invars, body.in_avals)
-    num_carried = _count_equal_ranks(scan.outvars, body.out_avals)
-    first_carry = first_stack - num_carried
-    return ScanInputs(
-        constants=[*inputs[:first_carry]],
-        carry=[*inputs[first_carry:first_stack]],
-        stacks=[*inputs[first_stack:]],
-    )
-
-
-def _count_equal_ranks(atoms: Sequence[Atom], types: Sequence[ShapedArray]) -> int:
-    pairs = zip(map(_type_of, atoms), types, strict=True)
-    return sum(1 for outer, inner in pairs if outer.ndim == inner.ndim)
 
 
 def is_from(program: Jaxpr | ClosedJaxpr, *folders: str) -> bool:

@@ -25,13 +25,8 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun, jaxprs_i
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.system import jax_internals
-from research.parallel.jaxprs.rewriting import (
-    CUSTOM,
-    Nesting,
-    as_call,
-    place_of,
-    without_closures,
-)
+from research.parallel.jaxprs.primitives import CUSTOM
+from research.parallel.jaxprs.rewriting import Nesting, as_call, place_of, without_closures
 
 PRINTS = ("debug_print", "debug_callback")
 KERNELS = ("pallas_call", "mpmd_map")

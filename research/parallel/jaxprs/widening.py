@@ -28,7 +28,8 @@ from jax.extend.core import (
 )
 
 from research.base import Tree
-from research.parallel.jaxprs.rewriting import CALLS, CUSTOM, Atom, inlined, shape_of
+from research.parallel.jaxprs.primitives import CALLS, CUSTOM
+from research.parallel.jaxprs.rewriting import Atom, inlined, shape_of
 
 _PUBLIC = [*vars(jax.lax).values(), *vars(primitives).values()]
 _FOR_ANY_FLOAT = {
@@ -48,6 +49,11 @@ def is_narrow(dtype: object) -> bool:
     """Returns whether this is a dtype of floats with fewer than 32 bits."""
     is_float = isinstance(dtype, np.dtype) and jnp.issubdtype(dtype, jnp.floating)
     return is_float and cast(np.dtype, dtype).itemsize < 4
+
+
+def wide_dtype(dtype: np.dtype) -> np.dtype:
+    """Returns float32 for narrow floats, and any other dtype as it is. Long sums use it."""
+    return np.dtype(np.float32) if is_narrow(dtype) else dtype  # JAX promotes no float8 itself
 
 
 def wide_array(array: Tree) -> Tree:

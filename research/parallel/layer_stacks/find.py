@@ -13,12 +13,14 @@ from typing import NamedTuple
 
 import jax
 from jax.core import ShapedArray
-from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.base.configuration import divisors
 from research.base.plain_text import listed
 from research.errors import UserError
-from research.parallel.jaxprs.rewriting import CALLS, scan_inputs, shape_of
+from research.parallel.jaxprs.bodies import bodies_of, scan_inputs
+from research.parallel.jaxprs.primitives import CALLS
+from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.spmd.layout import path_text
 
@@ -323,9 +325,11 @@ def _follow_stacks(jaxpr: Jaxpr, weights: dict[Var, int], uses: _StackUses) -> N
         name = equation.primitive.name
         operands = [weights.get(v) if isinstance(v, Var) else None for v in equation.invars]
         if name in CALLS:
-            [body] = jaxprs_in_params(equation.params)
-            pairs = zip(body.invars, operands, strict=True)
-            _follow_stacks(body, {v: weight for v, weight in pairs if weight is not None}, uses)
+            [body] = bodies_of(equation)
+            pairs = zip(body.jaxpr.invars, body.inputs(operands), strict=True)
+            _follow_stacks(
+                body.jaxpr, {v: weight for v, weight in pairs if weight is not None}, uses
+            )
         elif name == "scan":
             _, _, scanned = scan_inputs(equation, operands)
             stacks = tuple(weight for weight in scanned if weight is not None)

@@ -11,9 +11,10 @@ a frozen encoder whose result the first layer reads.
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
-from research.parallel.jaxprs.rewriting import CALLS, scan_inputs
+from research.parallel.jaxprs.bodies import bodies_of, scan_inputs
+from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.layer_stacks.find import (
     BlocksName,
     Repeated,
@@ -197,8 +198,8 @@ def _follow(jaxpr: Jaxpr, origins: dict[Var, _Origin]) -> list[_Origin | None]:
         if not any(operands):
             continue
         if equation.primitive.name in CALLS:
-            [body] = jaxprs_in_params(equation.params)
-            results = _follow(body, note(body.invars, operands))
+            [body] = bodies_of(equation)
+            results = _follow(body.jaxpr, note(body.jaxpr.invars, body.inputs(operands)))
         elif any(origin and origin.is_stack for origin in operands):
             results = [*_results_of_stacks(equation, operands)]
         else:

@@ -14,7 +14,7 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Literal, Primitive, Var, jaxprs_in_params
 
 from research.parallel.dimensions.rules import Atom
-from research.parallel.jaxprs.rewriting import CALLS, CUSTOM
+from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.microbatches.mixing import row_axes
 
 

@@ -46,6 +46,7 @@ from research.parallel.dimensions.rules import CUMULATIVE, Atom, Reduction, shap
 from research.parallel.dimensions.sorted_rows import Positions
 from research.parallel.dimensions.splits import Split, divide, shape_of_part
 from research.parallel.dimensions.steps import Step, all_steps
+from research.parallel.jaxprs.primitives import WITH_BODIES
 from research.parallel.jaxprs.rewriting import (
     JAX,
     caller_of,
@@ -60,8 +61,6 @@ from research.parallel.jaxprs.rewriting import (
 from research.parallel.jaxprs.side_effects import without_refs
 from research.parallel.spmd.mesh import platform
 
-CALLS = ("jit", "closed_call", "remat2", "custom_jvp_call", "custom_vjp_call", "shard_map")
-LOOPS = ("scan", "while", "cond")
 OVER_DEVICES = ("pmax", "pmin", "psum", "psum_invariant")
 """Collectives in a model's own `shard_map`. A run gives such a model whole microbatches anyway."""
 LARGEST_TEST = 2**27
@@ -193,7 +192,7 @@ class _Comparison:
             return  # the indices of a sort do depend on the number of rows
         if (kind := _of_numbers(small, large, self.constants)) is not None:
             yield _Finding(kind, called)
-        if name not in (*CALLS, *LOOPS):
+        if name not in (*WITH_BODIES, "shard_map"):
             if not step and (kind := _of_operation(small, large, self.rows)) is not None:
                 yield _Finding(kind, called)
             return

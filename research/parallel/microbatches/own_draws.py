@@ -13,9 +13,10 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var, jaxprs_i
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.execution import Arrays, bind
 from research.parallel.dimensions.proof import body_of
-from research.parallel.dimensions.row_keys import BY_POSITION, drawn_rows
+from research.parallel.dimensions.row_keys import drawn_rows
 from research.parallel.dimensions.rules import Shape, counts_its_entries, shape
-from research.parallel.jaxprs.rewriting import CALLS, scan_inputs
+from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.primitives import BY_POSITION, CALLS
 
 
 def draws_in(equations: Iterable[JaxprEqn]) -> list[JaxprEqn]:

@@ -30,7 +30,7 @@ from research.parallel.dimensions.steps import (
     variables,
     whole_program,
 )
-from research.parallel.jaxprs.rewriting import CALLS, CUSTOM
+from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.microbatches.own_draws import draws_in
 from research.parallel.microbatches.tracing import Traced
 

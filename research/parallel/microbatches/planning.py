@@ -16,6 +16,7 @@ from research.base import Tree
 from research.parallel.dimensions.proof import Options
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.steps import Late, Program, Step, variables, with_derivative
+from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import needed_for
 from research.parallel.microbatches.alone import Alone
 from research.parallel.microbatches.phases import Phases, Plan, work_of_step
@@ -85,7 +86,7 @@ def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
     traced = first.plan.traced
     # A checkpoint may hold statistics of the data, which can run before the parts.
     if any(equation.primitive.name == "remat2" for equation in traced.equations):
-        yield _proven(opened(traced, ("remat2", "jit", "closed_call")), Options(first.plan.count))
+        yield _proven(opened(traced, CALLS), Options(first.plan.count))
     # The network may get every second example, or the groups of a reshaped batch.
     for step in first.phases.layers_in(first.plan.after)[:1]:
         data = (v for v in variables(step.equation.invars) if v in first.phases.of_data)

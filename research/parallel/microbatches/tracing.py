@@ -10,6 +10,7 @@ from research.base import Tree
 from research.parallel.dimensions.proof import body_of
 from research.parallel.dimensions.row_lookups import with_batched_lookups
 from research.parallel.dimensions.rules import Atom
+from research.parallel.jaxprs.primitives import PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import JAX, is_from
 from research.parallel.jaxprs.side_effects import pure_program
 
@@ -51,7 +52,7 @@ def trace(function: BatchFunction, weights: Tree, batch: Tree, others: Tree) -> 
         constants=dict(zip(program.jaxpr.constvars, program.consts, strict=True)),
         result=result,
     )
-    return opened(as_traced, ("jit", "closed_call"))
+    return opened(as_traced, PLAIN_CALLS)
 
 
 def opened(traced: Traced, calls: Sequence[str]) -> Traced:

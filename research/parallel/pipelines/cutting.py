@@ -41,13 +41,13 @@ from jax.typing import ArrayLike, DTypeLike
 from research.base import Tree
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
+from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import (
     connected,
     has_custom_gradient,
     is_float,
     is_linear,
     place_of,
-    scan_inputs,
     shape_of,
 )
 from research.parallel.jaxprs.side_effects import PRINTS, unknown_effect, with_effects

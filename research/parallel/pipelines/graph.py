@@ -32,7 +32,9 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
-from research.parallel.jaxprs.rewriting import CALLS, is_float, scan_inputs, shape_of
+from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.primitives import CALLS
+from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.jaxprs.side_effects import pure_program, with_effects
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.find import Repeated

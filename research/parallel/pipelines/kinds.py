@@ -19,7 +19,8 @@ from jax.typing import ArrayLike
 
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
-from research.parallel.jaxprs.rewriting import CUSTOM, derivative_of
+from research.parallel.jaxprs.primitives import CUSTOM
+from research.parallel.jaxprs.rewriting import derivative_of
 
 Form = object
 """A value that serves only to be compared with `==`."""

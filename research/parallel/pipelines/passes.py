@@ -30,11 +30,12 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
-from research.parallel.jaxprs.rewriting import CALLS, as_function, needed_for, scan_inputs
+from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.primitives import CALLS, MATMULS
+from research.parallel.jaxprs.rewriting import as_function, needed_for
 from research.parallel.jaxprs.side_effects import pure_program
 from research.parallel.spmd.mesh import AXES, platform
 
-MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
 BARRIER = "optimization_barrier"
 Values = list[Tree]
 """Arrays, with None in the place of those that a pass does not have."""

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 from jax.tree_util import KeyPath
 
 from research.base import Tree
+from research.parallel.jaxprs.widening import wide_dtype
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.spmd.layout import constrain, into_microbatches
 from research.parallel.spmd.mesh import sum_of_devices
@@ -173,12 +174,7 @@ def zeros(shapes: Tree) -> Tree:
 
 def empty_sums(parameters: Tree) -> Tree:
     """Returns zeros like `parameters`, with at least 32 bits, to which gradients are added."""
-    return jax.tree.map(lambda w: jnp.zeros(w.shape, dtype_of_sum(w.dtype)), parameters)
-
-
-def dtype_of_sum(dtype: jnp.dtype) -> jnp.dtype:
-    """Returns the dtype in which floats are summed. JAX promotes no float8 by itself."""
-    return dtype if dtype.itemsize >= 4 else jnp.dtype(jnp.float32)
+    return jax.tree.map(lambda w: jnp.zeros(w.shape, wide_dtype(w.dtype)), parameters)
 
 
 def at(tree: Tree, index: jax.Array | int | tuple[int, ...]) -> Tree:

@@ -20,20 +20,19 @@ from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
-from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.base.spelling import setting
 from research.hosts.system.jax_internals import source_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.bodies import Body, bodies_of, scan_inputs
+from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.jaxprs.rewriting import (
-    CALLS,
-    CUSTOM,
     connected,
     equations_of,
     is_linear,
     needed_for,
-    scan_inputs,
     shape_of,
 )
 from research.parallel.layer_stacks.find import Repeated, outer_lists, rows_taken_by, size_of
@@ -342,10 +341,8 @@ def _saved_bytes(equations: list[JaxprEqn], data: set[Var]) -> Iterator[int]:
     counted: set[Var] = set()
     for equation in equations:
         operands = {*_operands([equation])}
-        if equation.primitive.name in ("scan", "cond", "shard_map", *CALLS, *CUSTOM):
-            bodies = jaxprs_in_params(equation.params)
-            size = max(_saved_in_body(equation, body, data) for body in bodies)
-            yield size * equation.params.get("length", 1)
+        if bodies := bodies_of(equation, ("scan", "cond", "shard_map", *CALLS, *CUSTOM)):
+            yield max(body.times * _saved_in_body(equation, body, data) for body in bodies)
         elif is_linear(equation, data, zeros=operands):  # a bias saves nothing either
             yield 0
         else:
@@ -354,11 +351,10 @@ def _saved_bytes(equations: list[JaxprEqn], data: set[Var]) -> Iterator[int]:
             yield sum(array.size * array.dtype.itemsize for array in arrays)
 
 
-def _saved_in_body(equation: JaxprEqn, body: Jaxpr, data: set[Var]) -> int:
-    # The last operands correspond, because a `cond` begins with the index of its branch.
-    pairs = zip(body.invars[::-1], equation.invars[::-1], strict=False)
+def _saved_in_body(equation: JaxprEqn, body: Body, data: set[Var]) -> int:
+    pairs = zip(body.jaxpr.invars, body.inputs(equation.invars), strict=True)
     inputs = [inner for inner, outer in pairs if outer in data]
-    equations = _downstream(_flat(body).equations, inputs)
+    equations = _downstream(_flat(body.jaxpr).equations, inputs)
     return sum(_saved_bytes(equations, {*inputs, *_results(equations)}))
 
 

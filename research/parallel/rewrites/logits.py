@@ -21,9 +21,10 @@ from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
-from research.parallel.dimensions.rules import ELEMENTWISE, shape
+from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place, shape_of_part
 from research.parallel.dimensions.steps import Part, Program, Step, Value, variables
+from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import (
     PACKAGE,
     has_custom_gradient,

@@ -18,6 +18,8 @@ from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import Atom
 from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
     JAX,
     PACKAGE,
@@ -27,7 +29,6 @@ from research.parallel.jaxprs.rewriting import (
     caller_of,
     needed_for,
     place_of,
-    scan_inputs,
     shape_of,
 )
 from research.parallel.rewrites.roles import RoleFinder
@@ -36,8 +37,6 @@ ELEMENTWISE = {"add", "sub", "mul", "div", "neg", "abs", "sign", "max", "exp", "
 ELEMENTWISE |= {"and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "select_n", "is_finite"}
 ELEMENTWISE |= {"convert_element_type", "stop_gradient"}
 
-PLAIN_CALLS = ("jit", "closed_call", "remat2")
-"""The calls whose bodies get their operands unchanged."""
 SOFTMAX = f"_softmax at {JAX}"
 
 Origin = Tree
@@ -247,7 +246,7 @@ class _PatternRewrite:
     def _tried(self, replacement: Replacement, first: JaxprEqn, around: Nesting) -> Note:
         mesh = jax.sharding.get_abstract_mesh()
         # Inside of others, such as a custom derivative or a `shard_map`, the user has decided.
-        calls = {call.primitive.name for _, call in around} - {*PLAIN_CALLS, "scan", "cond"}
+        calls = {call.primitive.name for _, call in around} - {*CALLS, "scan", "cond"}
         try:
             if calls:
                 raise NearMiss(f"it is inside a {min(calls)}")
@@ -324,4 +323,4 @@ def _unchanged_operands(call: JaxprEqn) -> Sequence[Atom]:
     if call.primitive.name == "scan":
         constants, _, _ = scan_inputs(call, call.invars)
         return constants
-    return call.invars if call.primitive.name in PLAIN_CALLS else ()
+    return call.invars if call.primitive.name in CALLS else ()

@@ -31,6 +31,7 @@ from research.base import Tree
 from research.hosts.system.jax_internals import scopes_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.primitives import CALLS, CONTROL_FLOW, MATMULS
 from research.parallel.jaxprs.rewriting import (
     Nesting,
     Note,
@@ -42,14 +43,14 @@ from research.parallel.jaxprs.rewriting import (
     shape_of,
 )
 from research.parallel.kernels.float8 import check_float8, in_8_bits, is_large
-from research.parallel.rewrites.roles import MATMULS, RoleFinder, Roles
+from research.parallel.rewrites.roles import RoleFinder, Roles
 
 _PINNED = "pinned_to_float32"
 STAYS_WIDE = "a matmul stays in float32"
 IN_FLOAT8 = "matmuls in float8"
 SMALLEST_HEAD = 2**14
 """Number of outputs from which a model's last matmul counts as the head of a language model."""
-_OPEN = ("jit", "closed_call", "remat2", "scan", "while", "cond", "shard_map")
+_OPEN = (*CALLS, *CONTROL_FLOW, "shard_map")
 """The calls whose matmuls are rewritten. In any other one, the author has chosen the dtypes."""
 
 

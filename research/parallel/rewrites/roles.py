@@ -16,11 +16,11 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
 
 from research.parallel.dimensions.rules import Atom
 from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.bodies import bodies_of, condition_of
+from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, RESHAPES, SLICES, WITH_BODIES
 from research.parallel.jaxprs.rewriting import Nesting, is_float
 
-MATMULS = ("dot_general", "ragged_dot_general", "conv_general_dilated")
-MOVES = {"reshape", "transpose", "squeeze", "broadcast_in_dim"}
-MOVES |= {"slice", "dynamic_slice", "split", "unstack"}
+MOVES = *RESHAPES, *SLICES
 SENSITIVE = ("sin", "cos", "cholesky", "solve", "inv", "slogdet", "eigh", "svd", "qr")
 """The primitives and the functions of JAX that amplify the rounding of their inputs."""
 
@@ -68,8 +68,11 @@ class RoleFinder:
 
 def _inherited(outer: Roles, call: JaxprEqn, body: Jaxpr) -> Roles:
     """Returns the roles that the inputs and the outputs of a `body` have in the program around."""
-    # The operands are paired from their ends, because a `cond` has its index before them.
-    inputs = [*zip(call.invars[::-1], body.invars[::-1], strict=False)]
+    bodies = bodies_of(call, (*WITH_BODIES, *OTHER_CALLS, "shard_map"))
+    if call.primitive.name == "while" and body is not bodies[0].jaxpr:
+        bodies = [condition_of(call)]
+    operands = bodies[0].inputs(call.invars) if bodies else []  # the same for all branches
+    inputs = [*zip(operands, body.invars, strict=False)]
     outputs = [*zip(call.outvars, body.outvars, strict=False)]
 
     def inside(role: set[Var], pairs: Iterable[tuple[Atom, Atom]]) -> set[Var]:

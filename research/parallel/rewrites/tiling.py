@@ -38,6 +38,7 @@ from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, divide, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Part, Program, Step, Value, with_derivative
 from research.parallel.jaxprs.rewriting import Atom, inlined, is_float, needed_for, shape_of
+from research.parallel.jaxprs.widening import wide_array
 from research.parallel.kernels.log_normalizer import LOG_NORMALIZER
 from research.parallel.rewrites.patterns import Graph, has_size
 
@@ -221,7 +222,7 @@ def _narrowed_tangent(primals: Arrays, tangents: Arrays) -> tuple[jax.Array, jax
 def in_tiles(region: Region, program: Program, tiles: Tiles, *arrays: jax.Array) -> Arrays:
     """Returns the whole outputs of the `program` of a `region`, given its whole input `arrays`."""
     by_row, shared = _arranged(program, tiles, arrays)
-    widened = jax.tree.map(_widened, shared)
+    widened = jax.tree.map(wide_array, shared)
     # The matmul's operands differ from layer to layer. All else with rows must seem to do so too,
     # or JAX would move the masks out of a scan over the layers. See `_anchored`.
     operands = {id(operand) for matmul in region.matmuls for operand in matmul.invars}
@@ -277,7 +278,7 @@ def in_one_pass(region: Region, program: Program, tiles: Tiles, *arrays: jax.Arr
             varying = {number: inputs[number] for number in changes}
             return jax.jvp(lambda new: plain(*(inputs | new).values()), (varying,), (changes,))
         outputs, gradients = _with_gradients(program, tiles, primals, loss, [*changes])
-        terms = (jnp.sum(_widened(gradients[n]) * _widened(changes[n])) for n in changes)
+        terms = (jnp.sum(wide_array(gradients[n]) * wide_array(changes[n])) for n in changes)
         of_outputs = zero_from_primal(outputs, symbolic_zeros=True)
         of_outputs[loss] = jnp.asarray(sum(terms), outputs[loss].dtype)
         return outputs, of_outputs
@@ -307,7 +308,7 @@ def _with_gradients(
         totals = {number: total + gradients[number] for number, total in totals.items()}
         return totals, [*results, *(gradients[number] for number in with_rows)]
 
-    zeros = {n: jnp.zeros_like(_widened(array)) for n, array in shared.items() if n in varying}
+    zeros = {n: jnp.zeros_like(wide_array(array)) for n, array in shared.items() if n in varying}
     values = [*program.outputs, *(program.inputs[number] for number in with_rows)]
     totals, results = _scan(add_tile, zeros, tiles, (jnp.arange(tiles.rows), by_row), values)
     count = len(program.outputs)
@@ -384,9 +385,3 @@ def _anchored(anchor: jax.Array, array: jax.Array) -> jax.Array:
     """
     is_true = jnp.count_nonzero(anchor[..., :0]) == 0  # an empty slice has no nonzero entry
     return jax.lax.select(is_true, array, jnp.zeros_like(array))
-
-
-def _widened(array: jax.Array) -> jax.Array:
-    """Returns floats with at least 32 bits, in which the loop sums the gradients of all tiles."""
-    is_narrow = jnp.issubdtype(array.dtype, jnp.floating) and array.dtype.itemsize < 4
-    return array.astype(jnp.float32) if is_narrow else array

@@ -23,14 +23,16 @@ from itertools import combinations, product
 from statistics import median_low
 from typing import NamedTuple
 
-from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 from jax.sharding import Mesh
 
 from research.base.plain_text import listed
 from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.dimensions.rules import Dimension, Rule, rule_of, shape
-from research.parallel.jaxprs.rewriting import Atom, scan_inputs
+from research.parallel.jaxprs.bodies import Body, bodies_of
+from research.parallel.jaxprs.primitives import CALLS, CUSTOM
+from research.parallel.jaxprs.rewriting import Atom
 from research.parallel.spmd import layout
 from research.parallel.spmd.layout import Axes, Name
 from research.parallel.weight_rules.axis_names import name_parts
@@ -48,8 +50,6 @@ WORTHWHILE_IF_WIDE = 256
 """Limit to which `WORTHWHILE` rises with the median group. Thin layers then stay whole."""
 LARGE_TABLE = 2**24
 """Number of values from which an embedding is split for its memory alone."""
-CALLS = ("jit", "closed_call", "remat2", "custom_jvp_call", "custom_vjp_call", "scan", "cond")
-"""Primitives whose bodies the analysis follows."""
 _LAYER_NUMBER = re.compile(r"(?<=[._])\d+(?=\.)")
 
 
@@ -391,7 +391,7 @@ class _Groups:
                 arrays.update(zip(equation.outvars, operands, strict=True))
             elif any(operands):
                 results = [self._new_array(result) for result in equation.outvars]
-                if equation.primitive.name in CALLS:
+                if equation.primitive.name in (*CALLS, *CUSTOM, "scan", "cond"):
                     self._add_call(equation, operands, results, times)
                 else:
                     self._add_operation(equation, operands, results, times)
@@ -415,20 +415,18 @@ class _Groups:
         self, equation: JaxprEqn, operands: list[Followed], results: list[Dimensions], times: int
     ) -> None:
         """Adds the bodies of a call, a loop or a condition."""
-        for body in jaxprs_in_params(equation.params):
-            inputs = operands[len(operands) - len(body.invars) :]  # without the index of a branch
-            if equation.primitive.name == "scan":
-                inputs = self._enter_scan(equation, inputs, results, times)
-            outputs = self._follow(body, inputs, times * equation.params.get("length", 1))
+        for body in bodies_of(equation):
+            inputs = self._enter(body, operands, results, times)
+            outputs = self._follow(body.jaxpr, inputs, times * body.times)
             for output, result in zip(outputs, results, strict=True):
                 # The last dimensions correspond, because a scan stacks its outputs in front.
                 self._join((output or ())[::-1], result[::-1])
 
-    def _enter_scan(
-        self, scan: JaxprEqn, operands: list[Followed], results: list[Dimensions], times: int
+    def _enter(
+        self, body: Body, operands: list[Followed], results: list[Dimensions], times: int
     ) -> list[Followed]:
-        """Returns the inputs of a scan's body."""
-        inputs = scan_inputs(scan, operands)
+        """Returns the inputs of a body. A loop's carry has the same split in all iterations."""
+        inputs = body.split(operands)
         last_carry = results[: len(inputs.carry)]
         for first, last in zip(inputs.carry, last_carry, strict=False):
             self._join(first or (), last)

@@ -13,7 +13,8 @@ from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh, use_abstr
 import research
 from research import MeshConfig
 from research.cost.topology import compiling_for
-from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned, scan_inputs
+from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 from research.parallel.kernels import blockwise_attention
 from research.parallel.kernels.blockwise_attention import splash_attention
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
