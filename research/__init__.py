@@ -89,7 +89,7 @@ if TYPE_CHECKING:
     from research.hosts.system.cpu import create_virtual_devices
     from research.models.wrapping.modes import with_modes
     from research.parallel.library.shard import shard
-    from research.runs.exploration import inspect, plan
+    from research.runs.planning.exploration import inspect, plan
     from research.runs.preparation.prepare import prepare
     from research.runs.results.compare_runs import compare_runs
     from research.runs.results.evaluate import evaluate
@@ -202,7 +202,7 @@ _MODULES = {
     **dict.fromkeys(("PositiveInt", "PositiveShare", "Share"), "research.base.configuration"),
     "Run": "research.runs.results.load",
     **dict.fromkeys(("run_table", "step_table"), "research.runs.storage.table"),
-    **dict.fromkeys(("inspect", "plan"), "research.runs.exploration"),
+    **dict.fromkeys(("inspect", "plan"), "research.runs.planning.exploration"),
     "Stepper": "research.runs.stepper",
     "Tree": "research.base",
     "compare_runs": "research.runs.results.compare_runs",

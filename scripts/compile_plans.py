@@ -17,8 +17,8 @@ import jax
 from research.cost.hardware import GPUS
 from research.cost.planner.search import Setting, search
 from research.experiment import Experiment
-from research.runs.inspect import inspect_experiment
-from research.runs.plan import counts_of, setting_of
+from research.runs.planning.inspect import inspect_experiment
+from research.runs.planning.plan import counts_of, setting_of
 from research.tools.cli.options import override
 
 ROOT = Path(__file__).parents[1]

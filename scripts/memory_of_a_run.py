@@ -28,8 +28,8 @@ from flax import nnx
 
 import research
 from research.hosts.group.processes import on_each_process
+from research.runs.loop.probe import Probe
 from research.runs.preparation.restore import LoadedRun
-from research.runs.probe import Probe
 from research.runs.storage.folder import RunFolder
 
 LAYERS, PROCESSES = 12, 4

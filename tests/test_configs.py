@@ -19,7 +19,7 @@ import jax
 from research.hosts.system.cpu import create_virtual_devices
 create_virtual_devices(int(sys.argv[2]))
 from research.experiment import Experiment
-from research.runs.inspect import data_for_shapes
+from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 experiment = Experiment.load(Path(sys.argv[1]))
 data = data_for_shapes(experiment)

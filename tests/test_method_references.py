@@ -9,7 +9,7 @@ import pytest
 from research.aggregation import ATTACKS, EXCHANGES, STAGES
 from research.algorithms import ALGORITHMS
 from research.optimizers import OPTIMIZERS
-from research.runs.probe import LayerLog
+from research.runs.loop.probe import LayerLog
 from tests.outside_code.stored import records
 
 ROOT = Path(__file__).parents[1]

@@ -32,7 +32,7 @@ from research.cost.topology import compiling_for
 from research.errors import Diverged, RunError, UserError
 from research.hosts.group import processes
 from research.hosts.group.log import warn
-from research.runs.inspect import inspect_on
+from research.runs.planning.inspect import inspect_on
 from research.runs.plots.ledger import markdown_table
 from research.runs.preparation.saved_experiment import identity_of_experiment
 from research.runs.preparation.setup import RunSetup

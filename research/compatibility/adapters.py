@@ -31,7 +31,8 @@ from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling
 from research.parallel.spmd.mesh import MeshConfig
-from research.runs import hooks, plots
+from research.runs import plots
+from research.runs.loop import hooks
 from research.runs.loop.loop import Loop
 from research.runs.results.evaluate import evaluate as evaluate_run
 from research.runs.results.sample import sample as sample_texts

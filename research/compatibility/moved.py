@@ -67,7 +67,7 @@ MODULES = {
     "exchange.stages": "aggregation.stages",
     "exchange.updates": "aggregation.updates",
     "fields": "tools.cli.options",
-    "inspection": "runs.inspect",
+    "inspection": "runs.planning.inspect",
     "launching": "tools.cli.launch",
     "learners": "runs.preparation.setup",
     "learning.asynchronous.asynchronous_config": "algorithms",

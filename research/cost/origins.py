@@ -28,7 +28,9 @@ _WRAPPERS = ("tuple", "get-tuple-element", "opt-barrier")
 
 _ROOT = re.compile(r"^state/parameters/|^[^/]*/?")
 """The beginning of a path, before the name that a parameter has in its model."""
-_ENTRY = re.compile(r"research/(parallel/checked_programs|runs/inspect(_shard)?)\.py$")
+_ENTRY = re.compile(
+    r"research/(parallel/compiling/checked_programs|runs/planning/inspect(_shard)?)\.py$"
+)
 """Files that trace a step. The lines that call them cause no particular instruction."""
 _KEY = re.compile(r"""\['(.*?)'\](?=$|[\[.])|\["(.*?)"\](?=$|[\[.])|(\w+)""", re.DOTALL)
 

@@ -49,8 +49,8 @@ from research.runs.branches import (
     with_parents_encoding,
     with_privacy_of_branch,
 )
-from research.runs.inspect import check_measurements
 from research.runs.pages.run_page import changed_options
+from research.runs.planning.inspect import check_measurements
 from research.runs.preparation.autotune import autotune
 from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.evaluated import evaluated_digests, evaluation_settings

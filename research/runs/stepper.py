@@ -31,6 +31,8 @@ from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
 from research.runs.loop.loop import MetricsLogger, Steps, first_not_finite, is_recorded, log_layers
+from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
+from research.runs.loop.run_to_end import open_checkpoints
 from research.runs.opening import (
     Continued,
     New,
@@ -51,9 +53,7 @@ from research.runs.preparation.saved_experiment import (
     saved_experiment,
 )
 from research.runs.preparation.setup import RunSetup
-from research.runs.probe import Arrays, LayerLog, Probe, by_name, norms_in
 from research.runs.results.load import Run, TrainedModel, chosen_step, run_at
-from research.runs.run_to_end import open_checkpoints
 from research.runs.storage.checkpoints import Checkpoints
 from research.runs.storage.folder import Outcome, RunFolder
 from research.runs.storage.guarantee import UNKNOWN_ANCESTOR

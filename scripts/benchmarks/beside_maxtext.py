@@ -23,7 +23,7 @@ from typing import Any
 from harness import REPOSITORY, contestants, results, workers
 
 from research import AdamW, Experiment, MeshConfig, TextConfig
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 
 MESHES = {"fsdp": {"fsdp": 8}, "tensor": {"fsdp": 4, "tensor": 2}}
 FORMS = {"MaxText": {}, "MaxText, loss in chunks": {"num_vocab_tiling": 2}}

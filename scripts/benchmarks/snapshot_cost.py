@@ -28,7 +28,7 @@ from harness import results
 
 from research.base.run_config import RunConfig
 from research.hosts.group.stopping import StopRequest
-from research.runs.hooks import plan_snapshot
+from research.runs.loop.hooks import plan_snapshot
 from research.runs.loop.loop import Loop, MetricsLogger
 from research.runs.storage import snapshots
 from research.runs.storage.folder import RunFolder

@@ -10,7 +10,7 @@ from research.cost.flops import matrix_flops
 from research.cost.hlo import parse
 from research.experiment import Experiment, MeshConfig, TextConfig, TransformerConfig
 from research.parallel.spmd.compilation import GPU_OPTIONS
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from research.tools.cli.options import override
 
 CONFIGS = Path(__file__).parents[2] / "configs"

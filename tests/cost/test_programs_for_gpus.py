@@ -17,7 +17,7 @@ from research.experiment import (
 )
 from research.models.wrapping.lora import LoRA
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from research.tools.reproduction.compiled import compile_step
 
 CONFIGS = Path(__file__).parents[2] / "configs"

@@ -10,7 +10,7 @@ import pytest
 from jax._src import mesh as jax_mesh
 
 from research.experiment import Experiment, MeshConfig
-from research.runs.inspect import data_for_shapes
+from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 
 CONFIGS = Path(__file__).parents[2] / "configs"

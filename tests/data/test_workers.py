@@ -19,7 +19,7 @@ from research.data.images.pixels import RandomCrop, read_pixels
 from research.data.sampling.random_streams import keys_of_seed
 from research.data.source import Workers, reading
 from research.errors import UserError
-from research.runs import hooks
+from research.runs.loop import hooks
 from research.runs.preparation.prepare import prepare
 
 X, Y = np.stack([np.arange(20.0), np.zeros(20)], axis=1), np.arange(20) % 2

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 import pytest
 
 from research.experiment import Experiment, MeshConfig, TextConfig, TransformerConfig
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from tests.laws.algorithms import REPLICATED, Row, over_algorithms
 
 REPLICAS = 8

@@ -19,8 +19,8 @@ from jax._src import pjit
 from jax._src.interpreters.pxla import ExecuteReplicated
 
 import research
+from research.runs.loop.probe import Probe
 from research.runs.preparation.restore import LoadedRun
-from research.runs.probe import Probe
 from research.runs.results.sample import sample
 from research.runs.storage.folder import RunFolder
 

@@ -15,7 +15,7 @@ from research.cost.topology import compiling_for
 from research.experiment import SGD, ComputeConfig, Experiment, MeshConfig, PipelineConfig
 from research.models import CifarResNetConfig
 from research.parallel.spmd.compilation import compile_program, compiler_options
-from research.runs.inspect import data_for_shapes
+from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from tests.laws.algorithms import EXAMPLES
 from tests.laws.models import IMAGES, MESHES, MODELS, SMALL, Case

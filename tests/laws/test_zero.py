@@ -17,7 +17,7 @@ from research.cost.step import Step
 from research.errors import UserError
 from research.experiment import MeshConfig, ShardingConfig
 from research.parallel.spmd.layout import bytes_per_device
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.summary import describe_zero
 from research.runs.storage.metrics import read
 from research.runs.storage.provenance import Identity

@@ -4,7 +4,7 @@ import jax
 import numpy as np
 
 from research import ArraysConfig, Experiment, MeshConfig, MLPConfig, RunConfig, Stepper
-from research.runs.probe import by_name
+from research.runs.loop.probe import by_name
 
 MLP = MLPConfig(widths=(6,), activation="tanh")
 FEATURES = CLASSES = 4

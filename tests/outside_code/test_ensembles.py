@@ -8,7 +8,7 @@ import numpy as np
 import research
 from research import SGD
 from research.algorithms import BatchEnsemble, DeepEnsemble
-from research.runs.probe import by_name
+from research.runs.loop.probe import by_name
 from tests.outside_code.stepping import CLASSES, filled, stepper_for, take_steps
 from tests.outside_code.stored import assert_differs, assert_same, numbers
 

@@ -11,7 +11,7 @@ import pytest
 
 import research
 from research import ArraysConfig, MeshConfig, Stepper
-from research.runs.probe import by_name
+from research.runs.loop.probe import by_name
 from research.tools.reproduction.definition import load_reproduction
 from tests.outside_code.stepping import CLASSES, MLP, filled
 from tests.outside_code.stored import RECORDS, assert_same, largest_difference, numbers, record

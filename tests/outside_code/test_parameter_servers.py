@@ -7,7 +7,7 @@ import pytest
 
 from research import SGD
 from research.algorithms import ALGORITHMS, ConstantDurations
-from research.runs.probe import by_name
+from research.runs.loop.probe import by_name
 from tests.outside_code.stepping import filled, stepper_for, take_steps
 from tests.outside_code.stored import assert_differs, assert_same, numbers
 

@@ -13,7 +13,7 @@ from flax import nnx
 from research import SGD, Adam, AdamW
 from research.algorithms import ALGORITHMS, GradientAveraging, LocalSGD
 from research.communication import Mean, PowerSGD, Sign
-from research.runs.probe import by_name
+from research.runs.loop.probe import by_name
 from research.tools.reproduction.definition import load_reproduction
 from tests.outside_code.stepping import MLP, filled, stepper_for, take_steps
 from tests.outside_code.stored import RECORDS, assert_differs, assert_same, numbers

@@ -15,7 +15,7 @@ from research.learner.findings import unreached
 from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.parallel.weight_rules.derived_rules import as_rules, split_dimensions
 from research.parallel.weight_rules.sharding_rules import Weight, match_rules
-from research.runs.inspect import data_for_shapes
+from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import inferred, print_inferred
 from tests.own_models import gpt, parallel_gpt

@@ -7,7 +7,7 @@ import pytest
 
 from research.experiment import AdamW, Experiment, MeshConfig, TextConfig, TransformerConfig
 from research.models.stacks.blocks import change_settings
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from tests.own_models.parallel_gpt import GPTConfig
 
 

@@ -7,7 +7,7 @@ from flax import nnx
 import research
 from research import ComputeConfig
 from research.errors import UserError
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from tests.own_models.axes import (
     VOCABULARY,
     Built,

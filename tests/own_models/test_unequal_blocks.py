@@ -9,7 +9,7 @@ from research.cost.flops import matrix_flops
 from research.cost.hlo import parse
 from research.layers import Blocks
 from research.models import TransformerConfig
-from research.runs.inspect import data_for_shapes
+from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from tests.own_models.axes import (
     VOCABULARY,

@@ -33,7 +33,7 @@ from research.experiment import (
     TextConfig,
     TransformerConfig,
 )
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from research.runs.plots.console import size_text
 from tests.own_models import gpt, gru
 

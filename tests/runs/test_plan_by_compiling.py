@@ -14,9 +14,9 @@ from research import Experiment, TextConfig
 from research.cost.hardware import GPUS
 from research.cost.planner.workload import Division
 from research.errors import UserError
-from research.runs.inspect import inspect_experiment
-from research.runs.plan import plan_experiment, with_options
-from research.runs.plan_by_compiling import CompilingSearch
+from research.runs.planning.inspect import inspect_experiment
+from research.runs.planning.plan import plan_experiment, with_options
+from research.runs.planning.plan_by_compiling import CompilingSearch
 from research.runs.plots.inspection import print_inspection
 from research.runs.plots.planning import print_planning
 from research.tools.cli.options import override

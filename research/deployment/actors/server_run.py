@@ -27,14 +27,14 @@ from research.deployment.actors import (
 from research.errors import Preempted, RunError
 from research.experiment import Experiment
 from research.hosts.group.stopping import StopRequest
-from research.runs.hooks import ActiveRun
+from research.runs.loop.hooks import ActiveRun
 from research.runs.loop.progress import ProgressReport
+from research.runs.loop.run_to_end import running
 from research.runs.opening import Opening
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import SentExperiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import print_summary
-from research.runs.run_to_end import running
 from research.runs.storage.folder import RunFolder, read_json, write_atomically
 from research.runs.storage.metrics import (
     JsonLines,

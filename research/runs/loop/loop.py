@@ -9,7 +9,7 @@ a resume repeats it.
 `Steps.steps` is the generator that `train`, a `Stepper` and the server of Ray all consume. `Loop`
 adds the run folder to it.
 
-Everything else is attached to the loop as a hook (see `research.runs.hooks`).
+Everything else is attached to the loop as a hook (see `research.runs.loop.hooks`).
 """
 
 import json
@@ -37,8 +37,8 @@ from research.hosts.launcher.supervision import report_phase, report_step
 from research.hosts.system.network import widen_send_buffers
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.runs.loop.pace import Pace
+from research.runs.loop.probe import LayerLog, Probe, Sample
 from research.runs.loop.progress import ProgressReport
-from research.runs.probe import LayerLog, Probe, Sample
 from research.runs.storage.checkpoints import Checkpoints
 from research.runs.storage.folder import RunFolder, write_atomically
 from research.runs.storage.metrics import Record, Tracker, kept, remove_records_after

@@ -25,7 +25,7 @@ from research.learner.evaluation.scores import (
 )
 from research.learner.evaluation.totals import is_by_client, joined, means, text_metrics
 from research.losses import Loss
-from research.runs.hooks import results_of
+from research.runs.loop.hooks import results_of
 from research.runs.pages.run_page import write_run_page
 from research.runs.plots.run_pictures import draw_evaluation
 from research.runs.preparation.prepare import prepare

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 from research.experiment import Experiment
 from research.hosts.group.log import log
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from research.runs.plots.inspection import print_inspection
 from research.runs.preparation.summary import print_inferred
 from research.tools.checks.model import (

@@ -19,7 +19,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import log, warn_once
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.parallel.spmd.compilation import compile_program
-from research.runs.inspect import LESS_MEMORY, data_for_shapes
+from research.runs.planning.inspect import LESS_MEMORY, data_for_shapes
 from research.runs.preparation.setup import RunSetup
 
 

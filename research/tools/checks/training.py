@@ -34,7 +34,7 @@ from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import log
 from research.parallel.library.differences import first_differing_array, undecided_arrays
 from research.parallel.spmd.mesh import describe
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
 from research.runs.preparation.setup import RunSetup

@@ -235,7 +235,7 @@ def inspect(command: str, parser: Parser, rest: list[str]) -> int:
     )
     target, options, fields = connected_target(command, parser, rest)
     from research.experiment import Experiment
-    from research.runs.inspect import traced_run
+    from research.runs.planning.inspect import traced_run
 
     with contextlib.ExitStack() as stack:
         if is_address(target) or (target / "config.json").exists():
@@ -262,7 +262,7 @@ def _inspect(experiment: Any, profile: dict[str, Any] | None, options: argparse.
             )
         processes.initialize(options.devices or needed)
         experiment.mesh.sizes(options.devices or needed)  # the mesh must use all --devices
-    from research.runs.inspect import inspect_experiment
+    from research.runs.planning.inspect import inspect_experiment
     from research.runs.plots.inspection import print_inspection, print_profile
 
     has_only_trace = profile is not None and experiment.algorithm.varying_steps

@@ -125,7 +125,7 @@ def plan(command: str, parser: Parser, rest: list[str]) -> int:
             f"is {options.hardware}: change it, or leave out --compile"
         )
     from research.experiment import Experiment
-    from research.runs.plan import hardware_named, plan_experiment
+    from research.runs.planning.plan import hardware_named, plan_experiment
     from research.runs.plots.planning import print_planning
 
     experiment = override(Experiment.load(target), fields, f"research plan {target}")

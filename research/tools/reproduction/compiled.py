@@ -20,7 +20,7 @@ from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import is_terminal, log, spinner
 from research.models import TransformerConfig
 from research.parallel.spmd.compilation import compile_program
-from research.runs.inspect import data_for_shapes
+from research.runs.planning.inspect import data_for_shapes
 from research.runs.plots.picture import GRID_COLOR, SERIES
 from research.runs.preparation.setup import RunSetup
 

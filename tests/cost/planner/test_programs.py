@@ -11,7 +11,7 @@ import pytest
 
 from research.cost.hardware import GPUS
 from research.cost.planner.workload import ORDER
-from research.runs.plan import configured_plan, setting_of
+from research.runs.planning.plan import configured_plan, setting_of
 from scripts import compile_plans
 from scripts.compile_plans import HELD_OUT, RESULT, SEARCHES, experiment_of, first_choice
 

@@ -28,7 +28,7 @@ from research.cost.step_time import StepTime
 from research.data import shapes_only
 from research.errors import UserError
 from research.experiment import AdamW, Experiment, MeshConfig, TextConfig, TransformerConfig
-from research.runs.plan import setting_of
+from research.runs.planning.plan import setting_of
 from research.runs.preparation.setup import RunSetup
 
 LLAMA = TransformerConfig(

@@ -16,7 +16,7 @@ from research.models.decoder import attention
 from research.models.kernels import elementwise
 from research.parallel.kernels import blockwise_attention
 from research.parallel.spmd.mesh import MeshConfig
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 
 WIDTH, LENGTH = 8, 14
 DOCUMENTS = np.array([[0] * 5 + [1] * 9, [0] * 11 + [1] * 3])

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from research import RunConfig
-from research.runs import hooks
+from research.runs.loop import hooks
 
 
 def test_two_minutes_are_120_steps_of_a_second(monkeypatch):

@@ -23,7 +23,7 @@ from research.experiment import (
     TableConfig,
 )
 from research.hosts.launcher.launch import launch
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.autotune import ROUNDS, autotune, repetitions
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.setup import RunSetup

@@ -20,7 +20,7 @@ import pytest
 from research.data.files.download import Store, local_data
 from research.deployment.elastic.run import has_finished
 from research.errors import Preempted, RunError, UserError
-from research.runs import run_to_end
+from research.runs.loop import run_to_end
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.rewind import rewind

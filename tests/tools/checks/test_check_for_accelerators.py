@@ -20,7 +20,7 @@ from research.models.decoder.attention import choose_kernel
 from research.parallel.kernels import blockwise_attention, grouped_matmul
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.side_by_side import side_by_side
-from research.runs.inspect import inspect_experiment
+from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.setup import RunSetup
 from research.tools.cli.main import main
 from research.tools.cli.options import override

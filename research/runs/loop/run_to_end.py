@@ -1,6 +1,6 @@
 """Takes a prepared run to its end: restores its state, compiles, trains and saves.
 
-All features are hooks on this way (see `research.runs.hooks`).
+All features are hooks on this way (see `research.runs.loop.hooks`).
 
 A run ends in this order: it saves, uploads the newest checkpoint first and its outcome last, says
 so, and then calls the program's signal handlers. Until then, only a second Ctrl-C interrupts it.
@@ -36,7 +36,7 @@ from research.hosts.launcher.supervision import (
     send_report,
 )
 from research.parallel.spmd.mesh import describe
-from research.runs.hooks import ActiveRun, attach_features
+from research.runs.loop.hooks import ActiveRun, attach_features
 from research.runs.loop.loop import MetricsLogger
 from research.runs.opening import Opening
 from research.runs.pages.run_page import record_step

@@ -30,7 +30,7 @@ from research.experiment import Experiment
 from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.building import abstract_module
 from research.models.wrapping.pipeline_stages import repeated_blocks
-from research.runs.inspect import data_for_shapes, inspect_on
+from research.runs.planning.inspect import data_for_shapes, inspect_on
 from research.runs.plots.console import ProgressBar
 from research.runs.preparation.derived_settings import computing_model
 

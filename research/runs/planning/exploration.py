@@ -13,10 +13,10 @@ from research.cost.topology import devices_of
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.parallel.spmd.mesh import AXES
-from research.runs.inspect import inspect_experiment, setting_texts, traced_run
-from research.runs.inspect_jit import inspect_jit
-from research.runs.inspect_shard import inspect_step
-from research.runs.plan import hardware_named, plan_experiment, with_options
+from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
+from research.runs.planning.inspect_jit import inspect_jit
+from research.runs.planning.inspect_shard import inspect_step
+from research.runs.planning.plan import hardware_named, plan_experiment, with_options
 from research.runs.plots.console import ProgressBar, as_html
 from research.runs.plots.inspection import InspectionView
 from research.runs.plots.inspection_comparison import Compared, MeshComparison

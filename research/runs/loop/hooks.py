@@ -33,7 +33,6 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.parallel.spmd.mesh import platform
-from research.runs.inspect import Tracer, log_utilization
 from research.runs.loop.loop import (
     SKIPPED,
     Agenda,
@@ -48,6 +47,7 @@ from research.runs.loop.pace import NOTABLE
 from research.runs.loop.progress import ProgressReport
 from research.runs.pages.notebook import LiveReport
 from research.runs.pages.run_page import RunPage
+from research.runs.planning.inspect import Tracer, log_utilization
 from research.runs.plots.run_pictures import draw_data
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_state import new_state, shared_segments

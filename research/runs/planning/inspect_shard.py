@@ -28,7 +28,7 @@ from research.parallel.spmd.layout import (
     describe_sharding,
 )
 from research.parallel.spmd.mesh import describe
-from research.runs.inspect import setting_texts
+from research.runs.planning.inspect import setting_texts
 from research.runs.plots.inspection import ShardInspection
 
 

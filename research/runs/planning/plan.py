@@ -51,8 +51,8 @@ from research.models.decoder.attention import FUSED
 from research.models.frozen import is_frozen
 from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, LoRA
-from research.runs.inspect import inspect_experiment, largest_batch, stated_shapes
-from research.runs.plan_by_compiling import CANDIDATES, CompilingSearch
+from research.runs.planning.inspect import inspect_experiment, largest_batch, stated_shapes
+from research.runs.planning.plan_by_compiling import CANDIDATES, CompilingSearch
 from research.runs.plots.console import ProgressBar
 
 COMPILING_THREADS = 4

@@ -1,0 +1,1 @@
+"""`inspect` and `plan`: the cost of a step and the fastest mesh, found without training."""
