@@ -37,6 +37,8 @@ def setting(path: str, value: str | int | None = None) -> str:
     """Returns the name of the setting at `path`, followed by its `value` if there is one."""
     if not has_arguments():
         option = f"--{path.replace('_', '-')}"
+        if value == "*":  # a shell would expand it
+            return f"{option} '*'"
         return option if value is None else f"{option} {value}"
     section, _, name = path.rpartition(".")
     if section == "mesh":

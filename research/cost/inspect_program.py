@@ -41,7 +41,10 @@ from research.parallel.spmd.layout import axes_of_dimension, axes_of_spec, bytes
 
 UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", "reduce-precision")
 """Instructions that do not compute what they return."""
-_STORE = r"pass_(forward|loss)/(alone/)?(runs_\w+/while/body/)?(jit\(\w+\)/)?dynamic_update_slice$"
+_STORE = (
+    r"pass_(forward|loss)/(piece_\d+/)?(alone/)?(runs_\w+/while/body/)?(jit\(\w+\)/)?"
+    r"dynamic_update_slice$"
+)
 """Name of an operation with which a pass of a pipeline fills a slot, outside of the model."""
 
 

@@ -114,8 +114,10 @@ def _estimates(learner: Learner) -> dict[str, Estimate]:
         return estimates
     trace = learner.analysis.trace(True)
     work = trace.work()
-    layers = staged_list(learner.shapes, work.paths) if pipeline or learner.scans_blocks else None
-    if pipeline and layers:
+    layers = staged_list(learner.shapes, work.paths) if staged_layers(learner.shapes) else None
+    if pipeline and pipeline.has_pieces:
+        estimates |= work.in_pieces(pipeline.schedule)
+    elif pipeline and layers:
         is_separable = isinstance(learner.loss, Loss) and pipeline.separates_examples
         rows = learner.batch_size or learner.mesh.size * learner.microbatches
         staging = staging_of(trace, pipeline.schedule, learner.mesh, rows, is_separable)
@@ -134,7 +136,8 @@ def staging_of(
     own_examples = None
     if is_separable:
         own_examples = math.ceil(in_microbatch / schedule.stages) / in_microbatch
-    return Staging(schedule, own_examples, may_share=not any(jax.tree.leaves(trace.changes)))
+    may_share = not any(jax.tree.leaves(trace.changes))
+    return Staging(schedule, own_examples, may_share, may_differ=mesh.shape["context"] == 1)
 
 
 def _missed_rewrites(learner: Learner) -> Iterator[str]:

@@ -289,7 +289,12 @@ class Learner(PlacedModel):
             module = self.module(weights.trained, buffers)
             return ((), Sums(*totals_of(self.loss, module, batch, train))), buffers_of(module)
 
-        model = SummedFunction(function, rewrite_settings(self.structure), self.frozen.values)
+        model = SummedFunction(
+            function,
+            rewrite_settings(self.structure),
+            self.frozen.values,
+            remat=self.compute.remat if train else None,
+        )
         (_, sums), buffers = model(parameters, buffers, batch)
         return sums, buffers
 

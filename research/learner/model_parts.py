@@ -30,12 +30,12 @@ from research.models.stacks.blocks import change_settings, find_blocks, layer_sc
 from research.models.wrapping.any_module import Structure, arrange, buffers_of
 from research.models.wrapping.pipeline_stages import (
     has_own_parts,
+    has_pieces,
     stack_of,
     staged_layers,
 )
 from research.parallel.gradients.step import SummedFunction, Weights
-from research.parallel.layer_stacks.find import outer_lists
-from research.parallel.layer_stacks.paths import Path, keys_of
+from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
@@ -50,7 +50,7 @@ def with_cut_blocks(
 
     It takes those of the `buffers` that have `changes`, and reports the totals and the extras.
     """
-    layers = _layers(structure, loss, shards, buffers)
+    layers = None if has_pieces(structure.shapes()) else _layers(structure, loss, buffers)
     step = current_step()
 
     def function(weights: Weights, batch: Batch, changed: Tree) -> Tree:
@@ -58,7 +58,7 @@ def with_cut_blocks(
         all_buffers, now = jax.tree.map(on_current_mesh, (buffers, step))
         all_buffers = with_changed(all_buffers, changes, changed)
         module = structure.merge(weights.trained, all_buffers, weights.frozen)
-        if blocks := find_blocks(module).get(layers.stack.path):
+        if layers and (blocks := find_blocks(module).get(layers.stack.path)):
             change_settings(blocks, is_cut=True)
         with at_step(now):
             compute = _in_own_parts if has_own_parts(module) else totals_of
@@ -74,20 +74,17 @@ def with_cut_blocks(
         frozen=structure.weights.values,
         layers=layers,
         shards=Weights(shards, structure.weights.abstract),
+        remat=structure.compute.remat,
     )
 
 
-def _layers(structure: Structure, loss: Objective, shards: Tree, buffers: Tree) -> ModelLayers:
+def _layers(structure: Structure, loss: Objective, buffers: Tree) -> ModelLayers:
     """Returns the blocks of a module, and how they run."""
     module = structure.shapes()
     path, count = staged_layers(module) or ((), 0)
     remat = structure.compute.remat
     our_blocks = find_blocks(module).get(path)
 
-    further_lists = None
-    if remat is not None:
-        shared = dict(jax.tree.leaves_with_path(split_at(shards, path).shared))
-        further_lists = outer_lists([*map(keys_of, shared)], [*shared.values()])
     head = None
     if reads_single_tokens(module, loss):
         head = partial(_head, structure, loss, path, structure.weights.values, buffers)
@@ -98,7 +95,7 @@ def _layers(structure: Structure, loss: Objective, shards: Tree, buffers: Tree) 
         scan=layer_scan_of(our_blocks) if our_blocks else LayerScan(remat or "auto"),
         gather_own_weights=bool(our_blocks) or has_own_parts(module),
         head=head,
-        further_lists=further_lists,
+        recomputes_rest=remat is not None,
     )
 
 

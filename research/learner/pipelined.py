@@ -61,7 +61,7 @@ class Pipelined(Stages):
         self._loss = analysis.loss
         self._shards = shards
         self._module = analysis.structure.shapes()
-        self._path, num_layers = staged_layers(self._module) or ((), 0)
+        self._path, num_layers = staged_layers(self._module) or ((), None)
         self._check_loss(mesh)
         blocks = find_blocks(self._module).get(self._path)
         remat = self._structure.compute.remat or (blocks and settings_of(blocks).remat)
@@ -126,8 +126,8 @@ class Pipelined(Stages):
         changes = (train and self._changes) or nothing_changes(buffers)
         shards = self._shards or parameters
         model = with_cut_blocks(self._structure, loss, shards, buffers, changes, train)
-        assert model.layers is not None
-        model = replace(model, layers=replace(model.layers, own_examples=self._own_examples))
+        if model.layers is not None:
+            model = replace(model, layers=replace(model.layers, own_examples=self._own_examples))
         changed = only_changed(buffers, changes)
         with located(user_class(self._module)):
             gradients, (report, changed) = model.on_stages(

@@ -38,6 +38,7 @@ from research.models.wrapping.concrete_values import NeedsValues
 from research.models.wrapping.explicit_sharding import with_our_axes
 from research.models.wrapping.pipeline_stages import (
     check_stages,
+    has_pieces,
     into_rounds,
     out_of_rounds,
     stack_blocks,
@@ -51,8 +52,8 @@ from research.parallel.gradients.step import partitionable
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
 from research.parallel.rewrites.precision import with_wide_sums
-from research.parallel.spmd.fsdp import placed_like, without_fsdp
-from research.parallel.spmd.layout import abstract, partition_spec, unused_axes
+from research.parallel.spmd.fsdp import placed_like, whole_on_stages, without_fsdp
+from research.parallel.spmd.layout import abstract, over_stages, partition_spec, unused_axes
 from research.parallel.spmd.mesh import describe
 
 
@@ -190,7 +191,9 @@ class PlacedModel:
         """The layers in the rows of the staged stacks."""
         self.is_uneven = not self.order and num_layers % (mesh.shape["stage"] * rounds) > 0
         """Whether the chunks of a pipeline do not divide these rows."""
-        self._rounds = 1 if self.is_uneven else rounds
+        self.has_pieces = has_pieces(module) and mesh.shape["stage"] > 1
+        """Whether the stages run unequal pieces. Each then stores a part of every weight."""
+        self._rounds = 1 if self.is_uneven or self.has_pieces else rounds
         self.compute = compute_of(module)
         self._blocks = staged_path(module) or ()
         self.stack = stack_of(module)
@@ -199,9 +202,13 @@ class PlacedModel:
         self.compiler = self._new_compiler(outside)
         self.jit = self.compiler.jit
 
-        if self.is_uneven:  # `stage` then splits no stack by layers, and still is not unused
+        if self.is_uneven or self.has_pieces:  # `stage` splits no layers, and still is not unused
             outside = (*outside, "stage")
         shards, frozen = place(module, self._stored_states(), specification, mesh, outside)
+        if self.has_pieces:
+            shards, frozen = jax.tree.map(
+                lambda w: w.update(sharding=over_stages(w.sharding, w.shape)), (shards, frozen)
+            )
         self.shards: Tree = shards
         """Shapes and shardings of the gradients, and of the parameters in an update."""
         self.frozen.abstract = without_fsdp(frozen) if self.zero < 3 else frozen
@@ -286,6 +293,9 @@ class PlacedModel:
 
     def module(self, parameters: Tree, buffers: Tree) -> Any:
         """Returns the Flax module with `parameters` in the layout of the state."""
+        if self.has_pieces:
+            frozen = whole_on_stages(self.frozen.values, self.frozen.abstract)
+            return self.structure.merge(whole_on_stages(parameters, self.shards), buffers, frozen)
         # XLA can swap examples in a matmul that `stage` splits, if two further axes split them.
         axes = "data", "fsdp", "expert", "context"
         spreads = sum(self.mesh.shape[axis] > 1 for axis in axes) < 2
@@ -315,7 +325,7 @@ class PlacedModel:
 
     def _spread(self, parameters: Tree) -> Tree:
         mesh = jax.sharding.get_abstract_mesh()
-        if mesh.shape.get("stage", 1) == 1 or mesh.manual_axes:
+        if mesh.shape.get("stage", 1) == 1 or mesh.manual_axes or self.has_pieces:
             return parameters
         stacked_dimensions = 1 if self.is_uneven else 2  # those of rounds and of layers
         specs = {

@@ -44,6 +44,7 @@ from research.parallel.layer_stacks.find import (
 from research.parallel.layer_stacks.rows import LayerOrder, arranged, rows_of
 from research.parallel.layer_stacks.stacks import Stack, is_below
 from research.parallel.pipelines.graph import layer_scope
+from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.spmd.layout import path_text
 
 
@@ -176,8 +177,12 @@ def choose_blocks(module: nnx.Module, name: str | None) -> None:
 
     Raises UserError if there are no blocks with equal parameters at this path.
     """
-    with located(user_class(module)):
-        chosen = None if name is None else _named_blocks(module, name)
+    chosen = None
+    if name == ANYWHERE:
+        module.to_nnx__pieces = True  # a wrapper of Linen takes other attributes for variables
+    elif name is not None:
+        with located(user_class(module)):
+            chosen = _named_blocks(module, name)
     found = find_blocks(module)
     candidates = [blocks for blocks in found.values() if settings_of(blocks).is_staged]
     if name is None and len(candidates) == 1:
@@ -187,6 +192,11 @@ def choose_blocks(module: nnx.Module, name: str | None) -> None:
         for _, node in nnx.iter_graph(blocks) if blocks is not chosen else ():
             if isinstance(node, nnx.Variable):
                 node.set_metadata(staged=False)
+
+
+def has_pieces(module: nnx.Module) -> bool:
+    """Returns whether stages and remat cut the program of `module` into unequal pieces."""
+    return "to_nnx__pieces" in vars(module)
 
 
 def staged_layers(module: nnx.Module) -> tuple[Path, int] | None:
@@ -210,13 +220,13 @@ def has_own_parts(module: nnx.Module) -> bool:
     """Returns whether `module` has stacked layers without `Blocks`, and methods to run them."""
     has_methods = all(hasattr(module, name) for name in (LAYERS, "embed", "run", "read"))
     is_named = find_blocks(module) or stack_of(module).members or find_scanned(module)
-    return isinstance(module, Model) and has_methods and not is_named
+    return isinstance(module, Model) and has_methods and not (is_named or has_pieces(module))
 
 
 def check_stages(module: nnx.Module, stages: int, rounds: int) -> None:
     """Raises UserError if the blocks of `module` cannot be split into `stages`."""
     staged, found = staged_layers(module), find_blocks(module)
-    if stages == 1:
+    if stages == 1 or has_pieces(module):
         return
     with located(user_class(module)):
         if staged is None and found:

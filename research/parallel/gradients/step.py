@@ -3,6 +3,7 @@
     gather     stages 1 and 2 of ZeRO all-gather the parameters once       spmd/fsdp.py
     rewrite    mixed precision, kernels and constraints                    rewrites/
     cut        before the layers | a layer | after them                    pipelines/cutting.py
+               or, without equal layers, into pieces                       pipelines/flat.py
     run        the layers in a scan with remat, or on pipeline stages      pipelines/parts.py
     add up     the gradients of microbatches and devices                   accumulation.py
     scatter    stages 1 and 2 of ZeRO reduce-scatter the gradients once    accumulation.py
@@ -48,15 +49,18 @@ from research.parallel.gradients.accumulation import (
 from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, with_rewrites
 from research.parallel.jaxprs.side_effects import manual_callbacks
 from research.parallel.kernels.embedding_lookup import whole_tables
+from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.parts import Layered, ModelLayers, in_a_scan
+from research.parallel.pipelines.piece_stages import Uncut, in_pieces
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh
+from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.grouped_convolutions import aligned_groups
 from research.parallel.rewrites.local_examples import with_local_examples
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.user_cudnn import local_attention
-from research.parallel.spmd.fsdp import gather_once, whole_parameters
+from research.parallel.spmd.fsdp import gather_once, whole_on_stages, whole_parameters
 from research.parallel.spmd.layout import from_microbatches, into_microbatches, is_split
 from research.parallel.spmd.mesh import platform
 
@@ -176,21 +180,24 @@ class SummedFunction:
     frozen: Tree
     """The weights without gradients, in the same form as the parameters."""
     layers: ModelLayers | None = None
-    """The layers that run in a scan or on stages (None: the function runs in one piece)."""
+    """The layers that run in a scan or on stages (None: remat and stages cut it into pieces)."""
     shards: Weights = Weights(None, None)
-    """The shapes and shardings of the weights. Only `layers` need them."""
+    """The shapes and shardings of the weights. Only `layers` and stages need them."""
     notes: list[Note] = field(default_factory=list)
     """Each trace adds the patterns that the rewrites have replaced or left."""
     closed_over: Tree = ()
     """Further frozen weights that the function reads, such as DPO's reference model."""
+    remat: str | None = None
+    """What a function without `layers` saves for its backward pass."""
 
     def __call__(self, parameters: Tree, buffers: Tree, batch: Batch) -> Tree:
         """Returns the result of the `function` for one microbatch, without pipeline stages."""
         if self.layers is None:
-            weights = Weights(parameters, self.frozen)
-            call = partial(self.function, weights, batch, buffers)
-            # Nothing gathers the weights here, unlike in a scan of ours.
-            return self._rewritten(call, weights, batch if is_split("embed") else None)
+            trained, frozen = whole_on_stages(Weights(parameters, self.frozen), self.shards)
+            call = partial(self._uncut, trained, frozen, batch, buffers)
+            if policy := REMAT_POLICIES.get(self.remat or "none"):
+                return with_remat(call, batch, Remat(policy, ends_loss=True))
+            return call()
         path = self.layers.stack.path
         trained, shared = split_at(parameters, path)
         frozen = split_at(self.frozen, path).layers
@@ -222,7 +229,8 @@ class SummedFunction:
 
         Without the `backward` pass, the gradient is None. See `Division` for `by_device`.
         """
-        assert self.layers is not None
+        if self.layers is None:
+            return self._in_pieces(stages, parameters, buffers, batch, by_device, backward)
         path = self.layers.stack.path
         trained, shared = split_at(parameters, path)
         frozen = split_at(self.frozen, path).layers
@@ -236,6 +244,40 @@ class SummedFunction:
             return None, (report, buffers)
         of_layers = jax.tree.map(stages.in_order, gradients.layers, trained_shards)
         return join_at(of_layers, gradients.shared, path), (report, buffers)
+
+    def _in_pieces(
+        self,
+        stages: Stages,
+        parameters: Tree,
+        buffers: Tree,
+        batch: Batch,
+        by_device: bool,
+        backward: bool,
+    ) -> Gradient:
+        """Is `on_stages` for a function without layers."""
+        if schedule := stages.schedule_of_pieces(by_device, backward):
+            model = Uncut(self._uncut, (parameters, self.frozen), self.shards, self.remat)
+            return in_pieces(model, schedule, batch, buffers, by_device)
+        count = stages.schedule.microbatches
+        if backward:
+            return accumulated_gradient(
+                self.objective, parameters, buffers, batch, count, by_device=False
+            )
+        return None, (
+            summed_report(partial(self.report, parameters, buffers), batch, count),
+            buffers,
+        )
+
+    def report(self, parameters: Tree, buffers: Tree, batch: Batch) -> Tree:
+        """Returns the report of one microbatch."""
+        (_, report), _ = self(parameters, buffers, batch)
+        return report
+
+    def _uncut(self, trained: Tree, frozen: Tree, batch: Batch, buffers: Tree) -> Tree:
+        weights = Weights(trained, frozen)
+        call = partial(self.function, weights, batch, buffers)
+        # Nothing gathers the weights here, unlike in a scan of ours.
+        return self._rewritten(call, weights, batch if is_split("embed") else None)
 
     def _layered(self, layers: ModelLayers) -> Layered:
         """Returns the function with the weights of its layers as a separate argument.

@@ -26,6 +26,7 @@ from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.library.frozen_weights import Weights
 from research.parallel.library.settings import Settings
+from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.pipelines.stages import Stages
 from research.parallel.pipelines.work import Estimate, Staging, Work
 
@@ -34,7 +35,8 @@ class FoundBlocks(NamedTuple):
     """The repeated blocks of a loss. Their leaves are numbers among `Weights.leaves`."""
 
     layers: Repeated | None = None
-    """The layers that run in a scan or on stages, with their trained and their frozen weights."""
+    """The layers that run in a scan or on stages, with their trained and their frozen weights
+    (None: remat and stages cut the program into pieces)."""
     stacked: Sequence[Repeated] = ()
     """The lists that are sharded as stacks: the `layers`, and with stages all frozen lists."""
     candidates: Sequence[Repeated] = ()
@@ -45,9 +47,11 @@ class FoundBlocks(NamedTuple):
     def estimates(self, stages: Stages | None, remat: str | None) -> dict[str, Estimate]:
         """Returns the estimates for stages and remat, by the names of their lines."""
         estimates: dict[str, Estimate] = {}
-        if self.layers is None or self.work is None:
+        if self.work is None:
             return estimates
-        if stages and self.staging:
+        if stages and stages.has_pieces:
+            estimates |= self.work.in_pieces(stages.schedule)
+        elif stages and self.staging and self.layers:
             # A traced step knows more: the loss may mix examples, or need lockstep.
             staging = self.staging._replace(schedule=stages.schedule, may_share=stages.shares_loss)
             estimates["work"] = self.work.on_stages(self.layers, self.candidates, staging)
@@ -83,10 +87,13 @@ def find_blocks(
         for tree in trees
     ]
     name = settings.pipeline.blocks
+    work = Work(weights.jaxpr, [leaf.path for leaf in weights.leaves], len(weights.trained))
+    in_pieces = FoundBlocks(work=work)
+    if name == ANYWHERE or (name is None and not any(lists)):
+        return in_pieces
     leading = _leading_tree(lists, name)
     tree = trees[leading]
     found = [*map(tree.among_all, find_layers(tree.paths, tree.jaxpr, name, has_flat_names))]
-    work = Work(weights.jaxpr, [leaf.path for leaf in weights.leaves], len(weights.trained))
     staging = _staging(settings, rows) if settings.stages > 1 else None
     # Without stages, the other lists get remat too, so the largest one runs in the scan.
     layers = work.best_for_stages(found, staging) if staging else found[0]
@@ -98,6 +105,9 @@ def find_blocks(
                 if _in_order(weights.jaxpr, joined, candidate.leaves):
                     layers = joined
                     break
+    is_suited = work.suits_stages(layers, staging) if staging else work.suits_remat(layers)
+    if name is None and not is_suited and (staging or settings.remat != "none"):
+        return in_pieces
     if settings.stages == 1:
         return FoundBlocks(layers, [layers], work=work)
     frozen_lists = [candidate for candidates in lists[1:] for candidate in candidates]
@@ -108,7 +118,8 @@ def _staging(settings: Settings, rows: int) -> Staging:
     config = settings.pipeline.on(settings.mesh.devices.flat[0].platform)
     schedule = config.build(settings.stages, settings.microbatches)
     parts = settings.microbatches * settings.mesh.shape["data"] * settings.stages
-    return Staging(schedule, own_examples=1 if rows % parts else 1 / settings.stages)
+    own_examples = 1 if rows % parts else 1 / settings.stages
+    return Staging(schedule, own_examples, may_differ=settings.mesh.shape["context"] == 1)
 
 
 def _trees(weights: Weights) -> list[_Tree]:

@@ -25,6 +25,7 @@ from research.parallel.spmd.layout import (
     Name,
     array_shardings,
     axes_of_spec,
+    over_stages,
     rule_of,
 )
 from research.parallel.weight_rules.axis_names import STAGE_NAMES, for_all_dimensions, resolve_axes
@@ -189,7 +190,9 @@ class Placement:
             if number in in_first_layer:
                 as_one_layer[path] = (1, *shape[1:]), arrays[path][1]
         found = array_shardings(arrays, self.mesh, split_unnamed=True)
-        if self.has_rounds:
+        if self.blocks.layers is None and self.mesh.shape["stage"] > 1:
+            found = {path: over_stages(found[path], shape) for path, (shape, _) in arrays.items()}
+        elif self.has_rounds:
             # A stage then computes other rows of a stack than a contiguous part. To send them, XLA
             # would gather the whole stack. It exchanges parts of each layer without that.
             for path, sharding in array_shardings(as_one_layer, self.mesh, True).items():

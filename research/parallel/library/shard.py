@@ -61,9 +61,10 @@ def shard(
             rule or an annotation names that axis.
         zero: the stage of ZeRO over `fsdp`.
         microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
-        blocks: the path of the repeated blocks (None: the list that gives the busiest stage the
-            least work). A slice such as `layers[1:]` takes a part of a list.
-        remat: what the blocks save, such as `dots` (True: `full`). They then run in a scan.
+        blocks: the path of the repeated blocks, a slice such as `layers[1:]`, or `*` to cut the
+            program into unequal pieces (None: the best list, unless pieces are far better).
+        remat: what the blocks or the pieces save, such as `dots` (True: `full`). Equal blocks then
+            run in a scan.
         dtype: the type in which matmuls and convolutions compute (None: as written).
         kernels: whether attention, experts and a large head get our kernels.
         bfloat16_attention: whether attention in float32 is rounded to bfloat16 on GPUs and TPUs,

@@ -16,7 +16,7 @@ from research.parallel.compiling.checked_programs import CheckedProgram, Compila
 from research.parallel.gradients.step import Division, partitionable
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.widening import Widening
-from research.parallel.layer_stacks.find import Repeated, outer_lists
+from research.parallel.layer_stacks.find import Repeated
 from research.parallel.library.blocks import find_blocks
 from research.parallel.library.comparison import compare_with_one_device, tolerance_of
 from research.parallel.library.explicit_axes import call_with_explicit_axes
@@ -113,14 +113,16 @@ class Sharded:
         nesting = Nesting.of(blocks.layers and blocks.layers.renumbered(trained), len(trained))
         layers = None
         if blocks.layers is not None:
-            shared_paths = nesting.shared(loss.weight_paths)
             layers = ModelLayers(
                 stack=nesting.stack,
                 name=blocks.layers.name,
                 count=blocks.layers.length,
                 scan=LayerScan(settings.remat or "auto"),
-                further_lists=outer_lists(shared_paths, nesting.shared(example.weights)),
             )
+        staged = blocks.layers
+        if staged is None and settings.stages > 1:  # any frozen weight may go to a stage, as it is
+            columns = [[number] for number in range(len(weights.leaves))]
+            staged = Repeated(name="", length=1, columns=columns, is_stacked=True)
         shards = nesting.stacked(self._trees.shards)
         self._passes = ShardedLoss(
             loss=loss,
@@ -129,7 +131,7 @@ class Sharded:
             layers=layers,
             frozen_layers=partial(
                 frozen_layers,
-                blocks.layers,
+                staged,
                 weights,
                 fixed_paths=loss.fixed_paths,
                 sharding_of=self._trees.in_a_step,
@@ -144,6 +146,7 @@ class Sharded:
             ),
             stages=self._compilation.pipeline,
             rewrites=settings.rewrites,
+            remat=settings.remat,
             notes=self.notes,
             independent_examples=settings.independent_examples,
         )
@@ -257,7 +260,7 @@ class Sharded:
             self._warn_of_idle_context(batch)
             if not backward:
                 return outcome
-            if self._passes.stages:  # only this trace shows whether they share the loss
+            if self._passes.stages and self._passes.layers:  # they may not share the loss
                 self._warn_of_estimates()
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
 
@@ -396,9 +399,9 @@ class Sharded:
 
 def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:
     """Returns the pipeline, if the mesh has stages. Raises UserError for too few `layers`."""
-    if layers is None or settings.stages == 1:
+    if settings.stages == 1:
         return None
-    if layers.length < settings.chunks:
+    if layers is not None and layers.length < settings.chunks:
         fix = "use fewer stages"
         if settings.stages <= layers.length:
             fix += ' or rounds, or schedule="1f1b"'
@@ -410,7 +413,7 @@ def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:
         settings.pipeline,
         settings.mesh,
         settings.microbatches,
-        layers.length,
+        None if layers is None else layers.length,
         has_full_remat=settings.remat == "full",
     )
 

@@ -93,6 +93,7 @@ class ShardedLoss:
     sets its `by_device`, which depends on the plan."""
     stages: Stages | None
     rewrites: RewriteSettings
+    remat: str | None
     notes: list[Note]
     """The patterns that the rewrites have replaced or left, in all traces."""
     independent_examples: bool | None
@@ -236,6 +237,7 @@ class ShardedLoss:
             shards=Weights(self.division.shards, frozen.stored),
             notes=self.notes,
             closed_over=frozen.weights,
+            remat=self.remat,
         )
 
     def _sum(
@@ -283,12 +285,9 @@ def _forward(
     if on_stages is not None:
         _, (report, _) = on_stages(parameters, NO_BUFFERS, batch)
         return report
-
-    def report_of(part: Batch) -> Tree:
-        (_, report), _ = model(parameters, NO_BUFFERS, part)
-        return report
-
-    return summed_report(report_of, batch, division.microbatches)
+    return summed_report(
+        partial(model.report, parameters, NO_BUFFERS), batch, division.microbatches
+    )
 
 
 def _with_row_numbers(examples: Tree, num_rows: int) -> Batch:

@@ -33,6 +33,7 @@ from research.parallel.dimensions.steps import (
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.microbatches.own_draws import draws_in
 from research.parallel.microbatches.tracing import Traced
+from research.parallel.spmd.layout import axes_of_spec
 
 STARTS_A_NETWORK = "conv_general_dilated", "dot_general", "gather", "scan", *CALLS, *CUSTOM
 
@@ -240,8 +241,15 @@ def work_of(equation: JaxprEqn) -> int:
         kernel = shape(equation.invars[1])
         channels = kernel[equation.params["dimension_numbers"].rhs_spec[0]]
         return math.prod(shape(equation.outvars[0])) * math.prod(kernel) // channels
+    if name.startswith("dot_product_attention_fwd"):  # cuDNN: the scores, and their weighted sum
+        queries, keys = map(shape, equation.invars[:2])
+        return 2 * math.prod(queries) * keys[1 + equation.params["layout"]]
+    times = equation.params.get("length", 1)
+    if name == "shard_map":  # its body has one device's share
+        axes = {axis for spec in equation.params["in_specs"] for axis in axes_of_spec(spec)}
+        times = math.prod(equation.params["mesh"].shape[axis] for axis in axes)
     inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
-    return equation.params.get("length", 1) * sum(map(work_of, inner))
+    return times * sum(map(work_of, inner))
 
 
 def work_of_step(step: Step) -> int:

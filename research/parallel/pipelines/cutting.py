@@ -26,8 +26,8 @@ Each kind is compiled once, and a stage runs its layers in a scan. The body of t
 is one kind already, so it is unrolled only if more than its carry leads from layer to layer.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Hashable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from functools import cached_property, partial
 from typing import NamedTuple, NoReturn, cast
@@ -51,9 +51,14 @@ from research.parallel.jaxprs.rewriting import (
     shape_of,
 )
 from research.parallel.jaxprs.side_effects import PRINTS, unknown_effect, with_effects
+from research.parallel.layer_stacks.remat import Policy
+from research.parallel.microbatches.phases import work_of
+from research.parallel.pipelines.flat import reads
 from research.parallel.pipelines.graph import LayerGraph, Operation, inputs_of, needed_operations
-from research.parallel.pipelines.kinds import form_of, type_of_value
+from research.parallel.pipelines.kinds import form_of, shared_slots, type_of_value
+from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.pipelines.pipeline import at, unless_dummy
+from research.parallel.pipelines.recomputation import Remat, with_remat
 
 Values = tuple[jax.Array, ...]
 Known = dict[Var, jax.Array]
@@ -62,6 +67,9 @@ LayerResult = tuple[Values, list[jax.Array]]
 """The message for the next layer, and the arrays for `Cut.write` and `Cut.report`."""
 LayerFunction = Callable[[Values, Tree, jax.Array, jax.Array], LayerResult]
 """`layer(x, parameters, first, position)` runs layer `first + position` on the message `x`."""
+
+FEW_MATMULS = 3
+"""Number of matmuls up to which the work outside of the layers gets no remat, such as heads."""
 
 _ENTRY = -1
 """Owner of the operations that only the first stage computes, before its layers."""
@@ -90,7 +98,7 @@ def cut(graph: LayerGraph, others: Tree, name: str, runs_once: bool = False) -> 
         scans = [
             equation
             for equation, _ in graph.operations
-            if equation.primitive.name == "scan" and _reads(equation, graph.stacks)
+            if equation.primitive.name == "scan" and reads(equation, graph.stacks)
         ]
         if len(scans) == 1:
             parts = _OfScan(graph, others, scans[0])
@@ -105,6 +113,8 @@ class Cut:
 
     keeps_scan = False
     """Whether the layers are the iterations of the function's own scan."""
+    policy: Policy | None = None
+    """Remat for the work before and after the layers, such as an encoder."""
     sent: Sequence[Var]
     """The variables of the `rest` that it gets from the layers."""
     rest: list[Operation]
@@ -160,7 +170,7 @@ class Cut:
         """Returns the result of the function, given the output `x` of the last layer."""
         outputs = _present(self.results)
         needed = needed_operations(self.rest, outputs, keeps_effects=True)
-        values = iter(self.graph.evaluate(needed, self._known(others) | self.received(x), outputs))
+        values = iter(self._outside_of_layers(needed, others, self.received(x), outputs))
         leaves = [None if result is None else next(values) for result in self.results]
         return self.graph.result.unflatten(leaves)
 
@@ -172,8 +182,21 @@ class Cut:
         """Returns the values of `variables` that depend on no layer."""
         outputs = [*dict.fromkeys(variables)]
         operations = needed_operations(self.graph.operations, outputs)
-        values = self.graph.evaluate(operations, self._known(others), outputs)
-        return dict(zip(outputs, values, strict=True))
+        values = self._outside_of_layers(operations, others, {}, outputs)
+        # A number stays one, so that layers with equal numbers need not select among them.
+        constants = cast(Known, self.graph.constants)
+        return {v: constants.get(v, value) for v, value in zip(outputs, values, strict=True)}
+
+    def _outside_of_layers(
+        self, operations: list[Operation], others: Tree, received: Known, outputs: list[Var]
+    ) -> list[jax.Array]:
+        run = partial(self.graph.evaluate, operations, self._known(others) | received, outputs)
+        costly = [equation for equation, _ in operations if work_of(equation)]
+        is_network = len(costly) > FEW_MATMULS or any("jaxpr" in each.params for each in costly)
+        if self.policy is None or not is_network:
+            return run()
+        data = others[1:], [*received.values()]
+        return with_remat(run, data, Remat(self.policy, ends_loss=bool(received)))
 
     def _known(self, others: Tree) -> Known:
         return dict(zip(self.graph.others, jax.tree.leaves(others), strict=True))
@@ -213,7 +236,7 @@ class Cut:
         for operation in needed_operations(self.rest, _present(self.results), keeps_effects=True):
             if any(with_effects([operation.equation])):
                 return None
-            if _reads(operation.equation, reached):
+            if reads(operation.equation, reached):
                 reached.update(operation.equation.outvars)
                 operations.append(operation)
         return operations
@@ -256,7 +279,7 @@ class Cut:
         return self.graph.operations
 
     def _has_custom_gradient(self, equation: JaxprEqn) -> bool:
-        return _reads(equation, self._varying) and has_custom_gradient(equation)
+        return reads(equation, self._varying) and has_custom_gradient(equation)
 
 
 class _OfScan(Cut):
@@ -285,7 +308,7 @@ class _OfScan(Cut):
         for operation in graph.operations:
             if operation.equation is scan:
                 continue
-            if _reads(operation.equation, self._of_rows):
+            if reads(operation.equation, self._of_rows):
                 self._of_rows.update(operation.equation.outvars)
                 self._terms.append(operation)
             else:
@@ -408,7 +431,7 @@ class _OfScan(Cut):
 
     def enter(self, others: Tree) -> Values:
         values = self.free(others, self._first_carry)
-        return tuple(map(_to_send, map(values.get, self._first_carry), self._slots))
+        return tuple(map(as_sent, map(values.get, self._first_carry), self._slots))
 
     def _layer_function(self, others: Tree, size: int) -> LayerFunction:
         body = self._body
@@ -417,10 +440,10 @@ class _OfScan(Cut):
 
         def layer(x: Values, weights: Tree, first: jax.Array, position: jax.Array) -> LayerResult:
             rows = at([jnp.asarray(free[stack]) for stack in free_stacks], first + position)
-            values = [*map(_received, x, self._slots), *jax.tree.leaves(weights), *rows]
+            values = [*map(as_received, x, self._slots), *jax.tree.leaves(weights), *rows]
             known = free | dict(zip(body.inputs, values, strict=True))
             y = self.graph.evaluate(body.operations, known, body.outputs)
-            return tuple(map(_to_send, y, self._slots)), y[len(self._slots) :]
+            return tuple(map(as_sent, y, self._slots)), y[len(self._slots) :]
 
         return layer
 
@@ -437,7 +460,7 @@ class _OfScan(Cut):
         return self.graph.result.unflatten(leaves)
 
     def received(self, x: Values) -> Known:
-        return dict(zip(self._slots, map(_received, x, self._slots), strict=True))
+        return dict(zip(self._slots, map(as_received, x, self._slots), strict=True))
 
 
 class _Sources(NamedTuple):
@@ -461,7 +484,7 @@ class _OfLayers(Cut):
         self._name = name
         if jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1:
             self._limit = "a pipeline stage has only its own blocks"
-            self._way_out = f"use {setting('mesh.stage', 1)}"
+            self._way_out = f"use {setting('pipeline.blocks', ANYWHERE)} to cut anywhere"
         else:
             self._limit = "a scan has one block at a time"
             causes = "remat" if has_arguments() else "--compute.scan and --compute.remat"
@@ -486,10 +509,9 @@ class _OfLayers(Cut):
 
         # Give each value that crosses a border a slot.
         crossing = self._crossing_values()
-        in_slots = [_by_slot(values) for values in crossing]
-        slots = {slot: value for message in in_slots for slot, value in message.items()}
-        self._slots = [*slots.values()]
-        self._messages = [[message.get(slot) for slot in slots] for message in in_slots]
+        self._slots, numbers = shared_slots(crossing, type_of_value)
+        in_slots = [dict(zip(*pair, strict=True)) for pair in zip(numbers, crossing, strict=True)]
+        self._messages = [[*map(message.get, range(len(self._slots)))] for message in in_slots]
         """The values in the slots before each layer, and after the last (None: it is unused)."""
         self._messages[0] = self._first_message()
         self.sent = crossing[-1]
@@ -533,7 +555,7 @@ class _OfLayers(Cut):
         """Returns the layer of each operation, or None if it is free. The last layer still has the
         rest. Raises UserError unless the layers run one after another."""
         graph = self.graph
-        readers = [equation for equation, _ in graph.operations if _reads(equation, graph.layer_of)]
+        readers = [equation for equation, _ in graph.operations if reads(equation, graph.layer_of)]
         results_of_readers = [result for equation in readers for result in equation.outvars]
         upstream = needed_operations(graph.operations, results_of_readers)
         feeds_layers = {id(equation) for equation, _ in upstream}
@@ -541,7 +563,7 @@ class _OfLayers(Cut):
         layer_of = dict(graph.layer_of)  # grows from the parameters to all that depends on them
         owners: list[int | None] = []
         for equation, scope in graph.operations:
-            if _reads(equation, graph.stacks):
+            if reads(equation, graph.stacks):
                 self._refuse(
                     equation,
                     f"the model or its loss reads parameters of {self._name} outside of their scan",
@@ -590,7 +612,7 @@ class _OfLayers(Cut):
         """Moves the operations on data that the last layer does not need to the rest."""
         of_data = _downstream(self.graph.operations, self.graph.others)
         self._move_to_rest(
-            owners={self._num_layers - 1}, may_move=lambda equation: _reads(equation, of_data)
+            owners={self._num_layers - 1}, may_move=lambda equation: reads(equation, of_data)
         )
 
     def _defer_updates_of_buffers(self) -> None:
@@ -609,7 +631,7 @@ class _OfLayers(Cut):
         for number, (equation, scope) in reversed([*enumerate(self.graph.operations)]):
             if self._owners[number] not in owners:
                 continue
-            is_bound = scope is not None or _reads(equation, self.graph.layer_of)
+            is_bound = scope is not None or reads(equation, self.graph.layer_of)
             is_needed = not read_by_staying.isdisjoint(equation.outvars)
             if is_bound or is_needed or not may_move(equation):
                 read_by_staying.update(equation.invars)
@@ -675,7 +697,7 @@ class _OfLayers(Cut):
         message = self._messages[0]
         known = self.free(others, _present(message))
         values = [None if variable is None else known[variable] for variable in message]
-        return _stopped(map(_to_send, values, self._slots), self._lack_cotangents(0))
+        return _stopped(map(as_sent, values, self._slots), self._lack_cotangents(0))
 
     def received(self, x: Values) -> Known:
         pairs = zip(self._messages[-1], self._opened(x, readers=[-1]), strict=True)
@@ -685,7 +707,7 @@ class _OfLayers(Cut):
         """Returns the values of a message `x` for one of these layers."""
         by_slot = zip(*(self._messages[layer] for layer in readers), strict=True)
         lack_derivatives = map(self._varying.isdisjoint, by_slot)
-        return [*map(_received, _stopped(x, lack_derivatives), self._slots)]
+        return [*map(as_received, _stopped(x, lack_derivatives), self._slots)]
 
     def _lack_cotangents(self, message: int) -> list[bool]:
         return [variable in self._without_cotangent for variable in self._messages[message]]
@@ -768,7 +790,7 @@ class _OfLayers(Cut):
             values.append(_chosen(rank, variables, free))
         known = dict(zip(program.inputs, values, strict=True))
         y = self.graph.evaluate(program.operations, known, program.outputs)
-        message = _stopped(map(_to_send, y, self._slots), self._lack_cotangents(kind + 1))
+        message = _stopped(map(as_sent, y, self._slots), self._lack_cotangents(kind + 1))
         return message, y[len(self._slots) :]
 
 
@@ -789,15 +811,11 @@ def _are_equal_constants(first: ArrayLike, second: ArrayLike) -> bool:
 # Operations and their variables -------------------------------------------------------------------
 
 
-def _reads(equation: JaxprEqn, variables: Container[Var]) -> bool:
-    return any(operand in variables for operand in equation.invars)
-
-
 def _downstream(operations: list[Operation], sources: Iterable[Var]) -> set[Var]:
     """Returns the `sources`, and all values that depend on them."""
     reached = {*sources}
     for equation, _ in operations:
-        if _reads(equation, reached):
+        if reads(equation, reached):
             reached.update(equation.outvars)
     return reached
 
@@ -814,17 +832,6 @@ def _is_only_effect(operation: Operation) -> bool:
 # Values that stages send --------------------------------------------------------------------------
 
 
-def _by_slot(values: list[Var]) -> dict[tuple[Hashable, int], Var]:
-    """Returns the `values` by their type, and their number among those of this type."""
-    counts: Counter[Hashable] = Counter()
-    slots = {}
-    for value in values:
-        value_type = type_of_value(value)
-        counts[value_type] += 1
-        slots[value_type, counts[value_type]] = value
-    return slots
-
-
 def _stopped(values: Iterable[jax.Array], stops: Iterable[bool]) -> Values:
     pairs = zip(values, stops, strict=True)
     return tuple(jax.lax.stop_gradient(value) if stop else value for value, stop in pairs)
@@ -834,7 +841,7 @@ def _is_key(variable: Var) -> bool:
     return bool(jnp.issubdtype(shape_of(variable).dtype, jax.dtypes.prng_key))
 
 
-def _to_send(value: jax.Array | None, slot: Var) -> jax.Array:
+def as_sent(value: jax.Array | None, slot: Var) -> jax.Array:
     """Returns `value` as an ordinary array (None: any value for this `slot`)."""
     array = shape_of(slot)
     if value is None:  # at zeros, the gradient of an idle stage might not be finite
@@ -844,6 +851,6 @@ def _to_send(value: jax.Array | None, slot: Var) -> jax.Array:
     return jax.lax.convert_element_type(value, array.dtype)
 
 
-def _received(value: jax.Array, slot: Var) -> jax.Array:
-    """Inverts `_to_send`."""
+def as_received(value: jax.Array, slot: Var) -> jax.Array:
+    """Inverts `as_sent`."""
     return jax.random.wrap_key_data(value, dtype=shape_of(slot).dtype) if _is_key(slot) else value

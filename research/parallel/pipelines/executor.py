@@ -5,6 +5,7 @@
 In a tick, each stage runs its own passes, and then all stages send and receive together. A stage
 skips a pass by a loop of 0 or 1 turns: unlike a branch in JAX 0.10, that copies no buffer. In a
 schedule *in lockstep*, all stages run the same passes instead, and idle ones discard the results.
+Unequal pieces each have their own loops of 0 or 1 turns, and share buffers of equal types.
 
 Communication over `stage`, with activations of A bytes per microbatch, and t devices of `tensor`:
 
@@ -24,6 +25,7 @@ The names of scopes tell `research.cost` how often a loop or a branch runs.
 
 import re
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -33,6 +35,7 @@ import numpy as np
 from jax.core import ShapedArray
 
 from research.base import Tree
+from research.parallel.pipelines.kinds import shared_slots
 from research.parallel.pipelines.passes import TwoPasses, delay_weights
 from research.parallel.pipelines.pipeline import (
     Gradients,
@@ -53,6 +56,9 @@ from research.parallel.pipelines.pipeline import (
 from research.parallel.pipelines.ticks import EXAMPLE, Route, Task, Ticks
 from research.parallel.spmd.layout import is_split, partition_spec
 from research.parallel.spmd.mesh import platform
+
+OF_LAYERS = "forward", "backward", "weights"
+"""The passes through a chunk: F, B and W."""
 
 
 class Carry(NamedTuple):
@@ -101,11 +107,11 @@ def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
     """
     homes = context.schedule.homes
     layers, frozen = _moved((context.layers, context.frozen), homes)
-    stage = _Stage(model, context._replace(layers=layers, frozen=frozen))
-    carry = stage.start()
-    for ticks, names in stage.ticks.phases():
+    loop = _Loop(model, context._replace(layers=layers, frozen=frozen))
+    carry = loop.start()
+    for ticks, names in loop.ticks.phases():
         numbers = jnp.arange(ticks.start, ticks.stop, dtype=jnp.int32)
-        carry, _ = jax.lax.scan(partial(stage.tick, ticks, names), carry, numbers)
+        carry, _ = jax.lax.scan(partial(loop.tick, ticks, names), carry, numbers)
     gradients = carry.gradients._replace(layers=_moved(carry.gradients.layers, homes.argsort()))
     return gradients, (carry.reports["forward"], carry.reports["loss"], carry.buffers)
 
@@ -128,13 +134,87 @@ def may_hang(program: str) -> bool:
     return False
 
 
+class _Loop:
+    """The ticks of one device."""
+
+    def __init__(self, model: StagedModel, context: StageContext):
+        self.context = context
+        self.ticks = Ticks(context.schedule)
+        pieces = [None] if callable(model.run) else range(len(model.run))
+        self.stages = [_Stage(model, context, self.ticks, piece) for piece in pieces]
+        self.residual_shapes: dict[str, list[ShapedArray]] = {}
+        self.buffers: dict[str, list[list[int]]] = {}
+        """For each pass and piece, the numbers of the buffers that hold its residuals."""
+        for name in self.stages[0].residual_shapes:
+            shapes = [stage.residual_shapes[name] for stage in self.stages]
+            self.residual_shapes[name], self.buffers[name] = shared_slots(
+                shapes, lambda array: (array.shape, array.dtype)
+            )
+
+    def start(self) -> Carry:
+        """Returns the state before the first tick."""
+
+        def slots(name: str, shapes: Tree) -> Tree:
+            size = self.ticks.sizes[name]
+            return jax.tree.map(lambda x: jnp.zeros((size, *x.shape), x.dtype), shapes)
+
+        stage = self.stages[0]
+        gradients = Gradients((), ())
+        if stage.trains:
+            gradients = empty_sums(Gradients(self.context.layers, self.context.shared))
+        saved = {name: slots(name, shapes) for name, shapes in self.residual_shapes.items()}
+        _, layer_sums = stage.layers.result
+        _, loss_sums = stage.head.result
+        reports = zeros({"forward": layer_sums.report, "loss": loss_sums.report})
+        return Carry(
+            slots("values", stage.example), saved, gradients, reports, self.context.buffers
+        )
+
+    def tick(
+        self, loop: range, names: list[str], carry: Carry, tick: jax.Array
+    ) -> tuple[Carry, None]:
+        """Runs the passes with these `names` in one `tick` of a `loop`, and exchanges messages."""
+        messages = {}
+        for name in names:
+            with jax.named_scope(f"pass_{name}"):
+                tick, turn = self._in_turn(name, carry, tick)
+            carry = turn.carry
+            messages[name] = turn.message
+        for route, slots in self.ticks.arrivals.items():
+            receivers = self.ticks.receivers(route, loop)
+            if receivers.any():
+                received = _exchange(messages[route.sender], route, receivers, tick - loop.start)
+                slot = jnp.asarray(slots)[tick, self.context.stage]
+                carry = carry._replace(values=_stored(carry.values, as_shares(received), slot))
+        return carry, None
+
+    def _in_turn(self, name: str, carry: Carry, tick: jax.Array) -> tuple[jax.Array, _Turn]:
+        """Runs a pass of the piece that is due, if any. See `_Stage.in_turn` for the results."""
+        message = None
+        for number, stage in enumerate(self.stages if name in OF_LAYERS else self.stages[:1]):
+            saved = {owner: [*buffers] for owner, buffers in carry.saved.items()}
+            used = {owner: self.buffers[owner][number] for owner in saved}
+            own = {owner: [saved[owner][n] for n in used[owner]] for owner in saved}
+            with nullcontext() if stage.piece is None else jax.named_scope(f"piece_{number}"):
+                tick, turn = stage.in_turn(name, carry._replace(saved=own), tick, message)
+            for owner, buffers in turn.carry.saved.items():
+                for position, buffer in zip(used[owner], buffers, strict=True):
+                    saved[owner][position] = buffer
+            carry = turn.carry._replace(saved=saved)
+            message = turn.message
+        return tick, _Turn(carry, message)
+
+
 class _Stage:
     """The passes of one stage. Each reads a value `x`, and returns the new `Carry` and a value."""
 
-    def __init__(self, model: StagedModel, context: StageContext):
+    def __init__(self, model: StagedModel, context: StageContext, ticks: Ticks, piece: int | None):
         self.model = model
         self.context = context
-        self.ticks = Ticks(context.schedule)
+        self.ticks = ticks
+        self.piece = piece
+        """The only chunk whose layers it runs (None: all chunks have the same program)."""
+        self.run_layers = model.run if callable(model.run) else model.run[piece or 0]
         self.skips_idle = context.schedule.skips_idle
         self.trains = "backward" in self.ticks.units
         self.delays_weights = "weights" in self.ticks.units
@@ -159,42 +239,11 @@ class _Stage:
             self.places, further_shapes = _places(self.split, self.layers.shapes)
             self.residual_shapes["backward"] = further_shapes
 
-    def start(self) -> Carry:
-        """Returns the state before the first tick."""
-
-        def slots(name: str, shapes: Tree) -> Tree:
-            size = self.ticks.sizes[name]
-            return jax.tree.map(lambda x: jnp.zeros((size, *x.shape), x.dtype), shapes)
-
-        gradients = Gradients((), ())
-        if self.trains:
-            gradients = empty_sums(Gradients(self.context.layers, self.context.shared))
-        saved = {name: slots(name, shapes) for name, shapes in self.residual_shapes.items()}
-        _, layer_sums = self.layers.result
-        _, loss_sums = self.head.result
-        reports = zeros({"forward": layer_sums.report, "loss": loss_sums.report})
-        return Carry(slots("values", self.example), saved, gradients, reports, self.context.buffers)
-
-    def tick(
-        self, loop: range, names: list[str], carry: Carry, tick: jax.Array
-    ) -> tuple[Carry, None]:
-        """Runs the passes with these `names` in one `tick` of a `loop`, and exchanges messages."""
-        messages = {}
-        for name in names:
-            with jax.named_scope(f"pass_{name}"):
-                tick, turn = self._in_turn(name, carry, tick)
-            carry = turn.carry
-            messages[name] = turn.message
-        for route, slots in self.ticks.arrivals.items():
-            receivers = self.ticks.receivers(route, loop)
-            if receivers.any():
-                received = _exchange(messages[route.sender], route, receivers, tick - loop.start)
-                slot = jnp.asarray(slots)[tick, self.context.stage]
-                carry = carry._replace(values=_stored(carry.values, as_shares(received), slot))
-        return carry, None
-
-    def _in_turn(self, name: str, carry: Carry, tick: jax.Array) -> tuple[jax.Array, _Turn]:
-        """Runs a pass, if this stage has to. Returns `tick`, and the results of the pass.
+    def in_turn(
+        self, name: str, carry: Carry, tick: jax.Array, message: Tree
+    ) -> tuple[jax.Array, _Turn]:
+        """Runs a pass, if this stage has to. Returns `tick`, and the results of the pass. An idle
+        stage passes on the `message` of another piece.
 
         The returned tick depends on the pass. Otherwise XLA may let a stage wait for a message
         before it runs its own pass, so that neighbors work one after the other.
@@ -205,8 +254,12 @@ class _Stage:
         if is_shared:  # all stages join the last one
             for column in (columns.is_busy, columns.microbatch):
                 column[:] = column.max(axis=1, keepdims=True)
+        if self.piece is not None and name in OF_LAYERS:
+            chunks = np.take_along_axis(self.context.schedule.chunks, columns.round, axis=0)
+            columns.is_busy[chunks != self.piece] = 0
 
-        no_message = as_shares(self.example) if _runs_layers(name) else None
+        if message is None and _runs_layers(name):
+            message = as_shares(self.example)
         if not self.skips_idle:
             return tick, self._run_pass(name, tasks, carry, tick)
 
@@ -223,7 +276,7 @@ class _Stage:
 
         scope = f"runs_{columns.is_busy.sum()}_of_{columns.is_busy.size}"
         with jax.named_scope(scope if is_shared else f"alone/{scope}"):  # see `may_hang`
-            after, turn = jax.lax.while_loop(is_due, take_turn, (tick, _Turn(carry, no_message)))
+            after, turn = jax.lax.while_loop(is_due, take_turn, (tick, _Turn(carry, message)))
         return after - num_turns, turn
 
     def _run_pass(self, name: str, tasks: np.ndarray, carry: Carry, tick: jax.Array) -> _Turn:
@@ -360,13 +413,17 @@ class _Stage:
             layers, shared = weights
             batch = self.context.microbatch(inputs.microbatch)
             x = self.layer_layout(x)
-            y, sums = self.model.run(
+            y, sums = self.run_layers(
                 shared, (layers, inputs.frozen), x, batch, inputs.first_layer, inputs.buffers
             )
             return (y, sums.objective), sums
 
         layers, frozen = self.context.round_layers(number)
-        inputs = _LayerInputs(microbatch, frozen, self.context.first_layer(number), buffers)
+        if self.piece is None:
+            first = self.context.first_layer(number)
+        else:  # without a barrier, XLA could unpack the weights of all pieces before the ticks
+            layers, frozen, first = jax.lax.optimization_barrier((layers, frozen, number))
+        inputs = _LayerInputs(microbatch, frozen, first, buffers)
         return self._linearized(run, inputs, (layers, self.context.shared), x)
 
     def _linearized(

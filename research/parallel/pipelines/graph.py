@@ -15,7 +15,7 @@ plain function has neither. There, a layer ends where the fewest values are aliv
 """
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import combinations, pairwise
@@ -37,8 +37,6 @@ from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.jaxprs.side_effects import pure_program, with_effects
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
-from research.parallel.layer_stacks.find import Repeated
-from research.parallel.layer_stacks.remat import Policy
 
 _SCOPE = "pipeline_layer_"
 SMALL = 16
@@ -55,13 +53,6 @@ class Operation(NamedTuple):
 
     equation: Any  # a `JaxprEqn` without literals, which JAX has no type for
     scope: int | None  # number of the layer in whose call it was traced
-
-
-class FurtherLayers(NamedTuple):
-    """Layers among the shared parameters, such as an encoder's, which get remat but no stages."""
-
-    policy: Policy
-    lists: Sequence[Repeated]
 
 
 class LayerGraph:
@@ -83,9 +74,6 @@ class LayerGraph:
         stacked = jax.tree.map(lambda w: jnp.broadcast_to(w, (count, *w.shape)), layer)
         layers = stacked if is_stacked else [layer] * count
         self._traced, shapes = pure_program(function, layers, others, allowed=("io_callback",))
-        self._is_of_user = any(
-            OWN_MODULE in jax_internals.scopes_of(equation) for equation in self._traced.eqns
-        )
         self.result: Any = jax.tree.structure(shapes)  # mypy cannot read JAX's `PyTreeDef`
         """The tree structure of the function's result."""
 
@@ -104,12 +92,10 @@ class LayerGraph:
         else:
             self.parameters = [inputs[j * size : (j + 1) * size] for j in range(count)]
             self.others = inputs[size * count :]
-        self._shared = set(self.others[: len(jax.tree.leaves(others[0]))])
         self.layer_of = {w: j for j, weights in enumerate(self.parameters) for w in weights}
         self.trained = {w for weights in self.parameters for w in weights[: size - num_frozen]}
         """The parameters of the layers that get a gradient, and their stacks."""
         self.trained.update(stack for stack, rows in self.stacks.items() if rows[0] in self.trained)
-        self.further_layers: FurtherLayers | None = None
 
         # `flatten` fills these.
         self.operations: list[Operation] = []
@@ -138,11 +124,6 @@ class LayerGraph:
             if passes := _find_passes(equations, self.layer_of, self.others):
                 self.operations = _with_scopes(equations, passes)
 
-        if self.further_layers is not None:
-            for layers in self.further_layers.lists:
-                self._checkpoint_list(layers, self.further_layers.policy)
-            self._checkpoint_scans(self.further_layers.policy)
-
     def body_of(self, scan: JaxprEqn, inputs: Sequence[Var]) -> tuple[list[Operation], list[Var]]:
         """Returns the operations and the outputs of one iteration of a `scan` over the layers."""
         outer = self.operations
@@ -168,29 +149,7 @@ class LayerGraph:
         self, operations: list[Operation], known: dict[Var, jax.Array], outputs: Sequence[Var]
     ) -> list[jax.Array]:
         """Returns the `outputs` of `operations`, whose inputs are `known` or constants."""
-        inputs = inputs_of(operations, outputs)
-        equations = _equations(operations)
-        effects = frozenset(effect for equation in equations for effect in equation.effects)
-        jaxpr = self._traced.jaxpr.replace(
-            constvars=[], invars=inputs, outvars=list(outputs), eqns=equations, effects=effects
-        )
-        run = jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
-        if self._is_of_user:
-            run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
-        values = [known[v] if v in known else self.constants[v] for v in inputs]
-
-        mesh = jax.sharding.get_abstract_mesh()
-        input_meshes = _meshes_of_inputs(inputs, equations)
-        meshes = [*input_meshes, *map(jax_internals.mesh_of, equations)]
-        if not any(_are_different(other, mesh) for other in meshes):
-            return list(run(*values))
-
-        # A model with explicit sharding computes on a mesh of its own.
-        def on_mesh_of_model(*values: jax.Array) -> list[jax.Array]:
-            results = run(*map(_on_mesh, values, input_meshes))
-            return [_on_mesh(result, mesh) for result in results]
-
-        return _as_one_operation(on_mesh_of_model)(*map(jnp.asarray, values))
+        return evaluate(self._traced.jaxpr, _equations(operations), self.constants | known, outputs)
 
     # Listing the operations ---------------------------------------------------------------------
 
@@ -348,61 +307,33 @@ class LayerGraph:
         select = partial(jax.lax.index_in_dim, index=number, keepdims=False)
         return self._add_call(select, [stack], scope)
 
-    # Remat for the layers among the shared parameters -------------------------------------------
 
-    def _checkpoint_list(self, layers: Repeated, policy: Policy) -> None:
-        """Puts a checkpoint around each of some `layers`, whose leaves count among the `others`."""
-        layer_of = {
-            self.others[leaf]: j for column in layers.columns for j, leaf in enumerate(column)
-        }
-        passes = _find_passes(_equations(self.operations), layer_of, self.others)
-        if len(passes) != 1:
-            return
-        [bounds] = passes
-        limits = [bounds.start, *(end + 1 for end in bounds.ends)]
-        # The last layer comes first, so that the positions of the others stay valid.
-        for start, end in reversed(list(pairwise(limits))):
-            layer = self.operations[start:end]
-            has_scope = any(operation.scope is not None for operation in layer)
-            if not has_scope and not self._reads_layers(layer):
-                later = self.operations[end:]
-                self.operations[start:end] = [self._as_checkpoint(layer, later, policy)]
+def evaluate(
+    source: Jaxpr, equations: list[JaxprEqn], known: Mapping[Var, ArrayLike], outputs: Sequence[Var]
+) -> list[jax.Array]:
+    """Returns the `outputs` of some `equations` without literals, from the program `source`."""
+    inputs = inputs_of([Operation(equation, None) for equation in equations], outputs)
+    effects = frozenset(effect for equation in equations for effect in equation.effects)
+    jaxpr = source.replace(
+        constvars=[], invars=inputs, outvars=list(outputs), eqns=equations, effects=effects
+    )
+    run = jaxpr_as_fun(ClosedJaxpr(jaxpr, []))
+    if any(OWN_MODULE in jax_internals.scopes_of(equation) for equation in source.eqns):
+        run = jax.named_scope(OWN_MODULE)(run)  # the body of an opened scan lacks this scope
+    values = [known[variable] for variable in inputs]
 
-    def _checkpoint_scans(self, policy: Policy) -> None:
-        """Puts a checkpoint around the body of each scan over shared parameters that has none."""
-        for position, operation in enumerate(self.operations):
-            scan = operation.equation
-            if scan.primitive.name != "scan":
-                continue
-            if operation.scope is not None or self._reads_layers([operation]):
-                continue
-            body = scan.params["jaxpr"]
-            _, _, stacks = scan_inputs(scan, scan.invars)
-            has_remat = any(equation.primitive.name == "remat2" for equation in body.eqns)
-            if has_remat or self._shared.isdisjoint(stacks):
-                continue
-            with_remat = jax.checkpoint(jaxpr_as_fun(body), policy=policy, prevent_cse=False)
-            with jax_internals.context_of(scan):
-                new_body = jax.make_jaxpr(with_remat)(*body.in_avals)
-            new_scan = scan.replace(params={**scan.params, "jaxpr": new_body})
-            self.operations[position] = Operation(new_scan, None)
+    mesh = jax.sharding.get_abstract_mesh()
+    input_meshes = _meshes_of_inputs(inputs, equations)
+    meshes = [*input_meshes, *map(jax_internals.mesh_of, equations)]
+    if not any(_are_different(other, mesh) for other in meshes):
+        return list(run(*values))
 
-    def _reads_layers(self, operations: list[Operation]) -> bool:
-        return any(v in self.layer_of or v in self.stacks for v in inputs_of(operations, ()))
+    # A model with explicit sharding computes on a mesh of its own.
+    def on_mesh_of_model(*values: jax.Array) -> list[jax.Array]:
+        results = run(*map(_on_mesh, values, input_meshes))
+        return [_on_mesh(result, mesh) for result in results]
 
-    def _as_checkpoint(
-        self, layer: list[Operation], later: list[Operation], policy: Policy
-    ) -> Operation:
-        """Returns a `layer` as one call of `jax.checkpoint`, with the results that are read."""
-        read_later = set(inputs_of(later, self.outputs))
-        inputs = inputs_of(layer, ())
-        outputs = [v for equation in _equations(layer) for v in equation.outvars if v in read_later]
-
-        def run(*values: jax.Array) -> list[jax.Array]:
-            return self.evaluate(layer, dict(zip(inputs, values, strict=True)), outputs)
-
-        [call] = jax.make_jaxpr(jax.checkpoint(run, policy=policy))(*map(shape_of, inputs)).eqns
-        return Operation(call.replace(invars=list(inputs), outvars=outputs), None)
+    return _as_one_operation(on_mesh_of_model)(*map(jnp.asarray, values))
 
 
 def needed_operations(

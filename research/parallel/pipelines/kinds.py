@@ -7,8 +7,9 @@ The *form* of a program has numbers in the place of its variables, and bytes in 
     y = tanh(a)      z = tanh(b)      tanh [2]
 """
 
-from collections.abc import Hashable, Sequence
-from typing import Any, cast
+from collections import Counter
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
@@ -22,6 +23,7 @@ from research.parallel.dimensions.rules import Atom
 from research.parallel.jaxprs.primitives import CUSTOM
 from research.parallel.jaxprs.rewriting import derivative_of
 
+Entry = TypeVar("Entry")
 Form = object
 """A value that serves only to be compared with `==`."""
 
@@ -31,6 +33,25 @@ def type_of_value(variable: Atom) -> Hashable:
     aval = cast(ShapedArray, variable.aval)
     spec = tuple(aval.sharding.spec)
     return aval.shape, aval.dtype, (spec if any(spec) else ())
+
+
+def shared_slots(
+    groups: Sequence[Sequence[Entry]], type_of: Callable[[Entry], Hashable]
+) -> tuple[list[Entry], list[list[int]]]:
+    """Returns the fewest slots that hold any one of some `groups` of values, as an example for
+    each slot. Also returns the slot of each value."""
+    examples: list[Entry] = []
+    slots: dict[tuple[Hashable, int], int] = {}
+    numbers: list[list[int]] = [[] for _ in groups]
+    for group, of_group in zip(groups, numbers, strict=True):
+        counts: Counter[Hashable] = Counter()
+        for value in group:
+            value_type = type_of(value)
+            counts[value_type] += 1
+            of_group.append(slots.setdefault((value_type, counts[value_type]), len(slots)))
+            if len(examples) < len(slots):
+                examples.append(value)
+    return examples, numbers
 
 
 def form_of(

@@ -13,7 +13,7 @@ slowest. They split it by tokens if it treats each token alone, and else by exam
 examples sends more, because `fsdp` splits the examples too.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
@@ -28,11 +28,10 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, shape_of_part, unfolded
 from research.parallel.dimensions.steps import Fact, Part, Program, Value, variables
-from research.parallel.layer_stacks.find import Repeated
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.layer_stacks.stacks import Stack
 from research.parallel.pipelines.cutting import Cut, cut
-from research.parallel.pipelines.graph import FurtherLayers, LayerGraph
+from research.parallel.pipelines.graph import LayerGraph
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.pipeline import (
     Batch,
@@ -67,9 +66,8 @@ class ModelLayers:
     """Returns a stage's part of a microbatch, if its examples can be computed separately."""
     head: Leave | None = None
     """The function after its scan over the layers, for some of the tokens, if it is known."""
-    further_lists: Sequence[Repeated] | None = None
-    """The lists of layers among the shared parameters. They get remat too, and so do the scans over
-    these parameters (None: neither)."""
+    recomputes_rest: bool = True
+    """Whether the work outside of the layers gets their remat too."""
 
 
 @dataclass(frozen=True)
@@ -95,9 +93,10 @@ class Layered:
         num_frozen = len(jax.tree.leaves(frozen))
         is_stacked = not layers.stack.members
         graph = LayerGraph(self.function, layer, layers.count, is_stacked, others, num_frozen)
-        if remat in REMAT_POLICIES and layers.further_lists is not None:
-            graph.further_layers = FurtherLayers(REMAT_POLICIES[remat], layers.further_lists)
-        return cut(graph, others, layers.name, not may_repeat)
+        parts = cut(graph, others, layers.name, not may_repeat)
+        if isinstance(remat, str) and layers.recomputes_rest:
+            parts.policy = REMAT_POLICIES.get(remat)
+        return parts
 
 
 def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple[Tree, Tree]:
@@ -114,7 +113,7 @@ def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple
     x = as_activations(parts.enter((shared, batch, buffers)))
     x, sums = _run_layers(model, parts, shared, layers, x, batch, jnp.int32(0), buffers)
     (terms, report), buffers = parts.leave(x, (shared, batch, sums.buffers))
-    return (sums.objective + _total(terms), joined(sums.report, report)), buffers
+    return (sums.objective + total_of(terms), joined(sums.report, report)), buffers
 
 
 def on_stage(model: Layered, context: StageContext, is_worth_sharing: bool) -> StagedModel:
@@ -133,7 +132,7 @@ def on_stage(model: Layered, context: StageContext, is_worth_sharing: bool) -> S
 
     def loss(shared: Tree, x: Tree, batch: Batch, select: Own, buffers: Tree) -> Sums:
         (terms, report), buffers = rest.leave(shared, x, batch, select, buffers)
-        return Sums(_total(terms), report, buffers)
+        return Sums(total_of(terms), report, buffers)
 
     is_padded = model.layers.count % context.schedule.chunks.size > 0
     return StagedModel(
@@ -185,11 +184,11 @@ def _run_layers(
     parameters, frozen = layers
     y, written = scan(layer, x, (parameters, jnp.arange(num_layers)), frozen)
     (terms, report), _ = parts.report(others, written, first)
-    return y, Sums(_total(terms), report, parts.write(buffers, written, first))
+    return y, Sums(total_of(terms), report, parts.write(buffers, written, first))
 
 
-def _total(terms: Tree) -> jax.Array:
-    """Only the gradient of this sum is used, so float32 loses nothing of a loss in float64."""
+def total_of(terms: Tree) -> jax.Array:
+    """Returns the sum of the `terms`. Only its gradient is used, so float32 suffices."""
     return sum(jax.tree.leaves(terms), jnp.zeros(())).astype(jnp.float32)
 
 

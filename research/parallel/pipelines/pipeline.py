@@ -5,7 +5,7 @@ and `data` explicitly (manual axes of a `shard_map`), and XLA's partitioner hand
 Gradients are reduced only after the last tick. `executor` has what a device does in the ticks.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -40,15 +40,19 @@ class Sums(NamedTuple):
     buffers: Tree = ()  # those of `StageContext`, with the changes of this part
 
 
+Run = Callable[[Tree, tuple[Tree, Tree], Tree, Batch, jax.Array, Tree], tuple[Tree, Sums]]
+
+
 class StagedModel(NamedTuple):
     """A model in the three parts of a pipeline. Activations are an array [rows, ...] of any type,
     or a tree of them. Without a `loss_axis`, they may have any shapes."""
 
     embed: Callable[[Tree, Batch], Tree]
     """`embed(shared, microbatch)` returns the input of the first layer."""
-    run: Callable[[Tree, tuple[Tree, Tree], Tree, Batch, jax.Array, Tree], tuple[Tree, Sums]]
+    run: Run | Sequence[Run]
     """`run(shared, layers, activations, microbatch, first, buffers)` applies some layers, which
-    begin with number `first`. `layers` are their parameters and their frozen weights."""
+    begin with number `first`. `layers` are their parameters and their frozen weights. Unequal
+    pieces have one function for each chunk, and need a schedule that skips idle passes."""
     loss: Callable[[Tree, Tree, Batch, Own, Tree], Sums]
     """`loss(shared, activations, microbatch, select, buffers)` returns the loss of this stage's
     part of a microbatch. `select` takes this part of other arrays, such as the targets."""

@@ -211,8 +211,9 @@ class PipelineConfig:
     blocks: str | None = None
     """Path of the repeated blocks in a model of your own, such as `encoder.layers`: a list, an
     `nnx.Sequential`, a `Blocks`, the stacked module of a scan, or `Block` for Linen's `Block_0`,
-    `Block_1` and so on. `layers[1:]` names a part of a list (None: the list that gives the busiest
-    stage the least work)."""
+    `Block_1` and so on. `layers[1:]` names a part of a list, and `*` cuts the program into unequal
+    pieces (None: the list that gives the busiest stage the least work, unless pieces are far
+    better)."""
 
     recompute: bool = False
     """Save only the input of a stage, and run its layers forward again before the backward pass.

@@ -32,14 +32,14 @@ SMALL_ENDS = 0.1
 
 
 class Stages:
-    """Forward and backward passes through `count` layers."""
+    """Forward and backward passes through `count` layers, or for None through unequal pieces."""
 
     def __init__(
         self,
         config: PipelineConfig,
         mesh: Mesh,
         microbatches: int,
-        count: int,
+        count: int | None,
         has_full_remat: bool,
         is_arranged: bool = False,
         stores_rounds: bool = False,
@@ -50,6 +50,9 @@ class Stages:
         Raises UserError if the number of stages does not fit `microbatches`.
         """
         stages = mesh.shape["stage"]
+        self.has_pieces = count is None
+        if self.has_pieces:
+            config = _skipping_idle_passes(config)
         config = config.on(mesh.devices.flat[0].platform)
         schedule = config.build(stages, microbatches, has_full_remat)
         stored = schedule.chunks if is_arranged else None
@@ -57,9 +60,9 @@ class Stages:
         """The schedule of training. `accepts` may replace it."""
         self.checks: list[Schedule] | None = None
         """While a program is traced that will be shown to `accepts`: the schedules that need it."""
-        self.shares_loss = True
+        self.shares_loss = not self.has_pieces
         """Whether all stages have computed a part of the loss, in the last trace of training."""
-        self.padding = -count % (stages * self.schedule.rounds)
+        self.padding = -(count or 0) % (stages * self.schedule.rounds)
         """Number of further layers, which do nothing, with which all chunks have the same size."""
         self.gathers_layers = self.padding > 0 and not is_arranged
         """Whether each step collects the layers from all stages, and adds the padding."""
@@ -97,6 +100,25 @@ class Stages:
         report = joined(layer_report, loss_report)
         return gradients, report, jax.tree.map(changed_on_any_stage, buffers, buffers_of_stages)
 
+    def schedule_of_pieces(self, by_device: bool, backward: bool) -> Schedule | None:
+        """Returns the schedule for the current trace, or None if the stages may not differ."""
+        if not self.schedule.skips_idle:
+            return None
+        if not self._safe_schedule(by_device).skips_idle:
+            self._warn_of_repeated_pieces(
+                "only the `jit` of `shard` can check that unequal stages do not hang on this mesh: "
+                "use it in place of `jax.jit`"
+            )
+            return None
+        schedule = self.schedule if backward else self._forward_schedule
+        return replace(schedule, stored=schedule.chunks, skips_idle=True)
+
+    def _warn_of_repeated_pieces(self, cause_and_fix: str) -> None:
+        warn_once(
+            f"each stage computes every piece, {self.schedule.stages} times its share, because "
+            f"{cause_and_fix}, or name a list of equal blocks with {setting('pipeline.blocks')}"
+        )
+
     def accepts(self, program: str) -> bool:
         """Returns whether stages can skip the passes of a compiled `program`. If not, it warns, and
         later traces are in lockstep."""
@@ -104,6 +126,12 @@ class Stages:
             return True
         asked = self.schedule
         self.schedule = self._in_lockstep()
+        if self.has_pieces:
+            self._warn_of_repeated_pieces(
+                "a piece has a collective-permute on this mesh, which waits for all stages: use "
+                f"only {setting('mesh.data')} beside {setting('mesh.stage')}"
+            )
+            return False
         warn_once(
             f"the schedule {asked.name} is replaced by {self.schedule.name} in lockstep, in which "
             "idle stages compute too: on this mesh, a pass has a collective-permute, which waits "
@@ -146,6 +174,16 @@ class Stages:
         if not self.gathers_layers and self.schedule.rounds == 1:
             return rounds[0]
         return _as_stored(rounds, stored).reshape(-1, *rounds.shape[2:])[: self._count]
+
+
+def _skipping_idle_passes(config: PipelineConfig) -> PipelineConfig:
+    if config.skip_idle is False:
+        warn_once(
+            f"{setting('pipeline.skip_idle', False)} is ignored, because in lockstep each stage "
+            "would compute all unequal pieces of this model: leave it out, or name a list of equal "
+            f"blocks with {setting('pipeline.blocks')}"
+        )
+    return replace(config, skip_idle=True)
 
 
 def is_worth_sharing(schedule: Schedule, in_layers: int, shared: int) -> bool:

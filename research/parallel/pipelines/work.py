@@ -14,8 +14,7 @@ estimates leave out the rewrites, and the recomputation by remat.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -23,22 +22,22 @@ import numpy as np
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.base.spelling import setting
-from research.hosts.system.jax_internals import source_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
-from research.parallel.jaxprs.bodies import Body, bodies_of, scan_inputs
-from research.parallel.jaxprs.primitives import CALLS, CUSTOM
+from research.parallel.jaxprs.bodies import scan_inputs
+from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
     connected,
-    equations_of,
-    is_linear,
     needed_for,
+    place_of,
     shape_of,
 )
-from research.parallel.layer_stacks.find import Repeated, outer_lists, rows_taken_by, size_of
+from research.parallel.layer_stacks.find import Repeated, rows_taken_by, size_of
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.microbatches.phases import work_of
-from research.parallel.microbatches.tracing import Traced, opened
+from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened
+from research.parallel.pipelines.pieces import ANYWHERE, Piece, cut_into, num_passes
+from research.parallel.pipelines.recomputation import saved_bytes, segments_of
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.stages import is_worth_sharing
 from research.parallel.pipelines.ticks import Ticks
@@ -46,8 +45,14 @@ from research.parallel.spmd.layout import path_text
 
 UNBALANCED = 4 / 3
 """Factor over a model of only blocks from which the busiest stage gets a warning."""
-LITTLE_REMAT = 0.5
-"""Share of the activations below which remat gets a warning."""
+UNBALANCED_PIECES = 1.6
+"""Factor over equal pieces from which it gets one. Lockstep costs equal blocks about 1.2."""
+PIECES_PAY = 0.85
+"""Share of a list's work on the busiest stage below which pieces replace an unbalanced list."""
+WORTH_A_SCAN = 0.25
+"""Share of the FLOPs from which remat runs a list in a scan."""
+NEGLIGIBLE = 0.05
+"""Share of the FLOPs that the parts around such a scan may repeat."""
 
 
 class Staging(NamedTuple):
@@ -58,6 +63,22 @@ class Staging(NamedTuple):
     """A stage's share of a microbatch after the layers (None: its examples may mix)."""
     may_share: bool = True
     """Whether the stages may share the work after the layers at all."""
+    may_differ: bool = True
+    """Whether stages can run unequal pieces. The ring attention of `context` waits for them all."""
+
+
+class PieceShare(NamedTuple):
+    """One of the unequal pieces of a program on pipeline stages."""
+
+    stage: int
+    first_weight: str
+    """The path of the first weight that it reads."""
+    flops: float
+    """Its share of the FLOPs of a step."""
+    weights: float
+    """Its share of the bytes of all weights."""
+    sent_bytes: int
+    """The size of the values that it passes on, for the traced batch."""
 
 
 class Estimate(NamedTuple):
@@ -97,7 +118,7 @@ class Work:
         self.shapes = [*map(shape_of, self._weights)]
         self._num_trained = num_trained
         self._jaxpr = jaxpr
-        self._flat = _flat(jaxpr)
+        self._flat = flattened(jaxpr, CALLS)
         inputs = jaxpr.invars[len(paths) :]
         self._equations = _downstream(self._flat.equations, inputs)
         """The equations that depend on the batch."""
@@ -132,11 +153,47 @@ class Work:
         """Returns the list that gives the busiest stage the least work. The first wins a tie."""
 
         def cost(layers: Repeated) -> float:
-            if layers.length < staging.schedule.chunks.size or not self._parts(layers).inside:
+            if not self._fit_on_stages(layers, staging):
                 return math.inf  # the pipeline would refuse them
             return round(self.of_stages(layers, staging).max(), 2)
 
         return min(lists, key=cost)
+
+    def suits_stages(self, layers: Repeated, staging: Staging) -> bool:
+        """Returns whether the stages should get these `layers`, rather than unequal pieces."""
+        if not self._fit_on_stages(layers, staging):
+            return False
+        busiest = self.of_stages(layers, staging).max()
+        if busiest <= self._limit(layers, staging.schedule) or not staging.may_differ:
+            return True
+        return self._busiest_with_pieces(staging.schedule) > PIECES_PAY * busiest
+
+    def _fit_on_stages(self, layers: Repeated, staging: Staging) -> bool:
+        are_enough = layers.length >= staging.schedule.chunks.size
+        return are_enough and bool(self._parts(layers).inside) and self._run_in_order(layers)
+
+    def _run_in_order(self, layers: Repeated) -> bool:
+        """Returns whether no layer follows a later one, unlike in a gradient inside of the loss."""
+        layer_of = self._layers_of_weights(layers)
+        latest: dict[Var, int] = {}
+        for equation in self._equations:
+            operands = _operands([equation])
+            before = max((latest.get(operand, -1) for operand in operands), default=-1)
+            layer = max((layer_of[v] for v in operands if v in layer_of), default=before)
+            if layer < before:
+                return False
+            if equation.primitive.name == "scan" and layers.is_stacked and layer > before:
+                layer = layers.length - 1
+            latest.update(dict.fromkeys(equation.outvars, layer))
+        return True
+
+    def _limit(self, layers: Repeated, schedule: Schedule) -> float:
+        """Returns the share of the FLOPs from which the busiest stage counts as unbalanced."""
+        passes = _repeated(self._whole, Ticks(schedule)).max() / max(sum(self._whole), 1)
+        # The padding of equal blocks is no fault, but it leaves less room for other work.
+        return passes * max(
+            UNBALANCED / schedule.chunks.size, 1.15 * _chunk_share(layers, schedule)
+        )
 
     def on_stages(self, layers: Repeated, others: Sequence[Repeated], staging: Staging) -> Estimate:
         """Describes the busiest stage. A warning recommends one of the `others`, if that helps."""
@@ -151,8 +208,7 @@ class Work:
             f"the busiest of {schedule.stages} stages computes an estimated {busiest:.0%} of one "
             f"device's FLOPs, and the blocks of `{layers.name}` have {inside:.0%} of them"
         )
-        only_blocks = _repeated(self._whole, Ticks(schedule)).max() / total
-        limit = UNBALANCED * only_blocks * _chunk_share(layers, schedule)
+        limit = self._limit(layers, schedule)
         if busiest <= limit:
             return Estimate(line)
 
@@ -161,6 +217,9 @@ class Work:
         if best.leaves.isdisjoint(layers.leaves):
             share = self.of_stages(best, staging).max()
             fixes.append(f"try {setting('pipeline.blocks', best.name)} for {share:.0%}")
+        if not self.suits_stages(layers, staging):
+            share = self._busiest_with_pieces(schedule)
+            fixes.append(f"try {setting('pipeline.blocks', ANYWHERE)} for {share:.0%}")
         evenly = staging._replace(own_examples=1 / schedule.stages)
         if staging.own_examples and self.of_stages(layers, evenly).max() <= limit:
             fixes.append(f"try microbatches of a multiple of {schedule.stages} examples per device")
@@ -180,9 +239,7 @@ class Work:
         for equation in equations:
             work = work_of(equation)
             forward += work
-            if work and not self._varying.isdisjoint(equation.outvars):
-                factors = sum(operand in self._varying for operand in equation.invars)
-                backward += work * (2 if equation.primitive.name == "scan" else min(factors, 2))
+            backward += work * (num_passes(equation, self._varying) - 1)
         return _Passes(forward, backward)
 
     def _is_worth_sharing(self, layers: Repeated, schedule: Schedule) -> bool:
@@ -209,44 +266,85 @@ class Work:
         are_divisible = tokens > stages and tokens % stages == 0
         return are_divisible and bool(matmuls) and all(map(is_by_token, matmuls))
 
+    # Stages with unequal pieces ---------------------------------------------------------------
+
+    def pieces(self, schedule: Schedule) -> list[PieceShare]:
+        """Returns the pieces of the program. A step cuts it after the rewrites, nearly alike."""
+        program = self._program()
+        pieces = cut_into(program, schedule.chunks.size, self._weights[: self._num_trained])
+        names = dict(zip(self._weights, map(path_text, self.paths), strict=True))
+        widths = program.live_bytes()
+
+        def share_of(piece: Piece, stage: int) -> PieceShare:
+            portions = [*dict.fromkeys(piece.weights.values())]
+            held = sum(portion.bytes for portion in portions)
+            first = (names[w] + (f"[{rows.start}]" if rows else "") for w, rows in portions)
+            return PieceShare(
+                stage=stage,
+                first_weight=next(first, ""),
+                flops=float(piece.work / max(sum(each.work for each in pieces), 1)),
+                weights=held / max(sum(map(bytes_of, self._weights)), 1),
+                sent_bytes=int(widths[piece.equations.stop]),
+            )
+
+        return [*map(share_of, pieces, schedule.owners.tolist())]
+
+    def in_pieces(self, schedule: Schedule) -> dict[str, Estimate]:
+        """Describes the cuts and the busiest stage, by the names of their lines."""
+        if not schedule.skips_idle:
+            return {"work": Estimate("each stage computes every piece on this mesh")}
+        pieces = self.pieces(schedule)
+        busiest = np.bincount(schedule.owners, [piece.flops for piece in pieces]).max()
+        fullest = np.bincount(schedule.owners, [piece.weights for piece in pieces]).max()
+        starts = ", ".join(piece.first_weight or "no weight" for piece in pieces)
+        line = (
+            f"the busiest of {schedule.stages} stages computes an estimated {busiest:.0%} of one "
+            f"device's FLOPs, and the fullest uses {fullest:.0%} of the weights"
+        )
+        warning = ""
+        if busiest > UNBALANCED_PIECES / schedule.stages:
+            largest = max(self._program().bound, key=work_of)
+            warning = (
+                f"{line}; no cut divides the `{largest.primitive.name}` at "
+                f"{place_of(largest) or 'an unknown line'} more evenly: use "
+                f"{setting('mesh.data')} or {setting('mesh.fsdp')} in place of "
+                f"{setting('mesh.stage')}"
+            )
+        cuts = f"{len(pieces)} on {schedule.stages} stages, which begin at {starts}"
+        return {"pieces": Estimate(cuts), "work": Estimate(line, warning)}
+
+    def _busiest_with_pieces(self, schedule: Schedule) -> float:
+        return np.bincount(schedule.owners, [piece.flops for piece in self.pieces(schedule)]).max()
+
+    def _program(self) -> FlatProgram:
+        return FlatProgram(self._jaxpr, self._jaxpr.invars[len(self.paths) :], self._weights)
+
     # Remat --------------------------------------------------------------------------------------
 
+    def suits_remat(self, layers: Repeated) -> bool:
+        """Returns whether remat should run these `layers` in a scan, rather than cut anywhere."""
+        parts = self._parts(layers)
+        total = self._whole.forward
+        repeated = sum(self._passes(part).forward for part in parts) - total
+        is_large = self._passes(parts.inside).forward >= WORTH_A_SCAN * total
+        return is_large and repeated <= NEGLIGIBLE * total and self._run_in_order(layers)
+
     def with_remat(self, layers: Repeated | None) -> Estimate:
-        """Describes the share of the activations in checkpoints: the model's own, and those that a
-        cut at these `layers` adds. The logits and the loss do not count, as they may be chunked."""
+        """Describes what remat covers. It leaves out the logits, which may be chunked."""
         network = needed_for(self._equations, _results(filter(work_of, self._equations)))
         network = [each for each in network if not self._varying.isdisjoint(each.outvars)]
-        sizes = dict(zip(map(id, network), _saved_bytes(network, self._data), strict=True))
+        sizes = dict(zip(map(id, network), saved_bytes(network, self._data), strict=True))
         if not any(sizes.values()):
             return Estimate()
-        # The copy of an equation in the flat program keeps its source.
-        sources = {id(source_of(equation)) for equation in _checkpointed(self._jaxpr)}
-        uncovered = [equation for equation in network if id(source_of(equation)) not in sources]
-        if layers is not None:
-            uncovered = _without(uncovered, self._checkpointed_by_cut(layers))
-        share = 1 - sum(sizes[id(equation)] for equation in uncovered) / sum(sizes.values())
-        line = f"remat covers an estimated {share:.0%} of the activations"
-        if share >= LITTLE_REMAT:
-            return Estimate(line)
-        example = self._example(uncovered, lambda equation: sizes[id(equation)])
+        if layers is None:
+            count = len(segments_of(self._program(), copies=1, ends_loss=True))
+            pieces = "1 piece" if count == 1 else f"about {count} pieces"
+            return Estimate(f"remat covers the whole program, in {pieces}")
+        inside = sum(sizes.get(id(equation), 0) for equation in self._parts(layers).inside)
         return Estimate(
-            line,
-            f"{line}, because it reaches only lists of equal blocks: put `jax.checkpoint` around "
-            f"each other layer{example}, or use more {setting('optimizer.microbatches')}",
+            f"remat covers an estimated {inside / sum(sizes.values()):.0%} of the activations in "
+            f"the blocks of `{layers.name}`, and further layers in pieces"
         )
-
-    def _checkpointed_by_cut(self, layers: Repeated) -> Iterator[JaxprEqn]:
-        """Yields the equations of the `layers`, and those of the `FurtherLayers`."""
-        yield from self._parts(layers).inside
-        shared = sorted({*range(self._num_trained)} - layers.leaves)
-        paths = [self.paths[number] for number in shared]
-        for further in outer_lists(paths, [self.shapes[number] for number in shared]):
-            yield from self._parts(further.renumbered(dict(enumerate(shared)))).inside
-        weights = {self._weights[number] for number in shared}
-        for equation in self._equations:
-            is_scan = equation.primitive.name == "scan"
-            if is_scan and not weights.isdisjoint(scan_inputs(equation, equation.invars).stacks):
-                yield equation
 
     # The parts of the program -------------------------------------------------------------------
 
@@ -333,51 +431,6 @@ def _repeated(
 def _chunk_share(layers: Repeated, schedule: Schedule) -> float:
     """Returns the share of the `layers` in one chunk, with its padding."""
     return math.ceil(layers.length / schedule.chunks.size) / layers.length
-
-
-def _saved_bytes(equations: list[JaxprEqn], data: set[Var]) -> Iterator[int]:
-    """Yields what each equation saves for the backward pass: its operands among the `data`, unless
-    it is linear in them. An array counts for its first reader."""
-    counted: set[Var] = set()
-    for equation in equations:
-        operands = {*_operands([equation])}
-        if bodies := bodies_of(equation, ("scan", "cond", "shard_map", *CALLS, *CUSTOM)):
-            yield max(body.times * _saved_in_body(equation, body, data) for body in bodies)
-        elif is_linear(equation, data, zeros=operands):  # a bias saves nothing either
-            yield 0
-        else:
-            arrays = [shape_of(array) for array in (operands & data) - counted if shape(array)]
-            counted |= operands
-            yield sum(array.size * array.dtype.itemsize for array in arrays)
-
-
-def _saved_in_body(equation: JaxprEqn, body: Body, data: set[Var]) -> int:
-    pairs = zip(body.jaxpr.invars, body.inputs(equation.invars), strict=True)
-    inputs = [inner for inner, outer in pairs if outer in data]
-    equations = _downstream(_flat(body.jaxpr).equations, inputs)
-    return sum(_saved_bytes(equations, {*inputs, *_results(equations)}))
-
-
-def _flat(jaxpr: Jaxpr) -> Traced:
-    """Returns what the outputs of a program need, without the user's calls and without literals."""
-    nested = Traced([], [], [], jaxpr.eqns, jaxpr.outvars, constants={}, result=None)
-    flat = opened(nested, CALLS)
-    equations = []
-    for equation in needed_for(flat.equations, flat.outputs):
-        operands = (atom if isinstance(atom, Var) else Var(atom.aval) for atom in equation.invars)
-        equations.append(equation.replace(invars=[*operands]))
-    return replace(flat, equations=equations)
-
-
-def _checkpointed(jaxpr: Jaxpr) -> Iterator[JaxprEqn]:
-    """Yields the equations in a `jax.checkpoint`, and the scans around one."""
-    for equation in equations_of(jaxpr):
-        name = equation.primitive.name
-        if name == "remat2":
-            yield from equations_of(equation.params["jaxpr"])
-            yield equation
-        elif name == "scan" and any(_checkpointed(equation.params["jaxpr"])):
-            yield equation
 
 
 def _downstream(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> list[JaxprEqn]:

@@ -91,6 +91,23 @@ def placed_like(arrays: Tree, abstract: Tree) -> Tree:
     )
 
 
+def whole_on_stages(weights: Tree, stored: Tree) -> Tree:
+    """Returns `weights` that are gathered over `stage`, for work outside of a pipeline. XLA would
+    else split that work like the abstract `stored` weights, and send activations."""
+    specs = {path: like.sharding.spec for path, like in jax.tree.leaves_with_path(stored)}
+    gathered_axes = {"stage", "fsdp"} if are_whole() else {"stage"}
+
+    def gathered(path: KeyPath, weight: jax.Array) -> jax.Array:
+        entries = [*map(axes_of_dimension, specs.get(path, ()))]
+        if not isinstance(weight, jax.Array) or not any("stage" in axes for axes in entries):
+            return weight
+        return constrain(
+            weight, *(tuple(a for a in axes if a not in gathered_axes) for axes in entries)
+        )
+
+    return jax.tree.map_with_path(gathered, weights)
+
+
 def gather_once(parameters: Tree, stored: Tree, shards: Tree, keeps_dtypes: bool) -> Tree:
     """Returns `parameters`, which are placed like the abstract `stored` ones, gathered over `fsdp`.
     They are sent in the dtypes of the abstract `shards`, and converted back unless it

@@ -272,13 +272,24 @@ def _spec_with_stages(
         leading[layer_dimension] = "layers"
         return partition_spec((*leading, *names), shape, mesh)
 
-    # The layers do not divide, so each stage stores a part of every layer. A size of 1 keeps
-    # `stage` away from the leading dimensions, and from the one that `fsdp` splits.
+    # The layers do not divide, so each stage stores a part of every layer.
     spec = partition_spec((*leading, *names), shape, mesh)
-    sizes = [
-        1 if dimension < num_leading or "fsdp" in axes_of_dimension(entry) else size
-        for dimension, (entry, size) in enumerate(zip(spec, shape, strict=True))
-    ]
+    return _over_stages(spec, [*[1] * num_leading, *shape[num_leading:]], mesh)
+
+
+def over_stages(sharding: NamedSharding, shape: Sequence[int]) -> NamedSharding:
+    """Returns a `sharding` with which each stage stores a part of an array, if it divides."""
+    if "stage" in axes_of_spec(sharding.spec):
+        return sharding
+    return sharding.update(spec=_over_stages(sharding.spec, shape, sharding.mesh))
+
+
+def _over_stages(
+    spec: PartitionSpec, shape: Sequence[int], mesh: Mesh | AbstractMesh
+) -> PartitionSpec:
+    # A size of 1 keeps `stage` away from the dimension that `fsdp` splits.
+    pairs = zip(spec, shape, strict=True)
+    sizes = [1 if "fsdp" in axes_of_dimension(entry) else size for entry, size in pairs]
     return spread(tuple(spec), sizes, ["stage"], mesh)
 
 

@@ -27,6 +27,7 @@ from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import abstract_module, with_sharding
 from research.models.wrapping.pipeline_stages import large_lists, repeated_blocks, user_class
 from research.models.wrapping.tracing import Trace, trace_of
+from research.parallel.pipelines.pieces import ANYWHERE
 from research.parallel.spmd.layout import Axes, path_text
 from research.parallel.weight_rules.derived_rules import (
     Unplaced,
@@ -48,7 +49,7 @@ def with_derived_settings(
 ) -> tuple[Experiment, str]:
     """Returns `experiment` with all that its `computing_model` lacks, and the added options.
 
-    Raises UserError if the model has no blocks, several candidates for a scan, or no useful split.
+    Raises UserError if the model has not just one list for a scan, or no useful split.
     """
     sharding, pipeline, options = experiment.sharding, experiment.pipeline, list[str]()
     has_rules = sharding.rules or sharding.axes
@@ -67,10 +68,12 @@ def with_derived_settings(
     trace = cache(partial(_trace, module, loss, specification, mesh))
     with located(user_class(module)):
         if lacks_blocks and not find_blocks(module):
-            option = "--compute.remat" if experiment.compute.remat else "--compute.scan"
-            blocks, *others = _candidates(module, "--mesh.stage" if is_staged else option)
-            if is_staged and others:
-                blocks = _best_for_stages(experiment, module, trace(), loss, mesh)
+            if is_staged:
+                blocks = _for_stages(experiment, module, trace(), loss, mesh)
+            elif experiment.compute.remat:
+                blocks = _for_remat(module, trace(), experiment.compute)
+            else:
+                blocks = _for_scan(module)
             pipeline = replace(pipeline, blocks=blocks)
             options += ["--pipeline.blocks", blocks]
         if derives_rules and (rules := _rules(module, trace(), mesh)):
@@ -79,24 +82,30 @@ def with_derived_settings(
     return replace(experiment, sharding=sharding, pipeline=pipeline), shlex.join(options)
 
 
-def _candidates(module: nnx.Module, option: str) -> list[str]:
-    """Returns the names of the lists of blocks, largest first."""
+def _for_scan(module: nnx.Module) -> str:
     found = repeated_blocks(module)
     if not found:
         raise UserError(
-            f"{option} needs repeated blocks with equal parameters, and this model has no such "
-            f"list: name the blocks with --pipeline.blocks, or leave out {option}"
+            "--compute.scan needs repeated blocks with equal parameters, and this model has no "
+            "such list: name the blocks with --pipeline.blocks, or leave out --compute.scan"
         )
-    if len(found) > 1 and option == "--compute.scan":  # remat reaches all lists
+    if len(found) > 1:
         shares = ", ".join(f"{name} ({share:.0%} of the weights)" for name, share in found.items())
         raise UserError(
-            f"{option} takes one list of repeated blocks, but this model has {shares}: choose one "
-            "with --pipeline.blocks"
+            f"--compute.scan takes one list of repeated blocks, but this model has {shares}: "
+            "choose one with --pipeline.blocks"
         )
-    return [*found]
+    return next(iter(found))
 
 
-def _best_for_stages(
+def _for_remat(module: nnx.Module, trace: Trace, compute: ComputeConfig) -> str:
+    work = trace.work()
+    lists = large_lists(module, work.paths)
+    wants_scan = compute.scan or compute.remat == "none"
+    return lists[0].name if lists and (wants_scan or work.suits_remat(lists[0])) else ANYWHERE
+
+
+def _for_stages(
     experiment: Experiment, module: nnx.Module, trace: Trace, loss: Objective, mesh: Mesh
 ) -> str:
     config = experiment.pipeline.on(mesh.devices.flat[0].platform)
@@ -104,7 +113,9 @@ def _best_for_stages(
     is_separable = isinstance(loss, Loss) and not loss.needs_whole_batch
     staging = staging_of(trace, schedule, mesh, experiment.data.batch, is_separable)
     work = trace.work()
-    return work.best_for_stages(large_lists(module, work.paths), staging).name
+    lists = large_lists(module, work.paths)
+    best = work.best_for_stages(lists, staging) if lists else None
+    return best.name if best and work.suits_stages(best, staging) else ANYWHERE
 
 
 def _trace(module: nnx.Module, loss: Objective, specification: Specification, mesh: Mesh) -> Trace:

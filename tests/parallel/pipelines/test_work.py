@@ -92,7 +92,7 @@ def test_the_best_list_is_chosen_and_another_gets_a_warning_also_with_fsdp(capsy
     assert capsys.readouterr().err == ""
     research.shard(translation, WEIGHTS, X, blocks="decoder", **options)
     assert 'that of encoder.0: try blocks="encoder" for 27%' in capsys.readouterr().err
-    research.shard(chain, WEIGHTS, X[:32], **options)
+    research.shard(chain, WEIGHTS, X[:32], blocks="encoder", **options)
     assert "microbatches of a multiple of 4 examples" in capsys.readouterr().err
 
 
@@ -104,16 +104,13 @@ def test_a_step_warns_if_its_stages_cannot_share_the_rest(capsys):
     assert "the busiest of 4 stages" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("has_checkpoint", [False, True])
-def test_remat_warns_by_activations_and_its_advice_helps(has_checkpoint, capsys):
+def test_remat_tells_the_share_of_the_activations_in_its_blocks():
     def loss(weights, x):
-        stem = jax.checkpoint(looped) if has_checkpoint else looped
-        return chain(weights, stem([weights["stem"]], x).mean(1))
+        return chain(weights, looped([weights["stem"]], x).mean(1))
 
     x = np.ones((8, 32, 16), "f4")
     weights = WEIGHTS | {"stem": MATRIX}
-    sharded = research.shard(loss, weights, x, mesh={"fsdp": 2}, remat=True)
+    sharded = research.shard(loss, weights, x, mesh={"fsdp": 2}, remat=True, blocks="decoder")
     # A layer saves the inputs of its matmul and its tanh: the stem for 32 tokens, others for one.
-    # The last tanh of the decoder counts as the loss, and that of the encoder as outside.
-    assert estimate(sharded, "memory") == (14 + 64 * has_checkpoint) / (15 + 64)
-    assert ("such as that of stem" in capsys.readouterr().err) != has_checkpoint
+    # The last tanh of the decoder counts as the loss.
+    assert estimate(sharded, "memory") == 7 / (15 + 64)

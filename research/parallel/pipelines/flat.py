@@ -1,0 +1,192 @@
+"""Any traced program as one sequence of equations, which can be cut between any two of them.
+
+    mask = tokens > 0           free     each piece that reads it computes it
+    a = conv(x, w0)             bound    place 1 follows it: a is live
+    b = conv(pool(a), w1)       bound    place 2: a and b are live
+    y = join(a, b) * mask       bound
+
+A *bound* equation runs once. A *place* is the number of bound equations before a cut, and a *piece*
+has those between two places. Every cut is exact, so its place decides only the cost.
+`recomputation.py` chooses places for remat, and `pieces.py` for pipeline stages. Alpa cuts programs
+in a similar way (Zheng et al. 2022, arXiv:2201.12023).
+"""
+
+from collections.abc import Callable, Container, Iterable, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from typing import cast
+
+import jax
+import numpy as np
+from jax.extend.core import Jaxpr, JaxprEqn, Var
+
+from research.base import Tree
+from research.parallel.dimensions.rules import Atom
+from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.primitives import PLAIN_CALLS
+from research.parallel.jaxprs.rewriting import has_custom_gradient, shape_of
+from research.parallel.jaxprs.side_effects import with_effects
+from research.parallel.microbatches.phases import work_of
+from research.parallel.microbatches.tracing import Traced, opened
+from research.parallel.pipelines.graph import evaluate
+
+MAX_PLACES = 512
+"""Number of places among which a search chooses. Its time is quadratic in them."""
+
+
+class FlatProgram:
+    """The equations of a `jaxpr` that its outputs need, without the user's calls.
+
+    Some of its inputs or constants are `data`, `weights` and `buffers`. Only a program that will
+    be evaluated needs the values of its `constants`.
+    """
+
+    def __init__(
+        self,
+        jaxpr: Jaxpr,
+        data: Iterable[Var],
+        weights: Iterable[Var],
+        constants: Sequence[Tree] = (),
+        buffers: Iterable[Var] = (),
+    ):
+        self._jaxpr = jaxpr
+        self._data = {*data}
+        self._buffers = {*buffers}
+        self.weights = {*weights}
+        self._traced = flattened(jaxpr, PLAIN_CALLS, constants)
+        self.outputs = cast(list[Var], self._traced.outputs)
+        self._sort()
+
+    def rewrite(self, replacement: Callable[[JaxprEqn], list[JaxprEqn]]) -> None:
+        """Replaces each equation by some that have the same results."""
+        equations = [new for old in self._traced.equations for new in replacement(old)]
+        self._traced = _without_literals(replace(self._traced, equations=equations))
+        self._sort()
+
+    def _sort(self) -> None:
+        self.free: list[JaxprEqn] = []
+        self.of_data = {*self._data}
+        """The values that depend on the data."""
+        self.of_weights = {*self.weights}
+        """The values that depend on the weights, and not on the data."""
+        bound = []
+        binding = {*self._buffers}
+        for equation in self._traced.equations:
+            reads_data = reads(equation, self.of_data)
+            reads_weights = reads(equation, self.of_weights)
+            if reads_data:
+                self.of_data.update(equation.outvars)
+            elif reads_weights:
+                self.of_weights.update(equation.outvars)
+            if reads(equation, binding) or (reads_data and reads_weights) or _runs_once(equation):
+                binding.update(equation.outvars)
+                bound.append(equation)
+            else:
+                self.free.append(equation)
+        self.bound = _beside_their_readers(bound, self.of_data)
+        self.made_at = {v: n for n, equation in enumerate(self.bound) for v in equation.outvars}
+        """The number of the bound equation that computes each of their results."""
+        self.last_read = {v: n for n, each in enumerate(self.bound) for v in variables(each.invars)}
+
+    def live_at(self, place: int) -> list[Var]:
+        """Returns the values that cross a cut."""
+        return [v for v, made in self.made_at.items() if made < place <= self.last_read.get(v, -1)]
+
+    def live_bytes(self) -> np.ndarray:
+        """Returns the size of the values that cross a cut at each place."""
+        changes = np.zeros(len(self.bound) + 1)
+        for variable, made in self.made_at.items():
+            changes[made + 1] += bytes_of(variable)
+            changes[self.last_read.get(variable, made) + 1] -= bytes_of(variable)
+        return np.cumsum(changes)
+
+    def narrow_places(self, piece: range, widths: np.ndarray) -> np.ndarray:
+        """Returns both ends of a `piece`, and the narrowest place between each two of its matmuls.
+
+        Of equal `widths`, the first wins. Remat then need not repeat the matmul before it.
+        """
+        anchors = [number for number in piece if work_of(self.bound[number])] or [*piece]
+        stride = len(anchors) // MAX_PLACES + 1
+        gaps = pairwise(anchor + 1 for anchor in anchors[::stride])
+        inner = (start + int(np.argmin(widths[start:stop])) for start, stop in gaps)
+        return np.array([piece.start, *inner, piece.stop])
+
+    def equations_of(
+        self, piece: range, outputs: Iterable[Var], known: Container[Var] = ()
+    ) -> list[JaxprEqn]:
+        """Returns the equations of a `piece`, after the free ones that they and `outputs` need."""
+        bound = self.bound[piece.start : piece.stop]
+        needed = {*outputs, *(v for equation in bound for v in variables(equation.invars))}
+        free = []
+        for equation in reversed(self.free):
+            if any(result in needed and result not in known for result in equation.outvars):
+                needed.update(variables(equation.invars))
+                free.append(equation)
+        return [*reversed(free), *bound]
+
+    def evaluate(
+        self, piece: range, known: dict[Var, jax.Array], outputs: Sequence[Var]
+    ) -> list[jax.Array]:
+        """Runs a `piece`, given the inputs and the live values that it reads."""
+        equations = self.equations_of(piece, outputs, known)
+        return evaluate(self._jaxpr, equations, self._traced.constants | known, outputs)
+
+
+def flattened(jaxpr: Jaxpr, calls: Sequence[str], constants: Sequence[Tree] = ()) -> Traced:
+    """Returns what the outputs and the effects of a program need, without `calls` and literals."""
+    values = dict(zip(jaxpr.constvars, constants, strict=False))
+    flat = opened(Traced([], [], [], jaxpr.eqns, jaxpr.outvars, values, result=None), calls)
+    needed = {*variables(flat.outputs)}
+    kept = []
+    for equation in reversed(flat.equations):
+        if not needed.isdisjoint(equation.outvars) or any(with_effects([equation])):
+            needed.update(variables(equation.invars))
+            kept.append(equation)
+    return _without_literals(replace(flat, equations=kept[::-1]))
+
+
+def _without_literals(traced: Traced) -> Traced:
+    constants = dict(traced.constants)
+
+    def as_variable(atom: Atom) -> Atom:
+        if isinstance(atom, Var):
+            return atom
+        variable = Var(atom.aval)
+        constants[variable] = atom.val
+        return variable
+
+    equations = [each.replace(invars=[*map(as_variable, each.invars)]) for each in traced.equations]
+    outputs = [*map(as_variable, traced.outputs)]
+    return replace(traced, equations=equations, outputs=outputs, constants=constants)
+
+
+def _runs_once(equation: JaxprEqn) -> bool:
+    """A user's `custom_vjp` need not be linear in its cotangent, so pieces cannot share it."""
+    return work_of(equation) > 0 or has_custom_gradient(equation) or any(with_effects([equation]))
+
+
+def _beside_their_readers(equations: list[JaxprEqn], of_data: set[Var]) -> list[JaxprEqn]:
+    """Moves the work on weights to its first reader. LoRA may merge all adapters at the start, and
+    the merged weights would then cross every cut."""
+    first_reader: dict[Var, int] = {}
+    positions = [*range(len(equations))]
+    for number, equation in reversed([*enumerate(equations)]):
+        if not reads(equation, of_data) and not equation.effects:
+            readers = (first_reader[v] for v in equation.outvars if v in first_reader)
+            positions[number] = min(readers, default=number)
+        for operand in variables(equation.invars):
+            first_reader[operand] = min(
+                first_reader.get(operand, len(equations)), positions[number]
+            )
+    return [equations[number] for number in np.argsort(positions, kind="stable")]
+
+
+def reads(equation: JaxprEqn, values: Container[Var]) -> bool:
+    """Returns whether an equation without literals has one of these `values` as an operand."""
+    return any(operand in values for operand in equation.invars)
+
+
+def bytes_of(variable: Var) -> int:
+    """Returns the size of a value."""
+    array = shape_of(variable)
+    return array.size * array.dtype.itemsize

@@ -1,0 +1,175 @@
+"""Programs without one list of equal blocks get remat and stages, with plain JAX's gradients."""
+
+from functools import partial
+from itertools import pairwise
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import research
+from research.hosts.group.log import warn_once
+from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.pipelines.recomputation import Remat, with_remat
+
+RANDOM = np.random.default_rng(0)
+exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
+
+
+@pytest.fixture(autouse=True)
+def new_warnings():
+    warn_once.cache_clear()
+
+
+def normal(*shape):
+    return (RANDOM.normal(size=shape) / 4).astype("f4")
+
+
+def unet(weights, x, key):
+    convolve = partial(
+        jax.lax.conv_general_dilated,
+        window_strides=(1,),
+        padding="SAME",
+        dimension_numbers=("NWC", "WIO", "NWC"),
+    )
+    noise = jax.random.normal(key, x.shape)
+    skip = jnp.tanh(convolve(x + noise, weights["down"]) * weights["gain"])
+    low = jnp.tanh(convolve(skip[:, ::2], weights["middle"]))
+    high = jnp.tanh(convolve(low, weights["up"])).repeat(2, 1)
+    y = convolve(jnp.concatenate([high, skip], -1), weights["out"]) * weights["gain"]
+    # The root has no finite derivative at 0, and gets no cotangent.
+    return ((y - noise) ** 2).mean(), (jnp.sqrt(0 * skip) + high).mean((1, 2))
+
+
+def through(stack, x, memory=0.0, reverse=False):
+    def layer(x, w):
+        return x + jnp.tanh((x + memory) @ w["up"]) @ w["down"], x.mean((1, 2))
+
+    return jax.lax.scan(layer, x, stack, reverse=reverse)
+
+
+def translation(weights, tokens, encoder):
+    x = weights["table"][tokens]
+    memory, _ = through(encoder, x)
+    y, means = through(weights["decoder"], x, memory, reverse=True)
+    return jax.nn.logsumexp(y @ weights["table"].T, -1).mean(), means
+
+
+def energy(weights, x):
+    for w in weights:
+        x = jnp.tanh(x @ w)
+    return (x**2).sum()
+
+
+def forces(weights, x):
+    return (jax.grad(energy, 1)(weights, x) ** 2).mean(), ()
+
+
+def stack(layers, hidden):
+    return {"up": normal(layers, 8, hidden), "down": normal(layers, hidden, 8)}
+
+
+KERNELS = {"down": (3, 8, 8), "middle": (3, 8, 16), "up": (3, 16, 8), "out": (1, 16, 8)}
+CALLS = {
+    unet: (
+        {name: normal(*shape) for name, shape in KERNELS.items()} | {"gain": np.float32(1.5)},
+        normal(16, 8, 8),
+        np.uint32([0, 1]),
+    ),
+    translation: (
+        {"table": normal(12, 8), "decoder": stack(5, 16)},
+        RANDOM.integers(0, 12, (16, 6)),
+        stack(3, 32),
+    ),
+    forces: ([normal(8, 8) for _ in range(4)], normal(16, 8)),
+}
+
+
+def assert_close(actual, expected):
+    jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-5), actual, expected)
+
+
+@pytest.mark.parametrize(
+    ("loss", "mesh", "options"),
+    [
+        (unet, {"stage": 4, "data": 2}, {}),
+        (translation, {"stage": 2, "fsdp": 2, "tensor": 2}, {"blocks": "*"}),
+        (forces, {"stage": 2}, {"schedule": "zb-v", "remat": True}),
+        exhaustive(unet, {"stage": 2, "fsdp": 2}, {"schedule": "interleaved"}),
+        exhaustive(unet, {"stage": 2, "fsdp": 2}, {"zero": 1, "recompute": True}),
+        exhaustive(translation, {"stage": 2, "fsdp": 2}, {"blocks": "*", "remat": True}),
+        exhaustive(translation, {"stage": 2, "tensor": 2}, {"blocks": "*", "schedule": "zb-h1"}),
+        exhaustive(translation, {"fsdp": 2}, {"blocks": "*", "remat": True}),
+        exhaustive(unet, {"fsdp": 2}, {"remat": "dots", "microbatches": 2}),
+    ],
+)
+def test_pieces_have_the_results_of_plain_jax(loss, mesh, options, capsys):
+    call = CALLS[loss]
+    sharded = research.shard(loss, *call, mesh=mesh, has_aux=True, **options)
+    expected = jax.jit(jax.value_and_grad(loss, has_aux=True))(*call)
+    assert_close(sharded.value_and_grad(*call), expected)
+    if loss is forces:
+        assert_close(sharded(*call), expected[0])
+    assert "pieces" in repr(sharded)
+    assert capsys.readouterr().err == ""
+
+
+def test_an_unchecked_step_tells_its_factor_and_is_right(capsys):
+    call = CALLS[forces]
+    sharded = research.shard(forces, *call, mesh={"stage": 2, "fsdp": 2}, has_aux=True)
+    expected = jax.jit(jax.value_and_grad(forces, has_aux=True))(*call)
+    assert_close(jax.jit(sharded.value_and_grad)(*call), expected)
+    assert "every piece, 2 times its share" in capsys.readouterr().err
+
+
+def test_stages_divide_the_flops_and_the_stored_weights():
+    weights = [normal(a, b) for a, b in pairwise([16, 32, 8, 32, 8, 64, 4, 64])]
+    x = normal(16, 16)
+    sharded = research.shard(energy, weights, x, mesh={"stage": 4})
+    # In units of 256 multiplications and three passes, the layers cost 4/3, 1, 1, 1, 2, 1 and 1.
+    assert "begin at 0, 2, 4, 5" in repr(sharded)
+    assert "an estimated 28% of one device's FLOPs" in repr(sharded)
+    assert research.inspect(sharded.jit(sharded.value_and_grad), weights, x).flops == pytest.approx(
+        2 * 256 * 25
+    )
+    assert all(w.addressable_data(0).size == w.size // 4 for w in sharded.place(weights))
+
+
+def test_a_program_that_cannot_be_balanced_is_told_its_share(capsys):
+    research.shard(energy, [normal(8, 8)], normal(8, 8), mesh={"stage": 2})
+    warning = capsys.readouterr().err
+    assert "100% of one device's FLOPs" in warning
+    assert 'use mesh["data"]' in warning
+
+
+def saved_values(function, weights, x):
+    residuals = jax.eval_shape(lambda w: jax.vjp(lambda w: function(w, x), w)[1], weights)
+    return sum(array.size for array in jax.tree.leaves(residuals) if len(x) in array.shape)
+
+
+def recomputed(loss, weights, x):
+    return with_remat(partial(loss, weights, x), x, Remat(REMAT_POLICIES["full"]))
+
+
+def test_remat_saves_only_the_narrow_values_between_blocks():
+    widths = [2, 64, 3, 64, 4, 64, 5, 64, 1]
+    weights = [normal(a, b) for a, b in pairwise(widths)]
+    assert saved_values(partial(recomputed, energy), weights, jnp.ones((7, 2))) == 7 * 14
+
+
+def test_remat_saves_one_input_for_each_iteration_of_a_scan():
+    def loss(weights, x):
+        return through(weights, x)[0].sum()
+
+    x = jnp.ones((7, 2, 8))
+    assert saved_values(partial(recomputed, loss), stack(30, 16), x) == 30 * x.size
+
+
+def test_adapters_that_are_merged_at_the_start_cross_no_cut():
+    def loss(adapters, x):
+        return energy([a @ b for a, b in adapters], x)
+
+    adapters = [(normal(a, 2), normal(2, b)) for a, b in pairwise([8, 16, 12, 20, 4])]
+    sharded = research.shard(loss, adapters, normal(64, 8), mesh={"stage": 2})
+    assert "begin at 0.0, 2.0" in repr(sharded)
