@@ -237,8 +237,14 @@ class Experiment:
 
     independent_examples: bool | None = None
     """Whether the objective of a batch is the sum of those of its single examples. DP-SGD needs
-    that. With False, it sees each microbatch whole (None: a loss is tested, and an objective counts
-    as False, but gets no microbatches)."""
+    that. With False, it sees each microbatch whole (None: it sees the whole batch, also with
+    microbatches and stages)."""
+
+    loss_by_microbatch: bool = field(
+        default=False, kw_only=True, metadata={IF_ABSENT: lambda old: bool(old.get("loss"))}
+    )
+    """Whether a loss that may compare examples gets one microbatch at a time, as in runs of
+    versions up to 0.9."""
 
     after_step: Callable[..., Any] | None = None
     """Function of the module and a context that changes the module after each update."""
@@ -381,19 +387,6 @@ class Experiment:
                 "objectives that take turns are not implemented for --algorithm "
                 f"{option_name(self.algorithm)}: use synchronous, deep-ensemble or diloco"
             )
-        if self.independent_examples is not None or self.objective is None:
-            return
-        parts = {
-            "--optimizer.microbatches": getattr(self.optimizer, "microbatches", 1),
-            "--mesh.stage": self.mesh.stage,
-        }
-        for option, count in parts.items():
-            if count > 1:
-                raise UserError(
-                    f"{option} {count} divides each batch, which changes an objective that "
-                    f"compares examples: use {option} 1, or state --independent-examples True if "
-                    "it does not, or False to compare those of each microbatch"
-                )
 
     def to_json(self) -> dict[str, Any]:
         """Returns the experiment in a form for the json module."""

@@ -89,6 +89,7 @@ class Setup(NamedTuple):
     """Batch sizes that follow `batch_size`, as pairs of a first step and a size."""
     independent_examples: bool | None = None
     """The user's statement about the examples of a batch, if there is one."""
+    loss_by_microbatch: bool = False
 
     def learning_rate_schedule(self) -> optax.Schedule:
         """Returns the optimizer's learning rate by step. Raises UserError if it is not known."""
@@ -140,6 +141,7 @@ class Setup(NamedTuple):
         )
         learner.inputs, learner.batch_size = inputs, self.batch_size
         learner.analysis.independent_examples = self.independent_examples
+        learner.loss_by_microbatch = self.loss_by_microbatch
         if outside and is_schedule_free(learner.abstract_state.optimizer):
             raise UserError(
                 "a schedule-free optimizer evaluates other parameters than it trains, and this "
@@ -581,7 +583,7 @@ class Training:
         layout, learner = self.evaluation_layout, self.functions.single
         if layout.count <= self.rows_at_once or learner.loss.compares_examples:
             return layout
-        if learner.evaluates_microbatches:
+        if learner.evaluates_microbatches or learner.loss.is_unproven:
             return layout
         devices = layout.count // layout.sharding.shard_shape((layout.count,))[0]
         if self.setup.mesh.shape["stage"] > 1:  # a pipeline divides each part again
@@ -603,7 +605,7 @@ class Training:
         learner = self.functions.single
         if learner.has_own_objective and "weights" not in learner.specification.batch(1):
             batches = map(_without_weights, batches)
-        if not (rest and (learner.has_own_objective or self.setup.loss.needs_whole_batch)):
+        if not (rest and (learner.has_own_objective or self.setup.loss.may_compare_examples)):
             yield from map(place, batches)
             return
         yield from map(place, itertools.islice(batches, whole))

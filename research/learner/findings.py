@@ -78,6 +78,7 @@ def check_module(learner: Learner) -> None:
     with errors_as_warnings("the modes of the model were not checked"):
         for doubt in doubts_about_modes(learner):
             warn_once(f"{doubt} ({confirmation})")
+    _warn_of_statistics(learner)
     if learner.structure.is_model and not learner.has_own_objective:
         return
     check_collectives(learner.shapes, learner.traits.axis_names)
@@ -94,6 +95,16 @@ def check_module(learner: Learner) -> None:
             f"a call of {modes.name_of(learner.shapes)} assigns to {writes[0]}, but only the "
             "optimizer and `after_step` change an nnx.Param: move this assignment to `after_step`, "
             "or make it an nnx.Variable"
+        )
+
+
+def _warn_of_statistics(learner: Learner) -> None:
+    is_open = learner.analysis.independent_examples is None and learner.loss.may_compare_examples
+    if is_open and learner.microbatches > 1 and learner.has_batch_statistics:
+        warn_once(
+            f"the model updates statistics in each microbatch, so {learner.loss.name} also gets "
+            "one microbatch at a time, although it may compare examples: state "
+            "--independent-examples True or False, or use --optimizer.microbatches 1"
         )
 
 
@@ -371,7 +382,7 @@ def _loss(learner: Learner) -> str:
     if not isinstance(loss, FunctionLoss):
         return ""
     if loss.is_unproven:
-        return f"{loss.name} counts as a sum over single examples, without a proof"
+        return f"{loss.name} is no proven sum over single examples"
     if not loss.needs_whole_batch:
         return f"{loss.name} is a sum over single examples"
     reason = "compares examples" if loss.compares_examples else "uses outputs of the whole batch"
@@ -417,6 +428,8 @@ def _after_step(learner: Learner) -> str:
 def _microbatches(learner: Learner) -> str:
     if learner.microbatches == 1:
         return ""
+    if learner.sees_whole_batch:
+        return f"{learner.loss.name} sees the whole batch, in {learner.microbatches} microbatches"
     if learner.loss.compares_examples:
         return (
             f"{learner.loss.name} compares only the examples within each of {learner.microbatches} "

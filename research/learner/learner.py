@@ -50,6 +50,7 @@ from research.learner.placed_model import ModelConfig, PlacedModel, shardings_of
 from research.learner.rewrites import notes_of, rewrite_settings
 from research.learner.state import Batch, Gradient, StepMetrics, Sums, TrainState
 from research.learner.traits import Traits
+from research.learner.whole_batch import WholeBatch
 from research.losses import CrossEntropy, Loss, Objective, Totals
 from research.losses.cross_entropy import num_chunks
 from research.losses.loss import divisor, mean_loss
@@ -91,6 +92,8 @@ class Learner(PlacedModel):
 
     batch_size: int | None = None
     """Number of examples in a step, if it is known."""
+    loss_by_microbatch: bool = False
+    """See `Experiment.loss_by_microbatch`."""
 
     def __init__(
         self,
@@ -202,15 +205,15 @@ class Learner(PlacedModel):
     ) -> tuple[Tree, Sums, Tree]:
         rows = jnp.arange(num_rows(batch))
         keys = jax.vmap(lambda row: jax.random.fold_in(key, row))(rows)
-        batch = self._with_keys(batch, constrain(keys, "batch"), train=True)
+        keys = constrain(keys, "batch")
         division = self._division(len(rows))
-        on_stages = self._pipelined_gradient if self.pipeline else None
-        # The "gradient" of a float8 layer's scales is their new value.
-        parameters = parameters | self.structure.overwritten(buffers)
-        total, sums, buffers = summed_gradient(
-            self.objective, on_stages, division, parameters, buffers, batch
-        )
-        total, buffers = with_overwritten(total, buffers)
+        if self.sees_whole_batch:
+            division = replace(division, keeps_sent_dtypes=False, in_bucket=False)
+            step = WholeBatch(self, division, parameters, buffers, batch | {"keys": keys})
+            total, (sums, buffers) = step.gradient()
+        else:
+            batch = self._with_keys(batch, keys, train=True)
+            total, (sums, buffers) = self._sum_of_parts(division, parameters, buffers, batch)
         scale = 1 / divisor(sums.totals.targets)  # multiplication is faster than division
 
         def mean(gradient: jax.Array) -> jax.Array:
@@ -218,6 +221,27 @@ class Learner(PlacedModel):
             return scale * (gradient.conj() if jnp.iscomplexobj(gradient) else gradient)
 
         return jax.tree.map(mean, total), sums, buffers
+
+    def _sum_of_parts(
+        self, division: Division, parameters: Tree, buffers: Tree, batch: Batch
+    ) -> Gradient:
+        """Calls the objective for each microbatch, and adds the results."""
+        on_stages = self._pipelined_gradient if self.pipeline else None
+        # The "gradient" of a float8 layer's scales is their new value.
+        parameters = parameters | self.structure.overwritten(buffers)
+        total, sums, buffers = summed_gradient(
+            self.objective, on_stages, division, parameters, buffers, batch
+        )
+        total, buffers = with_overwritten(total, buffers)
+        return total, (sums, buffers)
+
+    @property
+    def sees_whole_batch(self) -> bool:
+        """Whether the proof divides the objective, so that microbatches do not change it."""
+        is_settled = self.analysis.independent_examples is not None or self.loss_by_microbatch
+        if self.microbatches == 1 or is_settled or not self.loss.may_compare_examples:
+            return False
+        return not self.has_batch_statistics
 
     def _division(self, rows: int) -> Division:
         """Returns how microbatches and devices divide a batch with this number of `rows`."""
@@ -411,7 +435,7 @@ class Learner(PlacedModel):
 
     def totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         """Returns the totals of an evaluation over `batch`."""
-        is_divisible = not (self.has_own_objective or self.loss.needs_whole_batch)
+        is_divisible = not (self.has_own_objective or self.loss.may_compare_examples)
         if self.pipeline is not None and is_divisible:
             if "keys" not in batch and (self.loss.uses_key or not self.structure.is_model):
                 batch = self._with_keys(batch, evaluation_keys(batch), train=False)
@@ -521,7 +545,7 @@ class Learner(PlacedModel):
     def divides_noise(self) -> bool:
         """Whether parts of a batch draw random numbers that the keys of examples do not give."""
         is_divided = self.pipeline is not None or self.microbatches > 1
-        return is_divided and self.analysis.has_shared_noise
+        return is_divided and not self.sees_whole_batch and self.analysis.has_shared_noise
 
     @cached_property
     def sent_shards(self) -> Tree:
@@ -581,7 +605,7 @@ class Learner(PlacedModel):
     @property
     def separates_examples(self) -> bool:
         """Whether a part of a batch can be computed without the others, with the same result."""
-        if self.loss.needs_whole_batch or self.has_batch_statistics:
+        if self.loss.may_compare_examples or self.has_batch_statistics:
             return False
         facts = self.analysis
         return not (facts.has_shared_noise or facts.maps_axes or facts.mixing(True))
@@ -589,7 +613,7 @@ class Learner(PlacedModel):
     @property
     def evaluates_microbatches(self) -> bool:
         """Whether an evaluation divides its batches as a pipeline does, because that matters."""
-        if self.microbatches == 1 or self.loss.needs_whole_batch:
+        if self.microbatches == 1 or self.loss.may_compare_examples:
             return False
         return all(map(self.analysis.mixing, (True, False)))
 

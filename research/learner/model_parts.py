@@ -44,13 +44,21 @@ from research.parallel.spmd.layout import path_text
 
 
 def with_cut_blocks(
-    structure: Structure, loss: Objective, shards: Tree, buffers: Tree, changes: Tree, train: bool
+    structure: Structure,
+    loss: Objective,
+    shards: Tree,
+    buffers: Tree,
+    changes: Tree,
+    train: bool,
+    cuts: bool = True,
 ) -> SummedFunction:
     """Returns the function of a module whose parameters are stored like the abstract `shards`.
 
     It takes those of the `buffers` that have `changes`, and reports the totals and the extras.
+    Unless it `cuts` the blocks out, the module runs them itself.
     """
-    layers = None if has_pieces(structure.shapes()) else _layers(structure, loss, buffers)
+    has_layers = cuts and not has_pieces(structure.shapes())
+    layers = _layers(structure, loss, buffers) if has_layers else None
     step = current_step()
 
     def function(weights: Weights, batch: Batch, changed: Tree) -> Tree:
@@ -61,7 +69,7 @@ def with_cut_blocks(
         if layers and (blocks := find_blocks(module).get(layers.stack.path)):
             change_settings(blocks, is_cut=True)
         with at_step(now):
-            compute = _in_own_parts if has_own_parts(module) else totals_of
+            compute = _in_own_parts if cuts and has_own_parts(module) else totals_of
             totals, extras = compute(loss, module, batch, train)
         metrics, statistics = jax.lax.stop_gradient((totals.metrics, extras.statistics))
         terms = totals.loss, extras.penalties

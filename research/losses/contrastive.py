@@ -6,8 +6,8 @@ arXiv:2103.00020, figure 3. With normalized embeddings a_i and b_i of pair i, an
     s_ij = ⟨a_i, b_j⟩ / τ
     ℓ_i = -½ log softmax(s_i·)_i - ½ log softmax(s_·i)_i
 
-The other pairs of the batch are the wrong answers. On several devices these are all pairs of the
-global batch, but only those of the microbatch, replica or client.
+The other pairs of the batch are the wrong answers. These are all pairs of the global batch, on any
+mesh and with microbatches, but only those of one replica or client.
 """
 
 from dataclasses import dataclass

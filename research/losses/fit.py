@@ -128,11 +128,12 @@ def _function_loss(
     is_trusted = not (is_stated or loss.needs_whole_batch)
     if is_trusted and not is_proven_sum(loss, outputs, batch, parameters, max(batch_size, ROWS)):
         loss = replace(loss, is_unproven=True)
-        warn_once(
-            f"the loss {loss.name} may compare the examples of a batch, but microbatches, stages "
-            "and evaluations compute it on parts: if it does, use --independent-examples False "
-            "and one microbatch, and otherwise --independent-examples True"
-        )
+        if not loss.takes_weights:
+            warn_once(
+                f"the loss {loss.name} may compare the examples of a batch, but gets them one by "
+                "one in a batch with padding or weights, and in private training: give it a "
+                "parameter `weights`, or state --independent-examples True if it is a sum"
+            )
     if loss.guess:
         warn_once(loss.guess)
     weights = batch.get("weights")

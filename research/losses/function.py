@@ -26,7 +26,8 @@ two batches instead, and the same with some examples exchanged: the total of a s
 `Experiment.independent_examples` states the answer instead.
 
 That trial can show that a function compares examples, but not that it is a sum: the 8 hardest of 5
-examples are all of them. So a run warns unless `is_proven_sum` holds at the size of its batch.
+examples are all of them. So unless `is_proven_sum` holds at the size of its batch, the function
+sees the whole batch. The trial decides only how it treats padding and weights.
 """
 
 import inspect
@@ -72,8 +73,7 @@ class FunctionLoss(Loss):
     compares_examples: bool = field(default=False, kw_only=True)  # type: ignore[misc]
     shared_outputs: tuple[int, ...] = field(default=(), kw_only=True)
     """Positions of the model's outputs that belong to the whole batch, such as scalars."""
-    is_unproven: bool = field(default=False, kw_only=True)
-    """Whether it counts as a sum over examples only because a trial has found nothing else."""
+    is_unproven: bool = field(default=False, kw_only=True)  # type: ignore[misc]
 
     @property
     def _further(self) -> dict[str, inspect.Parameter]:
@@ -139,8 +139,15 @@ class FunctionLoss(Loss):
         weights = batch.get("weights")
         if self.takes_weights or weights is None:
             return self._call(outputs, batch)
-        if not self.needs_whole_batch:
+
+        def one_by_one() -> Totals:
             return jax.tree.map(jnp.sum, self.totals_of_each(outputs, batch))
+
+        if self.is_unproven:
+            as_written = partial(self._call, outputs, batch)
+            return jax.lax.cond(jnp.all(weights == 1), as_written, one_by_one)
+        if not self.needs_whole_batch:
+            return one_by_one()
         count = jnp.sum(weights > 0)
         rows = jnp.argsort(weights <= 0)[jnp.arange(len(weights)) % jnp.maximum(count, 1)]
         leaves, structure = jax.tree.flatten(outputs)

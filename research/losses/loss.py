@@ -75,6 +75,9 @@ class Objective:
     compares_examples: ClassVar[bool] = False
     """Whether the loss of an example depends on the other examples of the batch."""
 
+    is_unproven: ClassVar[bool] = False
+    """Whether it was a sum over examples in a trial, but no proof says that it always is."""
+
     uses_key: ClassVar[bool] = False
     """Whether the loss draws random numbers."""
 
@@ -82,6 +85,11 @@ class Objective:
     def needs_whole_batch(self) -> bool:
         """Whether the totals of a batch differ from the sum of those of its parts."""
         return self.compares_examples
+
+    @property
+    def may_compare_examples(self) -> bool:
+        """Whether neither a proof nor a statement says that it is a sum over examples."""
+        return self.needs_whole_batch or self.is_unproven
 
     @property
     def uses_model(self) -> bool:

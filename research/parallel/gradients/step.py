@@ -326,6 +326,21 @@ class SummedFunction:
         return result
 
 
+def summed_forward(
+    model: SummedFunction,
+    on_stages: GradientFunction | None,
+    division: Division,
+    parameters: Tree,
+    batch: Batch,
+) -> Tree:
+    """Returns the report of `summed_gradient` without a backward pass. It changes no buffers."""
+    parameters = division.gathered(parameters)
+    if on_stages is None:
+        return summed_report(partial(model.report, parameters, ()), batch, division.microbatches)
+    _, (report, _) = on_stages(parameters, (), batch)
+    return report
+
+
 def add_notes(kept: list[Note], notes: list[Note]) -> None:
     """Adds the `notes` that are not `kept` yet. A step is traced several times."""
     kept.extend([note for note in dict.fromkeys(notes) if note not in kept])

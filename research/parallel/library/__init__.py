@@ -5,7 +5,7 @@ sharded.py         the object that it returns
 user_loss.py       the user's function, with its weights in a list    trees.py, explicit_axes.py
 placement.py       the sharding of each weight                        frozen_weights.py
 tree_shardings.py  the shardings of other trees, such as an optimizer's state
-sharded_loss.py    the loss as a sum, which `gradients/` computes     batch_sums.py
+sharded_loss.py    the loss as a sum, which `gradients/` computes
 meshes.py          the user's mesh, and the mesh of a caller
 comparison.py      `check`, against plain JAX on one device           differences.py
 """

@@ -13,6 +13,7 @@ from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn, warn_once
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
+from research.parallel.gradients.planned import ALONE, has_sequence
 from research.parallel.gradients.step import Division, partitionable
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.widening import Widening
@@ -33,10 +34,8 @@ from research.parallel.library.meshes import (
 from research.parallel.library.placement import Placement
 from research.parallel.library.settings import Settings
 from research.parallel.library.sharded_loss import (
-    ALONE,
     Outcome,
     ShardedLoss,
-    has_sequence,
 )
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of

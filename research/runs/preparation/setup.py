@@ -120,6 +120,7 @@ class RunSetup:
             experiment.sharding.zero or 3,
             later_batches=tuple(experiment.batch_sizes.after(0)[1:]),
             independent_examples=experiment.independent_examples,
+            loss_by_microbatch=experiment.loss_by_microbatch,
         )
         algorithm = experiment.algorithm.resolve(setup)
         if (steps := replace(experiment, algorithm=algorithm).run.steps) != setup.steps:
@@ -200,7 +201,9 @@ def _objective_of(experiment: Experiment, model: Any, specification: Specificati
     chosen, stated = experiment.objective, experiment.independent_examples
     if chosen is None:
         batch_size = max(experiment.batch_sizes.parts.values())
-        return fitting_loss(experiment.loss, model, specification, stated, batch_size)
+        loss = fitting_loss(experiment.loss, model, specification, stated, batch_size)
+        is_as_stored = experiment.loss_by_microbatch and stated is None
+        return _by_microbatch(loss, experiment.optimizer.microbatches) if is_as_stored else loss
 
     def fitted(function: ObjectiveFunction) -> FunctionObjective:
         return fitting_objective(function, model, specification, bool(stated))
@@ -208,6 +211,16 @@ def _objective_of(experiment: Experiment, model: Any, specification: Specificati
     if isinstance(chosen, tuple):
         return Turns(chosen, tuple(fitted(turn.objective) for turn in chosen))
     return fitted(chosen)
+
+
+def _by_microbatch(loss: Loss, microbatches: int) -> Loss:
+    """Returns the loss on which a run of a version up to 0.9 has trained."""
+    if loss.may_compare_examples and microbatches > 1:
+        warn_once(
+            f"this run keeps calling the loss {loss.name} for each of {microbatches} microbatches, "
+            "although it may compare examples: --loss-by-microbatch False gives it all of them"
+        )
+    return replace(loss, is_unproven=False) if isinstance(loss, FunctionLoss) else loss
 
 
 def check_trainable(training: Training) -> None:

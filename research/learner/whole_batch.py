@@ -1,0 +1,171 @@
+"""The gradient of a loss or an objective that may compare examples, on microbatches and stages.
+
+A learner calls a sum over examples once for each microbatch. Any other objective is traced for the
+whole batch and divided by the proof, as in `research.shard`. See `parallel/gradients/planned.py`.
+"""
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import jax
+import jax.numpy as jnp
+
+from research.base import Tree
+from research.errors import located
+from research.learner.gradient_average import without_gradients, zeros_if_fixed
+from research.learner.model_parts import nothing_changes, with_cut_blocks
+from research.learner.objectives import Turns
+from research.learner.state import Batch, Gradient, Sums
+from research.losses import Objective
+from research.models.wrapping.pipeline_stages import user_class
+from research.parallel.gradients.planned import (
+    OfPart,
+    PlannedLoss,
+    examples_of_stage,
+    warn_of_mixing,
+    warn_of_whole_batch,
+)
+from research.parallel.gradients.step import (
+    Division,
+    SummedFunction,
+    Weights,
+    summed_forward,
+    summed_gradient,
+)
+from research.parallel.layer_stacks.paths import keys_of
+from research.parallel.layer_stacks.stacks import is_below
+from research.parallel.library.trees import abstract_value
+from research.parallel.microbatches.phases import Plan
+from research.parallel.microbatches.planning import Request, plan_for
+from research.parallel.pipelines.pipeline import empty_sums
+from research.parallel.spmd.fsdp import placed_like
+from research.parallel.spmd.layout import num_parts
+
+if TYPE_CHECKING:
+    from research.learner.learner import Learner
+
+
+@dataclass(frozen=True)
+class WholeBatch:
+    """One step of a `learner` whose passes change no buffers."""
+
+    learner: "Learner"
+    division: Division
+    parameters: Tree
+    buffers: Tree
+    batch: Batch
+
+    def gradient(self) -> Gradient:
+        """Returns the gradient of the losses and penalties, and (the sums, the buffers)."""
+        loss = self.learner.loss
+        with located(user_class(self.learner.shapes)):
+            if isinstance(loss, Turns):
+                return loss.one_by_one(self._passes, empty_sums(self.parameters), self.buffers)
+            return self._passes(loss, backward=True)
+
+    def _passes(self, objective: Objective, backward: bool) -> Gradient:
+        learner = self.learner
+        model = self._model(objective, cuts=bool(learner.pipeline or learner.scans_blocks))
+        weights = self._listed(Weights(self.parameters, learner.frozen.values))
+        arguments = weights.trained, self.batch, weights.frozen
+
+        def loss(trained: Tree, batch: Batch, frozen: Tree) -> tuple[jax.Array, Tree]:
+            (terms, report), _ = model.function(Weights(trained, frozen), batch, ())
+            return sum(jax.tree.leaves(terms)), report
+
+        request = Request(
+            loss,
+            shapes=jax.tree.map(abstract_value, arguments),
+            microbatches=learner.microbatches,
+            devices=num_parts("batch"),
+            blocks=_numbers_of_blocks(model, weights.trained),
+        )
+        plan = plan_for(request)
+        if not isinstance(plan, Plan):
+            warn_of_whole_batch(plan)
+            whole = self._model(objective, cuts=learner.scans_blocks)
+            at_once = replace(self.division, microbatches=1, by_device=False)
+            return self._as_gradient(*self._sum(whole, at_once, self.batch, backward))
+
+        if plan.alone_from is not None:
+            warn_of_mixing(plan.alone_from)
+        add_up = partial(self._add_up, model, plan.alone_from is None)
+        planned = PlannedLoss(request, plan, arguments, add_up, bool(learner.pipeline), model.notes)
+        if not backward:
+            return self._as_gradient(planned.result()[1], None)
+        (_, report), through_parts, direct = planned.result_and_gradients()
+        direct = placed_like(learner.to_pipeline_layout(direct), learner.shards)
+        return self._as_gradient(report, jax.tree.map(jnp.add, through_parts, direct))
+
+    def _model(self, objective: Objective, cuts: bool) -> SummedFunction:
+        learner = self.learner
+        changes = nothing_changes(self.buffers)
+        return with_cut_blocks(
+            learner.structure,
+            objective,
+            learner.shards,
+            self.buffers,
+            changes,
+            train=True,
+            cuts=cuts,
+        )
+
+    def _listed(self, stored: Weights) -> Weights:
+        return Weights(*(self.learner.in_order(tree, spreads=False) for tree in stored))
+
+    def _as_gradient(self, report: Tree, gradients: Tree) -> Gradient:
+        if gradients is not None:
+            gradients = zeros_if_fixed(gradients, self.learner.fixed)
+        return gradients, (Sums(*report), self.buffers)
+
+    def _add_up(
+        self,
+        model: SummedFunction,
+        is_separable: bool,
+        of_part: OfPart,
+        batch: Batch,
+        backward: bool,
+    ) -> tuple[Tree, Tree]:
+        """Is an `AddUp`, with the layers and the rewrites of the `model`."""
+
+        def function(weights: Weights, part: Batch, buffers: Tree) -> Tree:
+            return of_part(weights.trained, part, weights.frozen), buffers
+
+        layers = model.layers and replace(model.layers, head=None)
+        if layers is not None and is_separable:
+            layers = replace(layers, own_examples=examples_of_stage)
+        division = replace(self.division, by_device=is_separable)
+        return self._sum(
+            replace(model, function=function, layers=layers), division, batch, backward
+        )
+
+    def _sum(
+        self, model: SummedFunction, division: Division, batch: Batch, backward: bool
+    ) -> tuple[Tree, Tree]:
+        """Returns the report, and the gradient in the layout of the state (None: no `backward`)."""
+        if model.layers is None:  # only a cut lists the stacks by itself
+            listed = model.function
+            model = replace(model, function=lambda w, *others: listed(self._listed(w), *others))
+        on_stages = None
+        if (stages := self.learner.pipeline) and division.microbatches > 1:
+            on_stages = partial(
+                model.on_stages, stages, by_device=division.by_device, backward=backward
+            )
+        if not backward:
+            return summed_forward(model, on_stages, division, self.parameters, batch), None
+
+        def objective(parameters: Tree, buffers: Tree, part: Batch) -> Tree:
+            return model.objective(without_gradients(parameters, self.learner.fixed), buffers, part)
+
+        summed = summed_gradient(objective, on_stages, division, self.parameters, (), batch)
+        return summed.report, summed.gradients
+
+
+def _numbers_of_blocks(model: SummedFunction, parameters: Tree) -> frozenset[int]:
+    """Returns the numbers of the listed `parameters` that belong to the layers."""
+    if model.layers is None:
+        return frozenset()
+    stack = model.layers.stack
+    paths = (stack.stored_path(keys_of(path)) for path, _ in jax.tree.leaves_with_path(parameters))
+    return frozenset(number for number, path in enumerate(paths) if is_below(path, stack.path))

@@ -1,0 +1,81 @@
+"""A run's loss or objective has the results of one device on microbatches and stages."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import research
+from research.hosts.group.log import warn_once
+from research.models import TransformerConfig
+from tests.own_models.axes import Built, experiment_of, token_batch
+from tests.own_models.test_pipelines import exhaustive
+from tests.own_models.test_unequal_blocks import Network
+
+EQUAL = Built(lambda rngs: Network((32,) * 4, nnx.List, rngs))
+UNEQUAL = Built(lambda rngs: Network((16, 20, 24, 28), nnx.List, rngs))
+OURS = TransformerConfig(layers=2, width=16, heads=2)
+
+
+def hardest(outputs, batch, weights):
+    losses = optax.softmax_cross_entropy_with_integer_labels(outputs, batch["targets"]).mean(1)
+    return jnp.sort(weights * losses)[-8:].sum(), 8, {}
+
+
+def contrastive(model, batch, context):
+    left, right = (model(batch[name]).mean(1) for name in ("inputs", "targets"))
+    losses = -jnp.diagonal(jax.nn.log_softmax(left @ right.T))
+    penalty = optax.tree.norm(nnx.state(model, nnx.Param), squared=True) / 100
+    return losses.sum() + penalty, len(losses), {}
+
+
+def noisy(model, batch, context):
+    outputs = model(batch["inputs"])
+    errors = outputs - jax.random.normal(context.rngs.noise(), outputs.shape)
+    return (errors**2).sum(), errors.size, {}
+
+
+TURNS = research.Turn(contrastive, "layers"), research.Turn(noisy, "embed")
+
+
+def after_a_step(experiment):
+    stepper = research.Stepper(experiment)
+    return stepper.step(token_batch())["loss"], stepper.parameters()
+
+
+@pytest.mark.parametrize(
+    ("model", "loss", "settings"),
+    [
+        (EQUAL, {"loss": hardest}, {"mesh.data": 2}),
+        (EQUAL, {"objective": contrastive}, {"mesh.stage": 2, "pipeline.schedule": "zb-v"}),
+        (UNEQUAL, {"objective": noisy}, {"mesh.stage": 2, "mesh.fsdp": 2}),
+        exhaustive(EQUAL, {"objective": TURNS}, {"compute.remat": "full"}),
+        exhaustive(UNEQUAL, {"loss": hardest}, {"compute.remat": "full", "mesh.fsdp": 2}),
+        exhaustive(UNEQUAL, {}, {"mesh.stage": 2, "mesh.fsdp": 2, "sharding.zero": 1}),
+        exhaustive(OURS, {"loss": hardest}, {"mesh.stage": 2, "mesh.fsdp": 2}),
+        exhaustive(OURS, {"objective": contrastive}, {"mesh.fsdp": 2, "sharding.zero": 2}),
+    ],
+)
+def test_microbatches_change_no_loss(model, loss, settings, capsys):
+    warn_once.cache_clear()
+    optimizer = research.SGD(learning_rate=0.5, warmup_steps=0)
+    whole = experiment_of(model, optimizer=optimizer, mesh=research.MeshConfig(data=1), **loss)
+    divided = whole.replace({"optimizer.microbatches": 4} | settings)
+    pairs = zip(*(jax.tree.leaves(after_a_step(each)) for each in (divided, whole)), strict=True)
+    for actual, expected in pairs:
+        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-5)
+    assert "microbatch" not in capsys.readouterr().err
+
+
+def test_a_stored_run_keeps_its_loss_with_a_warning(capsys):
+    mesh = research.MeshConfig(data=1)
+    stored = research.Experiment(loss=research.Contrastive()).to_json()
+    del stored["loss_by_microbatch"]
+    is_kept = research.Experiment.from_json(stored).loss_by_microbatch
+    experiment = experiment_of(EQUAL, loss=hardest, mesh=mesh, loss_by_microbatch=is_kept)
+    loss, _ = after_a_step(experiment.replace({"optimizer.microbatches": 2}))
+    # The 8 hardest examples of a microbatch of 8 are all of them.
+    assert loss == pytest.approx(after_a_step(experiment_of(EQUAL, mesh=mesh))[0], rel=1e-5)
+    assert "keeps calling the loss hardest for each of 2" in capsys.readouterr().err
