@@ -10,14 +10,17 @@ from typing import TYPE_CHECKING
 
 import jax
 import jax.numpy as jnp
+from flax import nnx
+from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.errors import located
 from research.learner.gradient_average import without_gradients, zeros_if_fixed
 from research.learner.model_parts import nothing_changes, with_cut_blocks
-from research.learner.objectives import Turns
+from research.learner.objectives import Turns, totals_of
 from research.learner.state import Batch, Gradient, Sums
 from research.losses import Objective
+from research.models.model import num_rows
 from research.models.wrapping.pipeline_stages import user_class
 from research.parallel.gradients.planned import (
     OfPart,
@@ -33,6 +36,7 @@ from research.parallel.gradients.step import (
     summed_forward,
     summed_gradient,
 )
+from research.parallel.jaxprs.rewriting import PACKAGE, caller_of
 from research.parallel.layer_stacks.paths import keys_of
 from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.library.trees import abstract_value
@@ -88,8 +92,8 @@ class WholeBatch:
             at_once = replace(self.division, microbatches=1, by_device=False)
             return self._as_gradient(*self._sum(whole, at_once, self.batch, backward))
 
-        if plan.alone_from is not None:
-            warn_of_mixing(plan.alone_from)
+        if plan.alone_from and (mixing := self._mixing(objective, plan.alone_from)):
+            warn_of_mixing(mixing)
         add_up = partial(self._add_up, model, plan.alone_from is None)
         planned = PlannedLoss(request, plan, arguments, add_up, bool(learner.pipeline), model.notes)
         if not backward:
@@ -97,6 +101,27 @@ class WholeBatch:
         (_, report), through_parts, direct = planned.result_and_gradients()
         direct = placed_like(learner.to_pipeline_layout(direct), learner.shards)
         return self._as_gradient(report, jax.tree.map(jnp.add, through_parts, direct))
+
+    def _mixing(self, objective: Objective, unproven: JaxprEqn) -> JaxprEqn | None:
+        """Returns where the network may mix examples. The proof cannot follow our own layers into
+        their `shard_map`, so there the program for one device decides."""
+        if not caller_of(unproven).startswith(PACKAGE):
+            return unproven
+        found = []
+
+        def call(module: nnx.Module, batch: Batch) -> None:
+            graph, parameters, rest = nnx.split(module, nnx.Param, ...)
+
+            def loss(parameters: Tree, batch: Batch, rest: Tree) -> Tree:
+                copy = nnx.merge(graph, parameters, rest, copy=True)
+                return totals_of(objective, copy, batch, train=True)
+
+            shapes = jax.tree.map(abstract_value, (parameters, batch, rest))
+            plan = plan_for(Request(loss, shapes, self.learner.microbatches, devices=1))
+            found.append(plan.alone_from if isinstance(plan, Plan) else unproven)
+
+        self.learner.analysis.traced(call, num_rows(self.batch))
+        return found[0]
 
     def _model(self, objective: Objective, cuts: bool) -> SummedFunction:
         learner = self.learner
