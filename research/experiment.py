@@ -355,7 +355,8 @@ class Experiment:
         self._check_objective()
         self.algorithm.check(self.mesh, self.optimizer, self.data.batch)
         _ = self.batch_sizes, self._steps()
-        if (self.compute.runs_blocks or self.compute.dtype) and is_shipped(type(self.model)):
+        computes = self.compute.runs_blocks or self.compute.dtype or self.compute.memory_gb
+        if computes and is_shipped(type(self.model)):
             raise UserError(
                 f"--compute is for a model of your own, and --model is {option_name(self.model)}: "
                 "use the model's settings, such as --model.dtype, or --model.products for float8"

@@ -507,7 +507,8 @@ class Training:
         """Returns the training step, lowered for the shapes of its batch."""
         return self.functions.step.lower(self.functions.abstract_state, self.abstract_batch())
 
-    def _lowered_at(self, step: int) -> Any:
+    def lowered_at(self, step: int) -> Any:
+        """Returns the training step, lowered for the batch size of this `step`."""
         if not (functions := self.functions).takes_any_batch:
             return self.lower()
         return functions.shared(functions.step, functions.abstract_state, self.abstract_batch(step))
@@ -519,7 +520,7 @@ class Training:
             if layout.count not in programs:
                 start = time.perf_counter()
                 options = self.deterministic, self.traced
-                programs[layout.count] = compile_on_all_processes(self._lowered_at(first), *options)
+                programs[layout.count] = compile_on_all_processes(self.lowered_at(first), *options)
                 self.compiling_seconds += time.perf_counter() - start
                 release_freed_memory()
         program, *others = programs.values()

@@ -182,8 +182,7 @@ def test_independent_examples_can_be_divided(mesh, microbatches, fit):
     expected = plain_loop(run, Net(nnx.Rngs(0)), [(denoising, "", optax.sgd(0.1))], shrink)
     assert_equal(run.parameters, expected)
     assert np.isfinite(run.evaluate()["loss"])
-    with pytest.raises(UserError, match="state --independent-examples True"):
-        fit(Net, (X, X), **parts)
+    assert_equal(fit(Net, (X, X), steps=2, **parts).parameters, expected)  # without a statement
 
 
 class Experts(nnx.Module):

@@ -29,7 +29,7 @@ def test_other_numbers_have_the_same_programs(experiment, change):
         functions, mesh = training.functions, training.setup.mesh
         with jax.set_mesh(mesh):
             init = functions.shared(functions.init, None)
-            texts.add((init.as_text(), training._lowered_at(0).as_text()))
+            texts.add((init.as_text(), training.lowered_at(0).as_text()))
     assert len(texts) == 1
     with jax.set_mesh(mesh):
         steps = training.compile(), training.lower().compile()

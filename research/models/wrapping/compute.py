@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
-from research.base.configuration import IF_ABSENT, PositiveInt, Range
+from research.base.configuration import IF_ABSENT, PositiveFloat, PositiveInt, Range
 from research.errors import UserError
 from research.models.model import Model
 from research.models.stacks.blocks import Path, change_settings, find_blocks
@@ -55,10 +55,15 @@ class ComputeConfig:
     """
 
     remat: Level | None = None
-    """Activation checkpointing of the repeated blocks, which then run in a loop. full saves only a
-    block's input. attention_output also saves the result of fused attention, and narrow_dots also
-    those of matmuls that do not widen their input. dots saves the results of all matmuls, and
+    """Activation checkpointing. Repeated blocks then run in a loop, and any other model is cut into
+    pieces. full saves only their inputs. attention_output also saves the result of fused attention,
+    narrow_dots also those of matmuls that do not widen their input, and deep_dots also those of
+    matmuls and convolutions with 2,048 terms or more. dots saves the results of all matmuls, and
     dots_without_batch those with weights (None: as the model states)."""
+
+    memory_gb: PositiveFloat | None = field(default=None, kw_only=True)
+    """Memory of a step on each device, in GB. The run replaces this budget by the --compute.remat
+    that recomputes least within it, and compiles up to six programs for that."""
 
     dtype: Literal["bfloat16", "float8"] | None = None
     """Type in which the layers compute (mixed precision). Parameters, long sums and the model's

@@ -130,7 +130,7 @@ class CheckedProgram:
         pipeline = self._owner.pipeline
         if pipeline is None:
             return True
-        signature = self._signature(arguments, named)
+        signature = self.signature(arguments, named)
         if signature in self._checked_signatures:
             return True
 
@@ -146,7 +146,7 @@ class CheckedProgram:
         self._checked_signatures.add(signature)
         return True
 
-    def _signature(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Hashable:
+    def signature(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Hashable:
         """Returns a key that is equal for calls that run the same program."""
         leaves, structure = jax.tree.flatten((arguments, named))
         return (structure, *self._static_arguments(arguments, named), *map(_form_of, leaves))

@@ -80,9 +80,8 @@ def find_layers(
     found = _all_layers(paths, jaxpr, has_flat_names)
     if not found:
         raise UserError(
-            "stages and remat need repeated blocks of equal shapes, and the weights have none: "
-            "keep them in a list, under numbered names or in the stacks of a scan, or leave out "
-            "`stage` and `remat`"
+            "`blocks` names repeated blocks of equal shapes, and the weights have none: leave it "
+            "out, and the program is cut into unequal pieces"
         )
     large = large_layers(found, shapes)
     if wanted is None:

@@ -8,18 +8,24 @@ import jax
 from jax.core import AbstractValue, ShapedArray
 from jax.extend.core import Primitive
 
+from research.base import Tree
 from research.parallel.spmd.fsdp import LayerPolicy
 
 Policy = Callable[..., bool]
 """`policy(primitive, *types of the operands, **parameters)` says whether to save the results."""
 
-Level = Literal["none", "full", "attention_output", "narrow_dots", "dots", "dots_without_batch"]
+Level = Literal[
+    "none", "full", "attention_output", "narrow_dots", "deep_dots", "dots", "dots_without_batch"
+]
 """The names of `REMAT_POLICIES`, and `none`."""
 
 REPEATS_PROJECTIONS = ("full", "attention_output")
 """Levels whose backward pass computes the matmuls around attention again."""
-REPEATS_MLP = (*REPEATS_PROJECTIONS, "narrow_dots")
+REPEATS_MLP = (*REPEATS_PROJECTIONS, "narrow_dots", "deep_dots")
 """Levels whose backward pass computes the MLP or the experts again."""
+
+DEEP = 2048
+"""Number of products in each result of a matmul or convolution from which `deep_dots` saves it."""
 
 ADAPTED_MATMUL = "adapted matmul"
 """Name of a layer's output with its adapter. Policies save this sum instead of both matmuls."""
@@ -63,11 +69,24 @@ def _is_narrow(primitive: Primitive, *inputs: ShapedArray, **parameters: Any) ->
     return not batch_dimensions and math.prod(weights.shape) <= input_width**2
 
 
+def _is_deep(primitive: Primitive, *inputs: ShapedArray, **parameters: Tree) -> bool:
+    """Returns whether a result `_is_narrow`, or costs many FLOPs for each of its bytes."""
+    terms = 0
+    if primitive.name == "conv_general_dilated":
+        kernel = inputs[1].shape
+        terms = math.prod(kernel) // kernel[parameters["dimension_numbers"].rhs_spec[0]]
+    elif primitive.name == "dot_general":
+        (_, contracted), _ = parameters["dimension_numbers"]
+        terms = math.prod(inputs[1].shape[axis] for axis in contracted)
+    return terms >= DEEP or _is_narrow(primitive, *inputs, **parameters)
+
+
 # A policy selects the results that the forward pass saves. The backward pass recomputes the others.
 REMAT_POLICIES: dict[str, Policy] = {
     "full": jax.checkpoint_policies.nothing_saveable,
     "attention_output": _is_attention,
     "narrow_dots": _is_narrow,
+    "deep_dots": _is_deep,
     "dots": LayerPolicy(_and_kernels(jax.checkpoint_policies.dots_saveable, ATTENDED)),
     "dots_without_batch": _and_kernels(jax.checkpoint_policies.dots_with_no_batch_dims_saveable),
 }

@@ -36,6 +36,7 @@ class Settings:
     bfloat16_attention: bool
     pipeline: PipelineConfig
     independent_examples: bool | None
+    memory_gb: float | None = None
 
     def __post_init__(self) -> None:
         if not callable(self.pipeline.schedule):
@@ -47,6 +48,9 @@ class Settings:
             value = getattr(self.pipeline, name)
             check_type(annotation, value, name)
             check_range(annotation, value, f"experiment.pipeline.{name}")
+        is_size = isinstance(self.memory_gb, int | float) and self.memory_gb > 0
+        if self.memory_gb is not None and not is_size:
+            raise UserError(f"memory_gb must be a number above 0, but is {self.memory_gb!r}")
         if not isinstance(self.microbatches, int) or self.microbatches < 1:
             raise UserError(f"microbatches must be 1 or more, but is {self.microbatches!r}")
         if self.mesh.shape["context"] > 1 and not self.kernels:

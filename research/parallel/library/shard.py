@@ -43,6 +43,7 @@ def shard(
     recompute: bool = False,
     skip_idle: bool | None = None,
     independent_examples: bool | None = None,
+    memory_gb: float | None = None,
 ) -> Sharded:
     """Returns `loss(parameters, batch, *others)` on a mesh, with the results of one device.
 
@@ -77,6 +78,8 @@ def shard(
             Inside the network, each microbatch computes them alone, with a warning. True ends
             that warning. False also lets a contrastive loss see one microbatch at a time, which
             saves its second forward pass.
+        memory_gb: a budget for each device, in place of `remat`. A step from `Sharded.jit` gets the
+            least recomputation with which it compiles within the budget, and any other gets `full`.
 
     Returns:
         A `Sharded`. Its `value_and_grad` replaces JAX's, and its `init`, `place` and `jit` put your
@@ -100,6 +103,10 @@ def shard(
     """
     if isinstance(remat, bool):
         remat = "full" if remat else None
+    if memory_gb is not None:
+        if remat is not None:
+            raise UserError("memory_gb chooses remat, but both are given: leave one of them out")
+        remat = "full"
     check_choice("zero", zero, [1, 2, 3])
     others = others or _key_for(loss)
     # Shapes suffice, and keep no array alive.
@@ -120,6 +127,7 @@ def shard(
                 bfloat16_attention=bfloat16_attention,
                 pipeline=PipelineConfig(schedule, rounds, blocks, recompute, skip_idle),  # type: ignore[arg-type]
                 independent_examples=independent_examples,
+                memory_gb=memory_gb,
             )
             sharded = Sharded(UserLoss(loss, has_aux, shapes[0]), settings, *shapes)
         sharded._on_devices = on_devices

@@ -13,6 +13,7 @@ from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn, warn_once
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
+from research.parallel.compiling.memory_budget import BudgetedProgram
 from research.parallel.gradients.planned import ALONE, has_sequence
 from research.parallel.gradients.step import Division, partitionable
 from research.parallel.jaxprs.rewriting import Note
@@ -43,6 +44,7 @@ from research.parallel.library.user_loss import UserLoss, user_constraints
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
+from research.parallel.pipelines.work import Estimate
 from research.parallel.rewrites.order import agree_on_kernels
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like
@@ -80,6 +82,8 @@ class Sharded:
         """The patterns that got kernels or fewer bits, and those that did not, with their lines."""
         self._loss = loss
         self._settings = settings
+        self._remat = settings.remat
+        """The policy of the last traced gradient, which a budget may have chosen."""
 
         # Trace the loss.
         example = shapes_of(loss.arguments(parameters, batch, others, {}))
@@ -105,7 +109,7 @@ class Sharded:
         # Put the passes together.
         self._compilation = Compilation()
         self._compilation.pipeline = _stages(blocks.layers, settings)
-        self._estimates = partial(blocks.estimates, self._compilation.pipeline, settings.remat)
+        self._blocks = blocks
         self._warned: set[str] = set()
         self._warn_of_estimates()
         trained = {number: number for number in range(len(weights.trained))}
@@ -169,8 +173,10 @@ class Sharded:
             lines["blocks"] = f"{layers.count} of `{layers.name}`"
             if stages := self._passes.stages:
                 lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
-            if settings.remat is not None:
-                lines["blocks"] += f", with remat {settings.remat}"
+            if self._remat is not None:
+                lines["blocks"] += f", with remat {self._remat}"
+        if settings.memory_gb is not None:
+            lines["budget"] = f"{settings.memory_gb:g} GB, with remat={self._remat!r}"
         lines |= {name: line for name, (line, _) in self._estimates().items() if line}
         return "\n  ".join(["Sharded", *(f"{name}: {line}" for name, line in lines.items())])
 
@@ -183,6 +189,9 @@ class Sharded:
                 f"`tensor` splits only {split.share:.0%} of the weights, and replicates the "
                 f"others: add `rules`, first for {split.largest_unsplit}, or use `fsdp`"
             )
+
+    def _estimates(self) -> dict[str, Estimate]:
+        return self._blocks.estimates(self._compilation.pipeline, self._remat)
 
     def _warn_of_estimates(self) -> None:
         for estimate in self._estimates().values():
@@ -259,6 +268,7 @@ class Sharded:
             self._warn_of_idle_context(batch)
             if not backward:
                 return outcome
+            self._remat = self._passes.remat
             if self._passes.stages and self._passes.layers:  # they may not share the loss
                 self._warn_of_estimates()
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
@@ -330,9 +340,7 @@ class Sharded:
         """
         if function is None:
             return partial(self.jit, **options)
-        program = CheckedProgram(
-            self._compilation, self._with_sharded_results(function), {**options}
-        )
+        program = self._program(self._with_sharded_results(function), options)
 
         def on_mesh(method: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:
             call = self._loss.hide_static(arguments), self._loss.hide_static(named)
@@ -351,6 +359,26 @@ class Sharded:
         step.sharded = self  # type: ignore[attr-defined]
         step.options = options  # type: ignore[attr-defined]
         return step
+
+    def _program(
+        self, function: Callable[..., Tree], options: dict[str, Tree]
+    ) -> CheckedProgram | BudgetedProgram:
+        if self._settings.memory_gb is None:
+            return CheckedProgram(self._compilation, function, {**options})
+
+        def program_with(remat: str | None) -> CheckedProgram:
+            @wraps(function)
+            def traced(*arguments: Tree, **named: Tree) -> Tree:
+                usual = self._passes
+                self._passes = usual.with_remat(remat)
+                try:
+                    return function(*arguments, **named)
+                finally:
+                    self._passes = usual
+
+            return CheckedProgram(self._compilation, traced, {**options})
+
+        return BudgetedProgram(self._settings.memory_gb, program_with)
 
     def _with_sharded_results(self, function: Callable[..., Tree]) -> Callable[..., Tree]:
         """Returns `function` for trees without static leaves, with constraints on its results."""

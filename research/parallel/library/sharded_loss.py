@@ -37,6 +37,7 @@ from research.parallel.library.trees import LAYERS, Nesting, abstract_value
 from research.parallel.library.user_loss import Arguments, Others, UserLoss
 from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import Request, plan_for
+from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
 from research.parallel.pipelines.stages import Stages
@@ -101,6 +102,11 @@ class ShardedLoss:
         warn_of_whole_batch(plan)
         undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
         return undivided._at_once(arguments, backward)
+
+    def with_remat(self, remat: str | None) -> "ShardedLoss":
+        """Returns the same loss with another policy."""
+        layers = self.layers and replace(self.layers, scan=LayerScan(remat or "auto"))
+        return replace(self, layers=layers, remat=remat)
 
     def _at_once(self, arguments: Arguments, backward: bool) -> Outcome:
         """Runs the loss as it is written, as a sum over one part."""

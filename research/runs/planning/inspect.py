@@ -43,6 +43,7 @@ from research.models.specification import Specification
 from research.parallel.spmd.compilation import compile_program
 from research.runs.loop.loop import Agenda, Loop
 from research.runs.plots.inspection import InspectionView
+from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import inferred, unsplit_weights
@@ -93,7 +94,9 @@ def inspect_on(
     """Returns the cost of the largest step on `devices`. A planner gives the rates of its `gpu`."""
     mesh = experiment.mesh.build(devices)
     with spinner("reading data"):
-        run = RunSetup(experiment, mesh, data or data_for_shapes(experiment))
+        shapes = data or data_for_shapes(experiment)
+        run = setup_within_budget(experiment, lambda chosen: RunSetup(chosen, mesh, shapes))
+    experiment = experiment.replace({"compute": run.experiment.compute})
     training, functions = run.training, run.training.functions
     first, batch = largest_batch(experiment)
     with jax.set_mesh(mesh), spinner("compiling"):

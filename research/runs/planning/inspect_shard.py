@@ -102,7 +102,7 @@ def _inspect(
     stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
     gathered = bytes_per_device(without_fsdp(passes.stored)) - stored if settings.zero < 3 else 0
     held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
-    parts = passes.stages, settings.zero, settings.remat == "full", held, seconds
+    parts = passes.stages, settings.zero, sharded._remat == "full", held, seconds
     inspection, _, sent = read_step(compiled, sharded.mesh, weights, *parts)
 
     rows = _rows_of_batch(sharded, others)
@@ -111,7 +111,7 @@ def _inspect(
         rows=rows if sharded.mesh.shape["replica"] == 1 else None,
         microbatches=settings.microbatches,
         zero=settings.zero,
-        remat=settings.remat,
+        remat=sharded._remat,
         has_blocks=passes.layers is not None or has_repeated_blocks(inspection),
         may_narrow=settings.dtype is None,
     )
@@ -174,8 +174,10 @@ def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
     passes = sharded._passes
     lines = {"sharding": describe_sharding(weights), "precision": sharded._settings.dtype}
     if layers := passes.layers:
-        scan = f"run in a scan, with remat {layers.scan.remat}"
+        scan = f"run in a scan, with remat {sharded._remat or 'auto'}"
         lines["blocks"] = f"{layers.count} of `{layers.name}` {scan}"
+    if (budget := sharded._settings.memory_gb) is not None:
+        lines["budget"] = f"{budget:g} GB, with remat={sharded._remat!r}"
     lines |= {name: estimate.line for name, estimate in sharded._estimates().items()}
     lines["rewritten"] = "; ".join(f"{note.text} at {note.place}" for note in sharded.notes)
     return {name: line for name, line in lines.items() if line}

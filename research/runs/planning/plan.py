@@ -70,7 +70,7 @@ SAMPLE = 256
 NO_FLASH = "attention falls back to XLA's slower kernel; `research inspect --topology` says why"
 UNKNOWN_BASE = "the frozen weights are float32; --adapter.base-dtype bfloat16 halves them"
 ROUNDING = "these options select bfloat16, which changes the numbers: compare a short run's loss"
-DIVIDED = "microbatches change batch statistics and losses that compare examples, if you have any"
+DIVIDED = "microbatches change the results of layers that mix examples, such as BatchNorm"
 MORE_MEMORY = f"you set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}: JAX's default is too small"
 NO_REPLICAS = "--network changes these times, but DiLoCo is planned only for our transformer"
 
@@ -96,6 +96,9 @@ def plan_experiment(
     """
     began = time.perf_counter()
     _check_hosts(devices, hardware)
+    if (memory_gb := experiment.compute.memory_gb) is not None:  # the search chooses remat itself
+        hardware = replace(hardware, usable=min(hardware.usable, 1e9 * memory_gb / hardware.memory))
+        experiment = experiment.replace({"compute.memory_gb": None})
     if not isinstance(experiment.algorithm, Synchronous):
         raise UserError(
             "research plan searches for synchronous training: use --algorithm synchronous; "

@@ -27,9 +27,7 @@ from research.cost.planner.workload import Division
 from research.cost.topology import compiling_for
 from research.errors import UserError
 from research.experiment import Experiment
-from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.building import abstract_module
-from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.runs.planning.inspect import data_for_shapes, inspect_on
 from research.runs.plots.console import ProgressBar
 from research.runs.preparation.derived_settings import computing_model
@@ -119,12 +117,8 @@ class CompilingSearch:
         if is_shipped(type(model := experiment.model)):
             wanted = {"dtype": "bfloat16", "remat": "none"}
             return [{f"model.{name}": wanted[name] for name in wanted if hasattr(model, name)}, {}]
-        is_named = experiment.pipeline.blocks or find_blocks(self.module)
-        lists = [] if is_named else [*repeated_blocks(self.module)]
-        if lists[1:]:
-            blocks["pipeline.blocks"] = lists[0]  # the largest
-        if (is_named or lists) and not experiment.compute.remat:
-            blocks["compute.remat"] = "none"  # it implies a scan
+        if not experiment.compute.remat:
+            blocks["compute.remat"] = "none"  # it implies a scan, if the model has equal blocks
         precision = {} if experiment.compute.dtype else {"compute.dtype": "bfloat16"}
         return [first | second for first, second in product((precision, {}), (blocks, {}))]
 

@@ -31,6 +31,7 @@ from research.parallel.spmd.mesh import AXES
 from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.keys import RunSecret
 from research.runs.preparation.distillation import label_data
+from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.pretrained import with_known_base
 from research.runs.preparation.pretrained_inputs import with_data_for_model, with_model_for_data
 from research.runs.preparation.private_schema import warn_about_choices, with_private_schema
@@ -80,7 +81,9 @@ def prepare(
     data = label_data(loaded, experiment.distillation, secret.labels)
     experiment = with_model_for_data(experiment, data)
     prepared = experiment.algorithm.prepare_data(data, experiment.run.seed)
-    run_setup = RunSetup(experiment, mesh, prepared, secret, given_weights)
+    run_setup = setup_within_budget(
+        experiment, lambda chosen: RunSetup(chosen, mesh, prepared, secret, given_weights)
+    )
     loss = run_setup.training.setup.loss
     keeps_order = run_setup.training.functions.takes_any_batch and prepared.train is loaded.train
     if isinstance(given, TokensConfig) and given.weight_schedule and not keeps_order:

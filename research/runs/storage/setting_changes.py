@@ -133,7 +133,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
             context_parallelism expert_kernel sequence_parallel
             size crop interpolation mean deviation data_mean data_deviation new_head
         """,
-        "compute": "scan remat dtype bfloat16_attention",
+        "compute": "scan remat memory_gb dtype bfloat16_attention",
         "loss": "ignore temperature",
         "objective": "objective parameters optimizer steps",
         "adapter": "alpha base_dtype base_digest",

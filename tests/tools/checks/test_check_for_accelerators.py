@@ -209,7 +209,7 @@ def test_a_deterministic_step_does_not_add_to_one_place_from_two_threads(options
     run = setup_for("h100:1", options)
     whole = jax.NamedSharding(run.mesh, jax.P())
     shapes = [jax.ShapeDtypeStruct((8,), dtype, sharding=whole) for dtype in ("float32", "int32")]
-    run.training._lowered_at = lambda _: jax.jit(lambda x, at: x.at[at].add(x)).lower(*shapes)
+    run.training.lowered_at = lambda _: jax.jit(lambda x, at: x.at[at].add(x)).lower(*shapes)
     with jax.set_mesh(run.mesh):
         run.training.compile()
     scatters = [line for line in run.training.program_text().splitlines() if " scatter(" in line]

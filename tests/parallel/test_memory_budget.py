@@ -1,0 +1,53 @@
+"""A budget of memory gets the least remat whose compiled step fits."""
+
+import re
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+import research
+from research.errors import UserError
+from research.parallel.compiling.memory_budget import planned_bytes
+from tests.own_models.axes import Built, experiment_of
+from tests.own_models.test_unequal_blocks import Network
+
+WEIGHTS = [(np.ones((4, 64), "f4"), np.ones((64, 4), "f4"))] * 16
+X = np.ones((1024, 4), "f4")
+HIDDEN_GB = 16 * 1024 * 64 * 4 / 1e9
+"""The results of the widening matmuls of all layers."""
+
+
+def loss(weights, x):
+    for up, down in weights:
+        x = jnp.tanh(x @ up) @ down
+    return x.mean()
+
+
+def within(memory_gb):
+    sharded = research.shard(loss, WEIGHTS, X, mesh={"data": 1}, memory_gb=memory_gb)
+    compiled = sharded.jit(sharded.value_and_grad).lower(WEIGHTS, X).compile()
+    assert planned_bytes(compiled) <= 1e9 * memory_gb
+    return repr(sharded)
+
+
+@pytest.mark.parametrize(("copies", "remat"), [(4, None), (1.5, "dots"), (0.5, "deep_dots")])
+def test_a_smaller_budget_recomputes_more(copies, remat):
+    assert f"remat={remat!r}" in within(copies * HIDDEN_GB)
+
+
+def test_a_budget_that_cannot_be_met_names_one_that_can():
+    with pytest.raises(UserError, match="memory_gb is 1e-06") as error:
+        within(1e-6)
+    within(float(re.search(r"at least (\S+) GB", str(error.value))[1]))
+
+
+@pytest.mark.exhaustive
+def test_a_run_stores_the_remat_of_its_budget():
+    model = Built(lambda rngs: Network((512,) * 12, nnx.List, rngs))
+    experiment = experiment_of(model, mesh=research.MeshConfig(data=1), optimizer=research.SGD())
+    budget = 0.6 * research.inspect(experiment).memory.total / 1e9
+    chosen = research.prepare(experiment.replace({"compute.memory_gb": budget})).experiment
+    assert chosen.compute.remat is not None
+    assert research.inspect(chosen).memory.total <= 1e9 * budget
