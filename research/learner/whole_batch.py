@@ -95,7 +95,7 @@ class WholeBatch:
         if plan.alone_from and (mixing := self._mixing(objective, plan.alone_from)):
             warn_of_mixing(mixing)
         add_up = partial(self._add_up, model, plan.alone_from is None)
-        planned = PlannedLoss(request, plan, arguments, add_up, bool(learner.pipeline), model.notes)
+        planned = PlannedLoss(request, plan, arguments, add_up, model.notes)
         if not backward:
             return self._as_gradient(planned.result()[1], None)
         (_, report), through_parts, direct = planned.result_and_gradients()

@@ -6,10 +6,9 @@ instead, once after the last microbatch. `scattered_once` is for stages 1 and 2 
 each device a shard of any such sum.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from itertools import compress
-from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +16,15 @@ from jax.flatten_util import ravel_pytree
 from jax.sharding import PartitionSpec as P
 
 from research.base import Tree
-from research.parallel.pipelines.pipeline import Batch, add_gradient, at, empty_sums, zeros
+from research.parallel.pipelines.pipeline import (
+    Batch,
+    add_gradient,
+    at,
+    empty_sums,
+    sums_and_rows,
+    with_rows,
+    zeros,
+)
 from research.parallel.spmd.fsdp import placed_like, whole_parameters
 from research.parallel.spmd.layout import axes_of_dimension, from_microbatches, into_microbatches
 from research.parallel.spmd.mesh import sum_of_devices, summable
@@ -31,32 +38,6 @@ GradientFunction = Callable[[Tree, Tree, Batch], Gradient]
 
 LARGEST_IN_BUCKET = 2**18
 """Number of values above which copying an array costs more than a message of its own."""
-
-
-class ByExample(NamedTuple):
-    """A part of a report that is joined and not summed, so each device keeps its own rows."""
-
-    rows: jax.Array
-    """[examples, ...]"""
-
-
-def _is_by_example(node: Tree) -> bool:
-    return isinstance(node, ByExample)
-
-
-def sums_and_rows(report: Tree) -> tuple[Tree, list[jax.Array]]:
-    """Returns a `report` whose parts `ByExample` are empty, and their rows."""
-    nodes, structure = jax.tree.flatten(report, _is_by_example)
-    sums = [jax.tree.map(lambda _: None, node) if _is_by_example(node) else node for node in nodes]
-    return jax.tree.unflatten(structure, sums), jax.tree.leaves([*filter(_is_by_example, nodes)])
-
-
-def with_rows(sums: Tree, rows: Iterable[jax.Array]) -> Tree:
-    """Inverts `sums_and_rows`."""
-    remaining = map(ByExample, rows)
-    return jax.tree.map(
-        lambda node: next(remaining) if _is_by_example(node) else node, sums, is_leaf=_is_by_example
-    )
 
 
 def batch_gradient(objective: Objective, parameters: Tree, buffers: Tree, batch: Batch) -> Gradient:

@@ -4,9 +4,8 @@
                                                       loss = s / Σ_i m_i + λ·|w|²    after them
 
 The rows of the parts are joined, and stay on their devices. So are extremes, with a copy for each
-row. A pipeline can only add, so there the rows stand among zeros. A part differentiates the
-products of its shares and their cotangents. These are known in advance if the loss is linear in the
-shares, and otherwise after a first forward pass.
+row. A part differentiates the products of its shares and their cotangents. These are known in
+advance if the loss is linear in the shares, and otherwise after a first forward pass.
 """
 
 import math
@@ -24,11 +23,10 @@ from research.parallel.dimensions.execution import keeps_its_mesh, run
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Fact, Part, variables, whole_program, with_derivative
-from research.parallel.gradients.accumulation import ByExample
 from research.parallel.jaxprs.rewriting import Note, place_of, pruned
 from research.parallel.microbatches.phases import Plan, work_of
 from research.parallel.microbatches.planning import Request, plan_for
-from research.parallel.pipelines.pipeline import on_current_mesh
+from research.parallel.pipelines.pipeline import ByExample, on_current_mesh
 from research.parallel.spmd.layout import partition_spec
 
 Arrays = list[jax.Array]
@@ -142,8 +140,7 @@ def _on_their_devices(rows: jax.Array) -> jax.Array:
 class BatchSums:
     """The three phases of `loss(weights, batch, others)`, whose first result is the loss."""
 
-    def __init__(self, request: Request, plan: Plan, has_stages: bool):
-        self._has_stages = has_stages
+    def __init__(self, request: Request, plan: Plan):
         self._request = request
         self._plan = plan
         self._mesh = jax.sharding.get_abstract_mesh()
@@ -179,20 +176,14 @@ class BatchSums:
         values = run(self._plan_here().parts, inputs, Part(len(rows), count, rows))
 
         objective = []
-        terms = []
+        terms: list[jax.Array | ByExample] = []
         for share, value, cotangent in zip(self._shares, values, cotangents.joined(), strict=True):
             term = share.term(share.summable(value, len(rows)), rows)
-            terms.append(self._reported(share, jax.lax.stop_gradient(term), rows))
+            reported = jax.lax.stop_gradient(term)
+            terms.append(ByExample(_on_their_devices(reported)) if share.has_rows else reported)
             if cotangent is not None:
                 objective.append(jnp.sum(cotangent * term).real)
         return objective, terms
-
-    def _reported(self, share: _Share, term: jax.Array, rows: jax.Array) -> jax.Array | ByExample:
-        if not share.has_rows:
-            return term
-        if self._has_stages:
-            return jnp.zeros((share.count, *term.shape[1:]), term.dtype).at[rows].set(term)
-        return ByExample(_on_their_devices(term))
 
     def _plan_here(self) -> Plan:
         """Returns the plan for the current mesh, whose stages and devices may be manual."""

@@ -69,11 +69,10 @@ class PlannedLoss:
         plan: Plan,
         arguments: tuple[Tree, Tree, Tree],
         add_up: AddUp,
-        has_stages: bool,
         notes: list[Note],
     ):
         """The `arguments` are the weights, the batch and all others. It adds to the `notes`."""
-        self._sums = BatchSums(request, plan, has_stages)
+        self._sums = BatchSums(request, plan)
         self._num_rows = plan.count
         self._arguments = arguments
         self._add_up = add_up

@@ -43,8 +43,6 @@ from research.parallel.gradients.accumulation import (
     accumulated_gradient,
     scattered_gradient,
     scattered_once,
-    sums_and_rows,
-    with_rows,
 )
 from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, with_rewrites
 from research.parallel.jaxprs.side_effects import manual_callbacks
@@ -53,7 +51,7 @@ from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.parts import Layered, ModelLayers, in_a_scan
 from research.parallel.pipelines.piece_stages import Uncut, in_pieces
-from research.parallel.pipelines.pipeline import Batch, on_current_mesh
+from research.parallel.pipelines.pipeline import Batch, on_current_mesh, sums_and_rows, with_rows
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.grouped_convolutions import aligned_groups

@@ -147,7 +147,7 @@ class ShardedLoss:
             model = self._summed_function(of_part, frozen, is_separable)
             return self._sum(model, arguments.weights, batch, backward, is_separable)
 
-        planned = PlannedLoss(request, plan, arguments, add_up, self.stages is not None, self.notes)
+        planned = PlannedLoss(request, plan, arguments, add_up, self.notes)
         if not backward:
             return Outcome(planned.result(), [])
         result, through_parts, direct = planned.result_and_gradients()

@@ -50,6 +50,9 @@ from research.parallel.pipelines.pipeline import (
     distribute,
     empty_sums,
     has_gradient,
+    map_rows,
+    sums_and_rows,
+    with_rows,
     zero_unless,
     zeros,
 )
@@ -166,6 +169,8 @@ class _Loop:
         _, layer_sums = stage.layers.result
         _, loss_sums = stage.head.result
         reports = zeros({"forward": layer_sums.report, "loss": loss_sums.report})
+        microbatches = self.context.schedule.microbatches
+        reports = map_rows(lambda rows: jax.lax.broadcast(rows, [microbatches]), reports)
         return Carry(
             slots("values", stage.example), saved, gradients, reports, self.context.buffers
         )
@@ -366,7 +371,10 @@ class _Stage:
 
     def _with_sums(self, carry: Carry, name: str, sums: Sums, task: Task) -> Carry:
         """Adds the report of a pass, and takes its buffers unless it saw only padding."""
-        report = add(carry.reports[name], zero_unless(task.is_busy, sums.report))
+        totals, stacks = sums_and_rows(carry.reports[name])
+        terms, rows = sums_and_rows(zero_unless(task.is_busy, sums.report))
+        rows = add(at(stacks, task.microbatch), rows)
+        report = with_rows(add(totals, terms), _stored(stacks, rows, task.microbatch))
         is_empty = jnp.all(self.context.microbatch(task.microbatch).get("padding", False))
         keep = partial(jnp.where, task.is_busy & ~is_empty)
         buffers = jax.tree.map(keep, sums.buffers, carry.buffers)

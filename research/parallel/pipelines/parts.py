@@ -41,6 +41,7 @@ from research.parallel.pipelines.pipeline import (
     Sums,
     as_activations,
     at,
+    map_rows,
 )
 from research.parallel.spmd.fsdp import gather_arrays
 from research.parallel.spmd.layout import is_split, num_parts
@@ -241,8 +242,15 @@ def _by_examples(
     if part.shapes != [(num_examples, *sizes[1:]) for sizes in whole.shapes]:
         return None
 
+    def among_zeros(rows: jax.Array) -> jax.Array:
+        """Inverts `select`, with zeros for the examples of other stages."""
+        is_own = jnp.arange(context.schedule.stages) == context.stage
+        is_own = jnp.expand_dims(is_own, range(1, rows.ndim))
+        return jax.lax.collapse(jnp.where(is_own, rows[:, None], 0), 0, 2)
+
     def leave(shared: Tree, x: Tree, batch: Batch, select: Own, buffers: Tree) -> Tree:
-        return part.leave(x, (shared, model.layers.own_examples(batch, select), buffers))
+        result = part.leave(x, (shared, model.layers.own_examples(batch, select), buffers))
+        return map_rows(among_zeros, result)
 
     return leave
 

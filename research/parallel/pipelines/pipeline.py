@@ -5,7 +5,7 @@ and `data` explicitly (manual axes of a `shard_map`), and XLA's partitioner hand
 Gradients are reduced only after the last tick. `executor` has what a device does in the ticks.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -18,7 +18,7 @@ from jax.tree_util import KeyPath
 from research.base import Tree
 from research.parallel.jaxprs.widening import wide_dtype
 from research.parallel.pipelines.schedules import Schedule
-from research.parallel.spmd.layout import constrain, into_microbatches
+from research.parallel.spmd.layout import constrain, from_microbatches, into_microbatches
 from research.parallel.spmd.mesh import sum_of_devices
 from research.parallel.spmd.sequence_parallel import TOKENS, can_split
 
@@ -38,6 +38,40 @@ class Sums(NamedTuple):
     objective: jax.Array  # [] float32: the quantity that is differentiated
     report: Tree  # arrays that are only reported
     buffers: Tree = ()  # those of `StageContext`, with the changes of this part
+
+
+class ByExample(NamedTuple):
+    """A part of a report that is joined and not summed, so each device keeps its own rows."""
+
+    rows: jax.Array
+    """[examples, ...]"""
+
+
+def _is_by_example(node: Tree) -> bool:
+    return isinstance(node, ByExample)
+
+
+def sums_and_rows(report: Tree) -> tuple[Tree, list[jax.Array]]:
+    """Returns a `report` whose parts `ByExample` are empty, and their rows."""
+    nodes, structure = jax.tree.flatten(report, _is_by_example)
+    sums = [jax.tree.map(lambda _: None, node) if _is_by_example(node) else node for node in nodes]
+    return jax.tree.unflatten(structure, sums), [
+        node.rows for node in filter(_is_by_example, nodes)
+    ]
+
+
+def with_rows(sums: Tree, rows: Iterable[jax.Array]) -> Tree:
+    """Inverts `sums_and_rows`."""
+    remaining = map(ByExample, rows)
+    return jax.tree.map(
+        lambda node: next(remaining) if _is_by_example(node) else node, sums, is_leaf=_is_by_example
+    )
+
+
+def map_rows(function: Callable[[jax.Array], jax.Array], report: Tree) -> Tree:
+    """Returns a `report` with `function(rows)` in its parts `ByExample`."""
+    sums, rows = sums_and_rows(report)
+    return with_rows(sums, jax.tree.map(function, rows))
 
 
 Run = Callable[[Tree, tuple[Tree, Tree], Tree, Batch, jax.Array, Tree], tuple[Tree, Sums]]
@@ -314,20 +348,23 @@ def on_stages(
     ) -> tuple[Gradients, Tree]:
         microbatches = jax.tree.map(lambda rows: into_microbatches(rows, count), batch)
         context = StageContext(schedule, stage[0], layers, frozen, shared, microbatches)
-        gradients, (*sums, buffers) = function(context)
+        gradients, (*reports, buffers) = function(context)
+        sums, rows = sums_and_rows(reports)  # [microbatches, rows, ...], or zeros on other stages
+        rows = jax.lax.psum(jax.tree.map(from_microbatches, rows), "stage")
         gradients = Gradients(
             sum_of_devices(gradients.layers, data_axes),
             sum_of_devices(gradients.shared, ("stage", *data_axes)),
         )
         buffers = jax.tree.map(lambda leaf: leaf[None], buffers)
-        return gradients, (*jax.lax.psum(sums, ("stage", *data_axes)), buffers)
+        return gradients, (jax.lax.psum(sums, ("stage", *data_axes)), rows, buffers)
 
     # An array, because `axis_index` fails where XLA's partitioner handles the other axes.
     numbers = jnp.arange(schedule.stages, dtype=jnp.int32)
-    return jax.shard_map(
+    gradients, (sums, rows, buffers) = jax.shard_map(
         local,
         in_specs=(P("stage"), SPECS.layers, SPECS.layers, SPECS.shared, P(data_axes or None)),
-        out_specs=(SPECS, (P(), P(), P("stage"))),
+        out_specs=(SPECS, (P(), P(data_axes or None), P("stage"))),
         axis_names=manual,
         check_vma=False,
     )(numbers, layers, frozen, shared, batch)
+    return gradients, (*with_rows(sums, rows), buffers)

@@ -173,3 +173,19 @@ def test_adapters_that_are_merged_at_the_start_cross_no_cut():
     adapters = [(normal(a, 2), normal(2, b)) for a, b in pairwise([8, 16, 12, 20, 4])]
     sharded = research.shard(loss, adapters, normal(64, 8), mesh={"stage": 2})
     assert "begin at 0.0, 2.0" in repr(sharded)
+
+
+@pytest.mark.parametrize("blocks", ["layers", "*"])
+def test_rows_that_leave_a_pipeline_stay_on_their_devices(blocks):
+    def loss(weights, x):
+        y = through(weights["layers"], x)[0].mean(1) @ weights["head"]
+        return y.mean(), y
+
+    call = {"layers": stack(2, 8), "head": normal(8, 24)}, normal(128, 1, 8)
+    mesh = {"stage": 2, "data": 2, "fsdp": 2}
+    sharded = research.shard(loss, *call, mesh=mesh, has_aux=True, blocks=blocks)
+    step = sharded.jit(sharded.value_and_grad)
+    assert_close(step(*call), jax.jit(jax.value_and_grad(loss, has_aux=True))(*call))
+    program = step.lower(*call).compile().as_text()
+    assert "f32[32,24]" in program
+    assert "f32[128,24]" not in program
