@@ -159,7 +159,12 @@ def test_a_model_prints_on_every_mesh_and_in_every_family(settings, algorithm, c
     ("idiom", "in_blocks", "settings", "message"),
     [
         ("ordered", False, {"mesh.data": 2}, "leave out `ordered=True`"),
-        ("io", False, {"compute.remat": "full"}, "the model calls io_callback"),
+        (
+            "io",
+            False,
+            {"compute.remat": "full", "compute.scan": True},
+            "the model calls io_callback",
+        ),
         ("io", False, TWICE | {"mesh.data": 2}, "the model calls io_callback"),
         ("outside", False, {"compute.scan": True}, "uses a ref from outside of its call"),
         ("outside", True, STAGES, "uses a ref from outside of its call"),

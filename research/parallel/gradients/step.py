@@ -28,7 +28,7 @@ The parameters are nested dicts with their layers in stacks. See `layer_stacks/`
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from typing import NamedTuple
 
@@ -49,6 +49,7 @@ from research.parallel.jaxprs.side_effects import manual_callbacks
 from research.parallel.kernels.embedding_lookup import whole_tables
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.layer_stacks.stacks import join_at, split_at
+from research.parallel.pipelines.cutting import NoLayers
 from research.parallel.pipelines.parts import Layered, ModelLayers, in_a_scan
 from research.parallel.pipelines.piece_stages import Uncut, in_pieces
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh, sums_and_rows, with_rows
@@ -196,16 +197,29 @@ class SummedFunction:
             if policy := REMAT_POLICIES.get(self.remat or "none"):
                 return with_remat(call, batch, Remat(policy, ends_loss=True))
             return call()
-        path = self.layers.stack.path
+        try:
+            return self._in_a_scan(self.layers, parameters, buffers, batch)
+        except NoLayers:
+            if self.remat not in REMAT_POLICIES:
+                raise
+        text = f"the blocks of `{self.layers.name}` fit no scan, so remat cuts them into pieces"
+        add_notes(self.notes, [Note(text, "their calls", is_replaced=False)])
+        listed = self.layers.stack.listed
+        return replace(self, layers=None, frozen=listed(self.frozen))(
+            listed(parameters), buffers, batch
+        )
+
+    def _in_a_scan(
+        self, layers: ModelLayers, parameters: Tree, buffers: Tree, batch: Batch
+    ) -> Tree:
+        path = layers.stack.path
         trained, shared = split_at(parameters, path)
         frozen = split_at(self.frozen, path).layers
         stacks = jax.tree.map(on_current_mesh, (trained, frozen))
         buffers = jax.tree.map(on_current_mesh, buffers)
         # The scan gathers the shared parameters, and scatters their gradients into these shards.
         shared_shards = split_at(self.shards.trained, path).shared
-        return in_a_scan(
-            self._layered(self.layers), stacks, (shared, batch, buffers), shared_shards
-        )
+        return in_a_scan(self._layered(layers), stacks, (shared, batch, buffers), shared_shards)
 
     def objective(
         self, parameters: Tree, buffers: Tree, batch: Batch

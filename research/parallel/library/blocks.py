@@ -43,18 +43,21 @@ class FoundBlocks(NamedTuple):
     """The lists that the setting `blocks` could name."""
     work: Work | None = None
     staging: Staging | None = None
+    fallback: Repeated | None = None
+    """The layers that replace pieces where all stages must run the same program."""
 
     def estimates(self, stages: Stages | None, remat: str | None) -> dict[str, Estimate]:
         """Returns the estimates for stages and remat, by the names of their lines."""
         estimates: dict[str, Estimate] = {}
         if self.work is None:
             return estimates
-        if stages and stages.has_pieces:
+        layers = self.layers or self.fallback
+        if stages and stages.has_pieces and (stages.schedule.skips_idle or not layers):
             estimates |= self.work.in_pieces(stages.schedule)
-        elif stages and self.staging and self.layers:
+        elif stages and self.staging and layers:
             # A traced step knows more: the loss may mix examples, or need lockstep.
             staging = self.staging._replace(schedule=stages.schedule, may_share=stages.shares_loss)
-            estimates["work"] = self.work.on_stages(self.layers, self.candidates, staging)
+            estimates["work"] = self.work.on_stages(layers, self.candidates, staging)
         if remat in REMAT_POLICIES:
             estimates["memory"] = self.work.with_remat(self.layers)
         return estimates
@@ -107,6 +110,8 @@ def find_blocks(
                     break
     is_suited = work.suits_stages(layers, staging) if staging else work.suits_remat(layers)
     if name is None and not is_suited and (staging or settings.remat != "none"):
+        if staging and work.fit_on_stages(layers, staging):
+            return in_pieces._replace(staging=staging._replace(may_differ=False), fallback=layers)
         return in_pieces
     if settings.stages == 1:
         return FoundBlocks(layers, [layers], work=work)

@@ -19,11 +19,11 @@ from research.parallel.gradients.step import Division, partitionable
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.widening import Widening
 from research.parallel.layer_stacks.find import Repeated
-from research.parallel.library.blocks import find_blocks
+from research.parallel.library.blocks import FoundBlocks, find_blocks
 from research.parallel.library.comparison import compare_with_one_device, tolerance_of
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_layers import frozen_layers
-from research.parallel.library.frozen_weights import Leaf, find_weights, leaves_of
+from research.parallel.library.frozen_weights import Leaf, Weights, find_weights, leaves_of
 from research.parallel.library.meshes import (
     clash_with_context,
     mesh_context,
@@ -108,27 +108,37 @@ class Sharded:
 
         # Put the passes together.
         self._compilation = Compilation()
-        self._compilation.pipeline = _stages(blocks.layers, settings)
+        self._compilation.pipeline = _stages(blocks, settings)
         self._blocks = blocks
         self._warned: set[str] = set()
         self._warn_of_estimates()
+        self._passes = self._passes_for(blocks.layers, weights)
+        self._fallback = (
+            None if blocks.fallback is None else self._passes_for(blocks.fallback, weights)
+        )
+        if settings.kernels and self.mesh.is_multi_process:
+            agree_on_kernels(self._compilation, self.mesh, settings.rewrites, loss, *example)
+
+    def _passes_for(self, repeated: Repeated | None, weights: Weights) -> ShardedLoss:
+        """Returns the loss, cut at these layers or for None into pieces."""
+        settings = self._settings
         trained = {number: number for number in range(len(weights.trained))}
-        nesting = Nesting.of(blocks.layers and blocks.layers.renumbered(trained), len(trained))
+        nesting = Nesting.of(repeated and repeated.renumbered(trained), len(trained))
         layers = None
-        if blocks.layers is not None:
+        if repeated is not None:
             layers = ModelLayers(
                 stack=nesting.stack,
-                name=blocks.layers.name,
-                count=blocks.layers.length,
+                name=repeated.name,
+                count=repeated.length,
                 scan=LayerScan(settings.remat or "auto"),
             )
-        staged = blocks.layers
+        staged = repeated
         if staged is None and settings.stages > 1:  # any frozen weight may go to a stage, as it is
             columns = [[number] for number in range(len(weights.leaves))]
             staged = Repeated(name="", length=1, columns=columns, is_stacked=True)
         shards = nesting.stacked(self._trees.shards)
-        self._passes = ShardedLoss(
-            loss=loss,
+        return ShardedLoss(
+            loss=self._loss,
             stored=self._trees.stored,
             nesting=nesting,
             layers=layers,
@@ -136,7 +146,7 @@ class Sharded:
                 frozen_layers,
                 staged,
                 weights,
-                fixed_paths=loss.fixed_paths,
+                fixed_paths=self._loss.fixed_paths,
                 sharding_of=self._trees.in_a_step,
             ),
             division=Division(
@@ -153,8 +163,17 @@ class Sharded:
             notes=self.notes,
             independent_examples=settings.independent_examples,
         )
-        if settings.kernels and self.mesh.is_multi_process:
-            agree_on_kernels(self._compilation, self.mesh, settings.rewrites, loss, *example)
+
+    def _passes_here(self) -> ShardedLoss:
+        """Returns the passes for the current trace."""
+        stages = self._passes.stages
+        if (
+            self._fallback
+            and stages
+            and not stages.schedule_of_pieces(by_device=True, backward=True)
+        ):
+            return self._fallback.with_remat(self._passes.remat)
+        return self._passes
 
     def __repr__(self) -> str:
         """Returns what each axis of the mesh splits."""
@@ -260,7 +279,9 @@ class Sharded:
                     "again for another model"
                 )
             others = self._trees.with_frozen_sharded(others)
-            passes = partitionable(partial(self._passes, backward), may_map=self.mesh.size > 1)
+            passes = partitionable(
+                partial(self._passes_here(), backward), may_map=self.mesh.size > 1
+            )
             if self._settings.dtype is not None:
                 passes = with_wide_sums(passes)
             with self._compilation.tracing():
@@ -424,8 +445,9 @@ class Sharded:
         return verdict.doubt is None
 
 
-def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:
-    """Returns the pipeline, if the mesh has stages. Raises UserError for too few `layers`."""
+def _stages(blocks: FoundBlocks, settings: Settings) -> Stages | None:
+    """Returns the pipeline, if the mesh has stages. Raises UserError for too few layers."""
+    layers = blocks.layers or blocks.fallback
     if settings.stages == 1:
         return None
     if layers is not None and layers.length < settings.chunks:
@@ -442,6 +464,7 @@ def _stages(layers: Repeated | None, settings: Settings) -> Stages | None:
         settings.microbatches,
         None if layers is None else layers.length,
         has_full_remat=settings.remat == "full",
+        prefers_pieces=blocks.layers is None,
     )
 
 

@@ -75,6 +75,10 @@ _ENTRY = -1
 """Owner of the operations that only the first stage computes, before its layers."""
 
 
+class NoLayers(UserError):
+    """The finding that some blocks do not run as layers, one after another."""
+
+
 class _Layer(NamedTuple):
     """The program of a layer."""
 
@@ -544,7 +548,7 @@ class _OfLayers(Cut):
         return written
 
     def _unequal_buffers(self) -> UserError:
-        return UserError(
+        return NoLayers(
             f"the blocks of {self._name} share buffers or change unequal ones, which is not "
             f"implemented for stages and scans: give each block its own, or {self._way_out}"
         )
@@ -581,7 +585,7 @@ class _OfLayers(Cut):
             if owner is not None:
                 layer_of.update(dict.fromkeys(equation.outvars, owner))
         if unused := set(range(self._num_layers)) - set(owners):
-            raise UserError(
+            raise NoLayers(
                 f"the loss does not depend on block {min(unused)} of {self._name}, so they "
                 f"cannot be split: call all blocks, or {self._way_out}"
             )
@@ -649,7 +653,7 @@ class _OfLayers(Cut):
                     raise unknown_effect(equation)
 
     def _refuse(self, equation: JaxprEqn, cause: str, fix: str) -> NoReturn:
-        error = UserError(f"{cause}, but {self._limit}: {fix}, or {self._way_out}")
+        error = NoLayers(f"{cause}, but {self._limit}: {fix}, or {self._way_out}")
         raise error.at(place_of(equation))
 
     # Messages -----------------------------------------------------------------------------------

@@ -43,14 +43,16 @@ class Stages:
         has_full_remat: bool,
         is_arranged: bool = False,
         stores_rounds: bool = False,
+        prefers_pieces: bool = False,
     ):
         """`is_arranged` says that the stacks have the `order_for` the schedule's chunks.
         `stores_rounds` says that they are [rounds, layers per round, ...] wherever that divides.
+        If it `prefers_pieces`, the layers serve only where the stages may not differ.
 
         Raises UserError if the number of stages does not fit `microbatches`.
         """
         stages = mesh.shape["stage"]
-        self.has_pieces = count is None
+        self.has_pieces = count is None or prefers_pieces
         if self.has_pieces:
             config = _skipping_idle_passes(config)
         config = config.on(mesh.devices.flat[0].platform)
@@ -114,10 +116,10 @@ class Stages:
         return replace(schedule, stored=schedule.chunks, skips_idle=True)
 
     def _warn_of_repeated_pieces(self, cause_and_fix: str) -> None:
-        warn_once(
-            f"each stage computes every piece, {self.schedule.stages} times its share, because "
-            f"{cause_and_fix}, or name a list of equal blocks with {setting('pipeline.blocks')}"
-        )
+        effect = f"each stage computes every piece, {self.schedule.stages} times its share"
+        if self._count is not None:
+            effect = f"the stages divide only {self._count} equal blocks, and not all pieces"
+        warn_once(f"{effect}, because {cause_and_fix}")
 
     def accepts(self, program: str) -> bool:
         """Returns whether stages can skip the passes of a compiled `program`. If not, it warns, and

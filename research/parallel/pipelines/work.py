@@ -153,7 +153,7 @@ class Work:
         """Returns the list that gives the busiest stage the least work. The first wins a tie."""
 
         def cost(layers: Repeated) -> float:
-            if not self._fit_on_stages(layers, staging):
+            if not self.fit_on_stages(layers, staging):
                 return math.inf  # the pipeline would refuse them
             return round(self.of_stages(layers, staging).max(), 2)
 
@@ -161,14 +161,15 @@ class Work:
 
     def suits_stages(self, layers: Repeated, staging: Staging) -> bool:
         """Returns whether the stages should get these `layers`, rather than unequal pieces."""
-        if not self._fit_on_stages(layers, staging):
+        if not self.fit_on_stages(layers, staging):
             return False
         busiest = self.of_stages(layers, staging).max()
         if busiest <= self._limit(layers, staging.schedule) or not staging.may_differ:
             return True
         return self._busiest_with_pieces(staging.schedule) > PIECES_PAY * busiest
 
-    def _fit_on_stages(self, layers: Repeated, staging: Staging) -> bool:
+    def fit_on_stages(self, layers: Repeated, staging: Staging) -> bool:
+        """Returns whether a pipeline can run these `layers` at all."""
         are_enough = layers.length >= staging.schedule.chunks.size
         return are_enough and bool(self._parts(layers).inside) and self._run_in_order(layers)
 
@@ -183,6 +184,8 @@ class Work:
             if layer < before:
                 return False
             if equation.primitive.name == "scan" and layers.is_stacked and layer > before:
+                if equation.params["reverse"]:
+                    return False
                 layer = layers.length - 1
             latest.update(dict.fromkeys(equation.outvars, layer))
         return True

@@ -13,6 +13,7 @@ import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from itertools import pairwise, product
 from typing import Any
 
@@ -27,7 +28,9 @@ from research.cost.planner.workload import Division
 from research.cost.topology import compiling_for
 from research.errors import UserError
 from research.experiment import Experiment
+from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.building import abstract_module
+from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.runs.planning.inspect import data_for_shapes, inspect_on
 from research.runs.plots.console import ProgressBar
 from research.runs.preparation.derived_settings import computing_model
@@ -126,8 +129,7 @@ class CompilingSearch:
         """Returns `form` without the scan that the search has added. A user's own scan stays."""
         if self.experiment.compute.runs_blocks:
             return form
-        added = ("compute.remat", "pipeline.blocks")
-        return {name: value for name, value in form.items() if name not in added}
+        return {name: value for name, value in form.items() if name != "compute.remat"}
 
     def _kept_axes(self) -> Division:
         """Returns the config's axes that every candidate has."""
@@ -303,7 +305,14 @@ class CompilingSearch:
         named, sizes = vars(self.experiment.mesh), {"replica": 1} | mesh.mesh
         return {f"mesh.{a}": n for a, n in sizes.items() if n > 1 or a == "data" or named[a] != 1}
 
+    @cached_property
+    def _has_blocks(self) -> bool:
+        is_named = self.experiment.pipeline.blocks or find_blocks(self.module)
+        return bool(is_named or repeated_blocks(self.module))
+
     def _candidate(self, mesh: Division, form: Settings) -> Settings:
+        if form.get("compute.remat") == "none" and not self._has_blocks:
+            form = self._without_scan(form)
         return self._settings(mesh) | {"optimizer.microbatches": mesh.microbatches} | form
 
     def _known(self, mesh: Division, form: Settings) -> Plan | None:

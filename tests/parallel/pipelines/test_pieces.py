@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax.experimental import io_callback
 
 import research
 from research.hosts.group.log import warn_once
@@ -49,10 +50,10 @@ def through(stack, x, memory=0.0, reverse=False):
     return jax.lax.scan(layer, x, stack, reverse=reverse)
 
 
-def translation(weights, tokens, encoder):
+def translation(weights, tokens, encoder, reverse=True):
     x = weights["table"][tokens]
     memory, _ = through(encoder, x)
-    y, means = through(weights["decoder"], x, memory, reverse=True)
+    y, means = through(weights["decoder"], x, memory, reverse)
     return jax.nn.logsumexp(y @ weights["table"].T, -1).mean(), means
 
 
@@ -189,3 +190,37 @@ def test_rows_that_leave_a_pipeline_stay_on_their_devices(blocks):
     program = step.lower(*call).compile().as_text()
     assert "f32[32,24]" in program
     assert "f32[128,24]" not in program
+
+
+@pytest.mark.exhaustive
+def test_an_unchecked_step_keeps_its_list_of_equal_blocks(capsys):
+    weights, tokens, _ = CALLS[translation]
+    call = weights, tokens, stack(12, 32)
+    loss = partial(translation, reverse=False)
+    sharded = research.shard(loss, *call, mesh={"stage": 2, "fsdp": 2}, has_aux=True)
+    assert "pieces" in repr(sharded)
+    expected = jax.jit(jax.value_and_grad(loss, has_aux=True))(*call)
+    assert_close(jax.jit(sharded.value_and_grad)(*call), expected)
+    assert "divide only 5 equal blocks" in capsys.readouterr().err
+
+
+def test_remat_takes_blocks_that_fit_no_scan():
+    def loss(weights, x):
+        return through(weights, x)[0].mean() + (weights["up"] ** 2).sum()
+
+    call = stack(3, 8), normal(2, 2, 8)
+    sharded = research.shard(loss, *call, mesh={"data": 1}, remat=True)
+    assert_close(sharded.value_and_grad(*call), jax.jit(jax.value_and_grad(loss))(*call))
+    assert any("fit no scan" in note.text for note in sharded.notes)
+
+
+def test_remat_calls_a_callback_once():
+    def loss(weights, x):
+        x = jnp.tanh(x @ weights[0])
+        io_callback(calls.append, None, jax.lax.stop_gradient(x))
+        return energy(weights[1:], x)
+
+    calls = []
+    jax.jit(jax.grad(partial(recomputed, loss)))(*CALLS[forces])
+    jax.effects_barrier()
+    assert len(calls) == 1
