@@ -61,12 +61,18 @@ class Pipelined(Stages):
         self._loss = analysis.loss
         self._shards = shards
         self._module = analysis.structure.shapes()
-        self._path, num_layers = staged_layers(self._module) or ((), None)
+        self._path, num_layers = staged_layers(self._module) or ((), 0)
         self._check_loss(mesh)
         blocks = find_blocks(self._module).get(self._path)
         remat = self._structure.compute.remat or (blocks and settings_of(blocks).remat)
         super().__init__(
-            config, mesh, microbatches, num_layers, remat == "full", is_arranged, stores_rounds=True
+            config,
+            mesh,
+            microbatches,
+            num_layers or None,
+            remat == "full",
+            is_arranged,
+            stores_rounds=True,
         )
 
     def _check_loss(self, mesh: Mesh) -> None:

@@ -42,6 +42,7 @@ from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.library.trees import abstract_value
 from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import Request, plan_for
+from research.parallel.pipelines.parts import total_of
 from research.parallel.pipelines.pipeline import empty_sums
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import num_parts
@@ -76,7 +77,7 @@ class WholeBatch:
 
         def loss(trained: Tree, batch: Batch, frozen: Tree) -> tuple[jax.Array, Tree]:
             (terms, report), _ = model.function(Weights(trained, frozen), batch, ())
-            return sum(jax.tree.leaves(terms)), report
+            return total_of(terms), report
 
         request = Request(
             loss,
@@ -110,10 +111,10 @@ class WholeBatch:
         found = []
 
         def call(module: nnx.Module, batch: Batch) -> None:
-            graph, parameters, rest = nnx.split(module, nnx.Param, ...)
+            graph, parameters, *rest = nnx.split(module, nnx.Param, ...)
 
             def loss(parameters: Tree, batch: Batch, rest: Tree) -> Tree:
-                copy = nnx.merge(graph, parameters, rest, copy=True)
+                copy = nnx.merge(graph, parameters, *rest, copy=True)
                 return totals_of(objective, copy, batch, train=True)
 
             shapes = jax.tree.map(abstract_value, (parameters, batch, rest))

@@ -179,7 +179,8 @@ def choose_blocks(module: nnx.Module, name: str | None) -> None:
     """
     chosen = None
     if name == ANYWHERE:
-        module.to_nnx__pieces = True  # a wrapper of Linen takes other attributes for variables
+        # A wrapper of Linen takes attributes with other names for variables.
+        module.to_nnx__pieces = True  # type: ignore[attr-defined]
     elif name is not None:
         with located(user_class(module)):
             chosen = _named_blocks(module, name)

@@ -44,7 +44,7 @@ from research.parallel.library.user_loss import UserLoss, user_constraints
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
-from research.parallel.pipelines.work import Estimate
+from research.parallel.pipelines.work import Estimate, PieceShare
 from research.parallel.rewrites.order import agree_on_kernels
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like
@@ -198,6 +198,13 @@ class Sharded:
             lines["budget"] = f"{settings.memory_gb:g} GB, with remat={self._remat!r}"
         lines |= {name: line for name, (line, _) in self._estimates().items() if line}
         return "\n  ".join(["Sharded", *(f"{name}: {line}" for name, line in lines.items())])
+
+    def pieces(self) -> list[PieceShare]:
+        """Returns estimates for the unequal pieces on the stages. Equal blocks have none."""
+        stages = self._passes.stages
+        if stages is None or not stages.has_pieces or self._blocks.work is None:
+            return []
+        return self._blocks.work.pieces(stages.schedule)
 
     def _warn_of_replicated_weights(self) -> None:
         if warning := warning_of_fsdp(self.mesh, self._trees.by_name):

@@ -1,1 +1,9 @@
-"""Pipeline parallelism: the schedules GPipe, interleaved and 1F1B, and the code that runs them."""
+"""Cuts a program into parts, and runs these with remat or on pipeline stages.
+
+equal layers      graph.py, kinds.py, cutting.py → parts.py → layer_scan.py
+unequal pieces    flat.py → recomputation.py for remat
+                          → pieces.py, packing.py, piece_stages.py for stages
+which of both     work.py estimates the busiest stage
+schedules         orders.py → schedules.py → ticks.py
+running them      stages.py → pipeline.py → executor.py, passes.py
+"""

@@ -4,6 +4,7 @@ loss_curves           training and validation loss over steps
 exchange_curves       any metric over steps, over bytes sent, or over the seconds on a given network
 placement             the parts of an array on each device
 timeline              the schedule of a pipeline
+pieces                where a model without equal blocks is cut for its stages
 generations           the progress of an elastic run, with its failures
 goodputs              the simulated effect of failures on large runs
 client_labels         the label distribution of each client
@@ -23,6 +24,7 @@ from research.runs.plots.communication import (
     with_gradient_traffic,
 )
 from research.runs.plots.curves import Curve, loss_curves, read_curve
+from research.runs.plots.cuts import pieces
 from research.runs.plots.ensembles import (
     ensemble_table,
     nll_over_members,
@@ -44,6 +46,7 @@ __all__ = [
     "goodputs",
     "loss_curves",
     "nll_over_members",
+    "pieces",
     "placement",
     "print_ensemble",
     "read_curve",

@@ -130,6 +130,8 @@ def test_stages_divide_the_flops_and_the_stored_weights():
     sharded = research.shard(energy, weights, x, mesh={"stage": 4})
     # In units of 256 multiplications and three passes, the layers cost 4/3, 1, 1, 1, 2, 1 and 1.
     assert "begin at 0, 2, 4, 5" in repr(sharded)
+    bars, _ = research.plots.pieces(sharded).axes[0].containers
+    assert [25 * bar.get_width() for bar in bars] == pytest.approx([7, 6, 6, 6])
     assert "an estimated 28% of one device's FLOPs" in repr(sharded)
     assert research.inspect(sharded.jit(sharded.value_and_grad), weights, x).flops == pytest.approx(
         2 * 256 * 25

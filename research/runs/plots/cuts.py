@@ -1,0 +1,54 @@
+"""A figure that shows where a program is cut into pieces for pipeline stages."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from research.base.plain_text import figure_text
+from research.errors import UserError
+from research.runs.plots.console import size_text
+
+if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
+    from matplotlib.axes import Axes
+
+    from research.parallel.library.sharded import Sharded
+    from research.runs.plots.picture import Picture
+
+MAX_NAME = 44
+"""Number of characters of a weight's path that a label shows."""
+
+
+def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
+    """Draws the unequal pieces of a pipeline: their first weights, FLOPs, weights and messages.
+
+    The figures are those of `sharded.pieces()`. They are estimates for the traced batch. The figure
+    is written to `path` (.svg, .png, .pdf), if given. Raises UserError if there are no pieces.
+    """
+    from matplotlib.ticker import PercentFormatter
+
+    from research.runs.plots.picture import SERIES, draw_picture
+
+    shares = sharded.pieces()
+    if not shares:
+        raise UserError('this loss has no unequal pieces: give `shard` stages and blocks="*"')
+    labels = []
+    for piece in shares:
+        name = piece.first_weight or "no weight"
+        if len(name) > MAX_NAME:
+            name = f"{name[: MAX_NAME // 2]}…{name[-MAX_NAME // 2 :]}"
+        sent = f", sends {size_text(piece.sent_bytes)}" if piece.sent_bytes else ""
+        labels.append(f"from {figure_text(name)}\nstage {piece.stage}{sent}")
+
+    def draw(axes: "Axes") -> None:
+        rows = range(len(shares))
+        flops = [piece.flops for piece in shares]
+        weights = [piece.weights for piece in shares]
+        axes.barh(rows, flops, -0.35, align="edge", color=SERIES[0], label="FLOPs")
+        axes.barh(rows, weights, 0.35, align="edge", color=SERIES[1], label="weights")
+        axes.set_yticks(rows, labels)
+        axes.invert_yaxis()
+        axes.grid(False, axis="y")
+        axes.xaxis.set_major_formatter(PercentFormatter(1, decimals=0))
+        axes.set_xlabel("estimated share of the model")
+        axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=2)
+
+    return draw_picture(6.4, 0.9 + 0.5 * len(shares), draw, path)
