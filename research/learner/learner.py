@@ -66,7 +66,7 @@ from research.models.wrapping.any_module import (
     with_overwritten,
 )
 from research.models.wrapping.lora import merged
-from research.models.wrapping.pipeline_stages import find_scanned, user_class
+from research.models.wrapping.pipeline_stages import user_class
 from research.optimizers import trained_parameters, with_parameter_layout
 from research.parallel.dimensions.row_keys import RowKeys
 from research.parallel.gradients.step import (
@@ -209,8 +209,17 @@ class Learner(PlacedModel):
         division = self._division(len(rows))
         if self.sees_whole_batch:
             division = replace(division, keeps_sent_dtypes=False, in_bucket=False)
-            step = WholeBatch(self, division, parameters, buffers, batch | {"keys": keys})
-            total, (sums, buffers) = step.gradient()
+            step = WholeBatch(
+                placed=self,
+                analysis=self.analysis,
+                stages=self.pipeline,
+                fixed=self.fixed,
+                division=division,
+                parameters=parameters,
+                buffers=buffers,
+                batch=batch | {"keys": keys},
+            )
+            total, (sums, buffers) = step.gradient(self.loss)
         else:
             batch = self._with_keys(batch, keys, train=True)
             total, (sums, buffers) = self._sum_of_parts(division, parameters, buffers, batch)
@@ -335,12 +344,6 @@ class Learner(PlacedModel):
     def _evaluation_totals(self, parameters: Tree, buffers: Tree, batch: Batch) -> Totals:
         sums, _ = self._forward(parameters, buffers, batch, train=False)
         return sums.totals
-
-    @property
-    def scans_blocks(self) -> bool:
-        """Whether the blocks are cut out of the model's program, and run in a scan of ours."""
-        is_cut = self.compute.runs_blocks and (self.stack.members or find_scanned(self.shapes))
-        return bool(is_cut) and self.mesh.shape["stage"] == 1
 
     def fitted(self, optimizer: optax.GradientTransformation) -> Any:
         """Returns `optimizer`, which knows how this model's parameters are stored, and leaves the

@@ -38,6 +38,7 @@ from research.models.wrapping.concrete_values import NeedsValues
 from research.models.wrapping.explicit_sharding import with_our_axes
 from research.models.wrapping.pipeline_stages import (
     check_stages,
+    find_scanned,
     has_pieces,
     into_rounds,
     out_of_rounds,
@@ -222,6 +223,12 @@ class PlacedModel:
         step, buffers = abstract(others, jax.tree.map(lambda _: replicated, others))
         self.abstract_model = TrainState(step, parameters, buffers, ())
         """Shapes and shardings of a state without an optimizer."""
+
+    @property
+    def scans_blocks(self) -> bool:
+        """Whether the blocks are cut out of the model's program, and run in a scan of ours."""
+        is_cut = self.compute.runs_blocks and (self.stack.members or find_scanned(self.shapes))
+        return bool(is_cut) and self.mesh.shape["stage"] == 1
 
     def _new_compiler(self, outside: Sequence[str]) -> Compiler:
         compiler = Compiler(self.frozen)

@@ -6,7 +6,6 @@ whole batch and divided by the proof, as in `research.shard`. See `parallel/grad
 
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 import jax
 import jax.numpy as jnp
@@ -15,9 +14,11 @@ from jax.extend.core import JaxprEqn
 
 from research.base import Tree
 from research.errors import located
+from research.learner.analysis import Analysis
 from research.learner.gradient_average import without_gradients, zeros_if_fixed
 from research.learner.model_parts import nothing_changes, with_cut_blocks
 from research.learner.objectives import Turns, totals_of
+from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, Gradient, Sums
 from research.losses import Objective
 from research.models.model import num_rows
@@ -44,35 +45,36 @@ from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.parts import total_of
 from research.parallel.pipelines.pipeline import empty_sums
+from research.parallel.pipelines.stages import Stages
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import num_parts
-
-if TYPE_CHECKING:
-    from research.learner.learner import Learner
 
 
 @dataclass(frozen=True)
 class WholeBatch:
-    """One step of a `learner` whose passes change no buffers."""
+    """One step of a model whose passes change no buffers."""
 
-    learner: "Learner"
+    placed: PlacedModel
+    analysis: Analysis
+    stages: Stages | None
+    fixed: Tree
+    """Whether each parameter stays as it starts."""
     division: Division
     parameters: Tree
     buffers: Tree
     batch: Batch
 
-    def gradient(self) -> Gradient:
+    def gradient(self, loss: Objective) -> Gradient:
         """Returns the gradient of the losses and penalties, and (the sums, the buffers)."""
-        loss = self.learner.loss
-        with located(user_class(self.learner.shapes)):
+        with located(user_class(self.placed.shapes)):
             if isinstance(loss, Turns):
                 return loss.one_by_one(self._passes, empty_sums(self.parameters), self.buffers)
             return self._passes(loss, backward=True)
 
     def _passes(self, objective: Objective, backward: bool) -> Gradient:
-        learner = self.learner
-        model = self._model(objective, cuts=bool(learner.pipeline or learner.scans_blocks))
-        weights = self._listed(Weights(self.parameters, learner.frozen.values))
+        placed = self.placed
+        model = self._model(objective, cuts=bool(self.stages or placed.scans_blocks))
+        weights = self._listed(Weights(self.parameters, placed.frozen.values))
         arguments = weights.trained, self.batch, weights.frozen
 
         def loss(trained: Tree, batch: Batch, frozen: Tree) -> tuple[jax.Array, Tree]:
@@ -82,14 +84,14 @@ class WholeBatch:
         request = Request(
             loss,
             shapes=jax.tree.map(abstract_value, arguments),
-            microbatches=learner.microbatches,
+            microbatches=self.division.microbatches,
             devices=num_parts("batch"),
             blocks=_numbers_of_blocks(model, weights.trained),
         )
         plan = plan_for(request)
         if not isinstance(plan, Plan):
             warn_of_whole_batch(plan)
-            whole = self._model(objective, cuts=learner.scans_blocks)
+            whole = self._model(objective, cuts=placed.scans_blocks)
             at_once = replace(self.division, microbatches=1, by_device=False)
             return self._as_gradient(*self._sum(whole, at_once, self.batch, backward))
 
@@ -100,7 +102,7 @@ class WholeBatch:
         if not backward:
             return self._as_gradient(planned.result()[1], None)
         (_, report), through_parts, direct = planned.result_and_gradients()
-        direct = placed_like(learner.to_pipeline_layout(direct), learner.shards)
+        direct = placed_like(placed.to_pipeline_layout(direct), placed.shards)
         return self._as_gradient(report, jax.tree.map(jnp.add, through_parts, direct))
 
     def _mixing(self, objective: Objective, unproven: JaxprEqn) -> JaxprEqn | None:
@@ -118,19 +120,19 @@ class WholeBatch:
                 return totals_of(objective, copy, batch, train=True)
 
             shapes = jax.tree.map(abstract_value, (parameters, batch, rest))
-            plan = plan_for(Request(loss, shapes, self.learner.microbatches, devices=1))
+            plan = plan_for(Request(loss, shapes, self.division.microbatches, devices=1))
             found.append(plan.alone_from if isinstance(plan, Plan) else unproven)
 
-        self.learner.analysis.traced(call, num_rows(self.batch))
+        self.analysis.traced(call, num_rows(self.batch))
         return found[0]
 
     def _model(self, objective: Objective, cuts: bool) -> SummedFunction:
-        learner = self.learner
+        placed = self.placed
         changes = nothing_changes(self.buffers)
         return with_cut_blocks(
-            learner.structure,
+            placed.structure,
             objective,
-            learner.shards,
+            placed.shards,
             self.buffers,
             changes,
             train=True,
@@ -138,11 +140,11 @@ class WholeBatch:
         )
 
     def _listed(self, stored: Weights) -> Weights:
-        return Weights(*(self.learner.in_order(tree, spreads=False) for tree in stored))
+        return Weights(*(self.placed.in_order(tree, spreads=False) for tree in stored))
 
     def _as_gradient(self, report: Tree, gradients: Tree) -> Gradient:
         if gradients is not None:
-            gradients = zeros_if_fixed(gradients, self.learner.fixed)
+            gradients = zeros_if_fixed(gradients, self.fixed)
         return gradients, (Sums(*report), self.buffers)
 
     def _add_up(
@@ -174,7 +176,7 @@ class WholeBatch:
             listed = model.function
             model = replace(model, function=lambda w, *others: listed(self._listed(w), *others))
         on_stages = None
-        if (stages := self.learner.pipeline) and division.microbatches > 1:
+        if (stages := self.stages) and division.microbatches > 1:
             on_stages = partial(
                 model.on_stages, stages, by_device=division.by_device, backward=backward
             )
@@ -182,7 +184,7 @@ class WholeBatch:
             return summed_forward(model, on_stages, division, self.parameters, batch), None
 
         def objective(parameters: Tree, buffers: Tree, part: Batch) -> Tree:
-            return model.objective(without_gradients(parameters, self.learner.fixed), buffers, part)
+            return model.objective(without_gradients(parameters, self.fixed), buffers, part)
 
         summed = summed_gradient(objective, on_stages, division, self.parameters, (), batch)
         return summed.report, summed.gradients
