@@ -19,6 +19,7 @@ from research.data.source import Example, Joined, as_bytes, map_arrays, read_row
 from research.data.streams import MAX_EXAMPLES, Stream
 from research.data.texts.chat import IGNORED, PackedConversations
 from research.data.texts.client_texts import ClientWindows
+from research.data.texts.passages import SHORTEST_PASSAGE, candidates, part_size, passage_hashes
 from research.data.texts.text import TokenWindows
 from research.data.user_examples import SAMPLED, ArrayExamples, leaves, seeding
 from research.errors import UserError
@@ -27,8 +28,6 @@ SECONDS = 0.25
 """Processor time for the training split. A held-out split gets a third of each limit."""
 TOKENS, EXAMPLES, VALUES = 2**24, 2**18, 2**26
 """Limits in place of that time: for a text, and for the examples in memory and their numbers."""
-SHORTEST_PASSAGE = 50
-"""Minimum number of tokens in a passage. Shorter ones recur in any text."""
 
 Hashes = Generator[np.ndarray, None, None]  # each is uint64 [examples]
 
@@ -50,9 +49,7 @@ def held_out_in_training(data: Dataset) -> list[str]:
         _within(1 / 3 if n else 1, limits[n], h, unfinished) for n, h in enumerate(hashes)
     )
     held_out = [np.concatenate([none, *own]) for own in others]
-    is_wanted = np.zeros(2**22, bool)  # by the first bits of a hash: faster than a search
-    is_wanted[np.concatenate(held_out) >> 42] = True
-    trained = np.concatenate([none, *(h[is_wanted[(h >> 42).view(np.int64)]] for h in parts)])
+    trained = candidates(parts, np.concatenate(held_out))
     return [
         f"{count:,} of {len(own):,} {split} {noun} also occur in training"
         + " (in a sample, so there may be more)" * bool(unfinished)
@@ -96,18 +93,15 @@ def _texts(source: Any) -> list[Any]:
 
 
 def _of_passages(texts: list[Any], width: int, stride: int) -> Hashes:
-    """Yields Σ_i token_i · base^(i + 1) mod 2^64 for the passage at every `stride`-th token."""
-    size, base = width * (2**15 // width + 4), 0x9E3779B97F4A7C15
-    up, down = (np.full(size + width, pow(base, n, 2**64), np.uint64).cumprod() for n in (1, -1))
-    up *= np.uint64(base)
+    """Yields the hash of the passage at every `stride`-th token, in shuffled parts."""
+    size = part_size(width)
     firsts = np.cumsum([0, *(max((len(text) - width) // size + 1, 0) for text in texts)])
     count = int(firsts[-1])
     for part in shuffled(np.arange(min(count, 2**14)), max(count, 1), 0, 0):
         number = np.searchsorted(firsts, part, side="right") - 1
         text, start = texts[number], (part - firsts[number]) * size
-        tokens = text[np.arange(start, min(start + size + width - 1, len(text)))].astype(np.uint64)
-        sums = np.append(np.uint64(0), (tokens * up[: len(tokens)]).cumsum())
-        yield (sums[width:] - sums[:-width])[::stride] * down[: len(sums) - width : stride]
+        tokens = text[np.arange(start, min(start + size + width - 1, len(text)))]
+        yield passage_hashes(tokens, width, stride)
 
 
 def _of_examples(source: Any) -> Hashes:

@@ -35,6 +35,7 @@ from research.data.privacy_units import OVERLAP, VOCABULARY, WINDOWS, Units, has
 from research.data.source import Example, RowSource, Source
 from research.data.splits import split_by_files, split_by_unit
 from research.data.texts.client_texts import client_windows, read_speeches, split_texts
+from research.data.texts.passages import without_trained_passages
 from research.data.tokenizers.tokenizer import (
     ByteTokenizer,
     CharacterTokenizer,
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 
 
 BY_ROLE = "shakespeare_by_role"
+CLEAN_STDLIB = "python_stdlib_clean"
 TEXT_SUFFIXES = (".txt", ".py", ".md")
 
 # Parts of the standard library that are skipped: tests, demos, installed packages, generated files.
@@ -60,7 +62,7 @@ _SKIPPED_PREFIXES = ("config-", "_sysconfigdata")
 
 def find_texts(source: str, legacy: bool = False) -> Found:
     """Returns the files of a source, in the order of their names. Raises UserError for none."""
-    if source == "python_stdlib":
+    if source in ("python_stdlib", CLEAN_STDLIB):
         root = Path(sysconfig.get_path("stdlib"))
         found = Found(str(root), [*_library_files(root)])
         if not found.files:
@@ -290,7 +292,7 @@ TINY_SHAKESPEARE = PublishedFile(
     "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt",
 )
 TOKENIZERS = ("byte", "character", "bpe")
-NAMES = ("python_stdlib", "tiny_shakespeare", BY_ROLE)
+NAMES = ("python_stdlib", CLEAN_STDLIB, "tiny_shakespeare", BY_ROLE)
 
 
 @dataclass(frozen=True)
@@ -308,6 +310,7 @@ class TextConfig:
 
     source: Annotated[str, PathOr(NAMES)] = "python_stdlib"
     """Name or path of the text. python_stdlib: Python's standard library, 10 MB, no download.
+    python_stdlib_clean: the same, without the held-out passages that occur in training.
     tiny_shakespeare. shakespeare_by_role: each role is a client. A path is a file, a folder (all
     .txt, .py and .md files in it), or a pattern such as 'books/**/*.txt'."""
     tokenizer: Annotated[str, PathOr(TOKENIZERS)] = "byte"
@@ -353,6 +356,11 @@ class TextConfig:
                 f"--data.validation-fraction {self.validation_fraction} and --data.test-fraction "
                 f"{self.test_fraction} leave no text for training: their sum must be below 1"
             )
+        if self.source == CLEAN_STDLIB and (self.unit is not None or self.files_are_clients):
+            raise UserError(
+                f"--data.source {CLEAN_STDLIB} is one continuous text, without clients or units of "
+                "privacy: use --data.source python_stdlib"
+            )
 
         found, account = self._listing()
         data = self._load(found)
@@ -378,9 +386,17 @@ class TextConfig:
         validation_end = int(len(text) * (1 - test_fraction))
         train_text = text[:train_end]
         tokenizer = self._tokenizer("".join(texts.values()), train_text)
+        notes = []
 
         def windows(split: str, part: str, stride: int) -> TokenWindows:
             tokens = _encode(tokenizer, given.get(split, part))
+            if self.source == CLEAN_STDLIB and split != "training":
+                total = len(tokens)
+                tokens = without_trained_passages(tokens, train.tokens, self.context)
+                notes.append(
+                    f"{total - len(tokens):,} of {total:,} {split} tokens are left out, because "
+                    "they repeat the training text"
+                )
             if len(tokens) > self.context:
                 return TokenWindows(tokens, self.context, stride)
             size = (
@@ -398,7 +414,8 @@ class TextConfig:
         test = validation
         if test_fraction or "test" in given:
             test = windows("test", text[validation_end:], stride=self.context)
-        return self._dataset(texts, found, tokenizer, train, validation, test)
+        data = self._dataset(texts, found, tokenizer, train, validation, test)
+        return replace(data, notes=(*data.notes, *notes))
 
     def private_settings(self, has_clients: bool) -> dict[str, Any]:
         """Returns the settings that a private run changes, with or without clients."""

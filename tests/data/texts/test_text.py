@@ -5,6 +5,8 @@ import os
 import numpy as np
 import pytest
 
+from research.data.overlap import held_out_in_training
+from research.data.texts.passages import part_size, without_trained_passages
 from research.data.texts.text import TextConfig, TokenWindows, read_corpus
 from research.data.tokenizers import tokenizer
 from research.errors import UserError
@@ -65,6 +67,24 @@ def test_the_standard_library_needs_no_download_and_is_always_the_same(monkeypat
     held_out = [line for line in text[int(0.9 * len(text)) :].split("\n") if line.endswith(".py")]
     initials = {line[2] for line in held_out if line.startswith("# ") and " " not in line[2:]}
     assert len(initials) >= 8
+
+
+@pytest.mark.parametrize("start", [0, part_size(50) - 1, 39_950])
+def test_a_passage_is_left_out_wherever_training_has_it(start):
+    trained, new = np.random.default_rng(0).integers(256, size=(2, 40_000))
+    held_out = np.concatenate([new[:50], trained[start : start + 50], new[50:107]])
+    np.testing.assert_array_equal(without_trained_passages(held_out, trained, 8), new[:107])
+
+
+def test_the_clean_library_has_the_same_training_text_and_no_warning():
+    usual, clean = TextConfig().load(), TextConfig("python_stdlib_clean").load()
+    np.testing.assert_array_equal(clean.train.tokens, usual.train.tokens)
+    assert not held_out_in_training(clean)
+    passages = len(usual.validation) - len(clean.validation)
+    assert held_out_in_training(usual)[0].startswith(f"{passages:,} of ")
+    assert clean.notes[0].startswith(f"{128 * passages:,} of ")
+    with pytest.raises(UserError, match="one continuous text"):
+        TextConfig("python_stdlib_clean", unit="line").load()
 
 
 def test_a_single_file_stays_unchanged(tmp_path):
