@@ -200,10 +200,20 @@ def releases(spent: Spent) -> Spent:
 
 def rdp_epsilon(spent: Spent, delta: float) -> float:
     """Returns ε at `delta` from Rényi divergences, for one unit added or removed."""
+    return _rdp_epsilon(_counted(spent), float(delta))
+
+
+def _counted(spent: Spent) -> tuple[tuple[Event, int], ...]:
+    """Returns the releases as the key of a cache. One run asks for the same ε several times."""
+    return tuple((event, count) for event, count in releases(spent) if count > 0)
+
+
+@lru_cache(maxsize=1024)
+def _rdp_epsilon(events: Spent, delta: float) -> float:
     from dp_accounting import rdp
 
     accountant = rdp.RdpAccountant(ORDERS)
-    for event, count in releases(spent):
+    for event, count in events:
         accountant.compose(_dp_event(event), count)
     return float(accountant.get_epsilon(delta))
 
@@ -214,7 +224,11 @@ def pld_epsilon(spent: Spent, delta: float, grid: float = FINE) -> float:
     `grid` is the step between privacy losses, unless they are very small or very large. Below
     `TINY_NOISE`, no grid has room for the losses, and the result is the upper bound of RDP.
     """
-    events = [(event, count) for event, count in releases(spent) if count > 0]
+    return _pld_epsilon(_counted(spent), float(delta), grid)
+
+
+@lru_cache(maxsize=1024)
+def _pld_epsilon(events: Spent, delta: float, grid: float) -> float:
     if not events:
         return 0.0
     if _has_tiny_noise(events):
