@@ -7,6 +7,7 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -79,6 +80,18 @@ def test_a_client_believes_no_stranger_who_holds_the_port() -> None:
         with pytest.raises(OSError):
             Credentials(SECRET).connect(server.getsockname())
         thread.join(10)
+
+
+def test_a_client_that_is_refused_after_its_handshake_closes_its_socket() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        client = pool.submit(Credentials(SECRET).connect, server.getsockname())
+        with Credentials(SECRET).wrap(server.accept()[0]) as link:
+            link.settimeout(5)
+            link.do_handshake()
+            link.shutdown(socket.SHUT_WR)
+            assert isinstance(client.exception(), OSError)  # its traceback keeps the socket alive
+            while link.recv(1024):  # times out if the client's end is open
+                pass
 
 
 def test_a_client_without_a_certificate_is_refused(

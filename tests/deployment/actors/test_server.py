@@ -65,6 +65,7 @@ def test_a_push_that_is_too_stale_is_refused_and_its_steps_are_repeated(
     metrics = server.metrics()
     assert metrics["pushes_refused"] == 1 and metrics["staleness_maximum"] == 0
     assert (metrics["staleness_0"], server.step) == (3, 3)
+    assert metrics["messages_sent_total"] == 2 * 4  # also the refused push has an answer
 
 
 def test_a_worker_with_an_old_lease_is_overdue(counting: Callable[..., Any]) -> None:

@@ -1,5 +1,6 @@
 """Locks keep other processes out on disks without flock, and end with their process."""
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -44,6 +45,22 @@ def holder(tmp_path, research):
         assert process.stdout.readline() == "lease\n"
         yield process
         process.kill()
+
+
+@pytest.mark.parametrize("failing", [1, 2])
+def test_a_lock_hides_no_error_of_the_disk(failing, tmp_path, monkeypatch):
+    stat, looks = os.stat, []
+
+    def failing_stat(path, **options):
+        if path == tmp_path / "lock":
+            looks.append(path)
+            if len(looks) == failing:
+                raise OSError(errno.EIO, "Input/output error")
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", failing_stat)
+    with contextlib.suppress(OSError), try_lock(tmp_path / "lock"):
+        assert len(looks) < failing
 
 
 @pytest.mark.parametrize("number", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, 524])

@@ -1,6 +1,7 @@
 """Runs and data at s3://, with a local S3 server."""
 
 import contextlib
+import errno
 import json
 import logging
 import os
@@ -469,6 +470,21 @@ def test_a_download_that_arrives_damaged_is_repeated(tmp_path):
     GATEWAY.requests, GATEWAY.refuses = [], repair
     fetch_files(folder.checkpoints / "1")
     assert (folder.path / name).read_text() == "a of step 1"
+
+
+def test_an_error_of_the_disk_in_a_download_is_no_mistake_of_the_user(tmp_path, monkeypatch):
+    def fail(file):
+        raise OSError(errno.EIO, "Input/output error")
+
+    save(folder := RunFolder(tmp_path / "run"), 1)
+    remember_address(folder.path, RUN)
+    with copied(folder, None):
+        pass
+    (folder.checkpoints / "1/default/a").unlink()
+    of_file = digests.of_file
+    monkeypatch.setattr(digests, "of_file", lambda f: (fail if f.suffix == ".part" else of_file)(f))
+    with pytest.raises(OSError, match="Input/output error"):
+        fetch_files(folder.checkpoints / "1")
 
 
 def test_changed_data_are_copied_again(bucket: Any) -> None:

@@ -30,6 +30,21 @@ def translation(stored, wanted, model, **options):
     return Translation(Weights.of(stored, **options), wanted, model.copy)
 
 
+def test_a_stack_is_read_by_whole_layers():
+    mesh = research.MeshConfig(data=1, fsdp=2).build()
+    layer = jax.ShapeDtypeStruct((6,), "f4", sharding=jax.NamedSharding(mesh, jax.P("fsdp")))
+    wanted = {f"tower.{n}.w": layer for n in range(4)}
+    model = {name: Parameter(paths=(name,), shape=(6,)) for name in wanted}
+
+    def read(arrays):
+        [(name, stack)] = arrays.items()
+        assert stack.sharding.shard_shape(stack.shape) == (2, 6)
+        return {name: jax.device_put(VALUES.reshape(4, 6), stack.sharding)}
+
+    found = Translation(Weights({"tower.w": (4, 6)}, read), wanted, model.copy).read()
+    np.testing.assert_array_equal([*found.values()], VALUES.reshape(4, 6))
+
+
 def test_another_slice_of_a_list_has_other_layers_under_the_same_name():
     paths = tuple(f"tower.{n}.w" for n in range(8))
     model = {
