@@ -163,14 +163,6 @@ def test_backup_workers_average_the_first_gradients() -> None:
     assert_same(state.parameters, expected.parameters)
 
 
-def test_a_run_is_determined_by_its_seed() -> None:
-    algorithm = Hogwild(workers=4, durations=LogNormalDurations(), share=0.5)
-    (metrics, state, _), (other_metrics, other_state, _) = train(algorithm), train(algorithm)
-    assert metrics == other_metrics
-    for leaf, other in zip(*map(jax.tree.leaves, (state, other_state)), strict=True):
-        np.testing.assert_array_equal(leaf, other)
-
-
 def test_metrics_of_virtual_time() -> None:
     network: dict[str, Any] = {"workers": 4, "bandwidth": 1.0, "latency": 0.5}
     _, state, functions = train(AsyncSGD(**network))

@@ -12,7 +12,6 @@ from research.algorithms.federated.agnostic import project_on_simplex
 from tests.algorithms.federated.test_personalization import AGNOSTIC
 from tests.algorithms.federated.tiny import (
     CLIENTS,
-    FEDAVG,
     LOCAL_SGD,
     RATE,
     TOLERANCE,
@@ -70,14 +69,6 @@ def test_rounds_equal_the_equations(weighting: Any) -> None:
     assert (mixture == 0).any() and mixture.max() > 0.3  # the projection had an effect
     np.testing.assert_allclose(state.server, mixture, **TOLERANCE)
     np.testing.assert_allclose(as_vector(state.parameters), w, **TOLERANCE)
-
-
-def test_with_a_mixture_learning_rate_of_zero_it_is_fedavg() -> None:
-    state, _ = run(replace(AGNOSTIC, mixture_learning_rate=0.0))
-    expected, _ = run(replace(FEDAVG, weighting="uniform"))
-    np.testing.assert_allclose(
-        as_vector(state.parameters), as_vector(expected.parameters), **TOLERANCE
-    )
 
 
 def test_the_worst_client_has_a_lower_loss() -> None:

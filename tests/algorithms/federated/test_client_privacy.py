@@ -111,13 +111,13 @@ def test_a_round_without_clients_adds_only_noise() -> None:
 
 def test_resolve_sets_noise_and_seed_once() -> None:
     """Resolving the settings in config.json again changes nothing."""
-    algorithm = replace(POISSON, privacy=ClientPrivacy(epsilon=50.0, delta=1e-2, clip=BOUND))
+    algorithm = replace(POISSON, privacy=ClientPrivacy(epsilon=1.0, delta=1e-2, clip=BOUND))
     run_setup = training(algorithm).setup
     resolved = algorithm.resolve(run_setup)
     assert resolved.privacy is not None and resolved.privacy.noise_multiplier is not None
     assert resolved.resolve(run_setup) == resolved
     account = resolved.build(run_setup).account
-    assert account is not None and account.budget.epsilon == 50
+    assert account is not None and account.budget.epsilon == 1
     assert account.event.noise_multiplier >= resolved.privacy.noise_multiplier
 
 

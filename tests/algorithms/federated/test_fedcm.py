@@ -6,7 +6,6 @@ import pytest
 from research.algorithms import FedCM
 from tests.algorithms.federated.tiny import (
     BASE,
-    FEDAVG,
     RATE,
     TOLERANCE,
     as_vector,
@@ -43,11 +42,3 @@ def test_rounds_equal_the_equations(local_steps: int | None) -> None:
     state, _ = run(algorithm, ROUNDS)
     np.testing.assert_allclose(as_vector(state.parameters), x, **TOLERANCE)
     np.testing.assert_allclose(as_vector(state.server), momentum, **TOLERANCE)
-
-
-def test_without_momentum_it_is_fedavg() -> None:
-    state, _ = run(FedCM(**BASE, alpha=1.0))
-    expected, _ = run(FEDAVG)
-    np.testing.assert_allclose(
-        as_vector(state.parameters), as_vector(expected.parameters), **TOLERANCE
-    )

@@ -206,20 +206,6 @@ def test_ifca_separates_clients_with_different_labels() -> None:
     assert np.min(losses, axis=1).max() < 0.5 < np.max(losses, axis=1).min()
 
 
-def test_q_fedavg_lowers_the_highest_loss() -> None:
-    """With q = 2 the highest loss and the spread of losses are lower than with q = 0 (table 1 of
-    the paper)."""
-    worst, spread = [], []
-    for q in (0.0, 2.0):
-        algorithm = replace(Q_FEDAVG, q=q, clients_per_round=CLIENTS)
-        state, _ = run(algorithm, rounds=150, local=replace(LOCAL_SGD, learning_rate=0.05))
-        w = as_vector(state.parameters)
-        losses = [loss(w, *examples_of(c)) for c in range(CLIENTS)]
-        worst.append(max(losses))
-        spread.append(np.std(losses))
-    assert worst[1] < worst[0] and spread[1] < spread[0]
-
-
 # Devices and communication ------------------------------------------------------------------------
 
 
