@@ -13,11 +13,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from research.algorithms import ALGORITHMS
 from research.parallel.spmd.mesh import AXES
 from tests import durations, selection
 from tests.durations import function_of, parts_of
-from tests.laws.algorithms import EXAMPLES, PRIVATE, ROWS, SYNCHRONOUS
-from tests.laws.models import MESHES, MODELS
+from tests.faults import FAULTS
+from tests.laws.algorithms import EXAMPLES, PRIVATE, REPLICATED, SYNCHRONOUS
+from tests.laws.models import MODELS
 from tests.prune import prune
 from tests.selection import COLLECTED, SLOW_CASES, has_collected_all, matches, stale_entries
 
@@ -26,7 +28,6 @@ LAYOUT = "laws/test_layout.py::test_an_algorithm_computes_*[{name}-{place}]"
 RESUME = "laws/test_resume.py::test_an_algorithm_continues_*[{name}]"
 COMMUNICATION = "laws/test_communication.py::*[{name}-{place}]"
 SCHEDULES = "gpipe", "interleaved", "1f1b", "zb-h1", "zb-v"
-KINDS = MODELS.keys() - {"resnet-group", "resnet-batch"}  # test_resnet.py has a cheaper case
 
 
 def run_pytest(folder, *words):
@@ -69,12 +70,12 @@ def test_make_test_runs_the_main_laws_for_every_family():
 
 
 def test_ci_runs_every_algorithm_model_axis_schedule_and_release(suite):
-    for name, row in ROWS.items():
-        law = LAYOUT if name in SYNCHRONOUS | PRIVATE else COMMUNICATION
-        assert_has(suite.in_ci, law.format(name=name, place=row.places[0]))
-    patterns = [f"laws/test_layout_of_models.py::*_one_device*[{name}-*]" for name in KINDS]
-    patterns += [f"laws/test_layout_of_models.py::test_losses_and_*-{name}]" for name in MESHES]
-    patterns += [f"laws/test_optimized.py::*[*{axis}*]" for axis in AXES]
+    for name, row in REPLICATED.items():
+        assert_has(suite.in_ci, COMMUNICATION.format(name=name, place=row.places[0]))
+    patterns = [f"laws/test_settings.py::*_is_read[{name}]" for name in ALGORITHMS]
+    patterns += [f"laws/test_layout_of_models.py::test_*_of_*[{name}-*]" for name in MODELS]
+    patterns += [f"laws/test_layout*.py::*_one_device*[*{axis}*]" for axis in AXES]
+    patterns.append("laws/test_optimized.py::*_resumes_exactly")
     patterns += [f"parallel/pipelines/test_pipeline.py::*chain_rule[{name}]" for name in SCHEDULES]
     patterns += [f"laws/test_{law}.py" for law in ("precision", "structure", "memory", "entry")]
     for archive in ROOT.glob("tests/releases/*.tar.xz"):
@@ -82,6 +83,12 @@ def test_ci_runs_every_algorithm_model_axis_schedule_and_release(suite):
         patterns.append(f"releases/test_stored_runs.py::test_a_run_evaluates_*[{release}-*]")
     for pattern in patterns:
         assert_has(suite.in_ci, pattern)
+
+
+def test_ci_keeps_the_tests_that_find_real_faults(suite):
+    for fault in FAULTS.values():
+        if "found_by" in fault:
+            assert_has(suite.in_ci, fault["found_by"])
 
 
 def test_a_function_with_slow_cases_keeps_a_case_in_ci(suite):
