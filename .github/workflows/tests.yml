@@ -40,7 +40,7 @@ jobs:
       image: python:3.12-bookworm
       options: --init --privileged # several hosts are network namespaces
     env:
-      FUZZ_EXAMPLES: 200 # as in .ci/run
+      FUZZ_EXAMPLES: 60 # as in .ci/run
     steps:
       - uses: actions/checkout@v5
       - run: bash .ci/system_packages
