@@ -13,6 +13,7 @@ new equations from a Python function. The other functions answer questions about
 import operator
 import os
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
 from itertools import compress
 from typing import NamedTuple, cast
@@ -140,13 +141,28 @@ def rewritten_program(program: ClosedJaxpr, rewrite: Rewrite) -> ClosedJaxpr:
     return cast(ClosedJaxpr, _rewritten(program, rewrite, ()))
 
 
+_CLOSED: ContextVar[tuple[ClosedJaxpr, ...]] = ContextVar("closed_programs", default=())
+"""The programs that are being rewritten, innermost first. Only JAX 0.10 needs them."""
+
+
+def known_constants(program: Jaxpr) -> Sequence[Tree]:
+    """Returns the values of the `constvars` of a program that a rewrite gets, or none of them."""
+    # In JAX 0.10, only the ClosedJaxpr around a program has them.
+    owner = next((closed for closed in _CLOSED.get() if closed.jaxpr is program), program)
+    return getattr(owner, "consts", ())
+
+
 def _rewritten(value: object, rewrite: Rewrite, outer: Nesting) -> object:
     """Returns a program, or any parameter of an equation, with the programs in it rewritten."""
     if type(value) is tuple:  # the branches of a condition
         return tuple(_rewritten(branch, rewrite, outer) for branch in value)
     # In newer versions of JAX, both classes are one, and a program is its own `jaxpr`.
     if isinstance(value, ClosedJaxpr) and value.jaxpr is not value:
-        jaxpr = _rewritten(value.jaxpr, rewrite, outer)
+        token = _CLOSED.set((value, *_CLOSED.get()))
+        try:
+            jaxpr = _rewritten(value.jaxpr, rewrite, outer)
+        finally:
+            _CLOSED.reset(token)
         return value if jaxpr is value.jaxpr else value.replace(jaxpr=jaxpr)
     if not isinstance(value, Jaxpr):
         return value

@@ -27,6 +27,7 @@ from research.parallel.jaxprs.rewriting import (
     Note,
     Rewrite,
     caller_of,
+    known_constants,
     needed_for,
     place_of,
     shape_of,
@@ -92,7 +93,7 @@ class Graph:
         for output in program.outvars:
             self.readers[id(output)].append(None)
         origins: dict[int, Origin] = {id(v): e for e in self.equations for v in e.outvars}
-        origins |= zip(map(id, program.constvars), getattr(program, "consts", ()), strict=False)
+        origins |= zip(map(id, program.constvars), known_constants(program), strict=False)
         self.origins = ChainMap(origins, *outer_origins)
         self.learned: Callable[[], set[Var]] = set
         """Returns the program's floats that depend on a parameter. Few patterns need them."""
