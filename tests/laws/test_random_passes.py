@@ -136,7 +136,7 @@ def is_quick_and_exact(drawn):
 
 @pytest.mark.parametrize("seed", seeds(in_ci=1))
 def test_microbatches_change_no_result(seed):
-    endless = (random_losses.draw(f"one device/{seed}", number) for number in itertools.count())
+    endless = (random_losses.draw(seed, number) for number in itertools.count())
     draws = [*itertools.islice(filter(is_quick_and_exact, endless), DRAWS)]
     losses = [*map(random_losses.function_of, draws)]
     arguments = [*map(random_losses.arguments_of, draws)]
