@@ -386,7 +386,7 @@ class TextConfig:
         validation_end = int(len(text) * (1 - test_fraction))
         train_text = text[:train_end]
         tokenizer = self._tokenizer("".join(texts.values()), train_text)
-        notes = []
+        notes: list[str] = []
 
         def windows(split: str, part: str, stride: int) -> TokenWindows:
             tokens = _encode(tokenizer, given.get(split, part))
