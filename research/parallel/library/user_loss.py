@@ -18,6 +18,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
+from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
 from research.parallel.spmd.layout import path_text
@@ -140,7 +141,8 @@ class UserLoss:
 
         # A mesh can only replace one of its own size, or none.
         with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
-            return jax.make_jaxpr(scalar)(*shapes).jaxpr
+            program = jax.make_jaxpr(scalar)(*shapes)
+            return with_scanned_stacks(program, program.jaxpr.invars).jaxpr
 
 
 def _warn_of_lost_changes(arguments: tuple[Tree, ...], before: list[Tree], result: Tree) -> None:

@@ -37,6 +37,7 @@ from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.jaxprs.side_effects import pure_program, with_effects
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
+from research.parallel.layer_stacks.counters import with_scanned_stacks
 
 _SCOPE = "pipeline_layer_"
 SMALL = 16
@@ -89,6 +90,7 @@ class LayerGraph:
             columns = zip(*self.parameters, strict=True)
             self.stacks = dict(zip(inputs, columns, strict=False))
             self.others = inputs[size:]
+            self._traced = with_scanned_stacks(self._traced, self.stacks)
         else:
             self.parameters = [inputs[j * size : (j + 1) * size] for j in range(count)]
             self.others = inputs[size * count :]
