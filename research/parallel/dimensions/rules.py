@@ -463,11 +463,28 @@ def _scatter(reduction: Reduction | None, equation: JaxprEqn) -> Rule:
 # Random numbers -----------------------------------------------------------------------------------
 
 
+SEPARATE_KEYS = "key<fry>", "key<fry4>", "key<phx2>", "key<phx4>", "key<rows>"
+"""The generators with which each key of an array gets the numbers that it would get alone."""
+
+
+def _generator(equation: JaxprEqn) -> str:
+    return str(getattr(equation.invars[0].aval, "dtype", ""))
+
+
+def _of_separate_keys(rule: Callable[[JaxprEqn], Rule], equation: JaxprEqn) -> Rule:
+    """Under `vmap`, `rbg` draws all numbers from its first key. It derives keys with Threefry."""
+    generator = _generator(equation)
+    derives_keys = equation.primitive.name in ("random_split", "random_fold_in")
+    if generator in SEPARATE_KEYS or (generator == "key<rbg>" and derives_keys):
+        return rule(equation)
+    return _all_sharing(equation, {})
+
+
 def counts_its_entries(draw: JaxprEqn) -> bool:
     """Returns whether each entry of a draw follows from the key and the entry's position alone."""
     with jax_internals.context_of(draw):
         is_partitionable = jax.config.jax_threefry_partitionable
-    is_threefry = str(getattr(draw.invars[0].aval, "dtype", "")) == "key<fry>"
+    is_threefry = _generator(draw) == "key<fry>"
     return is_threefry and is_partitionable and draw.params.get("num_streams", 1) == 1
 
 
@@ -521,10 +538,11 @@ RULES: dict[str, Callable[[JaxprEqn], Rule | None]] = {
     "optimization_barrier": _separate,
     "pad": _pad,
     "ragged_dot_general": _ragged_dot,
-    "random_bits": _draw,
-    "random_gamma": _gamma,
-    "random_poisson": _by_key,
-    "random_split": _draw,
+    "random_bits": partial(_of_separate_keys, _draw),
+    "random_fold_in": partial(_of_separate_keys, _elementwise),
+    "random_gamma": partial(_of_separate_keys, _gamma),
+    "random_poisson": partial(_of_separate_keys, _by_key),
+    "random_split": partial(_of_separate_keys, _draw),
     "random_unwrap": _reinterpreted,
     "random_wrap": _reinterpreted,
     "reduce": partial(_reduce, None),

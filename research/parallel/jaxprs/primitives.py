@@ -26,7 +26,7 @@ ELEMENTWISE = frozenset(
     digamma div eq eq_to erf erf_inv erfc exp exp2 exp2m1 expm1 floor fma fmuladd ge gt igamma
     igamma_grad_a igammac imag integer_pow is_finite le le_to lgamma log log1p log2 log2p1 logistic
     lt lt_to max min mul mulhi name ne neg nextafter not one_minus_square or polygamma
-    population_count pow pvary random_clone random_fold_in random_gamma_grad random_seed real
+    population_count pow pvary random_clone random_gamma_grad random_seed real
     reduce_precision regularized_incomplete_beta rem reshard round rsqrt select_n
     sharding_constraint shift_left shift_right_arithmetic shift_right_logical sign sin sinh sinpi
     sqrt square stage stop_gradient sub tan tanh tanpi threefry2x32 xor zeta""".split()  # noqa: SIM905

@@ -160,7 +160,7 @@ def proven_splits(equation):
                     stride *= factor.size
 
 
-def check(name, function, *arguments):
+def check(name, function, *arguments, must_divide=True):
     equation, operands = equation_of(name, function, *arguments)
     variables = [Value(atom, None) for atom in equation.invars if not isinstance(atom, Literal)]
     pairs = zip(operands, equation.invars, strict=True)
@@ -170,7 +170,9 @@ def check(name, function, *arguments):
         return run(Program(variables, [step], step.writes, {}), values, part)
 
     ways = [*proven_splits(equation)]
-    assert ways
+    if not ways:
+        assert not must_divide
+        return
 
     def in_all_ways():
         results = [computed(Step.whole(equation), Part(1, 1, None))]
@@ -205,6 +207,43 @@ def assert_close(found, expected):
 def test_parts_of_each_factor_give_the_whole_result(name):
     for call in CALLS[name]:
         check(name, *call)
+
+
+WITH_KEYS = {
+    "random_bits": mapped(partial(jax.random.bits, shape=(2,))),
+    "random_clone": jax.random.clone,
+    "random_fold_in": lambda keys: mapped(jax.random.fold_in)(keys, jnp.arange(2)),
+    "random_gamma": lambda keys: mapped(jax.random.gamma)(keys, abs(X[0, :2]) + 0.5),
+    "random_poisson": lambda keys: mapped(jax.random.poisson)(keys, 20 * abs(X[0, :2])),
+    "random_seed": lambda keys: mapped(partial(jax.random.key, impl=jax.random.key_impl(keys)))(
+        INDEX[0]
+    ),
+    "random_split": mapped(jax.random.split),
+    "random_unwrap": jax.random.key_data,
+    "random_wrap": lambda keys: jax.random.wrap_key_data(
+        jax.random.key_data(keys), impl=jax.random.key_impl(keys)
+    ),
+}
+COUNTING = "threefry2x32", "threefry4x32", "philox2x32", "philox4x32"
+
+
+@pytest.mark.parametrize(
+    "generator",
+    ["rbg", "unsafe_rbg", *(pytest.param(name, marks=pytest.mark.exhaustive) for name in COUNTING)],
+)
+def test_each_rule_of_keys_holds_with_each_generator(generator):
+    assert {name for name in RULES if name.startswith("random_")} == {
+        *WITH_KEYS,
+        "random_gamma_grad",
+    }
+    try:
+        keys = jax.random.split(jax.random.key(0, impl=generator))
+    except ValueError:
+        pytest.skip(f"this version of JAX has no {generator}")
+    for name, function in WITH_KEYS.items():
+        if name == "random_poisson" and (generator != "threefry2x32" or name not in CALLS):
+            continue  # JAX has it for no other generator
+        check(name, function, keys, must_divide=generator in COUNTING)
 
 
 def test_every_rule_has_a_call():
