@@ -110,3 +110,19 @@ def test_a_frozen_reference_is_rounded_like_the_model(options):
     x = normal(16, 4, seed=1)
     sharded = research.shard(loss, weights, x, weights, dtype="bfloat16", **options)
     assert sharded.value_and_grad(weights, x, weights)[0] == 0
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"zero": 1}, exhaustive({"zero": 2, "microbatches": 2}), exhaustive({"remat": True})],
+)
+def test_an_example_in_bfloat16_does_not_round_parameters_in_float32(options):
+    def loss(weights, x):
+        return (x @ weights[0] @ weights[1]).sum()
+
+    first, second, x = normal(3, 8, 8)
+    example = [jax.ShapeDtypeStruct((8, 8), jnp.bfloat16)] * 2
+    sharded = research.shard(loss, example, x, mesh={"fsdp": 2}, **options)
+    _, gradients = sharded.value_and_grad(sharded.place([first, second]), x)
+    # float32 rounds these sums by 1e-6, and bfloat16 by 1e-2.
+    np.testing.assert_allclose(gradients[0], np.outer(x.sum(0), second.sum(1)), atol=1e-4)

@@ -108,6 +108,16 @@ class Division:
     Each device then computes its gradient alone, as with `by_device`. So the front end sets this
     only for a model that does not mix examples."""
 
+    def in_dtypes_of(self, parameters: Tree) -> "Division":
+        """Returns the division for `parameters` that may have other dtypes than their example."""
+
+        def retyped(shapes: Tree) -> Tree:
+            return jax.tree.map(lambda old, new: old.update(dtype=new.dtype), shapes, parameters)
+
+        return replace(
+            self, stored=retyped(self.stored), sent=retyped(self.sent), shards=retyped(self.shards)
+        )
+
     def gathered(self, parameters: Tree) -> Tree:
         """Returns the `parameters` as a pass needs them. In stage 3, each layer gathers its own."""
         if self.zero == 3:

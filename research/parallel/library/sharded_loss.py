@@ -190,8 +190,8 @@ class ShardedLoss:
         `is_separable` says that any group of examples may run by itself. Devices along `data` then
         add up their own gradients before one all-reduce, and stages share the work of the LM head.
         """
-        division = replace(self.division, by_device=is_separable)
-        parameters = placed_like(self.nesting.stacked(weights), division.stored)
+        parameters = placed_like(self.nesting.stacked(weights), self.division.stored)
+        division = replace(self.division.in_dtypes_of(parameters), by_device=is_separable)
         on_stages = None
         if self.stages is not None:
             on_stages = partial(
