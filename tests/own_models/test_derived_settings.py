@@ -11,10 +11,11 @@ from flax import linen, nnx
 
 import research
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from research.learner.findings import unreached
 from research.models.wrapping.pipeline_stages import repeated_blocks
 from research.parallel.weight_rules.derived_rules import as_rules, split_dimensions
-from research.parallel.weight_rules.sharding_rules import Weight, match_rules
+from research.parallel.weight_rules.sharding_rules import ShardingConfig, Weight, match_rules
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import inferred, print_inferred
@@ -268,3 +269,38 @@ def test_derived_rules_complete_annotations_that_leave_tensor_out():
     found = specs(setup.training.functions.single)
     assert tuple(found["up.kernel"]) == ("fsdp", "tensor")
     assert tuple(found["down.kernel"]) == (("tensor", "fsdp"), None)
+
+
+def settled(layer, x):
+    return jax.lax.while_loop(lambda z: z.std() > 0.1, layer, x)
+
+
+def test_rules_follow_the_body_of_a_while():
+    def solver(up, down, x):
+        return settled(lambda z: jnp.tanh(z @ up) @ down, x)
+
+    program = jax.make_jaxpr(solver)(np.ones((32, 128)), np.ones((128, 32)), np.ones((8, 32)))
+    assert split_dimensions(program.jaxpr, 2, devices=2) == [1, 0]  # Megatron's MLP
+
+
+def test_a_while_that_ties_all_dimensions_leaves_the_layers_around_it_split():
+    def loss(w, x):
+        return (settled(lambda z: jnp.tanh(z @ w["loop"]), x @ w["up"]) @ w["down"]).sum()
+
+    weights = {"up": np.ones((3, 32)), "loop": np.ones((32, 32)), "down": np.ones((32, 3))}
+    sharded = research.shard(loss, weights, np.ones((8, 3)), mesh={"tensor": 2})
+    assert sharded.shardings(weights)["up"].shard_shape((3, 32)) == (3, 16)
+
+
+@pytest.mark.parametrize(("names", "is_short"), [(("tensor",), True), ((None, "tensor"), False)])
+def test_both_front_ends_warn_of_a_rule_that_they_read_differently(names, is_short, capsys):
+    def loss(weights, x):
+        return jax.lax.scan(lambda x, w: (x @ w, None), x, weights["up"]["kernel"])[0].sum()
+
+    warn_once.cache_clear()
+    rules = {"up.kernel": names}
+    stacks = {"up": {"kernel": np.ones((2, 4, 4))}}
+    research.shard(loss, stacks, np.ones((8, 4)), mesh={"tensor": 2}, rules=rules)
+    assert capsys.readouterr().err.count("(None, 'tensor') to keep") == is_short
+    split(setup_of(gpt.GPTConfig(), {"tensor": 2}, sharding=ShardingConfig(rules)))
+    assert capsys.readouterr().err.count("tensor,None to keep") == is_short

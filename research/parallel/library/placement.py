@@ -35,7 +35,12 @@ from research.parallel.weight_rules.derived_rules import (
     unnamed_axes,
     with_derived_axes,
 )
-from research.parallel.weight_rules.sharding_rules import Weight, match_rules
+from research.parallel.weight_rules.sharding_rules import (
+    Reading,
+    Weight,
+    match_rules,
+    warn_of_short_rules,
+)
 
 
 class Placement:
@@ -94,6 +99,13 @@ class Placement:
         rules, shadowed = match_rules(self.rules, weights, STAGE_NAMES)
         for message in shadowed:  # a run refuses them, but released loops have to keep working
             warn_once(message)
+        readings = []
+        for number, (rule, leaf) in enumerate(zip(rules, self._weights, strict=True)):
+            if rule and 0 < len(rule.names) < len(leaf.shape):
+                of_layer = leaf.shape[1:] if number in self._stacks else leaf.shape
+                in_run = for_all_dimensions(rule.names, len(of_layer))
+                readings.append(Reading(rule, leaf.name, in_run))
+        warn_of_short_rules(readings, is_run=False)
         return [rule and resolve_axes(rule.names, STAGE_NAMES).axes for rule in rules]
 
     def _annotated_axes(self, number: int) -> Axes | None:

@@ -18,7 +18,7 @@ import glob
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import combinations, product
 from statistics import median_low
 from typing import NamedTuple
@@ -31,7 +31,7 @@ from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.dimensions.rules import Dimension, Rule, rule_of, shape
 from research.parallel.jaxprs.bodies import Body, bodies_of
-from research.parallel.jaxprs.primitives import CALLS, CUSTOM
+from research.parallel.jaxprs.primitives import WITH_BODIES
 from research.parallel.jaxprs.rewriting import Atom
 from research.parallel.spmd import layout
 from research.parallel.spmd.layout import Axes, Name
@@ -102,10 +102,14 @@ def with_derived_axes(jaxpr: Jaxpr, weights: Sequence[Unplaced], mesh: Mesh) -> 
 def _tensor_dimensions(
     jaxpr: Jaxpr, weights: Sequence[Unplaced], devices: int, taken: Sequence[int | None]
 ) -> list[int | None]:
-    split = split_dimensions(jaxpr, len(weights), devices, taken)
+    """A frozen matrix can tie all dimensions, and so can `z = z @ w` in a `while`. If nothing is
+    split, further attempts leave them out, so that XLA handles them."""
     num_trained = sum(not weight.is_frozen for weight in weights)
-    if {*split} == {None} and num_trained < len(weights):  # a frozen matrix can tie all dimensions
-        return split_dimensions(jaxpr, num_trained, devices, taken)
+    for followed in (WITH_BODIES, {*WITH_BODIES} - {"while"}):
+        for count in dict.fromkeys([len(weights), num_trained]):
+            split = split_dimensions(jaxpr, count, devices, taken, followed)
+            if {*split} != {None}:
+                return split
     return split
 
 
@@ -132,13 +136,17 @@ def _indivisible_sizes(jaxpr: Jaxpr, count: int, devices: int) -> list[int]:
 
 
 def split_dimensions(
-    jaxpr: Jaxpr, count: int, devices: int, taken: Sequence[int | None] = ()
+    jaxpr: Jaxpr,
+    count: int,
+    devices: int,
+    taken: Sequence[int | None] = (),
+    followed: Container[str] = WITH_BODIES,
 ) -> list[int | None]:
     """Returns the dimension that `devices` should split in each of the first `count` inputs.
 
-    Another axis splits their `taken` dimensions.
+    Another axis splits their `taken` dimensions. Only the bodies of `followed` primitives count.
     """
-    groups = _Groups(jaxpr, count, devices)
+    groups = _Groups(jaxpr, count, devices, followed)
     taken_groups = {
         groups.of(weight[axis])
         for weight, axis in zip(groups.weights, taken, strict=False)
@@ -278,8 +286,11 @@ class _Groups:
     The groups are a union-find structure. A group has the number of one of its dimensions.
     """
 
-    def __init__(self, jaxpr: Jaxpr, count: int, devices: int):
+    def __init__(
+        self, jaxpr: Jaxpr, count: int, devices: int, followed: Container[str] = WITH_BODIES
+    ):
         self.devices = devices
+        self._followed = followed
         self.sizes: list[int] = []
         """The size of each dimension."""
         self.parents: list[int] = []
@@ -391,7 +402,7 @@ class _Groups:
                 arrays.update(zip(equation.outvars, operands, strict=True))
             elif any(operands):
                 results = [self._new_array(result) for result in equation.outvars]
-                if equation.primitive.name in (*CALLS, *CUSTOM, "scan", "cond"):
+                if equation.primitive.name in self._followed:
                     self._add_call(equation, operands, results, times)
                 else:
                     self._add_operation(equation, operands, results, times)

@@ -12,6 +12,7 @@ from typing import Annotated, Any, NamedTuple
 from research.base.configuration import Range
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from research.parallel.spmd.layout import Axes, Name
 from research.parallel.weight_rules.axis_names import check_names
 
@@ -128,6 +129,30 @@ def match_rules(
                 f"{weights[matched[0]].paths[0]}: move it before that rule, or remove it"
             )
     return Matches(found, shadowed)
+
+
+class Reading(NamedTuple):
+    """The axes that a run gives to the dimensions of one layer's weight, by a `rule`."""
+
+    rule: MatchedRule
+    path: str
+    axes: Axes
+
+
+def warn_of_short_rules(readings: Sequence[Reading], is_run: bool) -> None:
+    """Warns once of each rule that means other dimensions in a run than in `research.shard`."""
+    warned = set()
+    for rule, path, in_run in readings:
+        missing = len(in_run) - len(rule.names)
+        in_shard = (*[None] * missing, *rule.names)
+        if missing <= 0 or in_run == in_shard or rule in warned:
+            continue
+        warned.add(rule)
+        warn_once(
+            f"{rule.source} names {len(rule.names)} of the {len(in_run)} dimensions of {path}, and "
+            "a run takes the first ones where `research.shard` takes the last: write "
+            f"{_axes_text(in_run) if is_run else in_shard} to keep this sharding in both"
+        )
 
 
 def too_many_names(path: str, shape: Sequence[int], names: Axes, source: str) -> UserError:
