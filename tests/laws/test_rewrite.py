@@ -118,7 +118,37 @@ def test_random_losses_are_exact_in_microbatches_and_few_get_a_warning(seed, cou
         # their minimum, whose gradient becomes NaN, also in plain JAX.
         with optimizations(True):
             verdict, detail = random_losses.judge(drawn)
-        assert verdict in ("right", "warned", "refused"), f"{drawn}: {detail}"
+        assert verdict in ("right", "warned", "undecided", "refused"), f"{drawn}: {detail}"
         verdicts[verdict] += 1
     # The law allows 5 % of all draws. Among 50, chance adds up to three more.
     assert count - verdicts["right"] <= 0.11 * count, verdicts
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("first", range(0, 300, 20))
+def test_no_wide_draw_is_wrong_or_crashes_in_either_front_end(first):
+    for number in range(first, first + 20):
+        drawn = random_losses.draw(random_losses.FIRST_WIDE_SEED, number)
+        for front_end in random_losses.FRONT_ENDS:
+            verdict, detail = random_losses.judge_cheaply(drawn, front_end)
+            assert verdict not in ("wrong", "crashed"), f"{number} {front_end} {drawn}: {detail}"
+
+
+@pytest.mark.parametrize(
+    "blocks",
+    [
+        ("batch_norm",),
+        *(
+            pytest.param(
+                ("batch_norm", "balance", "counts", "numbered", *around),
+                marks=pytest.mark.exhaustive,
+            )
+            for around in ((), ("scan",), ("checkpoint",))
+        ),
+    ],
+    ids="+".join,
+)
+def test_layers_that_mix_examples_do_what_their_warning_says(blocks):
+    drawn = random_losses.Loss("x", "(z**2).mean()", "z", blocks, {"mesh": {}, "microbatches": 4})
+    verdict, detail = random_losses.judge(drawn)
+    assert verdict == "warned", detail

@@ -304,3 +304,14 @@ def test_both_front_ends_warn_of_a_rule_that_they_read_differently(names, is_sho
     assert capsys.readouterr().err.count("(None, 'tensor') to keep") == is_short
     split(setup_of(gpt.GPTConfig(), {"tensor": 2}, sharding=ShardingConfig(rules)))
     assert capsys.readouterr().err.count("tensor,None to keep") == is_short
+
+
+@pytest.mark.parametrize("hidden", [32, 33])
+def test_only_an_odd_size_is_told_to_become_even(hidden):
+    def loss(w, x):
+        return (x @ w @ (w if hidden == 32 else w.T)).sum()
+
+    width = 32 if hidden == 32 else 3
+    with pytest.raises(UserError, match="finds no matmul") as error:
+        research.shard(loss, np.ones((width, hidden)), np.ones((8, width)), mesh={"tensor": 2})
+    assert ("multiples of 2" in str(error.value)) == (hidden == 33)
