@@ -75,10 +75,11 @@ def test_any_other_read_stays_as_it_is(name):
     assert with_scanned_stacks(program, program.jaxpr.invars[:1]) is program
 
 
-def test_such_layers_run_on_stages():
+@pytest.mark.parametrize("blocks", [None, pytest.param("*", marks=pytest.mark.exhaustive)])
+def test_such_layers_run_on_stages(blocks):
     def loss(weights, x):
         return (FOUND["checkpoint"](weights["layers"], x) ** 2).mean()
 
-    sharded = research.shard(loss, {"layers": W}, X, mesh={"stage": 2})
-    assert "4 of `layers` on 2 stages" in repr(sharded)
+    sharded = research.shard(loss, {"layers": W}, X, mesh={"stage": 2}, blocks=blocks)
+    assert blocks or "4 of `layers` on 2 stages" in repr(sharded)
     assert sharded.check({"layers": W}, X)

@@ -16,6 +16,7 @@ from research.models.wrapping.any_module import Structure, buffers_of, check_sam
 from research.models.wrapping.effects import recording_layers
 from research.models.wrapping.sharding_annotations import collecting_names
 from research.parallel.jaxprs.rewriting import pruned
+from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.layer_stacks.paths import keys_of
 from research.parallel.pipelines.work import Work
 
@@ -61,7 +62,8 @@ class Trace(NamedTuple):
         trained = jax.tree.leaves_with_path(self.inputs.parameters)
         frozen = jax.tree.leaves_with_path(self.inputs.frozen)
         paths = [keys_of(path) for path, _ in (*trained, *frozen)]
-        return Work(self.program.jaxpr, paths, len(trained))
+        program = with_scanned_stacks(self.program, self.program.jaxpr.invars[: len(paths)])
+        return Work(program.jaxpr, paths, len(trained))
 
 
 def trace_of(

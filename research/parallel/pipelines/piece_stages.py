@@ -19,6 +19,7 @@ from jax.tree_util import KeyPath
 from research.base import Tree
 from research.parallel.jaxprs.rewriting import connected, shape_of
 from research.parallel.jaxprs.side_effects import pure_program
+from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.pipelines import executor
 from research.parallel.pipelines.cutting import Values, as_received, as_sent
@@ -129,6 +130,7 @@ class _Pieces:
         traced, shapes = pure_program(model.function, *arguments)
         inputs = jax.tree.unflatten(jax.tree.structure(arguments), traced.jaxpr.invars)
         parameters, fixed, batch, buffers = map(jax.tree.leaves, inputs)
+        traced = with_scanned_stacks(traced, [*parameters, *fixed])
         program = FlatProgram(traced.jaxpr, batch, [*parameters, *fixed], traced.consts, buffers)
         self._program = program
         self._results = jax.tree.unflatten(jax.tree.structure(shapes), program.outputs)
