@@ -422,7 +422,9 @@ class Model:
 def experiment_of(drawn, table):
     def total(outputs, weights, table):
         value = eval(drawn.value, words_in_run(drawn, weights, table) | outputs)
-        return (value + outputs["penalty"]) * len(table), len(table), {}
+        # A run differentiates the sum, so a clipped gradient would depend on the count.
+        count = 1 if "reversed_gradient" in drawn.value else len(table)
+        return (value + outputs["penalty"]) * count, count, {}
 
     def loss(outputs, batch):
         return total(outputs, {}, batch["targets"])
