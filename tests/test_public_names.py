@@ -68,6 +68,8 @@ def test_the_manual_uses_only_public_names():
         if file.name == "CONTRIBUTING.md":  # its guide shows a new file of the package itself
             tools = "research.parallel.rewrites", "research.parallel.jaxprs.rewriting"
             paths = {path for path in paths if not path.startswith(tools)}
+        if file.name == "compiler.md":  # it calls single passes, and says that they are internal
+            paths = {path for path in paths if not path.startswith("research.parallel.")}
         if paths:
             found[file.name] = paths
     assert not found
