@@ -502,7 +502,9 @@ class Learner(PlacedModel):
     @cached_property
     def notes(self) -> list[Note]:
         """The patterns that rewrites replace in the model, and those that they leave."""
-        rows = (self.batch_size or ROWS * self.mesh.size * self.microbatches) // self.microbatches
+        rows = self.batch_size or ROWS * self.mesh.size * self.microbatches
+        if not self.sees_whole_batch:  # or the objective may refuse a smaller batch
+            rows //= self.microbatches
         return notes_of(self, self.loss, max(rows, 1))
 
     @cached_property

@@ -15,7 +15,7 @@ from research.errors import UserError, place_of_error
 from research.hosts.group.log import warn_once
 from research.losses.cross_entropy import BinaryCrossEntropy, CrossEntropy
 from research.losses.function import ROWS, FunctionLoss, LossFunction, examined, is_proven_sum
-from research.losses.loss import Loss, TargetLoss
+from research.losses.loss import Batch, Loss, TargetLoss, Totals
 from research.losses.objective import (
     FunctionObjective,
     ObjectiveFunction,
@@ -124,7 +124,14 @@ def _function_loss(
     pairs = enumerate(zip(jax.tree.leaves(outputs), jax.tree.leaves(others), strict=True))
     shared = tuple(i for i, (a, b) in pairs if a.shape[:1] + b.shape[:1] != (ROWS, ROWS + 1))
     parameters, batch = nnx.to_pure_dict(nnx.state(module, nnx.Param)), specification.batch(ROWS)
-    loss = examined(replace(loss, shared_outputs=shared), outputs, batch, parameters, is_stated)
+    loss = replace(loss, shared_outputs=shared)
+    try:
+        loss = examined(loss, outputs, batch, parameters, is_stated)
+    except UserError:
+        is_stated_sum = is_stated and not loss.compares_examples
+        loss = replace(loss, compares_examples=True)
+        if is_stated_sum or not _accepts(loss, module, specification, batch_size):
+            raise
     is_trusted = not (is_stated or loss.needs_whole_batch)
     if is_trusted and not is_proven_sum(loss, outputs, batch, parameters, max(batch_size, ROWS)):
         loss = replace(loss, is_unproven=True)
@@ -144,6 +151,21 @@ def _function_loss(
             "a parameter `weights`, and multiply its terms by them"
         )
     return loss
+
+
+def _accepts(
+    loss: FunctionLoss, module: nnx.Module, specification: Specification, rows: int
+) -> bool:
+    """Returns whether a loss works for so many `rows`. With `top_k`, it may fail for fewer."""
+
+    def totals(module: nnx.Module, batch: Batch) -> Totals:
+        return loss.of_model(module, batch["keys"]).totals(outputs_of(module, batch), batch)
+
+    try:
+        trace_of(Structure(module), totals, specification.batch(rows))
+    except Exception:  # a user's function may fail in any way, and the caller explains it
+        return False
+    return True
 
 
 def _module(model: Any, specification: Specification) -> nnx.Module:

@@ -21,7 +21,7 @@ OURS = TransformerConfig(layers=2, width=16, heads=2)
 
 def hardest(outputs, batch, weights):
     losses = optax.softmax_cross_entropy_with_integer_labels(outputs, batch["targets"]).mean(1)
-    return jnp.sort(weights * losses)[-8:].sum(), 8, {}
+    return jax.lax.top_k(weights * losses, 8)[0].sum(), 8, {}
 
 
 def contrastive(model, batch, context):

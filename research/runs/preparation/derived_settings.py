@@ -65,7 +65,8 @@ def with_derived_settings(
     has_unknown_names = any(variable.get_metadata("unknown_axes", ()) for variable in variables)
     stated = (variable.get_metadata("axes", ()) for variable in variables)
     derives_rules = may_derive_rules and not has_unknown_names and unnamed_axes(stated, mesh)
-    trace = cache(partial(_trace, module, loss, specification, mesh))
+    rows = experiment.data.batch if loss.compares_examples else ROWS
+    trace = cache(partial(_trace, module, loss, specification.batch(rows), mesh))
     with located(user_class(module)):
         if lacks_blocks and not find_blocks(module):
             if is_staged:
@@ -118,11 +119,11 @@ def _for_stages(
     return best.name if best and work.suits_stages(best, staging) else ANYWHERE
 
 
-def _trace(module: nnx.Module, loss: Objective, specification: Specification, mesh: Mesh) -> Trace:
+def _trace(module: nnx.Module, loss: Objective, shapes: Batch, mesh: Mesh) -> Trace:
     def objective(module: nnx.Module, batch: Batch) -> jax.Array:
         return totals_of(loss, module, batch, train=True)[0].loss
 
-    return trace_of(Structure(module), objective, specification.batch(ROWS), mesh)
+    return trace_of(Structure(module), objective, shapes, mesh)
 
 
 def _rules(module: nnx.Module, trace: Trace, mesh: Mesh) -> dict[str, Axes]:
