@@ -5,12 +5,16 @@ It is immutable, can be stored as JSON, and needs no devices.
 """
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
+import optax
+
 from research.algorithms import Algorithm, Synchronous
+from research.algorithms.own_loss import FinishedOptimizer, TreeLoss, TreeModel, arguments_of
+from research.base import Tree
 from research.base.configuration import (
     IF_ABSENT,
     Find,
@@ -31,11 +35,13 @@ from research.base.piecewise import Piecewise
 from research.base.run_config import RunConfig
 from research.base.user_code.modules import load_file
 from research.data import (
+    IID,
     ArraysConfig,
     CSVConfig,
     DataConfig,
     ImageFolderConfig,
     ImagesConfig,
+    Natural,
     ParquetConfig,
     SyntheticConfig,
     TableConfig,
@@ -45,6 +51,7 @@ from research.data.corpus import TokensConfig
 from research.data.distillation import Distillation
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.data.texts.chat import ChatConfig
+from research.data.trees import TreeData, form_of
 from research.errors import UserError
 from research.learner import ModelConfig
 from research.learner.objectives import Turn
@@ -174,6 +181,8 @@ DATASETS: dict[str, type] = choices(
 )
 """Kinds of data by name."""
 
+_OF_OPTAX = optax.GradientTransformation, optax.MultiSteps
+
 
 @dataclass(frozen=True)
 class Experiment:
@@ -261,7 +270,10 @@ class Experiment:
     def __post_init__(self) -> None:
         """Converts lists, NumPy's numbers, paths and `~`, makes a record of an optimizer that is a
         function, and takes a pretrained model apart."""
-        object.__setattr__(self, "optimizer", as_optimizer(self.optimizer))
+        optimizer: object = self.optimizer
+        if isinstance(self.model, TreeModel) and isinstance(optimizer, _OF_OPTAX):
+            optimizer = FinishedOptimizer(optimizer)
+        object.__setattr__(self, "optimizer", as_optimizer(optimizer))
         start = getattr(self.run, "initialize_from", None)
         if (step := getattr(start, "_step", None)) is not None:  # research.load(RUN, step=N)
             object.__setattr__(self, "run", replace(self.run, initialize_from=f"{start}@{step}"))
@@ -272,9 +284,69 @@ class Experiment:
             object.__setattr__(self, each.name, expand_homes(value))
         if isinstance(self.model, HuggingFace):
             self._take_apart(self.model)
+        has_clients = isinstance(self.data, TreeData) and self.data.has_clients
+        if has_clients and getattr(self.algorithm, "partition", None) == IID():  # the default
+            algorithm = with_settings(self.algorithm, {"partition": Natural()}, "algorithm")
+            object.__setattr__(self, "algorithm", algorithm)
         with contextlib.suppress(Exception):  # of an invalid setting, which `check` reports
             if (steps := self._steps()) != self.run.steps:
                 object.__setattr__(self, "run", replace(self.run, steps=steps))
+
+    @classmethod
+    def from_loss(
+        cls,
+        loss: Callable[..., Tree],
+        parameters: Tree,
+        examples: Tree = None,
+        *,
+        clients: Sequence[Tree] | None = None,
+        validation: Tree = None,
+        state: Tree = None,
+        frozen: Tree = None,
+        has_aux: bool = False,
+        **settings: object,
+    ) -> "Experiment":
+        """Returns the experiment that trains any pytree by `loss(parameters, batch)`.
+
+        Args:
+            loss: a pure function that returns the mean loss of a batch. It may also have the
+                arguments `key`, `training`, `state` and `frozen`.
+            parameters: any pytree, whose floats are trained, or a function of a key that returns
+                one. Only a function gives each seed and each member its own initialization.
+            examples: a pytree of arrays [examples, ...], of which a batch has some rows. One batch
+                is enough if you give a `Stepper` your own. With a config such as `TextConfig()`,
+                a batch is a dict with `inputs` and `targets`.
+            clients: a list with such a pytree for each client, in place of `examples`.
+            validation: held-out examples like `examples` or `clients` (None: evaluations use the
+                training examples).
+            state: a pytree or its function. The loss then returns `loss, new_state`.
+            frozen: a pytree of weights that do not train, or its function.
+            has_aux: whether the loss also returns metrics, as `loss, metrics` or as
+                `loss, (new_state, metrics)`. These are means over the batch.
+            **settings: as in `replace`, such as `algorithm`, `mesh`, `steps`, or `batch` (default:
+                all `examples`). For a `Stepper`, `optimizer` can be a finished one of optax.
+
+        Raises:
+            UserError: if the examples or the arguments of the loss do not fit.
+
+        Example:
+            >>> import numpy as np
+            >>> import optax
+            >>> import research
+            >>> def loss(weights, x):
+            ...     return ((x @ weights - 1) ** 2).mean()
+            >>> x = np.eye(8)
+            >>> experiment = research.Experiment.from_loss(loss, np.zeros(8), x)
+            >>> stepper = research.Stepper(experiment, optimizer=optax.sgd(2.0))
+            >>> stepper.step(x)["loss"], float(stepper.trees().parameters[0])
+            (1.0, 0.5)
+        """
+        data, form = _data_of_loss(examples, clients, validation)
+        model = TreeModel(parameters, state, frozen)
+        trees = [name for name in ("state", "frozen") if getattr(model, name) is not None]
+        arguments = tuple(f"{name}={role}" for name, role in arguments_of(loss, trees).items())
+        objective = TreeLoss(loss, arguments, has_aux, form)
+        return cls(model=model, data=data, objective=objective).replace(settings)
 
     @property
     def batch_sizes(self) -> Piecewise[int]:
@@ -423,6 +495,28 @@ class Experiment:
             raise UserError(f"{path} does not define `experiment = Experiment(...)`")
         experiment.check()
         return experiment
+
+
+def _data_of_loss(
+    examples: Tree, clients: Sequence[Tree] | None, validation: Tree
+) -> tuple[DataConfig, str | None]:
+    """Returns the data for these arguments of `from_loss`, and the form of a batch."""
+    if (examples is None) == (clients is None):
+        raise UserError("`from_loss` needs either `examples` or `clients`: give one of them")
+    if callable(getattr(examples, "load", None)):
+        if validation is not None:
+            raise UserError(f"{type(examples).__name__} has its own splits: leave out `validation`")
+        return examples, None
+    if clients is None:
+        held_out = None if validation is None else [validation]
+        return TreeData.of([examples], held_out, has_clients=False), form_of(examples)
+    for name, trees in ("clients", clients), ("validation", validation):
+        if trees is not None and not (isinstance(trees, list) and 0 < len(trees) == len(clients)):
+            raise UserError(
+                f"`{name}` must be a list with the examples of each client: write it as in "
+                "[(x0, y0), (x1, y1)]"
+            )
+    return TreeData.of(clients, validation, has_clients=True), form_of(clients[0])
 
 
 Change = Callable[[Experiment], Experiment] | Mapping[str, Any]

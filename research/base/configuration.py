@@ -65,6 +65,16 @@ def choices(base: Any, table: dict[str, type[T]]) -> dict[str, type[T]]:
     return table
 
 
+_ADAPTERS: list[type] = []
+
+
+def adapter(kind: type[T]) -> type[T]:
+    """Registers a class that only holds a user's parts. A run stores it by its name, and treats it
+    like a user's class. The command line does not offer it."""
+    _ADAPTERS.append(kind)
+    return kind
+
+
 def choices_of(annotation: Any) -> dict[str, type]:
     """Returns the records that a field of this type can hold, by name. Empty for other fields."""
     tables = [_CHOICES[part] for part in (annotation, *members_of(annotation)) if part in _CHOICES]
@@ -486,10 +496,15 @@ def check_storable(content: Any, where: str) -> None:
 
 def type_name(kind: type) -> str:
     """Returns the name of a record's class in JSON: its import path, unless this package has it."""
-    return kind.__name__ if is_shipped(kind) else import_path(kind)
+    return kind.__name__ if is_in_package(kind) else import_path(kind)
 
 
-def is_shipped(part: Any) -> bool:
+def is_shipped(part: object) -> bool:
+    """Returns whether a class or function is built in, and so is no `adapter` either."""
+    return is_in_package(part) and part not in _ADAPTERS
+
+
+def is_in_package(part: object) -> bool:
     """Returns whether a class or function belongs to this package."""
     return part.__module__.partition(".")[0] == __name__.partition(".")[0]
 
@@ -524,7 +539,8 @@ def from_json(
     imported, so that JSON from others cannot run code. Raises UserError, with the path of the
     field, for an unknown field or a wrong type.
     """
-    for member in members_of(annotation) if isinstance(value, dict) else ():
+    has_reader = isinstance(value, dict) and ":" not in str(value.get("type"))  # no user's record
+    for member in members_of(annotation) if has_reader else ():
         if hasattr(member, "from_json") and not dataclasses.is_dataclass(member):
             return (read or {}).get(member, member.from_json)(value)
     if isinstance(value, dict) and "type" in value:
@@ -552,6 +568,8 @@ def _record_from_json(
     classes = {type_name(kind): kind for kind in kinds if dataclasses.is_dataclass(kind)}
     name = str(value["type"])
     kind = classes.get(name)
+    if kind is None and find is not None:  # an adapter comes only with a user's code
+        kind = next((known for known in _ADAPTERS if known.__name__ == name), None)
     if kind is None and ":" in name and find is not None:
         kind = find(name)
     if not dataclasses.is_dataclass(kind):

@@ -8,6 +8,7 @@ import atexit
 import contextlib
 import copy
 import functools
+import json
 import math
 import tempfile
 import weakref
@@ -19,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 import jax
 import numpy as np
 
+from research.algorithms.own_batches import OwnBatches
+from research.algorithms.own_loss import TreeLoss, Trees
 from research.base import Tree
 from research.base.paths import is_address
 from research.base.user_code.modules import stop_saved_script
@@ -27,6 +30,7 @@ from research.errors import BudgetReached, Diverged, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, warn, warn_once
 from research.hosts.group.processes import is_first, join, on_process_0, to_host
+from research.optimizers.groups import name_of
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
@@ -158,6 +162,7 @@ class Stepper:
         self._origin = Origin()  # only process 0 needs it
         self._parent: RunFolder | None = None
         self._consumed: Consumed | None = None
+        self._has_lost_epsilon = False
         if isinstance(experiment, Experiment):
             self._start(experiment.replace(**settings))
         else:
@@ -185,12 +190,22 @@ class Stepper:
                 with tempfile.TemporaryDirectory() as empty:
                     folder = RunFolder(Path(empty))
                     self._state, _ = begin(self._setup, folder, self._state, 0)
-                    files = {"config": self._setup.experiment.to_json()}
+                    # A finished optimizer of optax has no form in JSON.
+                    config = json.dumps(self._setup.experiment.to_json(), default=repr)
+                    files = {"config": json.loads(config)}
                     self._origin.write(folder.path)
                     for name, content in (files | self._setup.data.files()).items():
                         folder.write(name, content)
                     report_guarantee(account, folder, self._setup.experiment)
-                self._end = account.last_step(self._state, 0, experiment.run.steps)
+                if not isinstance(experiment.objective, TreeLoss):  # own batches need no budget
+                    _ = self._end
+
+    @functools.cached_property
+    def _end(self) -> int:
+        """The last step that the privacy budget allows. It is first read before step 1."""
+        account = self._setup.training.account
+        assert account is not None
+        return account.last_step(self._state, 0, self._given.run.steps)
 
     def _continue(self, run: Path | str, settings: dict[str, Any]) -> None:
         def prepare_without_secret(experiment: Experiment, **options: Any) -> RunSetup:
@@ -239,8 +254,13 @@ class Stepper:
 
     @state.setter
     def state(self, state: Any) -> None:
-        self._refuse_if_private("assigning `state`")
+        self._check_private("assigning `state`")
         placed = _like(self._training.functions.abstract_state, state, "state")
+        is_private = self._has_lost_epsilon or self._training.account is not None
+        if is_private and int(placed.step) < self._step:
+            raise UserError(
+                "an earlier state would use the same noise twice: assign it to a new Stepper"
+            )
         self._state = self._in_own_order(placed, by_path(state))
         self._note_unknown_data()  # it may be the state of another Stepper
         self._step, self._last = int(self._state.step), {}
@@ -292,14 +312,20 @@ class Stepper:
         """Names of the algorithm's other inputs, such as the secret key of its noise."""
         return set(self._training.functions.extra_inputs(self._step))
 
-    def step(self, batch: dict[str, Any] | None = None) -> Record:
+    def step(self, batch: Tree = None) -> Record:
         """Takes a step, and returns its metrics. `batch` takes the place of `next_batch()`.
+
+        With the arrays of `Experiment.from_loss`, it is a batch of your loss, a list with one for
+        each member, or `{number: examples}` for the clients of a round. A private algorithm then
+        states no ε any more.
 
         Raises Diverged, which names the layer, if a metric is not finite. The state then stays.
         """
         training, config, step = self._training, self.experiment.run, self._step + 1
         if batch is not None:
-            self._refuse_if_private("a batch of your own")
+            self._check_private("a batch of your own")
+            with jax.set_mesh(self._setup.mesh):
+                batch = self._batch(batch)
             self._note_unknown_data()
         if training.account is not None and step > self._end:
             raise BudgetReached(
@@ -308,7 +334,8 @@ class Stepper:
         loop = self._loop or _ByHand(self._setup, self._probe, self._records)
         with jax.set_mesh(self._setup.mesh):
             training.compile()
-            batch, self._loop = self._batch(batch), None  # an error ends a loop
+            batch = batch or self._batch()
+            self._loop = None  # an error ends a loop
             self._last = loop.take(self._state, self._step, batch, self._seconds)
         if step == config.steps + 1 and self._last.get("learning_rate") == 0:
             warn(
@@ -317,32 +344,64 @@ class Stepper:
             )
         self._seconds = self._last["seconds"]
         self._records += [self._last] * is_recorded(config, step)
+        if self._next is None:  # the feed has not given this step's batch
+            self._feed = None
         self._state, self._step, self._next, self._loop = loop.state, step, None, loop
         return dict(self._last)
 
-    def _batch(self, given: dict[str, Any] | None = None) -> dict[str, Any]:
+    @functools.cached_property
+    def _own_batches(self) -> OwnBatches | None:
+        loss = self.experiment.objective
+        if not isinstance(loss, TreeLoss) or loss.form is None:
+            return None
+        return OwnBatches(self._training, loss.form)
+
+    def _batch(self, given: Tree = None) -> dict[str, Any]:
         """Returns all inputs of the next step, with the `given` batch in place of its own."""
+        if given is not None and not isinstance(given, Arrays) and self._own_batches:
+            return self._own_batches(given, self._step)
         if self._next is None:
             feed, self._feed = self._feed or self._training.feed(self._step), None
             self._next, self._feed = next(feed), feed  # an error ends a feed
         if given is None:
             return self._next
+        if not isinstance(given, Mapping):
+            raise UserError(
+                f"this batch is a {type(given).__name__}, but must be a dict with "
+                f"{', '.join(self.next_batch())}: change a copy of next_batch()"
+            )
         return self._next | _like(dict(self.next_batch()), dict(given), "batch")
 
     def _note_unknown_data(self) -> None:
+        if self._training.account is not None:
+            self._training.account = None
+            self._has_lost_epsilon = True
+            warn(
+                "the steps still clip and add noise, but have no ε and no budget, since Reigen has "
+                "not drawn all their batches: for an ε, call only `step()`, without a batch"
+            )
         origin = self._origin or Origin(takes="weights", is_complete=True)
         if UNKNOWN_ANCESTOR not in origin.ancestors:
             self._origin = replace(origin, ancestors=(*origin.ancestors, UNKNOWN_ANCESTOR))
 
-    def _refuse_if_private(self, what: str) -> None:
-        if self._training.account is not None:
+    def _check_private(self, what: str) -> None:
+        """Raises UserError unless a private algorithm can continue without its ε."""
+        if self._training.account is None:
+            return
+        if self._own_batches is None:
             raise UserError(f"{what} would break the ε of this private algorithm: use another one")
+        privacy = getattr(self._given.algorithm, "privacy", self._given.algorithm)
+        if getattr(privacy, "noise_multiplier", None) is None:
+            raise UserError(
+                f"{what} would break the ε from which this algorithm has its noise: state "
+                "noise_multiplier= to train without an ε, or call only `step()`, without a batch"
+            )
 
     # A look inside --------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _looking(self) -> Iterator[Probe]:
-        if self._training.account is not None:
+        if self._training.account is not None or self._has_lost_epsilon:
             warn_once(NOT_PRIVATE)
         with jax.set_mesh(self._setup.mesh):
             yield self._probe
@@ -354,14 +413,14 @@ class Stepper:
                 with_places(self._probe.learner, self._probe.model(self._state).parameters)
             )
 
-    def gradients(self, batch: dict[str, Any] | None = None) -> Arrays:
+    def gradients(self, batch: Tree = None) -> Arrays:
         """Returns the gradient of the mean loss over `batch` (None: the next one), before any
         clipping, by the names of the parameters. Of clients, the first local batches count."""
         with self._looking() as probe:
             gradient, _ = probe.gradient(probe.model(self._state), self._batch(batch))
             return by_name(with_places(probe.learner, gradient))
 
-    def norms(self, batch: dict[str, Any] | None = None) -> "pandas.DataFrame":
+    def norms(self, batch: Tree = None) -> "pandas.DataFrame":
         """Returns a row for each layer, with the norms of its `gradient` and its `update` in the
         next step, and of its `parameter`s after it."""
         with self._looking() as probe:
@@ -409,6 +468,11 @@ class Stepper:
         """A copy of the Flax module with the weights of this step, in evaluation mode."""
         return self.model.module
 
+    def trees(self, member: int | None = None) -> Trees:
+        """Returns the `parameters` and the `state` of `Experiment.from_loss` at this step: the
+        server's, the mean of the replicas, or those of a `member` of an ensemble."""
+        return self.model.trees(member)
+
     def evaluate(self) -> dict[str, float]:
         """Returns the loss and the other metrics over the validation split."""
         with jax.set_mesh(self._setup.mesh):
@@ -422,6 +486,11 @@ class Stepper:
 
         `directory` is its folder or address (None: that of the experiment, or a new one in `runs`).
         """
+        if self._has_lost_epsilon:
+            raise UserError(
+                "a private run states an ε, which steps with your own batches or state do not "
+                "have: save `stepper.state` or `stepper.trees()` yourself"
+            )
         place, parent = str(directory or self.experiment.run.directory or ""), self._parent
         config = parent.path / "config.json" if parent else None
         with contextlib.ExitStack() as stack, jax.set_mesh(self._setup.mesh):
@@ -511,6 +580,12 @@ def _like(expected: Any, given: Any, name: str) -> Any:
 
     def placed(old: Any, new: Any) -> Any:
         new = new if isinstance(new, jax.Array) else np.asarray(new)
+        if isinstance(new, jax.Array) and new.is_deleted():
+            raise UserError(f"this {name} has an array that a `jit` has deleted: do not donate it")
+        if isinstance(new, np.ndarray) and new.dtype.kind in "OSU":
+            raise UserError(
+                f"this {name} has texts or objects, but needs {old.dtype}: convert them"
+            )
         if jax.dtypes.issubdtype(old.dtype, np.integer) and new.dtype.kind == "f":
             raise UserError(
                 f"this {name} has floats where the step needs {old.dtype}: convert them"
@@ -519,4 +594,6 @@ def _like(expected: Any, given: Any, name: str) -> Any:
             return np.asarray(new, old.dtype)
         return jax.device_put(new.astype(old.dtype), old.sharding)
 
-    return jax.tree.map(placed, expected, given)
+    # By name, since a checkpoint may return dicts in the place of named tuples.
+    arrays = by_name(given)
+    return jax.tree.map_with_path(lambda path, old: placed(old, arrays[name_of(path)]), expected)

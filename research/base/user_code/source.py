@@ -30,7 +30,7 @@ from typing import Any
 
 import numpy as np
 
-from research.base.configuration import import_path, is_shipped, module_name
+from research.base.configuration import import_path, is_in_package, module_name
 from research.base.durable_files import write_atomically
 from research.base.user_code.modules import (
     DEFINITIONS,
@@ -146,7 +146,7 @@ def own_parts(value: Any) -> Iterator[Any]:
     elif is_dataclass(value) and not isinstance(value, type):
         yield from own_parts(type(value))
         yield from own_parts([getattr(value, field.name) for field in fields(value)])
-    elif callable(value) and hasattr(value, "__module__") and not is_shipped(value):
+    elif callable(value) and hasattr(value, "__module__") and not is_in_package(value):
         yield value
 
 

@@ -36,7 +36,16 @@ from research.data.sampling.random_streams import (
     poisson_sample,
     seed_of_key,
 )
-from research.data.source import Example, Source, at_step, read_rows, reading, split_first_axis
+from research.data.source import (
+    Example,
+    Source,
+    at_step,
+    map_arrays,
+    read_rows,
+    reading,
+    split_first_axis,
+)
+from research.data.user_examples import ArrayExamples
 from research.errors import UserError
 
 EMPTY = -1
@@ -205,6 +214,55 @@ class Cohorts:
         round."""
         indexes, batch = self._batches_of(step, clients)
         return self._read(step, indexes) | batch
+
+    def of_given(self, given: dict[int, Example]) -> Example:
+        """Returns all `rows` of a round whose clients train on the `given` examples, in their
+        order. Raises UserError if the round has no room for them."""
+        lengths = [len(ArrayExamples(examples)) for examples in given.values()]
+        sizes = np.array(lengths + [0] * (self.cohort - len(given)))
+        self._check_given(sizes, len(given))
+        row_size = self.steps * self.batch
+        numbers = np.zeros((self.cohort, row_size), np.int32)
+        steps = np.zeros(self.cohort, np.int32)
+        for row, size in enumerate(sizes):
+            epoch = np.pad(np.arange(1, size + 1), (0, -size % self.batch))
+            order = np.tile(epoch, self.epochs)[:row_size]
+            numbers[row, : len(order)] = order
+            steps[row] = len(order) // self.batch
+        owned = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
+        indexes, starts = self._examples.divide([own[:row_size] for own in owned])
+        batch = map_arrays(lambda *arrays: np.concatenate(arrays)[indexes], *given.values())
+        batch |= {
+            "order": to_positions(numbers, starts).reshape(-1, self.steps, self.batch),
+            "client": np.resize(np.array([*given], np.int32), self.cohort),
+            "steps": steps,
+            "examples": np.maximum(sizes, 1).astype(np.float32),
+            "present": sizes > 0,
+        }
+        if self._sampling == "poisson":
+            batch["sampled"] = sizes > 0
+        return batch
+
+    def _check_given(self, sizes: np.ndarray, num_clients: int) -> None:
+        if self._failure_rate or self._stragglers:
+            raise UserError(
+                "these settings draw failures or stragglers, which your own clients would bypass: "
+                "leave them out, or call `step()` without clients"
+            )
+        fewest = 1 if self._sampling == "poisson" else self.cohort
+        if not fewest <= num_clients <= self.cohort:
+            raise UserError(
+                f"this round has {num_clients} clients, but is compiled for {self.cohort}: give "
+                "that many, or state another clients_per_round="
+            )
+        used = np.minimum(sizes, self.steps * self.batch).reshape(self._devices, -1)
+        largest = self.clients.sizes.max()
+        if sizes.max() > largest or used.sum(axis=1).max() >= self._examples.max_examples:
+            raise UserError(
+                f"these clients have {sizes.sum()} examples, and one has {sizes.max()}, but a "
+                f"round has room for {self._examples.max_examples - 1} on a device, and for "
+                f"{largest} of one client: give `from_loss` clients of at least these sizes"
+            )
 
     def _read(self, step: int, indexes: np.ndarray) -> Example:
         """Returns examples with the augmentation of a round."""

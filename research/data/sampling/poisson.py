@@ -24,7 +24,8 @@ import numpy as np
 from research.data.privacy_units import mixed
 from research.data.sampling.batches import PREFETCHED_STEPS, read_ahead
 from research.data.sampling.random_streams import Keys, RandomStreams, poisson_sample, seed_of_key
-from research.data.source import Example, Source, at_step, read_rows, reading, weighted
+from research.data.source import Example, Source, at_step, map_arrays, read_rows, reading, weighted
+from research.data.user_examples import count
 from research.errors import UserError
 
 TAIL = 1e-20
@@ -80,9 +81,7 @@ class PoissonBatches:
         `weights` are 1 for examples and 0 for unused rows, which have the content of example 0.
         """
         sampled = self.indexes(step)
-        # Row i is in microbatch i mod m (see `into_microbatches`).
-        row_in_microbatch, microbatch = np.divmod(np.asarray(rows, np.int64), self.microbatches)
-        position = microbatch * (self.count // self.microbatches) + row_in_microbatch
+        position = self._positions(np.asarray(rows, np.int64))
         weights = (position < len(sampled)).astype(np.float32)
         padded = np.append(sampled, 0)
         source = at_step(self.source, step)
@@ -90,6 +89,23 @@ class PoissonBatches:
             examples = read_rows(source, padded[np.minimum(position, len(sampled))])
         # The source can have its own weights, such as 0 for canaries that are not included.
         return weighted(examples, weights)
+
+    def of_given(self, examples: Example) -> Example:
+        """Returns all rows of a batch with these `examples`. Raises UserError for too many."""
+        size = count(examples)
+        if size > self.count:
+            raise UserError(
+                f"this batch has {size} examples, but the private step has room for {self.count}: "
+                "give `from_loss` more examples, or a larger batch="
+            )
+        position = self._positions(np.arange(self.count))
+        rows = map_arrays(lambda array: array[position % size], examples)
+        return weighted(rows, (position < size).astype(np.float32))
+
+    def _positions(self, rows: np.ndarray) -> np.ndarray:
+        # Row i is in microbatch i mod m (see `into_microbatches`).
+        row_in_microbatch, microbatch = np.divmod(rows, self.microbatches)
+        return microbatch * (self.count // self.microbatches) + row_in_microbatch
 
     def iterate(
         self, start: int, rows: Sequence[int] | np.ndarray

@@ -68,7 +68,8 @@ def check_hosts(folder: Path | None) -> None:
 def check_same_run(**settings: object) -> None:
     """Raises UserError on all processes if they were given different `settings`."""
     for name, value in settings.items() if count() > 1 else ():
-        texts = gather_from_processes("settings", json.dumps(to_json(value), sort_keys=True))
+        own = json.dumps(to_json(value), sort_keys=True, default=lambda part: type(part).__name__)
+        texts = gather_from_processes("settings", own)
         if other := next((number for number, text in enumerate(texts) if text != texts[0]), 0):
             raise UserError(
                 f"{count()} processes train one run, but process {other} has another {name} than "

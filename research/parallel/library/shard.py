@@ -16,7 +16,7 @@ from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings, check_choice
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, shapes_of
-from research.parallel.library.user_loss import UserLoss
+from research.parallel.library.user_loss import KEY_NAMES, UserLoss
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.layout import Axes
@@ -150,7 +150,7 @@ def _key_for(loss: Callable[..., Tree]) -> tuple[jax.ShapeDtypeStruct, ...]:
         if argument.default is argument.empty and argument.kind <= argument.POSITIONAL_OR_KEYWORD
     ]
     further = required[2:]
-    if len(further) == 1 and re.search("key|rng|seed|^k$", further[0], re.IGNORECASE):
+    if len(further) == 1 and re.search(KEY_NAMES, further[0], re.IGNORECASE):
         return (jax.eval_shape(lambda: jax.random.key(0)),)
     if further:
         names = ", ".join(further)

@@ -28,6 +28,9 @@ from research.parallel.weight_rules.axis_names import (
     translated_constraints,
 )
 
+KEY_NAMES = "key|rng|seed|^k$"
+"""Parts of the names by which a required argument of a loss asks for a random key."""
+
 
 class Others(NamedTuple):
     """All inputs of a loss besides its weights and its batch, with their static leaves hidden."""

@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 
+from research.algorithms.own_loss import TreeModel
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import count, gather_from_processes, index, on_process_0
@@ -74,6 +75,8 @@ def new_state(run_setup: RunSetup, with_step: bool = False) -> Any:
     if is_hugging_face(place):
         _check_learning_rate(experiment)
     weights = initial_weights(experiment, functions.single, run_setup.given_weights())
+    if place is None and isinstance(experiment.model, TreeModel):
+        weights = experiment.model.initial_weights(functions)
     run_setup.read_base()
     if place is not None:
         gc.collect()  # Flax leaves cycles that hold the weights of a parent

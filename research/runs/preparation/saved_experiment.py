@@ -273,6 +273,7 @@ def save_experiment(
 
     If there are any such files, other users lose the right to change them.
     """
+    save_arrays(experiment.model, folder.path)
     missing = save_arrays(experiment.data, folder.path)
     has_config = (folder.source / CONFIG_FILE).exists()
     if missing and not has_config:
@@ -333,6 +334,7 @@ class SentExperiment:
 
     def __init__(self, experiment: Experiment, folder: RunFolder, *others: Experiment | None):
         """The run folder gets the arrays that exist only in memory. `others` add their files."""
+        save_arrays(experiment.model, folder.path)
         save_arrays(experiment.data, folder.path)
         self._content, self._files = (
             experiment.to_json(),

@@ -20,6 +20,7 @@ import optax
 from flax import nnx
 
 from research.algorithms import Algorithm, Setup, Training
+from research.algorithms.own_loss import TreeModel, TreeModule, on_user_tree
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.base.configuration import option_name
@@ -98,6 +99,9 @@ class RunSetup:
                 f"--distillation replaces class labels, which --loss {loss.name} does not use: "
                 "leave one of them out"
             )
+        optimizer = experiment.optimizer
+        if isinstance(experiment.model, TreeModel):
+            optimizer = on_user_tree(optimizer, abstract_module(model, specification))
         model = with_chosen_matmuls(experiment.model, mesh)
         experiment = replace(experiment, model=model)
         model = with_sharding(
@@ -108,7 +112,7 @@ class RunSetup:
         setup = Setup(
             model,
             data,
-            experiment.optimizer,
+            optimizer,
             mesh,
             experiment.run.steps,
             experiment.data.batch,
@@ -135,6 +139,8 @@ class RunSetup:
         if experiment.adapter is not None and place is not None:
             learner = self.training.functions.single
             learner.frozen.read = lambda: frozen_weights(experiment, learner, self.given_weights())
+        elif isinstance(experiment.model, TreeModel):
+            experiment.model.place_frozen(self.training.functions.single)
 
     def given_weights(self) -> Weights | None:
         """Returns the weights of `--run.initialize-from`, unless they are of Hugging Face."""
@@ -192,7 +198,7 @@ class RunSetup:
         if (device := self.mesh.devices.flat[0]).platform != "cpu":
             content["arithmetic"] = _arithmetic(device)
             content["kernels"] = [sorted(self.kernels.faults), self.kernels.max_workspace]
-        text = json.dumps(content, sort_keys=True)
+        text = json.dumps(content, sort_keys=True, default=repr)  # a Stepper stores no settings
         return hashlib.sha256(b"".join([*context, text.encode()])).digest()
 
 
@@ -233,8 +239,14 @@ def check_trainable(training: Training) -> None:
         draw = partial(random_like, np.random.default_rng(0), (0.05, 0.95))  # reveals no record
         shapes = {k: v for k, v in training.data.specification.batch(8).items() if k != "weights"}
         with jax.set_mesh(training.setup.mesh):
-            if problem := dependence(learner, jax.tree.map(draw, (shapes, shapes))):
-                raise UserError(f"{problem}: private training needs a loss of single examples")
+            problem = dependence(learner, jax.tree.map(draw, (shapes, shapes)))
+        if problem and not isinstance(learner.shapes, TreeModule):
+            raise UserError(f"{problem}: private training needs a loss of single examples")
+        if problem:
+            warn_once(
+                f"private training calls {learner.loss.name} for each example alone, and the mean "
+                "of these losses differs from that of a batch: check that this is what you want"
+            )
     parameters = jax.tree.leaves_with_path(learner.abstract_state.parameters)
     if not (names := [learner.lists.names(p)[0] for p, w in parameters if w.dtype.kind == "c"]):
         return

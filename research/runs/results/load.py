@@ -29,6 +29,7 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.algorithms import Functions
+from research.algorithms.own_loss import TreeModule, Trees
 from research.base.plain_text import csv_cell, listed, printable
 from research.data.new_records import Chunk, NewRecords
 from research.data.readers.table import ReadOptions
@@ -609,6 +610,21 @@ class TrainedModel:
         [module] = self.modules
         with in_mode(module, train=False):
             return nnx.clone(module)
+
+    def trees(self, member: int | None = None) -> Trees:
+        """Returns the trained `parameters` and `state` of `Experiment.from_loss`, on the devices.
+
+        These are the server's, the mean of the replicas, or those of a `member` of an ensemble.
+        """
+        if not isinstance(self._functions.single.shapes, TreeModule):
+            raise UserError("only a model of `Experiment.from_loss` has trees: use `module`")
+        with jax.set_mesh(self._mesh):
+            modules = self._functions.modules(self._state)
+        if member not in (range(len(modules)) if self.is_ensemble else [None]):
+            fix = f"choose 0 to {len(modules) - 1}" if self.is_ensemble else "leave it out"
+            kind = "an ensemble" if self.is_ensemble else "one model"
+            raise UserError(f"member={member!r}, but this algorithm trains {kind}: {fix}")
+        return Trees(*map(modules[member or 0].tree_of, Trees._fields))
 
     def activations(self, inputs: Any, layers: str | Iterable[str] | None = None) -> Arrays:
         """Returns the outputs of layers. See `Run.activations`."""

@@ -35,6 +35,7 @@ from jax.sharding import PartitionSpec as P
 
 from research.algorithms.algorithm import Functions, Setup, Training
 from research.algorithms.auditing import AuditableAlgorithm, AuditableTraining
+from research.algorithms.own_loss import TreeModule
 from research.algorithms.private.engine.clipping import (
     ClipMicrobatch,
     ClippedSum,
@@ -382,12 +383,15 @@ class PrivateFunctions(Functions):
 
 def check_separable(single: Learner) -> None:
     """Raises UserError if the gradient of a single example cannot be computed."""
-    if single.has_own_objective and single.loss.compares_examples:
+    # A mean such as that over a batch's tokens is no sum of examples, but is defined for each one.
+    is_mean = isinstance(single.shapes, TreeModule) and single.analysis.independent_examples is None
+    compares_examples = single.loss.compares_examples and not is_mean
+    if single.has_own_objective and compares_examples:
         raise UserError(
             f"private training clips the gradient of each example, but {single.loss.name} may "
             "compare them: state --independent-examples True if it does not"
         )
-    if single.loss.compares_examples:
+    if compares_examples:
         raise UserError(
             f"the loss {single.loss.name} compares the examples of a batch, so that clipping does "
             "not bound the effect of a single example: use another --loss"

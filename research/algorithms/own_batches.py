@@ -1,0 +1,89 @@
+"""A user's own batch or clients, in the form that the step of each family takes.
+
+one model, replicas, workers    a tree of arrays [batch, ...]
+an ensemble                     the same for all members, or a list with a batch for each
+private training                the same with any number of rows, which are padded
+clients                         {number of a client: its examples}, or a list of all
+"""
+
+from collections.abc import Mapping
+
+import jax
+import numpy as np
+
+from research.algorithms.algorithm import Training
+from research.base import Tree
+from research.base.plain_text import listed
+from research.data import PoissonBatches
+from research.data.federated.cohorts import Cohorts
+from research.data.source import Example
+from research.data.trees import as_examples, form_of
+from research.data.user_examples import count
+from research.errors import UserError
+
+
+class OwnBatches:
+    """Converts what a user gives to the steps of a `training`, whose examples have this `form`."""
+
+    def __init__(self, training: Training, form: str):
+        self._training = training
+        self._form = form
+        self._like = training.data.specification.batch(1)
+        self._usual = training.batches.rows(0, [0])
+
+    def __call__(self, given: Tree, step: int) -> Example:
+        """Returns all inputs of `step` (from 0) on the devices. Raises UserError for a misfit."""
+        batches = self._training.batches
+        layout = self._training.layouts.at(step)
+        if isinstance(batches, Cohorts):
+            rows = batches.of_given(self._clients(given, len(batches.clients)))
+        elif isinstance(batches, PoissonBatches):
+            rows = batches.of_given(self._examples(given, "this batch"))
+        elif self._usual.keys() == self._like.keys():
+            rows = self._fixed_rows(given, layout.count)
+        else:  # it also draws arrivals, or the private batches of clients
+            raise UserError(
+                "this algorithm has to choose the examples of its steps itself: give `from_loss` "
+                "all examples, and call `step()` without any"
+            )
+        if len(layout.local_rows) < layout.count:
+            rows = jax.tree.map(lambda array: array[layout.local_rows], rows)
+        return layout.place(rows) | self._training.functions.extra_inputs(step)
+
+    def _examples(self, tree: Tree, where: str, rows: int | None = None) -> Example:
+        examples = as_examples(tree, self._form, where, self._like)
+        if rows is not None and count(examples) != rows:
+            raise UserError(
+                f"{where} has {count(examples)} examples, but the step is compiled for {rows}: "
+                "pad or drop a short batch, or state another batch="
+            )
+        return examples
+
+    def _fixed_rows(self, given: Tree, rows: int) -> Example:
+        usual, example = (jax.tree.leaves(x["inputs"])[0] for x in (self._usual, self._like))
+        if usual.ndim == example.ndim:
+            return self._examples(given, "this batch", rows)
+        # Each row is the batch of one member.
+        is_shared = not isinstance(given, list) or form_of(given) == self._form
+        trees = [given] * rows if is_shared else given
+        if len(trees) != rows:
+            raise UserError(
+                f"this step has {len(trees)} batches for {rows} members: give a list with one for "
+                "each, or one batch for all"
+            )
+        parts = [self._examples(tree, "this batch", usual.shape[1]) for tree in trees]
+        return jax.tree.map(lambda *arrays: np.stack(arrays), *parts)
+
+    def _clients(self, given: Tree, population: int) -> dict[int, Example]:
+        # A shorter list would not say whose states its clients have.
+        if isinstance(given, list) and len(given) == population:
+            given = dict(enumerate(given))
+        if not isinstance(given, Mapping) or any(key not in range(population) for key in given):
+            found = f"a {type(given).__name__}"
+            if isinstance(given, Mapping):
+                found = f"the keys {listed([*map(repr, given)], 5)}"
+            raise UserError(
+                f"a round got {found}, but needs clients with numbers from 0 to {population - 1}: "
+                f"pass {{number: examples, ...}}, or a list with the examples of all {population}"
+            )
+        return {int(key): self._examples(tree, f"client {key}") for key, tree in given.items()}

@@ -1,0 +1,493 @@
+"""A user's loss and pytrees as the model and the objective of a run, and so of every algorithm.
+
+    parameters, state, frozen        TreeModel      a module with one variable for each array
+    loss(parameters, batch, ...)     TreeLoss       objective(module, batch, context)
+    an optimizer of optax            on_user_tree   one for the nested dicts of a learner
+
+The variables have the paths that `research.shard` gives the arrays, so the same rules and blocks
+name them. Frozen weights lie between the parameters, so that a block of LoRA includes its base.
+"""
+
+import inspect
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import reduce, wraps
+from operator import getitem
+from typing import NamedTuple, NoReturn
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import nnx
+from flax.nnx.traversals import flatten_mapping
+from jax.tree_util import PyTreeDef
+
+from research.algorithms.algorithm import Functions
+from research.algorithms.own_state import Role, is_float, leaves_of, with_folded_keys
+from research.base import Tree
+from research.base.configuration import adapter
+from research.base.plain_text import listed
+from research.data.arrays import InMemory
+from research.data.trees import as_tree, form_of, structure_of
+from research.errors import UserError
+from research.hosts.group.log import warn_once
+from research.hosts.group.processes import to_host
+from research.learner import Batch, Learner
+from research.losses.loss import RESERVED
+from research.losses.objective import Context, function_name
+from research.models.frozen import freeze
+from research.models.specification import Specification
+from research.models.wrapping.modes import FLAGS, is_key
+from research.optimizers import Optimizer, OwnOptimizer
+from research.parallel.layer_stacks.paths import Path, nested
+from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
+from research.parallel.library.user_loss import KEY_NAMES, UserLoss
+from research.parallel.spmd.layout import path_text
+from research.parallel.weight_rules.axis_names import annotations_of
+
+PARTS = ("parameters", "frozen", "state")
+"""The user's trees, in the order in which they get their paths."""
+
+
+class Trees(NamedTuple):
+    """The trained trees, with the types that `Experiment.from_loss` was given."""
+
+    parameters: Tree
+    state: Tree
+
+
+# The model ----------------------------------------------------------------------------------------
+
+
+def _only_arrays(tree: Tree, part: str) -> Tree:
+    """Returns `tree` without its static leaves. Numbers are settings, except in a state."""
+    return hide_static(tree, frozenset() if part == "state" else frozenset({()}))
+
+
+def _kind_of_key(array: Tree) -> str | None:
+    is_typed_key = jnp.issubdtype(jnp.result_type(array), jax.dtypes.prng_key)
+    return str(jax.random.key_impl(array)) if is_typed_key else None
+
+
+@dataclass(frozen=True)
+class _Places:
+    """Where a module has the arrays of one tree."""
+
+    structure: PyTreeDef
+    paths: tuple[Path, ...]
+    keys: tuple[str | None, ...]
+    """The generator of each array that is a random key. The module has its numbers."""
+
+
+@adapter
+class TreeModule(nnx.Module):
+    """Holds the arrays of a user's trees."""
+
+    def __init__(self, trees: dict[str, Tree]):
+        """`trees` are the `PARTS`, without static leaves."""
+        if not any(map(is_float, jax.tree.leaves(trees["parameters"]))):
+            raise UserError(
+                "the parameters have no array of floats: give `from_loss` a pytree of JAX or NumPy "
+                "arrays, or a function of a key that returns one"
+            )
+        variables: dict[Path, nnx.Variable] = {}
+        places = []
+        for part in PARTS:
+            arrays, structure = jax.tree.flatten(trees[part])
+            paths = _free_paths(trees[part], part, [*variables])
+            variables.update(zip(paths, _variables(trees[part], part), strict=True))
+            places.append(_Places(structure, tuple(paths), tuple(map(_kind_of_key, arrays))))
+        self._places = tuple(places)
+        for name, node in nested(variables).items():
+            setattr(self, name, nnx.data(node))
+
+    def __call__(self, *_: Tree, **__: Tree) -> NoReturn:
+        raise UserError(
+            "this run knows only a loss, and no outputs: call your model with the parameters of "
+            "`stepper.trees()` or `run.model.trees()`"
+        )
+
+    def places_of(self, part: str) -> _Places:
+        return self._places[PARTS.index(part)]
+
+    def variables_of(self, part: str) -> list[nnx.Variable]:
+        return [reduce(getitem, path, vars(self)) for path in self.places_of(part).paths]  # type: ignore[misc]
+
+    def tree_of(self, part: str) -> Tree:
+        """Returns the user's `parameters`, `state` or `frozen` weights."""
+        places = self.places_of(part)
+        arrays = []
+        for variable, kind in zip(self.variables_of(part), places.keys, strict=True):
+            array = variable.get_value()
+            arrays.append(jax.random.wrap_key_data(array, impl=kind) if kind else array)
+        return restore_static(places.structure.unflatten(arrays))
+
+
+def _variables(tree: Tree, part: str) -> list[nnx.Variable]:
+    variables = []
+    for leaf, annotation in zip(jax.tree.leaves(tree), annotations_of(tree), strict=True):
+        array = jax.random.key_data(leaf) if _kind_of_key(leaf) else leaf
+        is_weight = part == "frozen" or (part == "parameters" and is_float(array))
+        kind = nnx.Param if is_weight else nnx.Variable
+        variable = kind(array)
+        if part == "frozen":
+            freeze(variable)
+        if annotation is not None:
+            rules = tuple(annotation.rules.items())
+            variable.set_metadata(out_sharding=annotation.names, sharding_rules=rules)
+        variables.append(variable)
+    return variables
+
+
+def _free_paths(tree: Tree, part: str, taken: list[Path]) -> list[Path]:
+    """Returns a path for each array: its own if that fits beside the `taken` ones, and otherwise
+    one below the name of the `part`."""
+    names = [names_of(path) for path, _ in jax.tree.leaves_with_path(tree)]
+    has_words = {path[:n] for path in names for n, key in enumerate(path) if not key.isdecimal()}
+    paths: list[Path] = [
+        tuple(key if path[:n] in has_words else int(key) for n, key in enumerate(path))
+        for path in names
+    ]
+    folders = {path[:n] for path in taken for n in range(len(path))}
+    # The base of LoRA is `query`, beside the trained `query.a` and `query.b`.
+    between = [(*path, part) if path in folders else path for path in paths]
+    choices = [[(root, *path) for path in paths] for root in (part, f"{part}_tree")]
+    for choice in choices if part == "state" else (between, *choices):
+        if _can_nest([*taken, *choice]):
+            return choice
+    raise UserError(
+        f"two entries of `{part}` have the same path, since / in a key separates names: rename one"
+    )
+
+
+def _can_nest(paths: Sequence[Path]) -> bool:
+    """Returns whether a module can have a variable at each of these `paths`."""
+    kinds: dict[Path, type] = {(): str}  # of the keys in each dict, which JAX must sort
+    for path in paths:
+        if any(kinds.setdefault(path[:n], type(k)) is not type(k) for n, k in enumerate(path)):
+            return False
+    if len({*paths}) < len(paths) or any(path in kinds for path in paths):
+        return False
+    return not any(hasattr(TreeModule, path[0]) for path in paths)
+
+
+Given = InMemory | Callable[..., Tree] | None
+"""A tree, or a function of a random key that returns one."""
+
+
+@adapter
+@dataclass(frozen=True)
+class TreeModel:
+    """The trees of `Experiment.from_loss`."""
+
+    parameters: Given
+    """The tree whose floats are trained."""
+    state: Given = None
+    """The tree that the loss changes, such as the statistics of BatchNorm."""
+    frozen: Given = None
+    """The weights that nothing changes, saves in checkpoints, or sends."""
+
+    def __post_init__(self) -> None:
+        for part in PARTS:
+            value = getattr(self, part)
+            # A module of Equinox or NNX is callable too, but is no leaf.
+            is_function = callable(value) and jax.tree_util.all_leaves([value])
+            if not (value is None or is_function or isinstance(value, InMemory)):
+                object.__setattr__(self, part, _kept(_only_arrays(value, part), part))
+
+    def build(self, specification: Specification, rngs: nnx.Rngs) -> TreeModule:
+        key = rngs.params()  # one for all parts, which the user's `init` may create together
+        trees = {}
+        for part in PARTS:
+            given = getattr(self, part)
+            if isinstance(given, InMemory):
+                trees[part] = _restored(given, part)
+            else:
+                trees[part] = None if given is None else _only_arrays(given(key), part)
+        return TreeModule(jax.tree.map(jnp.asarray, trees))
+
+    def initial_weights(self, functions: Functions) -> Tree:
+        """Returns the given parameters for `functions.init` (None: `build` creates them)."""
+        if isinstance(self.parameters, InMemory) and functions.is_ensemble and functions.copies:
+            warn_once(
+                "all members start from the same parameters: give `from_loss` a function of a key "
+                "that returns them, so that each member has its own"
+            )
+        return self._placed("parameters", functions.single.shapes, functions.single.shards)
+
+    def place_frozen(self, learner: Learner) -> None:
+        """Lets `learner` read the given frozen weights from the host."""
+        frozen = learner.frozen
+        from_build = frozen.read
+        frozen.read = lambda: (
+            self._placed("frozen", learner.shapes, frozen.abstract) or from_build()
+        )
+
+    def _placed(self, part: str, module: TreeModule, abstract: Tree) -> Tree:
+        """Returns the given arrays of a `part` like the `abstract` ones of a learner, so that no
+        program has them as constants on every device. Returns None if it has stacked them."""
+        given = getattr(self, part)
+        if not isinstance(given, InMemory):
+            return None
+        leaves = jax.tree.leaves(_restored(given, part))
+        arrays = dict(zip(module.places_of(part).paths, leaves, strict=True))
+        wanted = flatten_mapping(abstract)
+        if any(path not in arrays or arrays[path].shape != wanted[path].shape for path in wanted):
+            return None
+
+        def place(array: np.ndarray, like: jax.ShapeDtypeStruct) -> jax.Array:
+            return jax.make_array_from_callback(like.shape, like.sharding, array.__getitem__)
+
+        return nested({path: place(arrays[path], like) for path, like in wanted.items()})
+
+
+def _kept(tree: Tree, part: str) -> InMemory:
+    """Returns a copy of `tree` for a run folder, whose files know neither bfloat16 nor keys."""
+    arrays = {"form": np.array(form_of(tree))}
+    for number, leaf in enumerate(jax.tree.leaves(tree)):
+        if isinstance(leaf, jax.ShapeDtypeStruct):
+            raise UserError(
+                f"`{part}` has shapes without values: give arrays, or a function of a key that "
+                "returns them"
+            )
+        if isinstance(leaf, np.ndarray) and leaf.dtype.kind in "OSU":
+            raise UserError(f"`{part}` has an array of the dtype {leaf.dtype}: use numbers")
+        if kind := _kind_of_key(leaf):
+            arrays[f"{number} key {kind}"] = to_host(jax.random.key_data(leaf))
+        else:
+            array = np.array(to_host(leaf), jnp.result_type(leaf), order="C")
+            arrays[f"{number} bytes {array.dtype.name}"] = array[..., None].view(np.uint8)
+    return InMemory.of(arrays)
+
+
+def _restored(kept: InMemory, part: str) -> Tree:
+    """Inverts `_kept`."""
+    try:
+        arrays = dict(kept.value)
+    except UserError:
+        if kept.is_kept:
+            raise
+        raise UserError(
+            f"the arrays of `{part}` were too large for the run folder: first repeat the run's "
+            "call of `Experiment.from_loss`, and keep its result in a variable"
+        ) from None
+    structure = structure_of(str(arrays.pop("form")))
+    leaves = []
+    for label, array in arrays.items():
+        _, content, kind = label.split()
+        if content == "key":
+            leaves.append(jax.random.wrap_key_data(array, impl=kind))
+        else:
+            leaves.append(array.view(jnp.dtype(kind))[..., 0])
+    return structure.unflatten(leaves)
+
+
+# The objective ------------------------------------------------------------------------------------
+
+
+def arguments_of(loss: Callable[..., Tree], trees: list[str]) -> dict[str, str]:
+    """Returns what each argument of `loss` after the batch gets: `key`, `mode`, or one of the given
+    `trees`. Raises UserError if their names leave that open."""
+    if not callable(loss):
+        raise UserError(f"the loss is {loss!r:.60}, but must be a function(parameters, batch)")
+    roles = {}
+    unknown = []
+    for argument in [*inspect.signature(loss).parameters.values()][2:]:
+        name = argument.name
+        is_required = argument.default is argument.empty
+        if argument.kind in (argument.VAR_POSITIONAL, argument.VAR_KEYWORD):
+            continue
+        if name in trees:
+            roles[name] = name
+        elif name in FLAGS:
+            roles[name] = "mode"
+        elif is_key(argument) or (is_required and re.search(KEY_NAMES, name, re.IGNORECASE)):
+            roles[name] = "key"
+        elif is_required:
+            unknown.append(name)
+    unused = [tree for tree in trees if tree not in roles]
+    if len(unknown) == len(unused) <= 1 and not {*unknown} & {*PARTS}:
+        return roles | dict(zip(unknown, unused, strict=True))
+    if not unknown:
+        raise UserError(f"the loss has no argument for `{unused[0]}`: add one with this name")
+    raise UserError(
+        f"the loss also needs {', '.join(unknown)}, but can get only `key`, `training`, and the "
+        "`state` and `frozen` that you give to `from_loss`: use these names, or add defaults"
+    )
+
+
+@adapter
+@dataclass(frozen=True)
+class TreeLoss:
+    """The loss of `Experiment.from_loss`, as the objective of a `TreeModule`."""
+
+    function: Callable[..., Tree]
+    """The user's loss."""
+    arguments: tuple[str, ...]
+    """What each of its further arguments gets, such as `rng=key`."""
+    has_aux: bool
+    """Whether it also returns metrics."""
+    form: str | None
+    """The structure of its batch (None: the dict of a data set)."""
+
+    @property
+    def __name__(self) -> str:
+        return function_name(self.function)
+
+    def __call__(
+        self, module: TreeModule, batch: Batch, context: Context
+    ) -> tuple[jax.Array, int, dict[str, jax.Array]]:
+        roles = dict(text.split("=") for text in self.arguments)
+        trees = tuple(map(module.tree_of, PARTS))
+        if any(leaf.role is Role.KEY for leaf in leaves_of(trees)):
+            # Otherwise all replicas and clients would draw the same dropout masks.
+            trees = with_folded_keys(trees, *jax.random.bits(context.rngs.trees(), (2,)))
+        values = dict(zip(PARTS, trees, strict=True))
+        named = {}
+        for name, role in roles.items():
+            if role == "mode":
+                named[name] = FLAGS[name] == context.training
+            else:
+                named[name] = context.rngs.loss() if role == "key" else values[role]
+
+        has_state = "state" in roles.values()
+        function = self._with_state if has_state else self.function
+        loss = UserLoss(function, self.has_aux or has_state, values["parameters"])
+        examples = batch if self.form is None else as_tree(batch, self.form)
+        value, aux = loss(*loss.arguments(values["parameters"], examples, (), named))
+        if has_state:
+            state, aux = aux if self.has_aux else (aux, None)
+            if context.training:
+                _store_state(module, state)
+        rows = len(context.keys)
+        return value * rows, rows, {name: mean * rows for name, mean in _metrics(aux).items()}
+
+    def _with_state(self, parameters: Tree, batch: Tree, /, **named: Tree) -> Tree:
+        def is_pair(value: Tree) -> bool:
+            return isinstance(value, tuple | list) and len(value) == 2
+
+        result = self.function(parameters, batch, **named)
+        if not is_pair(result) or (self.has_aux and not is_pair(result[1])):
+            expected = "loss, (state, metrics)" if self.has_aux else "loss, state"
+            raise UserError(
+                f"{self.__name__} gets a state, so it must return `{expected}`: return that, or "
+                "give a tree that never changes as frozen="
+            )
+        return result
+
+
+def _store_state(module: TreeModule, state: Tree) -> None:
+    """Gives `module` the `state` that a loss has returned. Raises UserError for other shapes."""
+    before = {leaf.name: leaf for leaf in leaves_of(hide_static(module.tree_of("state")))}
+    after = {leaf.name: leaf for leaf in leaves_of(hide_static(state))}
+    for name in before | after:
+        old, new = ([*jnp.shape(x[name].value)] if name in x else "absent" for x in (before, after))
+        if old != new:
+            raise UserError(
+                f"`{name or 'the array'}` of the state is {old} before the loss, but {new} after "
+                "it: return a state with the same names and shapes, and metrics with has_aux=True"
+            )
+    # Each step derives its own keys, so generators stay as they are, with the counters of NNX.
+    keys = {name for name, leaf in before.items() if leaf.role is Role.KEY}
+    for name, variable in zip(before, module.variables_of("state"), strict=True):
+        array = after[name].value
+        if re.sub("count$", "key", name) in keys or array is before[name].value:
+            continue
+        if is_float(array) and not is_float(before[name].value):
+            raise UserError(
+                f"`{name or 'the array'}` of the state is {variable.dtype} before the loss, but "
+                "has floats after it: begin with floats, such as 0.0"
+            )
+        variable.set_value(jnp.asarray(array, variable.dtype))
+
+
+def _metrics(aux: Tree) -> dict[str, jax.Array]:
+    """Returns the scalars among the further results of a loss, by name."""
+    metrics = {}
+    others = []
+    for path, leaf in jax.tree.leaves_with_path(aux):
+        name = path_text(names_of(path)) or "aux"
+        if name[0].isdecimal() or name in RESERVED:
+            name = f"aux.{name}"
+        if jnp.ndim(leaf):
+            others.append(name)
+        else:
+            metrics[name] = leaf
+    if others:
+        warn_once(f"only scalars are logged, and not {listed(others, 3)}: return their means")
+    return metrics
+
+
+# The optimizer ------------------------------------------------------------------------------------
+
+
+class FinishedOptimizer:
+    """An optimizer of optax in the place of the function that returns it. No run can store it."""
+
+    __name__ = "of optax"
+
+    def __init__(self, optimizer: optax.GradientTransformation | optax.MultiSteps):
+        self._optimizer = optimizer
+
+    def __call__(self) -> optax.GradientTransformation | optax.MultiSteps:
+        return self._optimizer
+
+    def __repr__(self) -> str:
+        return "<optimizer of optax>"
+
+
+def on_user_tree(optimizer: Optimizer, module: TreeModule) -> Optimizer:
+    """Returns `optimizer`. One of optax sees the user's own tree, which its masks describe.
+
+    Its state is stored as nested dicts, so that it is sharded and stacked like the parameters.
+    """
+    if not isinstance(optimizer, OwnOptimizer):
+        return optimizer
+    places = module.places_of("parameters")
+    trains = [isinstance(variable, nnx.Param) for variable in module.variables_of("parameters")]
+    numbers = [number if is_trained else None for number, is_trained in enumerate(trains)]
+    theirs = restore_static(places.structure.unflatten(numbers), as_none=True)
+    ours = nested({places.paths[number]: number for number in jax.tree.leaves(numbers)})
+    if jax.tree_util.all_leaves([theirs]):  # a single array looks like every counter
+        return optimizer
+
+    def translated(method: Callable[..., Tree]) -> Callable[..., Tree]:
+        def call(*trees: Tree, **extra: Tree) -> Tree:
+            result = method(*(_renested(tree, ours, theirs) for tree in trees), **extra)
+            return _renested(result, theirs, ours)
+
+        return call
+
+    @wraps(optimizer.function, updated=())
+    def function(*steps: int) -> Tree:
+        built = optimizer.function(*steps)
+        if not isinstance(built, optax.GradientTransformation | optax.MultiSteps):
+            return built  # `OwnOptimizer` refuses it
+        if not isinstance(built, optax.MultiSteps):
+            built = optax.with_extra_args_support(built)
+        return optax.GradientTransformationExtraArgs(*map(translated, (built.init, built.update)))
+
+    return replace(optimizer, function=function)
+
+
+def _renested(tree: Tree, source: Tree, target: Tree) -> Tree:
+    """Returns `tree`, in which each part like `source` is like `target`. The leaves of these two
+    are the numbers of the parameters."""
+    numbers, structure = jax.tree.flatten(source)
+
+    def is_like_source(node: Tree) -> bool:
+        try:
+            parts = structure.flatten_up_to(node)
+        except ValueError:
+            return False
+        return all(isinstance(part, ARRAYS | optax.MaskedNode) for part in parts)
+
+    def convert(node: Tree) -> Tree:
+        if not is_like_source(node):
+            return node
+        parts = dict(zip(numbers, structure.flatten_up_to(node), strict=True))
+        return jax.tree.map(parts.get, target)
+
+    return jax.tree.map(convert, tree, is_leaf=is_like_source)
