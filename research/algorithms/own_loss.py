@@ -12,7 +12,7 @@ import inspect
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import reduce, wraps
+from functools import cache, partial, reduce, wraps
 from operator import getitem
 from typing import NamedTuple, NoReturn
 
@@ -194,7 +194,9 @@ class TreeModel:
             value = getattr(self, part)
             # A module of Equinox or NNX is callable too, but is no leaf.
             is_function = callable(value) and jax.tree_util.all_leaves([value])
-            if not (value is None or is_function or isinstance(value, InMemory)):
+            if isinstance(value, type):
+                object.__setattr__(self, part, _as_function(value))
+            elif not (value is None or is_function or isinstance(value, InMemory)):
                 object.__setattr__(self, part, _kept(_only_arrays(value, part), part))
 
     def build(self, specification: Specification, rngs: nnx.Rngs) -> TreeModule:
@@ -205,7 +207,7 @@ class TreeModel:
             if isinstance(given, InMemory):
                 trees[part] = _restored(given, part)
             else:
-                trees[part] = None if given is None else _only_arrays(given(key), part)
+                trees[part] = None if given is None else _only_arrays(_created(given, key), part)
         return TreeModule(jax.tree.map(jnp.asarray, trees))
 
     def initial_weights(self, functions: Functions) -> Tree:
@@ -241,6 +243,19 @@ class TreeModel:
             return jax.make_array_from_callback(like.shape, like.sharding, array.__getitem__)
 
         return nested({path: place(arrays[path], like) for path, like in wanted.items()})
+
+
+@cache
+def _as_function(kind: type) -> Callable[..., Tree]:
+    """Returns a function with the name of a class. One of Equinox would look like settings."""
+    return wraps(kind, updated=())(lambda *key, **named: kind(*key, **named))
+
+
+def _created(create: Callable[..., Tree], key: jax.Array) -> Tree:
+    """Returns `create(key)`. The layers of Equinox take their key only by name."""
+    argument = inspect.signature(create).parameters.get("key")
+    is_named = argument is not None and argument.kind is argument.KEYWORD_ONLY
+    return create(key=key) if is_named else create(key)
 
 
 def _kept(tree: Tree, part: str) -> InMemory:
@@ -353,7 +368,7 @@ class TreeLoss:
                 named[name] = context.rngs.loss() if role == "key" else values[role]
 
         has_state = "state" in roles.values()
-        function = self._with_state if has_state else self.function
+        function = partial(self._checked_call, has_state)
         loss = UserLoss(function, self.has_aux or has_state, values["parameters"])
         examples = batch if self.form is None else as_tree(batch, self.form)
         value, aux = loss(*loss.arguments(values["parameters"], examples, (), named))
@@ -364,12 +379,18 @@ class TreeLoss:
         rows = len(context.keys)
         return value * rows, rows, {name: mean * rows for name, mean in _metrics(aux).items()}
 
-    def _with_state(self, parameters: Tree, batch: Tree, /, **named: Tree) -> Tree:
+    def _checked_call(
+        self, has_state: bool, parameters: Tree, batch: Tree, /, **named: Tree
+    ) -> Tree:
         def is_pair(value: Tree) -> bool:
             return isinstance(value, tuple | list) and len(value) == 2
 
+        nodes = jax.tree.leaves((parameters, named), lambda node: isinstance(node, nnx.RngCount))
+        counters = [(x, x.get_raw_value()) for x in nodes if isinstance(x, nnx.RngCount)]
         result = self.function(parameters, batch, **named)
-        if not is_pair(result) or (self.has_aux and not is_pair(result[1])):
+        for counter, before in counters:  # no change to warn of, since each step has new keys
+            counter.set_raw_value(before)
+        if has_state and (not is_pair(result) or (self.has_aux and not is_pair(result[1]))):
             expected = "loss, (state, metrics)" if self.has_aux else "loss, state"
             raise UserError(
                 f"{self.__name__} gets a state, so it must return `{expected}`: return that, or "

@@ -76,7 +76,7 @@ def _account(data: Dataset, is_private: bool) -> list[Fact]:
         account.pop("files", None)
         account["records"] = f"not counted here, as ε would not cover it{SHOWS_COUNTS}"
     elif "records" not in account and all(size_of(source) is not None for source in sources):
-        used = sum(map(len, sources))
+        used = sum({id(source): len(source) for source in sources}.values())  # splits may be one
         is_whole = not data.dropped and not isinstance(data.train, UnitExamples)
         account["records"] = str(Count(used, "examples")) if is_whole else f"{used:,} used"
     return [(name, account[name]) for name in ("files", "records", "fields") if name in account]
