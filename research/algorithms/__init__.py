@@ -11,7 +11,7 @@
 table.
 
 `algorithm.py` has the interface that all algorithms implement. The base classes and compiled
-functions of a family are in its `engine`. `own_loop.py` adds replicas or clients to your own
+functions of a family are in its `engine`. The files `own_*.py` apply them to your loss or your
 training loop.
 
 An algorithm of your own is a `ReplicatedAlgorithm` that returns a `Rule`, or a `FederatedAlgorithm`
@@ -70,7 +70,8 @@ from research.algorithms.federated.pfedme import PFedMe
 from research.algorithms.federated.q_fedavg import QFedAvg
 from research.algorithms.federated.scaffold import Scaffold
 from research.algorithms.federated.secure_dp_sgd import SecureDPSGD
-from research.algorithms.own_loop import FederatedLoop, ReplicatedLoop
+from research.algorithms.own_clients import FederatedLoop
+from research.algorithms.own_replicas import ReplicatedLoop
 from research.algorithms.private.dp_ftrl import DPFTRL
 from research.algorithms.private.dp_sgd import DPSGD, AdaptiveClip
 from research.algorithms.replicated.adasum import Adasum

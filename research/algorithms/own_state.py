@@ -1,5 +1,10 @@
 """The state of a user's own loop: what its arrays are, and the mistakes that a loop can see.
 
+The loop is a pair of functions, for example with plain optax:
+
+    init(parameters)     returns the state of a model: a tuple that begins with its parameters
+    step(state, batch)   returns the next state, and metrics of any kind
+
 A loop cannot tell from a step what trains. It reads that from the types and the conventional names
 of JAX, optax and Flax:
 
@@ -249,6 +254,16 @@ def warn_of_constant_key(step: Jaxpr, inputs: Tree, owners: str) -> None:
 
 
 # Mistakes -----------------------------------------------------------------------------------------
+
+
+def check_kind(state: object, kind: type[NamedTuple]) -> None:
+    """Raises UserError unless `state` has the fields of a loop's `kind` of state."""
+    # A checkpoint may come back as another class with the same fields.
+    if not all(hasattr(state, field) for field in kind._fields):
+        raise UserError(
+            f"the loop got {type(state).__name__} as its state, but needs a {kind.__name__}: pass "
+            "the result of `loop.init`, or the last state that the loop returned, without metrics"
+        )
 
 
 def check_arrays(tree: Tree, name: str) -> None:

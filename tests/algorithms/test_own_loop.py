@@ -14,13 +14,14 @@ from research.aggregation.robust import CenteredClipping, GeometricMedian, Media
 from research.algorithms import (
     DiLoCo,
     FedAvg,
+    FederatedLoop,
     GradientAveraging,
     LocalSGD,
     PostLocalSGD,
+    ReplicatedLoop,
     SlowMo,
     StreamingDiLoCo,
 )
-from research.algorithms.own_loop import FederatedLoop, ReplicatedLoop
 from research.communication import Int8, PowerSGD
 from research.errors import UserError
 from research.experiment import SGD, MeshConfig

@@ -1,33 +1,21 @@
-"""Replicas and clients around a training loop that is not from this package.
+"""Replicas around a training step that is not from this package, and that stays opaque.
 
-The loop is a pair of functions, for example with plain optax:
-
-    init(parameters)     returns the state of a model: a tuple that begins with its parameters
-    step(state, batch)   returns the next state, and metrics of any kind
-
-`ReplicatedLoop` adds DiLoCo, local SGD or another algorithm for replicas, with compression.
-`FederatedLoop` adds federated averaging, with robust aggregation. They use the same functions as
-`research train`. `own_state.py` tells parameters from the other arrays of a state.
+`ReplicatedLoop` adds DiLoCo, local SGD or another algorithm for replicas, with compression. It uses
+the same rules as `research train`. `own_state.py` describes the user's functions and their state.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from research.aggregation import Stage
-from research.aggregation.stages import StackedUpdates, check_chain
-from research.aggregation.updates import finite
-from research.algorithms.federated.engine.aggregation import Aggregation, build_chain
-from research.algorithms.federated.engine.method import Server, difference, zeros_like
 from research.algorithms.own_state import (
     OF_MODEL,
     TRAINED,
@@ -36,6 +24,7 @@ from research.algorithms.own_state import (
     State,
     Step,
     check_arrays,
+    check_kind,
     check_parameters,
     check_same_arrays,
     checked_init,
@@ -74,8 +63,6 @@ from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.layout import axes_of_spec
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.parallel.weight_rules.optimizer_sharding import placed_state
-
-# Replicas -----------------------------------------------------------------------------------------
 
 
 class LoopState(NamedTuple):
@@ -371,7 +358,7 @@ class ReplicatedLoop:
         )
 
     def _check_state(self, state: LoopState) -> None:
-        _check_type(state, LoopState)
+        check_kind(state, LoopState)
         count = self.replicas.count
         for array in jax.tree.leaves(state.replicas):
             if array.shape[:1] != (count,):
@@ -476,7 +463,7 @@ class ReplicatedLoop:
         def average(leaf: jax.Array) -> jax.Array:
             return jnp.mean(leaf, axis=0).astype(leaf.dtype) if is_float(leaf) else leaf[0]
 
-        _check_type(state, LoopState)
+        check_kind(state, LoopState)
         mean = jax.tree.map(average, state.replicas[0][0])
         if self._of_replica is None:
             return mean
@@ -487,15 +474,6 @@ class ReplicatedLoop:
 def _is_wrapped(own: State, parameters: Tree) -> bool:
     """Returns whether the user's `init` has put `parameters` into a tree such as a TrainState."""
     return jax.tree.structure(own[0]) != jax.tree.structure(parameters)  # type: ignore[operator]
-
-
-def _check_type(state: object, kind: "type[LoopState | ServerState]") -> None:
-    # A checkpoint may come back as another class with the same fields.
-    if not all(hasattr(state, field) for field in kind._fields):
-        raise UserError(
-            f"the loop got {type(state).__name__} as its state, but needs a {kind.__name__}: pass "
-            "the result of `loop.init`, or the last state that the loop returned, without metrics"
-        )
 
 
 def _depths_by_name(parameters: Tree) -> dict[str, int]:
@@ -571,256 +549,3 @@ class _LoopSetup:
             f"{self._name} needs the `{name}` of an experiment, which your own loop does not have: "
             "use `research.train`, or another algorithm, such as DiLoCo"
         )
-
-
-# Clients ------------------------------------------------------------------------------------------
-
-
-_JITTED = type(jax.jit(lambda: None))
-_RENEW_ITERATORS = "pass lists, or new iterators in every round, since a round exhausts them"
-
-
-class ServerState(NamedTuple):
-    """The state of the server."""
-
-    round: jax.Array  # [] int32
-    parameters: Tree
-    optimizer: Tree
-    stages: Tree  # states of the aggregation
-
-
-class _Message(NamedTuple):
-    """The message that a client sends."""
-
-    update: Tree  # its change, after the stages that it applies itself; zeros if it is not finite
-    is_finite: jax.Array  # [] bool
-
-
-class _Outcome(NamedTuple):
-    """Which updates a round could use."""
-
-    is_finite: jax.Array  # [clients] bool
-    has_enough: jax.Array  # [] bool: whether the server has taken a step
-
-
-class FederatedLoop:
-    """Trains clients by the user's `step`, and averages their changes (FedAvg).
-
-    loop = FederatedLoop(init, step)
-    server = loop.init(parameters)
-    for _ in range(10):
-        server = loop.round(server, [batches_of(client) for client in choose_clients()])
-    trained = server.parameters
-    """
-
-    def __init__(
-        self,
-        init: Init,
-        step: Step,
-        aggregate: Sequence[Stage] = (),
-        server_optimizer: optax.GradientTransformation | None = None,
-        *,
-        shared_keys: bool = False,
-    ):
-        """`aggregate` has stages such as `Clip(1.0)` and `Median()`. The mean change of the clients
-        is the gradient of the `server_optimizer` (None: the clients' parameters are averaged).
-
-        With `shared_keys`, all clients keep the random keys of `init`. Otherwise each gets its own
-        in every round.
-
-        Raises UserError for stages that do not fit each other.
-        """
-        self._aggregation = Aggregation(build_chain(aggregate))
-        check_chain(self._aggregation.stages)
-        self._start, self._step = init, step
-        self._folds_keys = not shared_keys
-        self._has_examined_step = False
-        self._optimizer = server_optimizer or optax.sgd(1.0)
-        self._prepare, self._finish = map(Compiler().jit, (self._sent, self._update))
-
-    def init(self, parameters: Tree) -> ServerState:
-        """Returns the server before the first round."""
-        check_arrays(parameters, "parameters")
-        check_parameters(parameters)
-        optimizer = stored_state(self._optimizer.init, parameters, *OF_MODEL)
-        stages = stored_state(self._aggregation.init, parameters, *OF_MODEL)
-        return ServerState(jnp.int32(0), parameters, optimizer, stages)
-
-    def round(
-        self,
-        server: ServerState,
-        clients: Iterable[Iterable[Any]],
-        weights: Sequence[float] | None = None,
-    ) -> ServerState:
-        """Returns the server after a round. Each client gives its batches, in any number.
-
-        `weights` are those of the clients in the mean, such as their numbers of examples (None: all
-        are equal).
-
-        A client without batches, or whose change is not finite, is left out with a warning. If too
-        few clients remain for the aggregation, the round changes nothing.
-        """
-        _check_type(server, ServerState)
-        updates = []
-        has_batches = []
-        for number, batches in enumerate(_items(clients, "`clients`", "clients")):
-            trained = self._train(server, number, _items(batches, f"client {number}", "batches"))
-            has_batches.append(trained is not None)
-            parameters = server.parameters if trained is None else trained
-            updates.append(self._prepare(server, parameters, jnp.int32(number)))
-        if not updates:
-            raise UserError(f"a round has 0 clients: {_RENEW_ITERATORS}")
-        if weights is None:
-            weights = [1.0] * len(updates)
-        else:
-            check_chain(self._aggregation.stages, weighting="examples")
-        weight = _checked_weights(weights, len(updates)) * np.array(has_batches)
-        after, outcome = self._finish(server, updates, weight)
-        name = "a round" if is_traced(server.round) else f"round {int(server.round) + 1}"
-        if idle := [str(client) for client, has_any in enumerate(has_batches) if not has_any]:
-            warn_once(
-                f"{name} leaves out {len(idle)} of {len(updates)} clients, which have no batches "
-                f"(client {listed(idle, 5)}): {_RENEW_ITERATORS}"
-            )
-        if not is_traced(outcome):
-            self._warn_of(jax.device_get(outcome), int(server.round) + 1)
-        return after
-
-    def _train(self, server: ServerState, client: int, batches: Iterator[Tree]) -> Tree | None:
-        """Returns the first entry of a client's state after its batches, or None without any."""
-        # A copy, because `step` may overwrite its arguments.
-        state = checked_init(self._start, jax.tree.map(jnp.copy, server.parameters))
-        check_same_arrays(server.parameters, state[0], "init")
-        if self._folds_keys:
-            state = with_folded_keys(state, server.round, client)
-        before = {} if self._has_examined_step else _unsent_sums(state)
-        num_steps = 0
-        for batch in batches:
-            state, _ = checked_step(self._step, state, batch, f"client {client}")
-            num_steps += 1
-        if not num_steps:
-            return None
-        check_same_arrays(server.parameters, state[0], "step")
-        if not self._has_examined_step:
-            self._examine_step(before, state, batch)
-        return state[0]
-
-    def _examine_step(self, before: dict[str, jax.Array], state: State, batch: Tree) -> None:
-        """Warns of what clients repeat or lose. `before` are the `_unsent_sums` of `init`."""
-        self._has_examined_step = True
-        if self._folds_keys:
-            warn_of_legacy_keys(state, "clients and rounds")
-            if isinstance(self._step, _JITTED):  # any other step may have side effects
-                program = self._step.trace(state, batch).jaxpr
-                warn_of_constant_key(program.jaxpr, (state, batch), "clients and rounds")
-        lost = [
-            f"state.{name}"
-            for name, total in _unsent_sums(state).items()
-            if is_traced(total) or name not in before or total != before[name]
-        ]
-        if lost:
-            warn_once(
-                f"clients lose their changes of {listed(lost, 3)} after each round: if these are "
-                "BatchNorm's statistics, give them to `loop.init` and keep them in the first entry "
-                "of the state, as in {'params': ..., 'batch_stats': ...} or `nnx.state(model)`"
-            )
-
-    def _warn_of(self, outcome: _Outcome, round_number: int) -> None:
-        if dropped := [str(client) for client in np.flatnonzero(~outcome.is_finite)]:
-            warn_once(
-                f"round {round_number} leaves out {len(dropped)} of {len(outcome.is_finite)} "
-                f"clients, whose updates are not finite: check the data and the learning rate of "
-                f"client {listed(dropped, 5)}"
-            )
-        if not outcome.has_enough:
-            warn_once(
-                f"round {round_number} changes nothing, because its aggregation needs "
-                f"{self._aggregation.min_updates} or more finite updates with a weight: use more "
-                "clients"
-            )
-
-    def _sent(self, server: ServerState, parameters: Tree, client: jax.Array) -> _Message:
-        model = select(server.parameters, *OF_MODEL)
-        trained = jax.tree.unflatten(
-            jax.tree.structure(server.parameters), jax.tree.leaves(parameters)
-        )
-        change = difference(model, select(trained, *OF_MODEL))
-        stages = used_part(server.stages, self._aggregation.init, server.parameters, *OF_MODEL)
-        update = self._aggregation.prepare(change, stages, server.round, client)
-        is_finite = finite((change, update))  # a compression can hide NaN
-        # The weight 0 is not enough, since 0 · NaN is NaN.
-        return _Message(where(is_finite, update, zeros_like(update)), is_finite)
-
-    def _update(
-        self, server: ServerState, messages: list[_Message], weight: jax.Array
-    ) -> tuple[ServerState, _Outcome]:
-        updates, is_finite = jax.tree.map(lambda *x: jnp.stack(x), *messages)
-        weight = jnp.where(is_finite, weight, 0)
-        clients = jnp.arange(len(weight))
-        optimizer = used_part(server.optimizer, self._optimizer.init, server.parameters, *OF_MODEL)
-        stages = used_part(server.stages, self._aggregation.init, server.parameters, *OF_MODEL)
-        mean = self._aggregation.combine(
-            StackedUpdates(updates, weight), jnp.sum(weight), clients, stages, server.round
-        )
-        has_enough = jnp.any(weight > 0) & (mean.num_updates >= self._aggregation.min_updates)
-        model = select(server.parameters, *OF_MODEL)
-        # Statistics bypass the optimizer, whose momentum could make a variance negative.
-        change = select(mean.update, Role.STATISTIC)
-        statistics = select(model, Role.STATISTIC)
-        statistics = with_dtypes_of(statistics, difference(statistics, change))
-        gradient = replaced(mean.update, zeros_like(change), Role.STATISTIC)
-        after = Server(model, (), optimizer, self._optimizer).step(gradient)
-        updated = replaced(after.parameters, statistics, Role.STATISTIC)
-        model, optimizer, stages = where(
-            has_enough,
-            (updated, after.optimizer_state, mean.stages),
-            (model, optimizer, stages),
-        )
-        optimizer = with_used_part(server.optimizer, optimizer)
-        stages = with_used_part(server.stages, stages)
-        parameters = replaced(server.parameters, model, *OF_MODEL)
-        state = ServerState(server.round + 1, parameters, optimizer, stages)
-        return state, _Outcome(is_finite, has_enough)
-
-
-def _items(collection: Iterable[Tree], name: str, contents: str) -> Iterator[Tree]:
-    """Returns an iterator. Raises UserError if there is none, or if it would yield only names."""
-    error = UserError(
-        f"{name} has the type {type(collection).__name__}, but must be a list or an iterator of "
-        f"{contents}: pass the clients as in [[batch, batch], [batch]]"
-    )
-    if isinstance(collection, Mapping | str):
-        raise error
-    try:
-        return iter(collection)
-    except TypeError as cause:
-        raise error from cause
-
-
-def _checked_weights(weights: Sequence[float], num_clients: int) -> jax.Array:
-    error = UserError(
-        f"the weights of clients must be finite and at least 0, but are {weights}: give "
-        "each one a number such as its count of examples, in a list"
-    )
-    try:
-        array = (jnp if is_traced(weights) else np).asarray(weights, np.float32)
-    except (TypeError, ValueError):
-        raise error from None
-    if array.shape != (num_clients,):
-        raise UserError(
-            f"a round has {num_clients} clients, but weights of the shape {[*array.shape]}: give "
-            "one number for each client"
-        )
-    if not is_traced(array) and not np.all(np.isfinite(array) & (array >= 0)):
-        raise error
-    return jnp.asarray(array)
-
-
-def _unsent_sums(state: State) -> dict[str, jax.Array]:
-    """Returns a checksum for each array of floats after the first entry, except an optimizer's.
-    A step may delete the arrays, and a copy of frozen weights would be large."""
-    return {
-        leaf.name: jnp.sum(jnp.abs(leaf.value), dtype=jnp.float32)
-        for leaf in leaves_of((None, *state[1:]))
-        if leaf.role in OF_MODEL
-    }
