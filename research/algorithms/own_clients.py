@@ -29,6 +29,7 @@ from research.algorithms.own_state import (
     check_same_arrays,
     checked_init,
     checked_step,
+    joins_arrays,
     leaves_of,
     replaced,
     select,
@@ -107,6 +108,8 @@ class FederatedLoop:
         self._start, self._step = init, step
         self._folds_keys = not shared_keys
         self._has_examined_step = False
+        self._first_moments: dict[str, jax.Array] = {}
+        """The optimizer's state in the tree that `init` has got, until the next round."""
         self._optimizer = server_optimizer or optax.sgd(1.0)
         self._prepare, self._finish = map(Compiler().jit, (self._sent, self._update))
 
@@ -114,9 +117,46 @@ class FederatedLoop:
         """Returns the server before the first round."""
         check_arrays(parameters, "parameters")
         check_parameters(parameters)
-        optimizer = stored_state(self._optimizer.init, parameters, *OF_MODEL)
+        if not is_traced(parameters):
+            self._first_moments = _moments(parameters)
+        optimizer = stored_state(self._optimizer_for(parameters).init, parameters, *OF_MODEL)
         stages = stored_state(self._aggregation.init, parameters, *OF_MODEL)
         return ServerState(jnp.int32(0), parameters, optimizer, stages)
+
+    def _optimizer_for(self, first: Tree) -> optax.GradientTransformation:
+        """Returns the server's optimizer. In checkpoints, one that joins its arrays, such as
+        `optax.flatten`, has a state for all of the `first` entry. It gets zeros for the others."""
+        if not joins_arrays(self._optimizer.init, first, *OF_MODEL):
+            return self._optimizer
+
+        def whole(part: Tree) -> Tree:
+            return replaced(zeros_like(first), select(part, *OF_MODEL), *OF_MODEL)
+
+        def update(gradient: Tree, state: Tree, params: Tree = None) -> tuple[Tree, Tree]:
+            updates, state = self._optimizer.update(whole(gradient), state, whole(params))
+            return select(with_dtypes_of(zeros_like(first), updates), *OF_MODEL), state
+
+        return optax.GradientTransformation(lambda part: self._optimizer.init(whole(part)), update)
+
+    def _with_first_moments(self, server: ServerState) -> ServerState:
+        """Returns a restored `server` without the moments and counts that earlier versions have
+        averaged. No round changes them any more, so clients would start from them for ever."""
+        first = self._first_moments
+        self._first_moments = {}
+        if not first or is_traced(server) or not server.round:
+            return server
+        stored = _moments(server.parameters)
+        if stored.keys() != first.keys() or all(
+            jnp.array_equal(stored[n], first[n]) for n in first
+        ):
+            return server
+        warn_once(
+            "this server has the averaged optimizer state of an earlier version: from now on, "
+            "clients start each round from the one that `loop.init` has got"
+        )
+        arrays = [first.get(leaf.name, leaf.value) for leaf in leaves_of(server.parameters)]
+        parameters = jax.tree.unflatten(jax.tree.structure(server.parameters), arrays)
+        return ServerState(server.round, parameters, server.optimizer, server.stages)
 
     def round(
         self,
@@ -133,6 +173,7 @@ class FederatedLoop:
         few clients remain for the aggregation, the round changes nothing.
         """
         check_kind(server, ServerState)
+        server = self._with_first_moments(server)
         updates = []
         has_batches = []
         for number, batches in enumerate(_items(clients, "`clients`", "clients")):
@@ -229,7 +270,8 @@ class FederatedLoop:
         updates, is_finite = jax.tree.map(lambda *x: jnp.stack(x), *messages)
         weight = jnp.where(is_finite, weight, 0)
         clients = jnp.arange(len(weight))
-        optimizer = used_part(server.optimizer, self._optimizer.init, server.parameters, *OF_MODEL)
+        rule = self._optimizer_for(server.parameters)
+        optimizer = used_part(server.optimizer, rule.init, server.parameters, *OF_MODEL)
         stages = used_part(server.stages, self._aggregation.init, server.parameters, *OF_MODEL)
         mean = self._aggregation.combine(
             StackedUpdates(updates, weight), jnp.sum(weight), clients, stages, server.round
@@ -241,7 +283,7 @@ class FederatedLoop:
         statistics = select(model, Role.STATISTIC)
         statistics = with_dtypes_of(statistics, difference(statistics, change))
         gradient = replaced(mean.update, zeros_like(change), Role.STATISTIC)
-        after = Server(model, (), optimizer, self._optimizer).step(gradient)
+        after = Server(model, (), optimizer, rule).step(gradient)
         updated = replaced(after.parameters, statistics, Role.STATISTIC)
         model, optimizer, stages = where(
             has_enough,
@@ -253,6 +295,12 @@ class FederatedLoop:
         parameters = replaced(server.parameters, model, *OF_MODEL)
         state = ServerState(server.round + 1, parameters, optimizer, stages)
         return state, _Outcome(is_finite, has_enough)
+
+
+def _moments(first: Tree) -> dict[str, jax.Array]:
+    """Returns an optimizer's arrays by name, except those that a user may set between rounds."""
+    of_optimizer = (leaf for leaf in leaves_of(first) if leaf.role is Role.OPTIMIZER)
+    return {leaf.name: leaf.value for leaf in of_optimizer if ".hyperparams." not in leaf.name}
 
 
 def _items(collection: Iterable[Tree], name: str, contents: str) -> Iterator[Tree]:

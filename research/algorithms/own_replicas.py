@@ -4,6 +4,7 @@
 the same rules as `research train`. `own_state.py` describes the user's functions and their state.
 """
 
+import copy
 import math
 from collections.abc import Sequence
 from functools import partial
@@ -148,12 +149,10 @@ class ReplicatedLoop:
         self._init, self._step, self._algorithm, self._mesh = init, step, algorithm, mesh
         self._stacks = [stacks] if isinstance(stacks, str) else stacks
         self._depths: dict[str, int] = {}
-        devices_used = mesh.shape[DEVICE]
-        self.replicas = Replicas(devices_used, count // devices_used, describe=self._describe)
         self._optimizer_index = optimizer_index
         self._folds_keys = count > 1 and not shared_keys
-        setup = _LoopSetup(algorithm, learning_rate)
-        self._rule = algorithm.rule(setup, self.replicas)  # type: ignore[arg-type]
+        self._setup = _LoopSetup(algorithm, learning_rate)
+        self._set_replicas(count)
         if self._rule.on_gradients is not unchanged or self._rule.on_updates is not unchanged:
             raise UserError(
                 f"{type(algorithm).__name__} averages gradients, which only your step knows: use "
@@ -168,6 +167,25 @@ class ReplicatedLoop:
         self.parameters = jax.jit(self._mean)
         """`parameters(state)` returns the first entry of the user's state, averaged over replicas.
         Its counters and keys are those of the first replica."""
+
+    def _set_replicas(self, count: int) -> None:
+        devices = self._mesh.shape[DEVICE]
+        self.replicas = Replicas(devices, count // devices, describe=self._describe)
+        self._rule = self._algorithm.rule(self._setup, self.replicas)  # type: ignore[arg-type]
+
+    def _of_released_state(self, state: LoopState) -> "ReplicatedLoop | None":
+        """Returns the loop for a state that has a replica on every device, as was the default."""
+        count = jax.device_count()
+        rows = {array.shape[:1] for array in jax.tree.leaves(state.replicas)}
+        if self._algorithm.replicas or count == self.replicas.count or rows != {(count,)}:
+            return None
+        warn_once(
+            f"this state continues with its {count} replicas, although a new one would have "
+            f"{self.replicas.count} on this mesh: confirm that with replicas={count}"
+        )
+        loop = copy.copy(self)
+        loop._set_replicas(count)
+        return loop
 
     def init(self, parameters: Tree) -> LoopState:
         """Returns the state of replicas that all begin with `parameters`.
@@ -358,7 +376,6 @@ class ReplicatedLoop:
         )
 
     def _check_state(self, state: LoopState) -> None:
-        check_kind(state, LoopState)
         count = self.replicas.count
         for array in jax.tree.leaves(state.replicas):
             if array.shape[:1] != (count,):
@@ -368,6 +385,9 @@ class ReplicatedLoop:
                 )
 
     def _next(self, state: LoopState, batch: Any) -> tuple[LoopState, Any]:
+        check_kind(state, LoopState)
+        if released := self._of_released_state(state):
+            return released._next(state, batch)
         self._check_state(state)
         self._find_layers(state.replicas[0][0])  # a restored state needs no `init`
         count = self.replicas.count

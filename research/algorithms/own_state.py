@@ -150,6 +150,14 @@ def stored_state(init: Callable[[Tree], Tree], first: Tree, *roles: Role) -> Tre
     return with_used_part(init(arrays), used)
 
 
+def joins_arrays(init: Callable[[Tree], Tree], first: Tree, *roles: Role) -> bool:
+    """Returns whether a checkpoint may have `init(first)`, without a part for these `roles`."""
+    if _has_only(first, roles) or any(map(_is_typed_key, jax.tree.leaves(first))):
+        return False
+    used, whole = jax.eval_shape(lambda tree: (init(select(tree, *roles)), init(tree)), first)
+    return _positions(used, whole) is None
+
+
 def used_part(stored: Tree, init: Callable[[Tree], Tree], first: Tree, *roles: Role) -> Tree:
     """Returns the part of a `stored_state` that is like `init(select(first, *roles))`."""
     if _has_only(first, roles):

@@ -153,7 +153,26 @@ def test_a_server_continues_from_a_released_state():
     # The moment and the parameter, then the momentum of each, then the last update of each.
     leaves = [7, *np.float32([1, 2, 3, 6, 5, 0])]
     server = restored(loop.init({"opt_state": 0.0, "params": 0.0}), leaves)
-    assert numbers(loop.round(server, [[ROWS]] * 3)) == [8, 1, 2 - 0.5 * 6, 3, 0.5 * 6, 5, 0]
+    # The moment is reset, or every client would start from the stored one.
+    assert numbers(loop.round(server, [[ROWS]] * 3)) == [8, 0, 2 - 0.5 * 6, 3, 0.5 * 6, 5, 0]
+
+
+def test_a_flat_server_optimizer_continues_from_a_released_state():
+    loop = FederatedLoop(alone, keep, server_optimizer=optax.flatten(optax.sgd(1.0, momentum=0.5)))
+    template = loop.init({"params": 0.0, "step": 0})
+    leaves = [7, np.float32(2), np.int32(9), np.float32([6, 4])]  # one momentum for both arrays
+    assert [*map(np.shape, jax.tree.leaves(template))] == [*map(np.shape, leaves)]
+    server = loop.round(restored(template, leaves), [[ROWS]])
+    assert numbers(server.parameters) == [2 - 0.5 * 6, 9]
+
+
+@pytest.mark.parametrize("replicas", [None, 8])
+def test_a_released_state_keeps_its_replica_for_each_device(replicas):
+    mesh = MeshConfig(replica=2, fsdp=4).build(jax.devices())
+    loop = ReplicatedLoop(alone, keep, LocalSGD(replicas=replicas, period=1), mesh)
+    state = jax.tree.map(lambda x: np.arange(8.0) if x.ndim else x, loop.init(0.0))
+    state, _ = loop.step(state, np.zeros(8))
+    assert state.replicas[0][0].tolist() == [3.5] * 8
 
 
 @pytest.mark.parametrize("shared", [False, True])
