@@ -528,3 +528,13 @@ def test_each_level_of_remat_repeats_only_what_it_does_not_save():
 
     levels = "full", "attention_output", "narrow_dots", "dots"
     assert [*map(counts, levels)] == [(11, 2), (11, 1), (10, 1), (9, 1)]
+
+
+def test_a_vmap_gives_each_device_the_gradients_of_its_examples():
+    x = np.arange(16, dtype="f4").reshape(4, 4)
+    w = np.ones(4, "f4")
+    sharded = research.shard(lambda w, x: jnp.mean((x @ w) ** 2), w, x, mesh={"data": 2, "fsdp": 2})
+    for gradient in (lambda w, x: sharded.value_and_grad(w, x)[1], jax.grad(sharded)):
+        of_each = jax.jit(jax.vmap(gradient, (None, 0)))(w, x[:, None])
+        np.testing.assert_array_equal(of_each, 2 * (x @ w)[:, None] * x)
+        assert of_each.addressable_shards[0].data.shape == (1, 4)

@@ -40,7 +40,7 @@ from research.parallel.library.sharded_loss import (
 )
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
-from research.parallel.library.user_loss import UserLoss, user_constraints
+from research.parallel.library.user_loss import Others, UserLoss, user_constraints
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
@@ -51,6 +51,7 @@ from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import (
     LAYOUT,
     SMALL_SHARE,
+    constrain,
     describe_sharding,
     num_parts,
     shares_of_axes,
@@ -278,6 +279,8 @@ class Sharded:
         mesh = mesh_of_step(self.mesh)
         with spelled_as_arguments(), located(), use_abstract_mesh(mesh):
             weights, batch, others = jax.tree.map(jnp.asarray, self._loss.arguments(*call))
+            if self._is_single_example(batch):
+                return self._of_single_example(weights, batch, others, backward)
             replicas = 1 if "replica" in mesh.manual_axes else mesh.shape["replica"]
             self._settings.check_batch(batch, replicas)
             if [w.shape for w in weights] != [w.shape for w in self._trees.stored]:
@@ -300,6 +303,23 @@ class Sharded:
             if self._passes.stages and self._passes.layers:  # they may not share the loss
                 self._warn_of_estimates()
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
+
+    def _is_single_example(self, batch: Tree) -> bool:
+        """Returns whether `batch` is one example, as under a `jax.vmap`, and cannot be split."""
+        sizes = {array.shape[:1] for array in jax.tree.leaves(batch)}
+        return sizes == {(1,)} and num_parts("batch") > 1 and self._settings.stages == 1
+
+    def _of_single_example(
+        self, weights: list[jax.Array], batch: Tree, others: Others, backward: bool
+    ) -> Outcome:
+        """Runs the loss as it is written, so JAX can differentiate it, as `jax_privacy` does."""
+        if self._settings.dtype or self._settings.remat:
+            warn_once("a single example runs as it is written: put dtype and remat into the loss")
+        batch = jax.tree.map(_split_when_mapped, batch)
+        others = self._trees.with_frozen_sharded(others)
+        if not backward:
+            return Outcome(self._loss(weights, batch, others), [])
+        return Outcome(*jax.value_and_grad(self._loss, has_aux=True)(weights, batch, others))
 
     def _warn_of_idle_context(self, batch: Tree) -> None:
         replaced = [note.text for note in self.notes if note.is_replaced]
@@ -494,6 +514,21 @@ def _check_nothing_is_lost(before: list[Tree], after: list[Tree], result: Tree) 
             "the function changes its arguments in place, which a `jit` forgets: return "
             "them, such as a model and an optimizer of NNX, and pass them to the next call"
         )
+
+
+def _split_when_mapped(array: jax.Array) -> jax.Array:
+    """Returns `array`. The axis that a `jax.vmap` adds is sharded like a batch, if it divides."""
+    mesh = jax.sharding.get_abstract_mesh()
+    identity = jax.custom_batching.custom_vmap(lambda x: x)
+
+    @identity.def_vmap
+    def split(size: int, _: Tree, rows: jax.Array) -> tuple[jax.Array, bool]:
+        with use_abstract_mesh(mesh):
+            if size % num_parts("batch") == 0:
+                rows = constrain(rows, "batch", *[None] * (rows.ndim - 1))
+        return rows, True
+
+    return identity(array)
 
 
 @jax.custom_jvp
