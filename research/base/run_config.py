@@ -128,6 +128,10 @@ class RunConfig:
     task_examples: PositiveInt | None = None
     """Number of examples of each of the `tasks` that are scored, from its beginning (None: all)."""
 
+    tokens_per_parameter: PositiveFloat | None = None
+    """Length of the run in tokens for each parameter, such as 20. Embeddings and frozen weights
+    count. The run sets `tokens` from it (None: `steps`)."""
+
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch_schedule", as_texts(self.batch_schedule))
         if isinstance(self.tasks, str):  # one name, not its letters
@@ -148,7 +152,10 @@ class RunConfig:
     def ready_for(self, names: Iterable[str]) -> "RunConfig":
         """Returns these settings without their length in tokens or examples, if one of the settings
         with these `names` replaces it. Raises UserError if several do."""
-        lengths = sorted({n.removeprefix("run.") for n in names} & {"steps", "tokens", "examples"})
+        options = {name.removeprefix("run.").replace("_", "-") for name in names}
+        lengths = sorted(options & {"steps", "tokens", "examples", "tokens-per-parameter"})
         if lengths[1:]:
             raise UserError(f"--run.{' and --run.'.join(lengths)} each set the length: give one")
-        return replace(self, tokens=None, examples=None) if lengths else self
+        if not lengths:
+            return self
+        return replace(self, tokens=None, examples=None, tokens_per_parameter=None)

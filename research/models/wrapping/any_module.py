@@ -226,6 +226,11 @@ class Structure:
         """States of Flax with the variables, and their metadata."""
         self.weights = FrozenWeights()
 
+    @property
+    def num_parameters(self) -> int:
+        """Number of the trained and the frozen parameters."""
+        return sum(leaf.size for leaf in jax.tree.leaves((self.parameters, self.frozen)))
+
     def shapes(self) -> Any:
         """Returns the module with the arrays that it was built with."""
         arrays = map(nnx.to_pure_dict, (self.parameters, self.buffers, self.frozen))

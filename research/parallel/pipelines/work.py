@@ -126,6 +126,11 @@ class Work:
         self._varying = connected(self._flat.equations, self._weights[:num_trained])
         self._varying &= connected(self._flat.equations, self._flat.outputs, backward=True)
 
+    @property
+    def flops(self) -> float:
+        """The FLOPs of the forward and the backward pass."""
+        return 2 * sum(self._passes(self._equations))
+
     # Stages -------------------------------------------------------------------------------------
 
     def of_stages(self, layers: Repeated, staging: Staging) -> np.ndarray:

@@ -24,10 +24,12 @@ from research.base.configuration import (
     value_text,
 )
 from research.cost.collectives import collectives
-from research.cost.inspect_program import placed_parameters
+from research.cost.inspect_program import Step, formula_flops, placed_parameters
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings
+from research.models.wrapping.building import ShardedModel
+from research.models.wrapping.lora import AdaptedModel
 from research.runs.pages.html_page import content_of, html_page, index_folder, link_to_index
 from research.runs.pages.index_page import write_index
 from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
@@ -265,7 +267,7 @@ def clients_content(clients: dict[str, Any]) -> dict[str, Any]:
 
 
 def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, first: int) -> None:
-    """Writes `step.json`: the units and the communication of the compiled step.
+    """Writes `step.json`: the size of the model, and the units, FLOPs and bytes of a step.
 
     `first` is the step from which the run continues. The units and bytes of earlier steps are
     kept, because the run may have had another batch or mesh.
@@ -305,9 +307,31 @@ def record_step(folder: RunFolder, training: Training, mesh: jax.sharding.Mesh, 
         "messages": sorted(messages.values(), key=lambda message: -message["bytes"]),
         "bytes_per_step": [*earlier, *sent],
     }
+    content["parameters"] = training.functions.structure.num_parameters
+    with errors_as_warnings("the FLOPs of this run were not counted"):
+        flops = _flops_per_unit(training)
+        # The steps of a version that counted none have had the same model.
+        past = previous.get("flops_from") or [(step, round(n * flops)) for step, n in units]
+        future = [(step, round(n * flops)) for step, n in training.units.after(first)]
+        content["flops_from"] = [*(part for part in past if part[0] < first), *future]
     folder.write("step", content)
     for name in PICTURES:  # of the mesh before a resume
         (folder.path / f"{name}.png").unlink(missing_ok=True)
+
+
+def _flops_per_unit(training: Training) -> float:
+    """Returns the FLOPs of the gradient for a token or an example. They are those of the model as
+    it is written, so they are the same on every mesh, and with remat."""
+    setup = training.setup
+    learner = training.functions.single
+    model = setup.model
+    while isinstance(model, AdaptedModel | ShardedModel):
+        model = model.model
+    if flops := formula_flops(Step.of(training.functions, model, setup.batch_size, setup.pipeline)):
+        return flops
+    trace = learner.analysis.trace(True)
+    context = learner.specification.shape[0] if training.data.unit == "tokens" else 1
+    return trace.work().flops / (len(trace.inputs.batch["keys"]) * context)
 
 
 def _draw_mesh(path: Path, functions: Any, mesh: dict[str, int]) -> None:

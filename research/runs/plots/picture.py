@@ -14,6 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.figure import Figure
 from matplotlib.rcsetup import cycler
+from matplotlib.ticker import LogFormatterSciNotation
 from PIL import Image
 
 from research.base.plain_text import figure_text
@@ -98,6 +99,24 @@ def draw_picture(width: float, height: float, draw: Any, path: Path | None = Non
     if path is not None:
         picture.save(path)
     return picture
+
+
+class _LogTicks(LogFormatterSciNotation):
+    """Writes 2.9 in the place of 2.9 × 10⁰, unless the axis has very large or small numbers."""
+
+    def __call__(self, x: float, pos: int | None = None) -> str:
+        text = super().__call__(x, pos)  # empty where labels would be too dense
+        assert self.axis is not None
+        is_plain = all(1e-5 < limit < 1e6 for limit in self.axis.get_view_interval())
+        return f"{x:,g}" if text and is_plain else text
+
+
+def use_log_scale(axes: Axes, name: str) -> None:
+    """Makes the axis `x` or `y` logarithmic."""
+    getattr(axes, f"set_{name}scale")("log")
+    axis = getattr(axes, f"{name}axis")
+    axis.set_major_formatter(_LogTicks())
+    axis.set_minor_formatter(_LogTicks())
 
 
 BAD_TO_GOOD = LinearSegmentedColormap.from_list("results", ["#eb9a5f", "#f7f3ee", "#86b6dc"])

@@ -135,6 +135,10 @@ def _context(experiment: Experiment) -> int:
 def with_budget(changed: Experiment, saved: Experiment, folder: RunFolder, step: int) -> Experiment:
     """Returns the `changed` experiment of a run that continues after `step`. If its length is in
     tokens or examples, the steps so far count with those that they have really had."""
+    ratio = changed.run.tokens_per_parameter
+    if ratio and (size := read_json(folder.path / "step.json").get("parameters")):
+        run = dataclasses.replace(changed.run, tokens=float(ratio * size))
+        changed = dataclasses.replace(changed, run=run)
     if not (length := changed.run.tokens or changed.run.examples):
         return changed
     consumed = Consumed.read(folder, saved)

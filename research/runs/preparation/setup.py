@@ -33,6 +33,7 @@ from research.hosts.group import processes
 from research.hosts.group.log import warn_once
 from research.hosts.system.accelerators import group_launches
 from research.hosts.system.cpu import keep_freed_memory, run_in_calling_thread
+from research.learner import ModelConfig
 from research.learner.findings import check_module
 from research.learner.objectives import Turns, totals_of
 from research.losses import CrossEntropy, Loss, Objective, ObjectiveFunction, fitting_loss
@@ -109,6 +110,7 @@ class RunSetup:
         )
         if experiment.adapter is not None:
             model = AdaptedModel(model, experiment.adapter)
+        experiment = _with_tokens_for_size(experiment, model, specification)
         setup = Setup(
             model,
             data,
@@ -200,6 +202,22 @@ class RunSetup:
             content["kernels"] = [sorted(self.kernels.faults), self.kernels.max_workspace]
         text = json.dumps(content, sort_keys=True, default=repr)  # a Stepper stores no settings
         return hashlib.sha256(b"".join([*context, text.encode()])).digest()
+
+
+def _with_tokens_for_size(
+    experiment: Experiment, model: ModelConfig, specification: Specification
+) -> Experiment:
+    """Returns `experiment` with the length that `--run.tokens-per-parameter` gives its `model`."""
+    if (ratio := experiment.run.tokens_per_parameter) is None:
+        return experiment
+    if not isinstance(getattr(experiment.data, "context", None), int):
+        raise UserError(
+            "--run.tokens-per-parameter needs data with a --data.context: use --run.examples"
+        )
+    tokens = ratio * Structure(abstract_module(model, specification)).num_parameters
+    experiment = replace(experiment, run=replace(experiment.run, tokens=float(tokens)))
+    experiment.check()
+    return experiment
 
 
 def _objective_of(experiment: Experiment, model: Any, specification: Specification) -> Objective:

@@ -48,6 +48,7 @@ AXES = {
     "tokens": "tokens",
     "examples": "examples",
     "bytes": "bytes_sent_total",
+    "flops": "flops",
 }
 """Names of the horizontal axes, and their metrics."""
 
@@ -195,12 +196,17 @@ def full_name(name: str, groups: Sequence[RunGroup], others: Iterable[str] = ())
 def apart_from(varied: str, groups: Sequence[RunGroup]) -> list[str]:
     """Returns the settings that tell methods apart, while one is `varied`. Numbers that only follow
     it do not, such as a final rate, or the depth and the steps of a wider model."""
-    section, names = varied.partition(".")[0], []
+    section = "model" if varied == "parameters" else varied.partition(".")[0]
+    names = []
     has_budget = all(g.settings.get("run.tokens") or g.settings.get("run.examples") for g in groups)
     for name in (name for name in differences(groups) if not (has_budget and name == "run.steps")):
         having = [group.settings for group in groups if name in group.settings]
         pairs = [(str(settings.get(varied)), settings[name]) for settings in having]
-        if name == "data.digest" or all(type(value) in (int, float) for _, value in pairs):
+        is_size = varied == "parameters" and name in ("model.widths", "model.depths")
+        if is_size:  # lists of numbers
+            pairs = [(size, str(value)) for size, value in pairs]
+        is_number = all(type(value) in (int, float) for _, value in pairs)
+        if is_size or is_number or name.endswith(".digest"):
             is_tied = name.startswith(section) and len({v for _, v in pairs}) == len(dict(pairs))
             if len({*pairs}) == len(dict(pairs)) and (is_tied or section == "model"):
                 continue
@@ -551,7 +557,7 @@ def _mean(group: RunGroup, column: str) -> str:
         has_target = column in TO_TARGET and any(column in run["scores"] for run in group.runs)
         return "not reached" if has_target else "-"
     mean = statistics.fmean(values)
-    if not math.isfinite(mean) or 0 < abs(mean) < 1e-4:
+    if not math.isfinite(mean) or 0 < abs(mean) < 1e-4 or column == "flops":
         form = ".3e"
     elif column.startswith(("step", "bytes_", "tokens", "examples", "messages_")):
         form = ",.0f"

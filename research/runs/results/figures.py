@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from research.runs.plots.picture import Picture
 
 Lines = list[tuple[str, list[RunGroup]]]
+AXIS_NAMES = {"bytes": "bytes sent", "flops": "training FLOPs"}
 MAX_SETTINGS = 3
 """Maximum number of settings in a legend. With more differences, it has the names of the runs."""
 
@@ -60,8 +61,8 @@ def plot_runs(
     Args:
         runs: a run, a folder with runs, a list of them, or a dict that gives them labels.
         metric: name of a logged metric.
-        over: horizontal axis: steps, seconds, tokens, examples or bytes. With a setting, such as
-            `learning_rate`, each method has a line through the scores of its runs.
+        over: horizontal axis: steps, seconds, tokens, examples, bytes or flops. With `parameters`,
+            or a setting such as `learning_rate`, each method has a line through its runs' scores.
         path: file that also gets the figure: .svg, .png or .pdf (None: no file).
         labels: names in the legend: one for each given path, or for each group of seeds.
         log: the axes that are logarithmic.
@@ -99,14 +100,16 @@ def plot_runs(
         raise UserError(f"--log must be x, y or xy, but is {log}")
 
     def read(run: StoredRun) -> dict[str, Any]:
-        facts = {"parent": run.origin.run, "path": run.path, "label": run.label}
+        facts: dict[str, object] = {"parent": run.origin.run, "path": run.path, "label": run.label}
+        if over == "parameters":
+            facts["settings"] = run.settings | {over: run.parameters}
         return _points(run, metric, over, at) | facts | {"scores": run.scores(at)}
 
     tried = read_groups(runs, labels, read)
     groups = at_best(best := full_name(best, tried), tried) if best else tried
     if parents:
         groups += _parents(groups, read)
-    setting = "" if over in AXES else full_name(over, tried, AXES)
+    setting = "" if over in AXES else full_name(over, tried, [*AXES, "parameters"])
     names = apart_from(setting, tried) if setting else differences(groups)
     if setting and best:
         names = [name for name in apart_from(best, tried) if name in names]
@@ -118,7 +121,7 @@ def plot_runs(
 
     def draw(axes: "Axes") -> None:
         _draw(axes, _lines(groups, names, setting), metric, log, band, setting)
-        axis = "bytes sent" if over == "bytes" else re.sub("[-_.]", " ", over)
+        axis = AXIS_NAMES.get(over, re.sub("[-_.]", " ", over))
         axes.set_xlabel(figure_text(xlabel or axis))
         axes.set_ylabel(figure_text(ylabel or metric.replace("_", " ")))
         caption = "\n".join(caption_of([metric] if setting else [], at, best))
@@ -132,7 +135,9 @@ def _points(run: StoredRun, metric: str, over: str, at: str) -> dict[str, Any]:
     """Returns the finite `points` of both axes, `[2, records]`, and the `problem` without any."""
     columns, points = run.columns, np.zeros((2, 0))
     missing = metric if over not in AXES or AXES[over] in columns else AXES[over]
-    if over not in AXES:
+    if over == "parameters" and not run.parameters:
+        missing = over
+    elif over not in AXES:
         points = np.array([[1], [run.scores(at).get(metric, math.nan)]])
     elif AXES[over] in columns and metric in columns:
         points = np.array([columns[AXES[over]], columns[metric]], float)
@@ -184,14 +189,35 @@ def _lines(groups: Sequence[RunGroup], names: list[str], setting: str) -> Lines:
         is_changed = text and "history" in differing and group.settings["history"]
         texts.append(": ".join(filter(None, [group.name if is_changed else variant, text])))
     texts = ["all runs"] if setting and texts == [""] else texts
-    pairs = zip(texts, methods.values(), strict=True)
-    return [(text if text and texts.count(text) == 1 else own[0].name, own) for text, own in pairs]
+    curves = [*methods.values()]
+    for other_name in (_shared_name, lambda own: describe(own[0], names), lambda own: own[0].name):
+        pairs = zip(texts, curves, strict=True)
+        texts = [
+            text if text and texts.count(text) == 1 else other_name(own) for text, own in pairs
+        ]
+    return [*zip(texts, curves, strict=True)]
+
+
+def _shared_name(groups: Sequence[RunGroup]) -> str:
+    """Returns the parts of their names that all runs of a line share: `diloco` for `diloco-small`
+    and `diloco-large`. Seeds that share nothing keep the name of their group."""
+    names = [group.label or str(run["name"]) for group in groups for run in group.runs]
+    if len({*names}) == 1:
+        return names[0]
+    names = [re.sub(r"[-_,/]?seed[-_]?\d+", "", name) for name in names]
+    if len({*names}) == 1 and names[0]:
+        return names[0]
+    # A sweep separates its settings by commas, and a value means nothing without its name.
+    separator, pattern = (",", ",") if "," in names[0] else ("-", "[-_/ ]")
+    first, *others = (re.split(pattern, name) for name in names)
+    shared = separator.join(part for part in first if all(part in other for other in others))
+    return shared or (groups[0].name if len(groups) == 1 else "")
 
 
 def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting: str) -> None:
     from matplotlib.ticker import EngFormatter
 
-    from research.runs.plots.picture import SERIES, TEXT_COLOR
+    from research.runs.plots.picture import SERIES, TEXT_COLOR, use_log_scale
 
     hidden = 0
     for number, (label, groups) in enumerate(lines):
@@ -214,10 +240,10 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
             draw_seeds(axes, curves, *look)
     if hidden:
         warn(f"--log {log} cannot show {hidden:,} points, whose values are 0 or less")
-    if not setting:
+    if setting in ("", "parameters"):
         axes.xaxis.set_major_formatter(EngFormatter(sep=" "))
     for axis in log:
-        getattr(axes, f"set_{axis}scale")("log")
+        use_log_scale(axes, axis)
     axes.grid(axis="y")
     axes.set_axisbelow(True)
     # The search for a free place looks at every point, again in each pass of the layout.

@@ -327,7 +327,7 @@ class Run(PosixPath):
         return Metrics(read(self._folder.metrics))
 
     def plot(self, metric: str = "validation_loss", over: str = "steps") -> "Picture":
-        """Returns a picture of a metric over steps, seconds, tokens, examples or bytes."""
+        """Returns a picture of a metric over steps, seconds, tokens, examples, bytes or flops."""
         return plot_runs([self.path], metric, over)
 
     @functools.cached_property

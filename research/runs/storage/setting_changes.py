@@ -185,7 +185,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
         "algorithm.partition.shift": "rotation blur darkness",
     },
     LENGTH: {"run": "steps pad_streams"},
-    BUDGET: {"run": "tokens examples"},
+    BUDGET: {"run": "tokens examples tokens_per_parameter"},
     MESH: {"": "mesh", "mesh": "replica stage data fsdp expert context tensor"},
     PLACEMENT: {
         "": "sharding",

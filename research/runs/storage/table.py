@@ -52,6 +52,7 @@ def run_table(runs: Runs = "runs", at: Literal["best", "last"] = "best") -> "pan
         why. `validation_*` are the scores of `validation_step`, and `test_*` those of `evaluate`.
         Other metrics, such as `loss`, are the last ones. Settings have names such as `run.steps`.
         They are the last ones too: `history` has those that a resume replaced, and any parent.
+        `parameters` is the size of the model, and `flops` the work of its training so far.
 
     Raises:
         UserError: if there is no run, or a run that is given by its own path is damaged. Damaged
@@ -87,7 +88,7 @@ def step_table(runs: Runs = "runs") -> "pandas.DataFrame":
 
     Returns:
         A frame of pandas with `run`, `group` and `seed` as in `run_table`, `step`, and a column for
-        each metric, which is NaN where it was not logged. `tokens` or `examples`, and
+        each metric, which is NaN where it was not logged. `tokens` or `examples`, `flops` and
         `bytes_sent_total`, count all steps so far.
 
     Raises:
@@ -151,6 +152,10 @@ class StoredRun:
             self.started = str(starts[0].get("started", ""))
             self.data = _data_of(self.path, self.config)
             self._totals = total_parts(self.folder, self._step_content)
+            flops = self._step_content.get("flops_from", ())
+            self._totals["flops"] = [(int(step), int(count)) for step, count in flops]
+            self.parameters = int(self._step_content.get("parameters", 0))
+            """The number of trained and frozen parameters of one model (0: not stored)."""
         except (AttributeError, TypeError, ValueError, LookupError) as error:
             raise UserError(
                 f"config.json, environment.json or step.json in {self.path} has a value of a wrong "
@@ -252,6 +257,8 @@ class StoredRun:
             if name != "step" and not name.startswith("validation_"):
                 logged = column[~np.isnan(column)]
                 scores[name] = logged[-1].item() if len(logged) else math.nan
+        if self.parameters:
+            scores.setdefault("parameters", self.parameters)
         return scores
 
 
@@ -489,5 +496,5 @@ def total_until(steps: np.ndarray, parts: Parts) -> np.ndarray:
     ends = [*(start for start, _ in parts[1:]), math.inf]
     total = np.zeros(len(steps))
     for (start, amount), end in zip(parts, ends, strict=True):
-        total += amount * (np.clip(steps, start, max(start, end)) - start)
+        total += float(amount) * (np.clip(steps, start, max(start, end)) - start)
     return total

@@ -88,7 +88,9 @@ def plot(command: str, parser: Parser, rest: list[str]) -> int:
         "--metric", default="validation_loss", help="metric in metrics.jsonl (validation_loss)"
     )
     parser.add_argument(
-        "--over", default="steps", help="steps, seconds, tokens, examples, bytes, or a setting"
+        "--over",
+        default="steps",
+        help="steps, seconds, tokens, examples, bytes, flops, parameters, or a setting",
     )
     parser.add_argument(
         "--to",

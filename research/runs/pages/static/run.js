@@ -70,7 +70,7 @@ function numbers() {
       has("bytes_sent_total") && formatBytes(latest("bytes_sent_total")),
       last.bytes_sent_total == null ? "per device" : sender,
     ],
-    ["speed", formatNumber(last[`${unit}_per_second`]), `${unit} per second`],
+    ["speed", formatNumber(last[`${unit}_per_second`]), `${unit} per second, in the last logged steps`],
   ]);
 }
 
