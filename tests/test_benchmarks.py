@@ -19,6 +19,7 @@ OPTIONS = {"gpt2_gpu": f"{TINY_GPT2} --batch 2"}
 PRINTED = {
     "elastic": r"median recovery ([\d.]+) s",
     "gpt2_gpu": r"([\d.]+) GFLOPs per token",
+    "own_loss": r"ratio ([\d.]+)",
     "slow_worker": r"one slow: ([\d.]+) gradients/s",
 }
 """Benchmarks without a result file, and a figure that each one prints."""
