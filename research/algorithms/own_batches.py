@@ -20,6 +20,19 @@ from research.data.source import Example
 from research.data.trees import as_examples, form_of
 from research.data.user_examples import count
 from research.errors import UserError
+from research.hosts.group.log import warn_once
+
+
+def warn_of_short_batches(training: Training, sizes: np.ndarray) -> None:
+    """Warns if clients with these `sizes` fill a last batch by repeating only some examples."""
+    batch = training.batches.batch
+    rest = sizes % batch
+    if training.setup.loss.compares_examples and (batch % rest[rest > 0]).any():
+        warn_once(
+            f"a client fills its last batch of {batch} by repeating examples, so some count more "
+            "than others: if your loss is a mean of single examples, state "
+            "independent_examples=True to weigh them equally"
+        )
 
 
 class OwnBatches:
@@ -37,11 +50,12 @@ class OwnBatches:
         layout = self._training.layouts.at(step)
         if isinstance(batches, Cohorts):
             rows = batches.of_given(self._clients(given, len(batches.clients)))
+            warn_of_short_batches(self._training, rows["examples"][rows["present"]])
         elif isinstance(batches, PoissonBatches):
             rows = batches.of_given(self._examples(given, "this batch"))
         elif self._usual.keys() == self._like.keys():
             rows = self._fixed_rows(given, layout.count)
-        else:  # it also draws arrivals, or the private batches of clients
+        else:  # a user's algorithm may draw further arrays
             raise UserError(
                 "this algorithm has to choose the examples of its steps itself: give `from_loss` "
                 "all examples, and call `step()` without any"

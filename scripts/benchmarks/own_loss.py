@@ -81,6 +81,7 @@ def main() -> None:
     parser.add_argument("--batch", type=int, default=2048, help="examples of both replicas (2048)")
     parser.add_argument("--rounds", type=int, default=10, help="periods of each side (10)")
     parser.add_argument("--quick", action="store_true", help="a short test, with a tiny model")
+    parser.add_argument("--cpu-time", action="store_true", help="for a busy machine")
     options = parser.parse_args()
     width = 16 if options.quick else options.width
     research.create_virtual_devices(2)
@@ -97,13 +98,14 @@ def main() -> None:
     ours, theirs = ([step(x) for _ in range(2 * PERIOD)] for step in sides.values())
     np.testing.assert_allclose(ours, theirs, rtol=1e-4)
 
+    clock = time.process_time if options.cpu_time else time.perf_counter
     seconds: dict[str, list[float]] = {name: [] for name in sides}
     for number in range(options.rounds):
         for name in sorted(sides, reverse=number % 2 == 1):
-            began = time.perf_counter()
+            began = clock()
             for _ in range(PERIOD):
                 sides[name](x)
-            seconds[name].append((time.perf_counter() - began) / PERIOD)
+            seconds[name].append((clock() - began) / PERIOD)
     for name, times in seconds.items():
         print(f"{name}: {1e3 * statistics.median(times):.1f} ms a step")
     low, median, high = np.percentile(np.divide(*seconds.values()), [25, 50, 75])

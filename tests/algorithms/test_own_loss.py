@@ -19,6 +19,7 @@ from research.algorithms import DPSGD, DeepEnsemble, DiLoCo, LocalSGD, Scaffold
 from research.data import arrays, trees
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.runs.preparation.setup import check_trainable
 
 RANDOM = np.random.default_rng(0)
 X, Y, W = (RANDOM.normal(size=shape).astype("f4") for shape in ((8, 4), (8,), (4,)))
@@ -97,6 +98,16 @@ def test_scaffold_keeps_the_state_of_each_given_client():
             models.append(local)
         w, c = np.mean(models, axis=0), np.mean(controls, axis=0)
     close(weights_of(scaffold()), w)
+
+
+def test_a_client_that_repeats_only_some_examples_gets_a_warning(capsys):
+    algorithm = Scaffold(clients_per_round=1)
+    for batch, warns in (4, False), (5, True):
+        experiment = experiment_of(
+            examples=None, clients=[(X, Y)], algorithm=algorithm, batch=batch
+        )
+        check_trainable(research.prepare(experiment).training)
+        assert ("by repeating examples" in capsys.readouterr().err) == warns
 
 
 def test_dp_sgd_states_an_epsilon_only_for_its_own_batches(capsys):

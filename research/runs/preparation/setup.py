@@ -20,13 +20,14 @@ import optax
 from flax import nnx
 
 from research.algorithms import Algorithm, Setup, Training
+from research.algorithms.own_batches import warn_of_short_batches
 from research.algorithms.own_loss import TreeModel, TreeModule, on_user_tree
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.base.configuration import option_name
 from research.base.paths import source_files
 from research.base.user_code.source import source_of
-from research.data import Dataset, cache_folder
+from research.data import Dataset, FederatedDataset, cache_folder
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group import processes
@@ -252,6 +253,8 @@ def check_trainable(training: Training) -> None:
     such a model still opens."""
     learner, optimizer = training.functions.single, training.setup.optimizer
     check_module(learner)
+    if isinstance(learner.shapes, TreeModule) and isinstance(training.data, FederatedDataset):
+        warn_of_short_batches(training, training.data.train_clients.sizes)
     is_own = learner.has_own_objective or isinstance(learner.loss, FunctionLoss)
     if is_own and training.account is not None and training.account.budget.unit != "client":
         draw = partial(random_like, np.random.default_rng(0), (0.05, 0.95))  # reveals no record
