@@ -113,7 +113,8 @@ class TreeModule(nnx.Module):
         return self._places[PARTS.index(part)]
 
     def variables_of(self, part: str) -> list[nnx.Variable]:
-        return [reduce(getitem, path, vars(self)) for path in self.places_of(part).paths]  # type: ignore[misc]
+        root: Tree = vars(self)
+        return [reduce(getitem, path, root) for path in self.places_of(part).paths]
 
     def tree_of(self, part: str) -> Tree:
         """Returns the user's `parameters`, `state` or `frozen` weights."""
@@ -496,7 +497,8 @@ def on_user_tree(optimizer: Optimizer, module: TreeModule) -> Optimizer:
 def _renested(tree: Tree, source: Tree, target: Tree) -> Tree:
     """Returns `tree`, in which each part like `source` is like `target`. The leaves of these two
     are the numbers of the parameters."""
-    numbers, structure = jax.tree.flatten(source)
+    numbers = jax.tree.leaves(source)
+    structure: Tree = jax.tree.structure(source)
 
     def is_like_source(node: Tree) -> bool:
         try:
