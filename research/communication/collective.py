@@ -46,6 +46,8 @@ class Replicas:
     describe: Describe = field(default=without_model, compare=False, repr=False, kw_only=True)
     """`describe(name)` says which dimensions of a replica's parameter stack layers."""
     lists: StackedLists = field(default=NO_LISTS, compare=False, repr=False, kw_only=True)
+    shapes: Tree = field(default=None, compare=False, repr=False, kw_only=True)
+    """Shapes of all parameters, with the frozen ones that no exchange gets (None: unknown)."""
 
     @property
     def count(self) -> int:

@@ -31,6 +31,7 @@ import numpy as np
 from research.algorithms.algorithm import Functions, Setup
 from research.algorithms.asynchronous.engine.base import AsynchronousAlgorithm
 from research.algorithms.asynchronous.engine.virtual_time import BLOCK, Durations
+from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base.configuration import NonNegativeInt, multiples_near
 from research.data.source import weighted
 from research.errors import UserError
@@ -69,9 +70,10 @@ class BackupWorkers(AsynchronousAlgorithm):
 
     def functions(self, setup: Setup) -> "BackupWorkersFunctions":
         single, needed = setup.learner(), self.workers - self.backup
-        round_trip = self.round_trip_seconds(2 * single.size)
+        sent = self._sent_part(single)
+        round_trip = self.round_trip_seconds(2 * sent.size(single.shards))
         timeline = BackupTimeline(self.durations, self.workers, needed, setup.seed, round_trip)
-        return BackupWorkersFunctions(single, timeline)
+        return BackupWorkersFunctions(single, timeline, sent)
 
 
 class BackupWorkersFunctions(Functions):
@@ -80,9 +82,10 @@ class BackupWorkersFunctions(Functions):
 
     takes_turns = True
 
-    def __init__(self, single: Learner, timeline: "BackupTimeline"):
+    def __init__(self, single: Learner, timeline: "BackupTimeline", sent: SentPart = EVERYTHING):
         super().__init__(single)
         self.timeline = timeline
+        self._message_bytes = sent.size(single.shards)
         self.define(single.abstract_state, single.shardings)
 
     def extra_inputs(self, step: int) -> dict[str, np.ndarray]:
@@ -92,7 +95,7 @@ class BackupWorkersFunctions(Functions):
     def extra_metrics(self, step: int, state: TrainState) -> dict[str, Any]:
         """Returns the virtual time, and the bytes that workers and server send: `bytes_sent` per
         step, and `bytes_sent_total` in all `step` steps."""
-        sent = (self.timeline.needed + self.timeline.workers) * self.single.size
+        sent = (self.timeline.needed + self.timeline.workers) * self._message_bytes
         return {
             "virtual_seconds": self.timeline.seconds(step),
             "bytes_sent": sent,

@@ -100,7 +100,7 @@ class StreamingDiLoCo(AveragingAlgorithm):
 
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
         in_place = setup.pipeline.stores_in_order
-        fragments = Fragments(self.fragments, replicas.describe, in_place)
+        fragments = Fragments(self.fragments, replicas.describe, in_place, replicas.shapes)
         if self.fragments > 1:  # a fragment has only some layers of a stack
             replicas = replace(replicas, lists=NO_LISTS)
         return streaming_rule(
@@ -150,6 +150,8 @@ def streaming_rule(
         local, start, velocity = (
             take(tree, number) for tree in (parameters, state.start, state.velocity)
         )
+        if not jax.tree.leaves(local):  # the whole fragment is frozen
+            return state
         delta = jax.tree.map(jnp.subtract, start, local)
         specs = fragments.specs(context.specs, parameters, number)
         delta, exchange_state = exchanges[number].apply(
@@ -197,6 +199,7 @@ def streaming_rule(
                 exchanges[number].messages(take(shapes, number), replicas),
             )
             for number, when in enumerate(is_sent)
+            if jax.tree.leaves(take(shapes, number))
         ]
 
     return Rule(init, unchanged, on_parameters, scheduled_messages)
@@ -224,9 +227,13 @@ class Fragments:
     in_place: bool = False
     """Whether a user's model has fragments of whole arrays if a layer would leave its stage, as in
     runs of versions up to 0.7."""
+    shapes: Tree = None
+    """Shapes of all parameters, so that freezing one moves no other to another fragment (None:
+    every tree has all)."""
 
     def check(self, parameters: Tree) -> None:
         """Raises UserError if `parameters` have too few layers."""
+        parameters = self.shapes or parameters
         owners = self._owners(parameters)
         stacks = [
             self._flat(*each) for each in leaves_by_name(parameters) if owners[each[0]] is None
@@ -296,7 +303,7 @@ class Fragments:
 
     def _owners(self, tree: Tree) -> dict[str, int | None]:
         """Returns the fragment of each array, or None if its layers are split between fragments."""
-        leaves, count = dict(leaves_by_name(tree)), self.count
+        leaves, count = dict(leaves_by_name(self.shapes or tree)), self.count
         if count == 1:
             return dict.fromkeys(leaves, 0)
         described = {name: self.describe(name) for name in leaves}

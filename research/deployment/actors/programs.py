@@ -68,6 +68,10 @@ class ServerProcess:
             lambda run: (run.loop.setup.experiment.to_json(), [*run.loop.consumed], run.loop.step)
         )
 
+    def parameters(self) -> bytes | None:
+        """Returns all parameters, or None after the end. Leases lack the frozen ones."""
+        return self._with_run(lambda run: encode(run.server.model.parameters))
+
     def pull(self, worker: int) -> Payload:
         """Returns the lease of `worker` (epoch, sequence, steps), and the parameters and buffers
         with which it starts."""
@@ -81,6 +85,7 @@ class ServerProcess:
         def push(run: ServerRun) -> Answer:
             run.loop.bytes_sent += len(arrays)
             update, buffers = decode(arrays, run.message_arrays)
+            update = run.functions.whole_update(update, run.server.model.parameters)
             now = time.monotonic()
             return run.server.push(worker, epoch, sequence, Push(update, buffers, metrics), now)
 
@@ -92,7 +97,7 @@ class ServerProcess:
             return {"finished": True, "lease": None}, b""
         if (lease := answer.lease) is None:
             return {"finished": answer.finished, "lease": None}, b""
-        arrays = encode((lease.parameters, lease.buffers))
+        arrays = encode((run.functions.sent.take(lease.parameters), lease.buffers))
         run.loop.bytes_sent += len(arrays)
         content = [lease.epoch, lease.sequence, list(lease.steps)]
         return {"finished": answer.finished, "lease": content}, arrays
@@ -184,6 +189,11 @@ class WorkerProcess:
         with jax.set_mesh(run.mesh):
             worker = Worker(functions, batch)
             worker.compile()
+            part, parameters = functions.sent, model.parameters
+            if part.frozen:
+                if (arrays := ask("parameters")) is None:
+                    return
+                parameters = decode(arrays, model.parameters)
             answer, arrays = ask("pull", number)
             while not answer["finished"]:
                 if answer["lease"] is None:
@@ -192,10 +202,11 @@ class WorkerProcess:
                     continue
                 start_time = time.perf_counter()
                 epoch, sequence, steps = answer["lease"]
-                parameters, buffers = decode(arrays, (model.parameters, model.buffers))
+                trained, buffers = decode(arrays, (part.take(model.parameters), model.buffers))
+                parameters = part.fill(trained, parameters)
                 lease = Lease(epoch, sequence, tuple(steps), 0, 0.0, parameters, buffers)
                 push = worker.work(lease)
-                message = encode((push.update, push.buffers))
+                message = encode((part.take(push.update), push.buffers))
                 time.sleep(extra_time * (time.perf_counter() - start_time))
                 answer, arrays = ask("push", number, epoch, sequence, push.metrics, message)
 

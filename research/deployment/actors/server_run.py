@@ -190,8 +190,10 @@ class ServerRun:
 
         setup = opening.prepare(prepare_for_workers)
         setup.training.has_examples = False
-        model = setup.training.functions.single.abstract_state
-        self.message_arrays = model.parameters, model.buffers
+        assert isinstance(setup.training.functions, ServerFunctions)
+        self.functions = setup.training.functions
+        model = self.functions.single.abstract_state
+        self.message_arrays = self.functions.sent.take(model.parameters), model.buffers
         """Shapes and shardings of the arrays in a message."""
         self.mesh, self.ended, self._life = setup.mesh, False, ExitStack()
         with jax.set_mesh(self.mesh):

@@ -195,6 +195,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     COUNTER: {"run": "consumed"},
     KERNEL: {
         "": "loss_by_microbatch",
+        "algorithm": "sends_frozen",
         "pipeline": "joins_layers stores_in_order",
         "compute": """
             fused_attention rewrite_version local_experts own_matmuls max_logits bucket_gradients

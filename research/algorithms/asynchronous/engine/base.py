@@ -8,7 +8,7 @@
 An algorithm is a subclass of the first, or of one of the last two.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import optax
 
@@ -22,7 +22,15 @@ from research.algorithms.asynchronous.engine.virtual_time import (
     LocalStepTimeline,
     MergePolicy,
 )
-from research.base.configuration import NonNegativeFloat, NonNegativeInt, PositiveFloat, PositiveInt
+from research.algorithms.sent_part import EVERYTHING, SentPart
+from research.base.configuration import (
+    IF_ABSENT,
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+)
+from research.learner import Learner
 from research.learner.stack import check_divides
 from research.optimizers import with_learning_rate
 
@@ -42,6 +50,12 @@ class AsynchronousAlgorithm(Algorithm):
 
     latency: NonNegativeFloat = 0.0
     """Latency between worker and server in each direction (virtual seconds)."""
+
+    sends_frozen: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    """Whether parameters with a rate factor of 0 are sent too, as in runs of earlier releases."""
+
+    def _sent_part(self, single: Learner) -> SentPart:
+        return EVERYTHING if self.sends_frozen else SentPart.of(single)
 
     def functions(self, setup: Setup) -> Functions:
         """Returns the compiled functions of the algorithm."""
@@ -89,14 +103,15 @@ class GradientAlgorithm(ParameterServerAlgorithm):
 
     def functions(self, setup: Setup) -> GradientFunctions:
         single, rule = setup.learner(), self.rule()
+        sent = self._sent_part(single)
         arrivals = Arrivals(
             self.durations,
             self.workers,
             setup.seed,
-            self.round_trip_seconds(rule.bytes_sent(single.size)),
+            self.round_trip_seconds(rule.bytes_sent(sent.size(single.shards))),
             self.maximum_staleness,
         )
-        return GradientFunctions(single, rule, arrivals, self.maximum_staleness)
+        return GradientFunctions(single, rule, arrivals, self.maximum_staleness, sent)
 
 
 @dataclass(frozen=True)
@@ -118,13 +133,14 @@ class LocalStepAlgorithm(ParameterServerAlgorithm):
         # The learning rate depends on the step of the run, but a worker only counts its own steps.
         rate = with_learning_rate(setup.optimizer).learning_rate_schedule(setup.steps)
         single = setup.learner(rate=optax.constant_schedule(1.0))
+        sent = self._sent_part(single)
         timeline = LocalStepTimeline(
             self.durations,
             self.workers,
             setup.seed,
             self.period,
             self.merge_policy(),
-            self.round_trip_seconds(2 * single.size),
+            self.round_trip_seconds(2 * sent.size(single.shards)),
             self.maximum_staleness,
         )
-        return LocalStepFunctions(single, self.rule(), timeline, rate, self.maximum_staleness)
+        return LocalStepFunctions(single, self.rule(), timeline, rate, self.maximum_staleness, sent)

@@ -52,6 +52,7 @@ from research.algorithms.asynchronous.engine.virtual_time import (
     LocalStepTimeline,
     staleness_metrics,
 )
+from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base import Tree
 from research.communication.message import Expected, expected_sum
 from research.learner import Batch, Learner, StepMetrics, TrainState
@@ -89,8 +90,10 @@ class GradientFunctions(ServerFunctions):
         rule: GradientRule,
         arrivals: Arrivals,
         maximum_staleness: int | None = None,
+        sent: SentPart = EVERYTHING,
     ):
         super().__init__(single)
+        self.sent = sent
         self.rule, self.arrivals = rule, arrivals
         self.workers, self.maximum_staleness = arrivals.workers, maximum_staleness
 
@@ -136,7 +139,7 @@ class GradientFunctions(ServerFunctions):
 
     @property
     def bytes_per_update(self) -> int:
-        return self.rule.bytes_sent(self.single.size)
+        return self.rule.bytes_sent(self.sent.size(self.single.shards))
 
     def worker_step(
         self, parameters: Tree, buffers: Tree, optimizer: Tree, batch: Batch, step: jax.Array
@@ -155,6 +158,9 @@ class GradientFunctions(ServerFunctions):
         norm, placeholder = optax.tree.norm(gradients), jnp.float32(0)  # the server adds its norms
         metrics = self.single.metrics(step, sums, norm, placeholder)
         return WorkerStep(gradients, buffers, (), metrics)
+
+    def whole_update(self, part: Tree, parameters: Tree) -> Tree:
+        return self.sent.zeroed(super().whole_update(part, parameters))
 
     def server_of(self, state: GradientServerState) -> GradientServer:
         return GradientServer(state.parameters, state.optimizer, state.rule)
@@ -264,8 +270,10 @@ class LocalStepFunctions(ServerFunctions):
         timeline: LocalStepTimeline,
         rate: optax.Schedule,
         maximum_staleness: int | None = None,
+        sent: SentPart = EVERYTHING,
     ):
         super().__init__(single)
+        self.sent = sent
         self.rule, self.timeline, self.rate = rule, timeline, rate
         self.workers, self.period, self.policy = timeline.workers, timeline.period, timeline.policy
         self.maximum_staleness = maximum_staleness
@@ -338,7 +346,7 @@ class LocalStepFunctions(ServerFunctions):
 
     @property
     def bytes_per_update(self) -> int:
-        return 2 * self.single.size
+        return 2 * self.sent.size(self.single.shards)
 
     def worker_optimizer(self, parameters: Tree = None) -> Tree:
         return self.single.init(parameters).optimizer

@@ -34,6 +34,7 @@ import optax
 from research.algorithms.algorithm import Functions, State
 from research.algorithms.asynchronous.engine.virtual_time import MergePolicy
 from research.algorithms.replicated.diloco import outer_step
+from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base import Tree
 from research.learner import Batch, StepMetrics, apply_gradients
 
@@ -184,6 +185,8 @@ class ServerFunctions(Functions):
     workers_fetch: bool = True
     """Whether a worker fetches the server's parameters after an update. Otherwise it continues with
     its own."""
+    sent: SentPart = EVERYTHING
+    """The parameters that workers and server send."""
 
     @property
     def bytes_per_update(self) -> int:
@@ -200,6 +203,10 @@ class ServerFunctions(Functions):
     ) -> WorkerStep:
         """Computes the gradient of step `step`. If workers take local steps, also applies it."""
         raise NotImplementedError
+
+    def whole_update(self, part: Tree, parameters: Tree) -> Tree:
+        """Returns the update of which a worker has `sent` a part to a server with `parameters`."""
+        return self.sent.fill(part, parameters)
 
     def server_of(self, state: State) -> Any:
         """Returns the server's part of a state (or of its shardings), which has `parameters`."""

@@ -25,6 +25,7 @@ from research.aggregation.stages import (
     size_of,
 )
 from research.algorithms.federated.engine.parts import select_like
+from research.algorithms.sent_part import EVERYTHING, SentPart
 from research.base import Tree
 from research.communication.collective import DEVICE, Replicas
 
@@ -174,6 +175,7 @@ def combine_separate(
     replicated: tuple[dict[str, Tree], jax.Array, jax.Array | None],
     shardings: tuple[Tree, Tree],
     devices: int,
+    sent: SentPart = EVERYTHING,
 ) -> AggregatedUpdate:
     """Gathers the `separate` updates [cohort, ...] on all devices, and returns the result of the
     stages.
@@ -202,6 +204,7 @@ def combine_separate(
             ),
             gather(separate.weight),
         )
+        x = x._replace(updates=sent.zeroed(x.updates))  # nothing reads their gathers, so they go
         return aggregation.combine(x, jnp.sum(x.weight), gather(clients), *replicated)
 
     return jax.shard_map(

@@ -194,6 +194,7 @@ class FederatedFunctions(Functions):
         round, and `bytes_sent_total` in all rounds."""
         download = self.algorithm.download(state.parameters, state.server)
         upload = self.algorithm.upload(state.parameters, state.server)
+        download, upload = self.round.sent.take((download, upload))
         of_client = size_of(download) + self.aggregation.bytes_sent(upload)
         of_round = self.population.cohort * of_client
         return {"bytes_sent": of_round, "bytes_sent_total": step * of_round}
@@ -409,7 +410,8 @@ def expected_messages(
     delta = algorithm.upload(state.parameters, state.server)
     has_several_models = algorithm.num_server_models() is not None  # all of them are averaged
     buffers = () if algorithm.local_statistics else state.buffers
-    size = bytes_per_device((state.parameters if has_several_models else delta, buffers))
+    update = round_.sent.take(state.parameters if has_several_models else delta)
+    size = bytes_per_device((update, buffers))
     gather = wire_share("all-gather", devices) if devices > 1 else 0.0
     if round_.aggregation.stacks:
         purpose, formula = "updates side by side", "C P (n-1)/n, of C clients"

@@ -17,7 +17,7 @@ updates are added to a sum, so that a device stores the updates of one group at 
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import jax
@@ -43,6 +43,7 @@ from research.algorithms.federated.engine.method import (
     Server,
 )
 from research.algorithms.federated.engine.parts import fill, select_like
+from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication.collective import DEVICE, Replicas
 from research.learner import Batch, Learner, StepMetrics, Sums, TrainState
@@ -218,6 +219,11 @@ class Round:
     examples: int | None = None
     """Number of training examples of all clients (None: only their shapes are known)."""
 
+    @cached_property
+    def sent(self) -> SentPart:
+        """The parameters that clients and server send. Frozen ones have an update of 0."""
+        return SentPart.of(self.model)
+
     def learning_rate(self, step: jax.Array) -> jax.Array:
         """Returns the learning rate of the local steps in a round, [] float32."""
         return jnp.asarray(self.local.schedule(step), jnp.float32)
@@ -264,6 +270,7 @@ class Round:
         weight = update.weight * (1.0 if uniform else client.num_examples)
         weight = jnp.where(answered, weight, 0.0)
         message = self.aggregation.prepare(message, state.stages, state.step, info["client"])
+        message = self.sent.zeroed(message)
         stacks = self.aggregation.stacks
 
         def weighted(array: jax.Array) -> jax.Array:
@@ -312,7 +319,8 @@ class Round:
                     lambda: first,
                     lambda: run(check=True),
                 )
-            return jax.tree.map(devices.sum, sums), new_states, updates
+            total = jax.tree.map(devices.sum, self.sent.take(sums))
+            return self.sent.fill(total, sums), new_states, updates
 
         sums, client_states, updates = jax.shard_map(
             on_device,
@@ -347,6 +355,7 @@ class Round:
                 replicated,
                 of_update,
                 self.model.mesh.shape[DEVICE],
+                self.sent,
             )
         else:
             result = aggregation.combine(sums.updates, sums.weight, info["client"], *replicated)

@@ -22,7 +22,8 @@ from research.aggregation.attacks import UpdateAttack
 from research.aggregation.robust import PlainMean, RobustRule, combine_gathered
 from research.algorithms.algorithm import Algorithm, Setup, Training, on_shared_batches
 from research.algorithms.replicated.engine.functions import ReplicatedFunctions
-from research.algorithms.replicated.engine.rule import Rule
+from research.algorithms.replicated.engine.rule import Rule, on_part
+from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.base.configuration import IF_ABSENT, PositiveInt, option_name
 from research.communication import Collective, Exchange, Mean, Replicas, StepContext
@@ -56,6 +57,9 @@ class ReplicatedAlgorithm(Algorithm):
     """How exchanges find the arrays that stack layers: from the model (auto), or by the name
     `blocks`, with which runs of version 0.6 or earlier continue."""
 
+    sends_frozen: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
+    """Whether parameters with a rate factor of 0 are sent too, as in runs of earlier releases."""
+
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
         """Returns how replicas exchange gradients and parameters."""
         raise NotImplementedError
@@ -79,9 +83,15 @@ class ReplicatedAlgorithm(Algorithm):
         clips = self.clips_before_exchange()
         single = (_without_clipping(setup) if clips else setup).learner()
         replicas = Replicas(
-            devices, count // devices, describe=self._describe(single), lists=single.lists
+            devices,
+            count // devices,
+            describe=self._describe(single),
+            lists=single.lists,
+            shapes=single.shards,
         )
         rule = self.rule(setup, replicas)
+        if not self._sends_everything():
+            rule = on_part(rule, SentPart.of(single))
         if clips:
             _, rule = with_local_clipping(setup, rule, single)
         functions = ReplicatedFunctions(
@@ -93,6 +103,9 @@ class ReplicatedAlgorithm(Algorithm):
             replicas.describe,
         )
         return on_shared_batches(setup, functions, replicas.per_device)
+
+    def _sends_everything(self) -> bool:
+        return self.sends_frozen
 
     def _describe(self, single: Learner) -> Describe:
         described, by_names = single.descriptions, self.find_layers == "names"
@@ -148,6 +161,10 @@ class AveragingAlgorithm(ReplicatedAlgorithm):
                 "--algorithm.exchange mean, or a robust rule such as median"
             )
         return rule.collective(replicas)
+
+    def _sends_everything(self) -> bool:
+        # An attack draws its noise for the whole model, so that stacked layers get the same noise.
+        return self.sends_frozen or self.attack is not None
 
     @property
     def averages_parameters(self) -> bool:

@@ -10,6 +10,7 @@ The compiled step and the byte counts use the same condition `When`, so they alw
 """
 
 from collections.abc import Callable, Mapping
+from itertools import compress
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication import Message, Replicas, StepContext, messages_sent, sent
 from research.communication.message import Expected
@@ -61,6 +63,33 @@ class Rule(NamedTuple):
     on_updates: Apply = unchanged
     """`on_updates(updates, state, context)`: the step that a replica takes in place of its
     optimizer's step, and the new state."""
+
+
+def on_part(rule: Rule, part: SentPart) -> Rule:
+    """Returns a rule that applies `rule` to a `part` of the parameters, and keeps the others."""
+    if not part.frozen:
+        return rule
+
+    def restricted(apply: Apply) -> Apply:
+        def apply_to_part(tree: Tree, state: Tree, context: StepContext) -> tuple[Tree, Tree]:
+            if context.specs is not None:
+                is_sent = (part.has(path) for path, _ in jax.tree.leaves_with_path(tree))
+                context = context._replace(specs=tuple(compress(context.specs, is_sent)))
+            exchanged, state = apply(part.take(tree), state, context)
+            return part.fill(exchanged, tree), state
+
+        return unchanged if apply is unchanged else apply_to_part
+
+    def messages(shapes: Tree, replicas: Replicas) -> list[ScheduledMessages]:
+        return rule.scheduled_messages(part.take(shapes), replicas)
+
+    return rule._replace(
+        init=lambda parameters: rule.init(part.take(parameters)),
+        on_gradients=restricted(rule.on_gradients),
+        on_updates=restricted(rule.on_updates),
+        on_parameters=restricted(rule.on_parameters),
+        scheduled_messages=messages,
+    )
 
 
 def expected_of(scheduled_messages: list[ScheduledMessages]) -> list[Expected]:
