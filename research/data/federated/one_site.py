@@ -6,9 +6,9 @@ site knows the largest of these numbers, which decides the shapes of all batches
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -28,10 +28,17 @@ from research.data.tables.published import (
     hospital_inputs,
     hospital_splits,
 )
+from research.data.texts.chat import ChatConfig
+from research.data.texts.text import IGNORED, LEARNED, TextConfig
+from research.data.tokenizers.tokenizer import Tokenizer
 from research.errors import UserError
 
 if TYPE_CHECKING:
     from research.models.specification import Specification
+
+
+Texts = TextConfig | ChatConfig
+"""The kinds of data with which sites train a language model."""
 
 
 @runtime_checkable
@@ -50,6 +57,8 @@ def site_specification(config: DataConfig) -> "Specification":
 
     Raises UserError if sites cannot prepare their own part of this kind of data.
     """
+    if isinstance(config, Texts):
+        return _specification_of_texts(config)
     if isinstance(config, OwnFiles):
         return config.specification_of_clients()
     if isinstance(config, TableConfig) and config.name == "heart_disease":
@@ -57,8 +66,30 @@ def site_specification(config: DataConfig) -> "Specification":
     raise UserError(
         f"--data {getattr(config, 'name', type(config).__name__)} is prepared in one place, and "
         "every site has its own examples: use --data csv, --data "
-        "image-folder, or --data.name heart_disease"
+        "image-folder, --data text, --data chat, or --data.name heart_disease"
     )
+
+
+def site_tokenizer(config: Texts) -> Tokenizer:
+    """Returns the tokenizer of all sites. Raises UserError if it depends on their texts."""
+    if config.tokenizer in LEARNED:
+        raise UserError(
+            f"--data.tokenizer {config.tokenizer} learns its vocabulary from the texts, which stay "
+            "at the sites: use byte, or the tokenizer of a pretrained model"
+        )
+    return config._tokenizer() if isinstance(config, ChatConfig) else config._tokenizer("", "")
+
+
+def _specification_of_texts(config: Texts) -> "Specification":
+    from research.models.specification import ArrayType, Specification  # imports JAX
+
+    shape, size = (config.context,), site_tokenizer(config).size
+    if isinstance(config, TextConfig):
+        return Specification(shape, size, ignored=None if config.unit is None else IGNORED)
+    names = ["inputs", "targets"]
+    if config.pack and config.unit is None:
+        names.append("documents")
+    return Specification(shape, size, dict.fromkeys(names, ArrayType(shape, "int32")), IGNORED)
 
 
 def site_schema(config: DataConfig) -> Schema:
@@ -67,8 +98,10 @@ def site_schema(config: DataConfig) -> Schema:
     return stated if stated.is_complete else Schema()
 
 
-def site_targets(config: DataConfig) -> Classes | Values:
+def site_targets(config: DataConfig) -> Classes | Values | None:
     """Returns the classes or the columns that all sites predict, with or without their scales."""
+    if isinstance(config, Texts):
+        return None
     if not isinstance(config, OwnFiles):
         return DIAGNOSES
     settings: Any = config._completed()  # type: ignore[attr-defined]
@@ -86,7 +119,9 @@ def read_site(config: DataConfig, path: Path, min_examples: int = 1) -> Dataset:
     specification = site_specification(config)
     if not path.exists():
         raise UserError(f"--data {path} does not exist: give the file or folder with your examples")
-    if isinstance(config, OwnFiles):
+    if isinstance(config, Texts):
+        data = _read_texts(config, path)
+    elif isinstance(config, OwnFiles):
         data = config.of_client(str(path)).load()
     else:
         data = _read_hospital(path, specification)
@@ -103,6 +138,14 @@ def check_counts(data: Dataset, path: Path, min_examples: int) -> None:
             f"validation and {counts[2]} for the test, and the experiment needs at least "
             f"{min_examples}, 1 and 1: add records, or do not take part"
         )
+
+
+def _read_texts(config: Texts, path: Path) -> Dataset:
+    """Returns a site's sequences. One file gives those of a simulated client with this file."""
+    by_file = path.is_file() or isinstance(config, TextConfig)
+    # A client's last batch is padded, so it may have fewer sequences than a batch.
+    data = replace(config, source=str(path.absolute()), files_are_clients=by_file, batch=1).load()
+    return replace(data, clients=None)
 
 
 def _read_hospital(path: Path, specification: "Specification") -> Dataset:
@@ -163,9 +206,11 @@ def data_of_server(
     names: Sequence[str],
     sizes: Mapping[str, Sequence[int]],
     schema: Schema | None = None,
+    tokenizer: Tokenizer | None = None,
 ) -> FederatedDataset:
     """Returns a data set without examples, given the `sizes` of all sites in each split, and the
-    `schema` that they share."""
+    `schema` or the `tokenizer` that they share."""
+    unit: Literal["examples", "tokens"] = "examples" if tokenizer is None else "tokens"
     schema = schema or Schema()
 
     def owned(split: str) -> Clients:
@@ -174,7 +219,7 @@ def data_of_server(
     known = repr([list(names), *(list(map(int, sizes[split])) for split in SPLITS)])
 
     def zeros(split: str) -> Zeros:
-        return _SharedZeros(specification, "examples", sum(sizes[split]))
+        return _SharedZeros(specification, unit, sum(sizes[split]))
 
     data = Dataset(
         name=OF_SITES,
@@ -182,10 +227,10 @@ def data_of_server(
         validation=zeros("validation"),
         test=zeros("test"),
         specification=specification,
-        unit="examples",
-        tokenizer=None,
+        unit=unit,
+        tokenizer=tokenizer,
         digest=hashlib.sha256(known.encode()).hexdigest(),
-        schema=schema,
+        schema=schema if tokenizer is None else None,
         couplings=schema.couplings(),
     )
     return _federated(data, owned)

@@ -466,7 +466,11 @@ class TextConfig:
         clients = NaturalClients(
             tuple(owner.name for owner in owners), train.owners, validation.owners, test.owners
         )
-        return self._dataset(texts, found, tokenizer, train, validation, test, clients)
+        data = self._dataset(texts, found, tokenizer, train, validation, test, clients)
+        trained = sum(bool(owner.train) for owner in owners)
+        if found is not None and (short := len(lines["train"]) - trained):
+            return replace(data, dropped=(f"{short:,} files have too few lines for all splits",))
+        return data
 
     def _dataset(
         self,

@@ -46,15 +46,19 @@ def read_tokenizer(folder: Path) -> tuple[str, dict[str, Any]]:
         )
     digest = hashlib.sha256(f"{version('transformers')} {version('tokenizers')}".encode())
     digest.update(Path(__file__).read_bytes())
-    for pattern in (*VOCABULARIES, *SETTINGS):
-        for path in sorted(folder.glob(pattern)):
-            digest.update(path.name.encode() + hashlib.sha256(path.read_bytes()).digest())
+    for path in tokenizer_files(folder):
+        digest.update(path.name.encode() + hashlib.sha256(path.read_bytes()).digest())
     cached = cache_folder() / "tokenizers" / f"{digest.hexdigest()}.json"
     if (content := read_cached(cached)) is None:
         content = json.dumps(_read(folder)).encode()
         save_atomically(cached, content)
     tokenizer, settings = json.loads(content)
     return tokenizer, settings
+
+
+def tokenizer_files(folder: Path) -> list[Path]:
+    """Returns the files of a model that can decide its tokens or its chat template."""
+    return [path for pattern in (*VOCABULARIES, *SETTINGS) for path in sorted(folder.glob(pattern))]
 
 
 def quiet_transformers() -> None:

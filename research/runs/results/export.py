@@ -10,7 +10,10 @@ function.jax          `function(weights, inputs)`, serialized by `jax.export`
 The function returns a dict: `probabilities`, or `values` in their own units, or else the `outputs`
 of the model. An ensemble adds its uncertainty. The weights are written even if no function can be.
 
-In both formats, a private model has `guarantee.json`: ε, δ, the unit, and whether ε holds.
+An adapter that `peft` does not know is exported alone as `adapter.safetensors`, which is
+`weights.safetensors` without the frozen weights. `adapter.json` has its settings and its base.
+
+In all formats, a private model has `guarantee.json`: ε, δ, the unit, and whether ε holds.
 """
 
 import contextlib
@@ -26,12 +29,14 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from research.base.configuration import nearest
+from research.base.configuration import nearest, to_json
 from research.base.user_code.modules import find
+from research.data.federated.one_site import Texts, site_tokenizer
 from research.data.schema import TokenInputs
 from research.data.schema.encoding import decoded, uncertainty
-from research.data.tokenizers.tokenizer import special_tokens, write_tokenizer
+from research.data.tokenizers.tokenizer import Tokenizer, special_tokens, write_tokenizer
 from research.errors import UserError, in_one_line, place_of_error
+from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.models import TransformerConfig, huggingface
@@ -54,7 +59,7 @@ from research.runs.preparation.privacy_guarantee import guarantee_of, print_guar
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, with_own_source
 from research.runs.results.load import ChosenMesh, TrainedModel, chosen_step, on_mesh
-from research.runs.results.sample import read_tokenizer
+from research.runs.results.sample import has_tokenizer, read_tokenizer
 from research.runs.storage.checkpoints import Step
 from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import RunFolder, write_atomically
@@ -85,7 +90,8 @@ def export(
     Args:
         path: a `Run`, or its folder.
         destination: a new or empty folder.
-        only_adapter: whether to write a LoRA adapter for `peft`, without the pretrained model.
+        only_adapter: whether to leave out the pretrained weights. `peft` reads the LoRA adapter
+            of a language model, and any other adapter becomes `adapter.safetensors`.
         format: huggingface is a folder for `transformers`, and jax has safetensors and a serialized
             function. auto chooses the first one for transformers and pretrained models.
         step: the step of a checkpoint, or "best" (None: the newest).
@@ -114,21 +120,28 @@ def export(
         True
     """
     is_named, problem = function is not None or inputs is not None, None
-    if is_named and (only_adapter or format == "huggingface"):
-        other = "--only-adapter" if only_adapter else "--format huggingface"
-        raise UserError(f"--function and --inputs are for --format jax: leave {other} out")
+    _check_options(is_named, only_adapter, format)
     destination, step = Path(destination), chosen_step(path, step)
     folder = RunFolder.existing(path)
     _check_folder(destination)
     loaded = LoadedRun(folder, on_mesh(path, mesh), step, only_weights=True)
     guarantee = guarantee_of(folder, loaded, step)
     is_free = format == "auto" and not is_named
-    if only_adapter or format == "huggingface" or (is_free and _fits_hugging_face(loaded)):
-        _export_for_hugging_face(loaded, folder, destination, only_adapter)
+    experiment = loaded.experiment
+    model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
+    if (
+        only_adapter
+        or format == "huggingface"
+        or (is_free and _fits_hugging_face(model, experiment))
+    ):
+        tokenizer = read_tokenizer(folder) if has_tokenizer(folder) else None
+        if only_adapter:
+            _export_adapter(model, experiment, tokenizer, destination, format)
+        else:
+            _export_for_hugging_face(model, experiment, tokenizer, destination)
         if (folder.path / SCHEMA).exists():
             on_process_0(lambda: stored_schema(folder, loaded.step).write(destination / SCHEMA))
     else:
-        model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
         problem = export_function(model, destination, function, inputs)
         if isinstance(model.schema.inputs, TokenInputs):
             on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))
@@ -142,13 +155,19 @@ def export(
     return destination
 
 
-def _fits_hugging_face(loaded: LoadedRun) -> bool:
+def _check_options(is_named: bool, only_adapter: bool, format: Format) -> None:
+    if is_named and (only_adapter or format == "huggingface"):
+        other = "--only-adapter" if only_adapter else "--format huggingface"
+        raise UserError(f"--function and --inputs are for --format jax: leave {other} out")
+
+
+def _fits_hugging_face(trained: TrainedModel, experiment: Experiment) -> bool:
     """Returns whether `transformers` has the model. Warns of a transformer that it lacks."""
-    model, place = loaded.experiment.model, loaded.experiment.run.initialize_from
+    model, place = experiment.model, experiment.run.initialize_from
     if not isinstance(model, TransformerConfig):
         return isinstance(model, ClassifierConfig) and is_hugging_face(place)
     try:
-        write_config(model.complete(loaded.specification))
+        write_config(model.complete(trained._functions.specification))
     except UserError as error:
         warn(f"this export has --format jax, because {error}")
         return False
@@ -176,6 +195,7 @@ def _write_guarantee(guarantee: dict[str, Any] | None, destination: Path) -> Non
 
 def export_site_model(
     model: TrainedModel,
+    experiment: Experiment,
     destination: Path,
     only_adapter: bool,
     format: Format,
@@ -183,17 +203,26 @@ def export_site_model(
     function: str | Function | None = None,
     inputs: Any = None,
 ) -> None:
-    """Writes the final or personal model of a site, in the format jax, with its `guarantee`."""
-    if only_adapter or format == "huggingface":
-        raise UserError("a site exports with --format jax only: export the run of the server")
+    """Writes the final or personal model of a site with its `guarantee`, as `export` does."""
+    is_named, problem = function is not None or inputs is not None, None
+    _check_options(is_named, only_adapter, format)
     _check_folder(destination)
-    problem = export_function(model, destination, function, inputs)
+    is_free = format == "auto" and not is_named
+    tokenizer = site_tokenizer(experiment.data) if isinstance(experiment.data, Texts) else None
+    if only_adapter:
+        _export_adapter(model, experiment, tokenizer, destination, format)
+    elif format == "huggingface" or (is_free and _fits_hugging_face(model, experiment)):
+        _export_for_hugging_face(model, experiment, tokenizer, destination)
+    else:
+        problem = export_function(model, destination, function, inputs)
+        if tokenizer is not None:
+            write_tokenizer(tokenizer, destination)
     _write_guarantee(guarantee, destination)
     if not is_run(destination):  # the origin of an earlier export
         Origin.remove(destination)
     log(f"exported the site's model of step {model.step} to {destination}")
     print_guarantee(guarantee)
-    _report(problem, function is not None or inputs is not None)
+    _report(problem, is_named)
 
 
 def _check_folder(destination: Path) -> None:
@@ -202,70 +231,88 @@ def _check_folder(destination: Path) -> None:
 
 
 def _export_for_hugging_face(
-    loaded: LoadedRun, folder: RunFolder, destination: Path, only_adapter: bool
+    trained: TrainedModel,
+    experiment: Experiment,
+    tokenizer: Tokenizer | None,
+    destination: Path,
 ) -> None:
-    """Writes a Hugging Face folder. Of an ensemble, it writes member 0, or the last snapshot."""
-    model, place = loaded.experiment.model, loaded.experiment.run.initialize_from
+    """Writes a Hugging Face folder. Of an ensemble, it writes member 0, or the last snapshot.
+
+    All processes must call this. No host holds more than one tensor of a transformer beside its
+    shards.
+    """
+    model, place = experiment.model, experiment.run.initialize_from
+    functions, state = trained._functions, trained._state
     if isinstance(model, TransformerConfig):
-        export_transformer(loaded, folder, destination, only_adapter)
+        if tokenizer is None:
+            raise UserError("this run has no tokenizer for a Hugging Face folder: use --format jax")
+        module = None if functions.is_ensemble else stored_modules(functions, state)[0]
+        if isinstance(module, nnx.Module):
+            parameters = unmerged(module)
+        else:
+            parameters = functions.parameters(state)
+        tokens = special_tokens(tokenizer)
+        huggingface.export(model, functions.specification, parameters, destination, tokens)
+        on_process_0(lambda: _add_tokenizer(tokenizer, destination))
         return
-    if (
-        only_adapter
-        or place is None
-        or not is_hugging_face(place)
-        or not isinstance(model, ClassifierConfig)
-    ):
-        fix = "leave --only-adapter out" if only_adapter else "use --format jax"
+    if place is None or not is_hugging_face(place) or not isinstance(model, ClassifierConfig):
         raise UserError(
-            f"{folder.path} trained a {type(model).__name__}, but only transformers have an "
-            f"adapter, and only they and pretrained models a Hugging Face folder: {fix}"
+            f"this run trained a {type(model).__name__}, but only transformers and pretrained "
+            "models have a Hugging Face folder: use --format jax"
         )
-    targets = stored_schema(folder).targets
-    labels = getattr(targets, "names", None) or [*map(str, range(loaded.specification.outputs))]
-    parameters = to_host(loaded.functions.parameters(loaded.state), keep=is_first())
+    numbers = range(functions.specification.outputs)
+    labels = getattr(trained.schema.targets, "names", None) or [*map(str, numbers)]
+    parameters = to_host(functions.parameters(state), keep=is_first())
     source = find_model(place, weights=False)
     on_process_0(lambda: export_classifier(model, parameters, labels, source, destination))
 
 
-def export_transformer(
-    loaded: LoadedRun, folder: RunFolder, destination: Path, only_adapter: bool = False
+def _add_tokenizer(tokenizer: Tokenizer, destination: Path) -> None:
+    write_tokenizer(tokenizer, destination)
+    for weights in matching(destination, "*.safetensors"):  # only their owner may read them
+        weights.chmod((destination / "tokenizer.json").stat().st_mode)
+
+
+def _export_adapter(
+    trained: TrainedModel,
+    experiment: Experiment,
+    tokenizer: Tokenizer | None,
+    destination: Path,
+    format: Format,
 ) -> None:
-    """Writes a Hugging Face folder. All processes must call this, and process 0 writes.
-
-    No host holds more than one tensor beside its shards.
-    """
-    model, adapter = loaded.experiment.model, loaded.experiment.adapter
-    assert isinstance(model, TransformerConfig)
-    tokenizer = read_tokenizer(folder)
-    module = (
-        None if loaded.functions.is_ensemble else stored_modules(loaded.functions, loaded.state)[0]
-    )
-    if only_adapter:
-        pretrained = loaded.experiment.run.initialize_from
-        if not isinstance(adapter, LoRA) or pretrained is None:
-            raise UserError(
-                f"{folder.path} trained a whole model, not an adapter: leave --only-adapter out"
-            )
-        if not isinstance(module, nnx.Module) or adapter.trained:
-            raise UserError(f"{folder.path} trained more than an adapter: leave --only-adapter out")
-        trained = nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen)))
-        nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), trained))
-        arguments = model, loaded.specification, module, adapter, pretrained, destination
+    """Writes a model without its frozen weights: for `peft` if that knows it. All processes must
+    call this."""
+    model, adapter, base = experiment.model, experiment.adapter, experiment.run.initialize_from
+    if adapter is None:
+        raise UserError("this run trained a whole model, not an adapter: leave --only-adapter out")
+    modules = stored_modules(trained._functions, trained._state)
+    is_one_lora = isinstance(adapter, LoRA) and not adapter.trained and not trained.is_ensemble
+    if (
+        is_one_lora
+        and isinstance(model, TransformerConfig)
+        and _fits_hugging_face(trained, experiment)
+    ):
+        assert isinstance(adapter, LoRA) and base
+        [module] = modules
+        matrices = nnx.state(module, nnx.All(nnx.Param, nnx.Not(is_frozen)))
+        nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), matrices))
+        arguments = model, trained._functions.specification, module, adapter, base, destination
         on_process_0(lambda: huggingface.export_adapter(*arguments))
-    else:
-        if isinstance(module, nnx.Module):
-            parameters = unmerged(module)
-        else:
-            parameters = loaded.functions.parameters(loaded.state)
-        tokens = special_tokens(tokenizer)
-        huggingface.export(model, loaded.specification, parameters, destination, tokens)
-
-    def write() -> None:
-        write_tokenizer(tokenizer, destination)
-        for weights in matching(destination, "*.safetensors"):  # only their owner may read them
-            weights.chmod((destination / "tokenizer.json").stat().st_mode)
-
-    on_process_0(write)
+        if tokenizer is not None:
+            on_process_0(lambda: _add_tokenizer(tokenizer, destination))
+        return
+    if format == "huggingface":
+        raise UserError(
+            "--format huggingface has only the LoRA adapter of one language model, without "
+            "--adapter.trained: leave --format out"
+        )
+    arrays: Weights = {}
+    for number, module in enumerate(modules):
+        state = nnx.state(module, nnx.Not(nnx.Any(nnx.RngState, is_frozen)))
+        arrays |= _by_name(state, number if trained.is_ensemble else None)
+    _write_weights(destination / "adapter.safetensors", _as_layers(arrays))
+    settings = json.dumps({"adapter": to_json(adapter), "base": base}, indent=2) + "\n"
+    on_process_0(lambda: write_atomically(destination / "adapter.json", settings))
 
 
 WEIGHTS, FUNCTION = "weights.safetensors", "function.jax"
@@ -285,8 +332,7 @@ def export_function(
     types = model.input_types if inputs is None else _types_of(inputs)
     call = _call_of(modules[0], function)
     weights, pure = _pure_function(model, modules, call, function is None and inputs is None)
-    aligned = dict(sorted(weights.items(), key=lambda item: -item[1].dtype.itemsize))
-    write_files(folder / WEIGHTS, aligned, chain(*aligned.values()), SHARD_BYTES, is_shared=True)
+    _write_weights(folder / WEIGHTS, weights)
 
     def write() -> str | None:
         model.schema.write(folder / SCHEMA)
@@ -303,6 +349,22 @@ def export_function(
         return None
 
     return on_process_0(write)
+
+
+def _by_name(state: nnx.State, member: int | None) -> Weights:
+    """Returns the arrays of a module, which may be a `member` of an ensemble."""
+    prefix = [] if member is None else [f"member_{member}"]
+    arrays = jax.tree.leaves_with_path(state)
+    return {".".join([*prefix, *_names(path)]): array for path, array in arrays}
+
+
+def _as_layers(arrays: Weights) -> Weights:
+    return {n: Layers.of(jax.random.key_data(a) if is_key(a) else a) for n, a in arrays.items()}
+
+
+def _write_weights(file: Path, weights: Weights) -> None:
+    aligned = dict(sorted(weights.items(), key=lambda item: -item[1].dtype.itemsize))
+    write_files(file, aligned, chain(*aligned.values()), SHARD_BYTES, is_shared=True)
 
 
 def _types_of(inputs: Any) -> Any:
@@ -366,12 +428,10 @@ def _pure_function(
     for number, module in enumerate(modules):
         graph, *parts = nnx.split(module, nnx.RngState, ...)
         keys, state = parts
-        arrays, tree = jax.tree_util.tree_flatten_with_path(state)
-        prefix = [f"member_{number}"] if model.is_ensemble else []
-        names = [".".join([*prefix, *_names(path)]) for path, _ in arrays]
-        own |= {n: a for n, (_, a) in zip(names, arrays, strict=True)}
-        members.append((graph, keys, tree, names))
-    weights = {n: Layers.of(jax.random.key_data(a) if is_key(a) else a) for n, a in own.items()}
+        arrays = _by_name(state, number if model.is_ensemble else None)
+        own |= arrays
+        members.append((graph, keys, jax.tree.structure(state), [*arrays]))
+    weights = _as_layers(own)
     targets, has_logits = model.schema.targets, model.has_logits
 
     def function(weights: Weights, inputs: Any) -> dict[str, Any]:

@@ -102,8 +102,13 @@ def read_tokenizer(folder: RunFolder) -> Tokenizer:
     return with_template(tokenizer, path, data.get("template_text", ""))
 
 
+def has_tokenizer(folder: RunFolder) -> bool:
+    """Returns whether a run has stored a tokenizer."""
+    return any((folder.path / name).exists() for name in ("tokenizer.json", "vocabulary.json"))
+
+
 def _stored_tokenizer(folder: RunFolder) -> Tokenizer:
-    if not any((folder.path / name).exists() for name in ("tokenizer.json", "vocabulary.json")):
+    if not has_tokenizer(folder):
         raise UserError(
             f"{folder.path} was trained on {folder.read('data')['name']}, but only language models "
             "have a tokenizer: use the run of one"

@@ -177,7 +177,7 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
     parser.add_argument(
         "--only-adapter",
         action="store_true",
-        help="write a LoRA adapter for peft, without the pretrained model",
+        help="write the adapter without the pretrained model; that of a language model is for peft",
     )
     parser.add_argument(
         "--format",
@@ -210,8 +210,11 @@ def export(command: str, parser: Parser, rest: list[str]) -> int:
         elif mesh:
             raise UserError(f"{target} is a site, whose model takes no --mesh: leave it out")
         else:
+            from research.deployment.federation.folders import FederationFolder  # needs an extra
+
+            agreed = FederationFolder.read(target, connects=False).experiment()
             guarantee = site_guarantee(target, model, options)
-            export_site_model(model, *form, guarantee, options.function, options.inputs)
+            export_site_model(model, agreed, *form, guarantee, options.function, options.inputs)
     return 0
 
 
