@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from research.deployment.federation.base_model import with_own_base
 from research.deployment.federation.deployable import MODEL, START
 from research.deployment.federation.keys import Request, make_keys
 from research.deployment.federation.members import (
@@ -95,7 +96,8 @@ class Coordinator:
             at_server = self.folder_of(SERVER) / path.relative_to(self.path)
             if not any((at_server / end).exists() for end in (MODEL, CANCELLED)):
                 with own_source(RunFolder(path)):
-                    check_can_grow(saved_experiment(RunFolder(path)), (*self.members.sites,), name)
+                    experiment = with_own_base(saved_experiment(RunFolder(path)), path)
+                    check_can_grow(experiment, (*self.members.sites,), name)
         return self.admit({name: request}, days)[0]
 
     def revoke(self, name: str) -> None:

@@ -2,7 +2,7 @@
 
 With `--run.initialize-from`, a federation starts from given weights. `prepare` reads them, and
 writes them into every folder. So they are a part of what all agree to, and neither the server nor a
-site reads anything else.
+site reads anything else. Only a pretrained language model is loaded by each member (`base_model`).
 """
 
 import tempfile
@@ -21,12 +21,14 @@ from research.algorithms.federated.engine.base import FederatedAlgorithm
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.round import FederatedState
 from research.base.configuration import option_name
-from research.data import Natural
-from research.data.federated.one_site import OwnFiles, site_specification
+from research.data import Natural, TableConfig
+from research.data.dataset import OF_SITES
+from research.data.federated.one_site import OwnFiles, Texts, site_specification
 from research.data.readers.read import read_table
 from research.data.schema.stated import stated_schema, takes_schema, with_split_by_record
 from research.data.splits import draw_splits
 from research.data.tables.config import TableFile
+from research.deployment.federation.base_model import has_base
 from research.deployment.federation.first_round import for_first_round, has_first_round
 from research.deployment.federation.messages import (
     SiteMessage,
@@ -37,19 +39,23 @@ from research.deployment.federation.messages import (
 )
 from research.deployment.federation.submissions import START, SUBMISSION
 from research.errors import UserError
-from research.experiment import Experiment, MeshConfig, PipelineConfig
+from research.experiment import ChatConfig, Experiment, MeshConfig, PipelineConfig
 from research.hosts.group.log import warn
 from research.hosts.system.private_folders import write_private
 from research.runs.preparation.initial_weights import initial_weights, pretrained_weights
+from research.runs.preparation.prepare import without_separator
 from research.runs.preparation.pretrained import find_start
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
 from research.runs.storage.folder import RunFolder
 
+REWRITES_OF_TABLES = 2
+"""Newest `--compute.rewrite-version` that a site of release 3a5eaf52 accepts."""
+
 
 def deployable(experiment: Experiment, sites: int) -> Experiment:
-    """Returns the experiment as the server and the sites run it: each on one device, and a site
-    computes one client.
+    """Returns the experiment as the server and the sites run it: a site computes one client,
+    and chooses its own mesh.
 
     Raises UserError, with the reason, if it cannot run across this number of `sites`.
     """
@@ -96,7 +102,6 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
             "`person_column` and `protects_clients`"
         )
     for option, value in {
-        "--adapter": experiment.adapter,
         "--optimizer.average-decay": getattr(experiment.optimizer, "average_decay", None),
         "--optimizer.skip-non-finite": getattr(experiment.optimizer, "skip_non_finite", False),
         "--distillation": experiment.distillation,
@@ -107,10 +112,24 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
     }.items():
         if value:
             raise UserError(f"{option} does not work across owners: leave it out")
+    if experiment.adapter is not None and not has_base(experiment):
+        raise UserError(
+            "--adapter across owners needs a language model that each site loads itself: use "
+            "--model hf:NAME with --data text or chat, or freeze layers by --optimizer.rate-factors"
+        )
+    if isinstance(data, Texts):
+        data = _texts_of_sites(data, algorithm)
+        # A sample could repeat the text of a site, on the server's page.
+        experiment = without_separator(experiment).replace(sample_tokens=0)
     if isinstance(data, OwnFiles) and not has_first_round(experiment):
         data = data.of_client("")  # every site has its own file
     if isinstance(data, TableFile):
         _check_table(data)
+    if isinstance(data, TableFile | TableConfig):
+        version = min(experiment.compute.rewrite_version, REWRITES_OF_TABLES)
+        experiment = replace(
+            experiment, compute=replace(experiment.compute, rewrite_version=version)
+        )
     is_shared = isinstance(data, TableFile) and data.scaling == "all"
     if getattr(privacy if privacy and is_shared else algorithm, "private_preparation", False):
         data = with_split_by_record(data)
@@ -124,6 +143,22 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
         mesh=MeshConfig(),
         pipeline=PipelineConfig(),
     )
+
+
+def _texts_of_sites(data: Texts, algorithm: FederatedAlgorithm) -> Texts:
+    """Returns the settings of texts without any file of the coordinator."""
+    data = replace(data, source=OF_SITES, files_are_clients=False)
+    needs_unit = getattr(algorithm, "private_preparation", False)
+    if isinstance(data, ChatConfig):
+        if needs_unit:
+            data = replace(data, **data.private_settings(has_clients=True))
+        return replace(data if data.template is None else data.with_template_text(), client=None)
+    if needs_unit and data.unit is None:
+        raise UserError(
+            f"--algorithm {option_name(algorithm)} needs the same unit of privacy at all sites: "
+            "add --data.unit document, paragraph, line or block"
+        )
+    return data
 
 
 def _check_table(data: TableFile) -> None:
@@ -230,10 +265,13 @@ def _read_weights(place: str, functions: FederatedFunctions) -> dict[str, np.nda
     return to_arrays((pretrained_weights(place, functions, functions.abstract_state.parameters),))
 
 
-def started(functions: FederatedFunctions, path: Path) -> FederatedState:
-    """Returns the initial state, with the weights in the folder `path` if it has any."""
+def started(
+    functions: FederatedFunctions, path: Path, experiment: Experiment | None = None
+) -> FederatedState:
+    """Returns the initial state, with the weights in the folder `path` if it has any, and
+    otherwise with those of the base of `experiment`."""
     if not (path / START).exists():
-        return functions.init()
+        return functions.init(experiment and initial_weights(experiment, functions.single))
     single = functions.single.abstract_state
     parts = to_tree(read_file(path / START).arrays, (single.parameters, single.buffers))
     return functions.init(unflatten_dict(flatten_dict(parts[0]) | flatten_dict(parts[1])))

@@ -39,6 +39,14 @@ from research.deployment.federation.authority import (
     coordinator,
     copy_agreed,
 )
+from research.deployment.federation.base_model import (
+    has_base,
+    pinned,
+    pins_in,
+    read_bases,
+    with_own_base,
+    write_bases,
+)
 from research.deployment.federation.deployable import MODEL, START, deployable, write_start
 from research.deployment.federation.first_round import AGREED_SCHEMA, with_agreed_schema
 from research.deployment.federation.keys import (
@@ -77,6 +85,8 @@ from research.runs.storage.folder import RunFolder
 
 FILES = {"key": KEY, "certificate": "certificate.pem", "authority": "authority.pem"}
 MIN_SITES = 2
+LATER_SETTINGS = (("run", "tokens_per_parameter"),)
+"""Settings that a site of release 3a5eaf52 would refuse. `config.json` omits them if None."""
 
 
 @dataclass(frozen=True)
@@ -145,8 +155,8 @@ class FederationFolder:
         return RunFolder(self.path)
 
     def experiment(self) -> Experiment:
-        """Returns the agreed experiment, with the result of its first round if it has had one."""
-        return with_agreed_schema(saved_experiment(self.run), self.path)
+        """Returns the agreed experiment, with this owner's base and the result of a first round."""
+        return with_own_base(with_agreed_schema(saved_experiment(self.run), self.path), self.path)
 
     @property
     def experiment_digest(self) -> str:
@@ -262,7 +272,7 @@ def prepare(
     if unknown := {request.name for request in requests} - set(sites):
         raise UserError(f"--requests has one of {min(unknown)}: add this name to --sites")
     check_address(address)
-    place = experiment.run.initialize_from
+    place = None if has_base(experiment) else experiment.run.initialize_from
     experiment = without_start(deployable(experiment, len(sites)))
     check_is_new(to)
     existed, folder = to.exists(), RunFolder(to / AUTHORITY)
@@ -271,9 +281,11 @@ def prepare(
     except OSError as error:
         raise UserError(f"--to {to} cannot be created ({error.strerror}): use another") from None
     try:
-        _write_experiment(experiment, place, tuple(sites), folder)
+        _write_experiment(experiment, place, tuple(sites), folder, folder.path)
         owners = dict.fromkeys((SERVER, *sites)) | {request.name: request for request in requests}
-        return Coordinator.create(folder.path, address).admit(owners, days)
+        folders = Coordinator.create(folder.path, address).admit(owners, days)
+        write_bases(to / SERVER, read_bases(folder.path))
+        return folders
     except BaseException:
         for path in list(to.iterdir()) if existed else [to]:
             shutil.rmtree(path)
@@ -281,17 +293,24 @@ def prepare(
 
 
 def _write_experiment(
-    experiment: Experiment, place: str | None, sites: tuple[str, ...], folder: RunFolder
+    experiment: Experiment, place: str | None, sites: tuple[str, ...], folder: RunFolder, home: Path
 ) -> None:
-    """Writes an experiment with its noise and the weights at `place`, after a rehearsal."""
+    """Writes an experiment with its noise and the weights at `place`, after a rehearsal.
+    `home` is the folder of the authority."""
+    experiment = pinned(experiment, home)
     save_experiment(experiment, folder)
     with own_source(folder):  # the owners get only what the folder has
-        training = rehearse(saved_experiment(folder), sites)
+        training = rehearse(with_own_base(saved_experiment(folder), home), sites)
         if training.account is not None:
             save_experiment(with_noise(experiment, training.algorithm), folder)
         if place is not None:
             with jax.set_mesh(training.setup.mesh):
                 write_start(folder.path, place, training.functions)
+    config = folder.read("config")
+    for part, name in LATER_SETTINGS:
+        if config[part].get(name) is None:
+            config[part].pop(name, None)
+    folder.write("config", config)
 
 
 def submit(
@@ -318,6 +337,7 @@ def submit(
             )
         if not MIN_SITES <= (min_sites or count) <= count:
             raise UserError(f"--min-sites must be from {MIN_SITES} to {count}, but is {min_sites}")
+        start = None if has_base(experiment) else experiment.run.initialize_from
         if parent:
             if parent not in earlier:
                 raise UserError(
@@ -326,25 +346,42 @@ def submit(
             server = authority.folder_of(SERVER)
             place = server / earlier[parent].absolute().relative_to(authority.path.absolute())
             experiment = _continued(experiment, RunFolder(earlier[parent]), place)
-        start = experiment.run.initialize_from
-        if evaluates and start is None:
+            start = str(place / MODEL)
+        if evaluates and experiment.run.initialize_from is None:
             raise UserError("--evaluate needs a model: add --from NAME, or --run.initialize-from")
         experiment = without_start(deployable(experiment, len(members.sites)))
         with tempfile.TemporaryDirectory(dir=authority.path) as temporary:
             draft = Path(temporary)
-            _write_experiment(experiment, start, tuple(members.sites), RunFolder(draft))
+            _write_experiment(
+                experiment, start, tuple(members.sites), RunFolder(draft), authority.path
+            )
+            if parent:
+                _check_same_base(earlier[parent], draft)
             fields = name, len(earlier) + 1, min_sites or count, parent, evaluates
             (draft / SUBMISSION).write_bytes(authority.sign(Submission(*fields, digests_of(draft))))
             signed = copy_experiment(draft, authority.path)
         if authority.has_folder_of(SERVER):
-            return copy_experiment(signed, authority.folder_of(SERVER))
+            server = authority.folder_of(SERVER)
+            write_bases(server, [*read_bases(server), *read_bases(authority.path)])
+            return copy_experiment(signed, server)
         return signed
+
+
+def _check_same_base(parent: Path, child: Path) -> None:
+    """Raises UserError if an experiment has another base or tokenizer than its parent."""
+    before, after = (pins_in(RunFolder(path).read("config")) for path in (parent, child))
+    for part, pin in before.items():
+        if part not in after or after[part].digest != pin.digest:
+            raise UserError(
+                f"--from continues a model with the {part} {pin}, but this experiment has "
+                f"{after.get(part, 'none')}: use the same --model"
+            )
 
 
 def _continued(experiment: Experiment, parent: RunFolder, place: Path) -> Experiment:
     """Returns the experiment with the model and the schema of `parent`, whose folder at the server
     is `place`. Raises UserError if it names other columns or classes."""
-    if experiment.run.initialize_from is not None:
+    if experiment.run.initialize_from is not None and not has_base(experiment):
         raise UserError("--from and --run.initialize-from both give weights: leave one out")
     if not (place / MODEL).exists():
         raise UserError(
@@ -352,6 +389,8 @@ def _continued(experiment: Experiment, parent: RunFolder, place: Path) -> Experi
             "federate status` shows, and if the server is another machine, copy that file and any "
             f"{AGREED_SCHEMA} from there"
         )
+    if has_base(experiment):
+        return experiment
     run = replace(experiment.run, initialize_from=str(place / MODEL))
     with own_source(parent):
         old: Any = with_agreed_schema(saved_experiment(parent), place).data

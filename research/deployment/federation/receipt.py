@@ -45,6 +45,7 @@ from research.deployment.federation.at_site.policy import (
     privacy_of,
     violations_of_schema,
 )
+from research.deployment.federation.base_model import BASE, pins_in
 from research.deployment.federation.deployable import (
     BUFFERS,
     MODEL,
@@ -399,6 +400,9 @@ def guarantee_of_member(
     if (folder.path / START).exists():
         epsilon = max(epsilon, _total(folder).of_all(budget.delta)) if is_site else epsilon
         found += _violations_of_start(folder) if is_site else [UNKNOWN_WEIGHTS]
+    base = pins_in(folder.run.read("config")).get(BASE)
+    if is_site and base is not None and not base.name:  # only those of the Hub count as public
+        found.append(UNKNOWN_WEIGHTS)
     found += [PERSONAL_MODEL] * (is_site and (personal or federated(experiment).local_statistics))
     run = folder.run if is_site or folder.evaluates else RunFolder(folder.path / "run")
     return as_json(budget, step, epsilon, judge(run, step, found=found))
@@ -424,7 +428,7 @@ def _unit_in(folder: FederationFolder) -> list[Any] | None:
     """Returns what defines an experiment's unit, or None without privacy. Runs none of its code."""
     config = folder.run.read("config")
     if "epsilon" in config["algorithm"]:
-        return settings_of_unit(config, "person")
+        return settings_of_unit(config, config["data"].get("unit") or "person")
     return ["site"] if config["algorithm"].get("privacy") else None
 
 

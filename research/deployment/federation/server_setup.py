@@ -11,12 +11,24 @@ from research.algorithms.federated.engine.functions import FederatedTraining, sp
 from research.algorithms.federated.engine.round import ClientResults
 from research.base.configuration import nearest, option_name
 from research.data.dataset import SPLITS
-from research.data.federated.one_site import data_of_server, site_schema, site_specification
+from research.data.federated.one_site import (
+    Texts,
+    data_of_server,
+    site_schema,
+    site_specification,
+    site_tokenizer,
+)
+from research.deployment.federation.base_model import has_base
 from research.deployment.federation.deployable import federated
 from research.deployment.federation.first_round import with_any_schema
 from research.errors import UserError
 from research.experiment import Experiment
+from research.learner import Learner
+from research.models.huggingface import find_model
+from research.models.huggingface.transformer_weights import TransformerWeights
 from research.privacy.keys import KEY_BYTES
+from research.runs.preparation.initial_weights import check_form, without_adapters
+from research.runs.preparation.pretrained_inputs import check_tokenizer
 from research.runs.preparation.setup import RunSetup, check_trainable, tune_process
 from research.runs.storage.checkpoints import AUTO, PREFIX, Criterion
 
@@ -29,9 +41,9 @@ def setup_of_server(
     tune_process(experiment)
     examples = examples or [dict.fromkeys(SPLITS, 1)] * len(names)
     sizes = {split: [of_site[split] for of_site in examples] for split in SPLITS}
-    data = data_of_server(
-        site_specification(experiment.data), names, sizes, site_schema(experiment.data)
-    )
+    config = experiment.data
+    tokenizer = site_tokenizer(config) if isinstance(config, Texts) else None
+    data = data_of_server(site_specification(config), names, sizes, site_schema(config), tokenizer)
     return RunSetup(experiment, experiment.mesh.build(jax.devices()[:1]), data)
 
 
@@ -59,6 +71,9 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
     setup = setup_of_server(with_any_schema(experiment), names)
     training = setup.training
     assert isinstance(training, FederatedTraining)
+    if (base := experiment.run.initialize_from) is not None:
+        check_tokenizer(base, setup.data)
+        _check_base(base, training.functions.single)
     with jax.set_mesh(setup.mesh):
         check_trainable(training)
         results_of_site(training)
@@ -72,6 +87,13 @@ def rehearse(experiment: Experiment, names: tuple[str, ...]) -> FederatedTrainin
                     f"{last}, or --algorithm.noise-multiplier None"
                 )
     return training
+
+
+def _check_base(place: str, learner: Learner) -> None:
+    """Raises UserError if the weights at `place` are of another model. It reads no matrix."""
+    weights = TransformerWeights(find_model(place))
+    for part in (learner.frozen.abstract, without_adapters(learner.shards)):
+        check_form(place, weights, learner, part, is_part=True)
 
 
 def _check_criterion(training: FederatedTraining, setting: str) -> None:
@@ -108,5 +130,7 @@ def with_noise(experiment: Experiment, resolved: Any) -> Experiment:
 
 def without_start(experiment: Experiment) -> Experiment:
     """Returns the experiment without the place of its initial weights, which only the coordinator
-    can read."""
+    can read. That of a base stays."""
+    if has_base(experiment):
+        return experiment
     return replace(experiment, run=replace(experiment.run, initialize_from=None))

@@ -179,7 +179,7 @@ def initial_weights(experiment: Experiment, learner: Any, weights: Weights | Non
     state = learner.abstract_state
     if is_hugging_face(place):
         _report(*_hugging_face_paths(experiment, learner))
-        trained = _without_adapters(state.parameters)
+        trained = without_adapters(state.parameters)
         return _from_hugging_face(experiment, learner, trained) if trained else None
     fit = Fit(experiment, learner, weights or weights_in_files(experiment))
     _report(fit.loaded, fit.left_out, fit.new)
@@ -248,10 +248,10 @@ def _classifier_weights(place: str, model: ClassifierConfig, learner: Any, abstr
     return jax.tree.map_with_path(placed, abstract)
 
 
-def _without_adapters(tree: dict[Any, Any]) -> dict[Any, Any]:
+def without_adapters(tree: dict[Any, Any]) -> dict[Any, Any]:
     """Returns parameters without the matrices of LoRA, and without empty dicts."""
     nodes = {
-        key: _without_adapters(node) if isinstance(node, dict) else node
+        key: without_adapters(node) if isinstance(node, dict) else node
         for key, node in tree.items()
         if key not in ADAPTER_MATRICES
     }
@@ -268,7 +268,7 @@ def pretrained_weights(
     """
     weights = TransformerWeights(huggingface.find_model(place))
     learner: Any = getattr(functions, "single", functions)
-    _check_form(place, weights, learner, abstract, is_part)
+    check_form(place, weights, learner, abstract, is_part)
     orders = getattr(learner, "orders", {})
 
     def placed(path: Any, like: jax.ShapeDtypeStruct) -> jax.Array:
@@ -318,7 +318,7 @@ def _aligned_zeros(shape: list[int], dtype: np.dtype) -> np.ndarray:
     return memory[-memory.ctypes.data % 64 :][:size].view(dtype).reshape(shape)
 
 
-def _check_form(
+def check_form(
     place: str, weights: TransformerWeights, learner: Any, abstract: Any, is_part: bool
 ) -> None:
     """Raises UserError if the parameters in the files differ from those of `abstract`."""

@@ -70,7 +70,7 @@ def prepare(
     """
     experiment.check()
     _check_pairs(experiment)
-    experiment = _without_separator(with_absolute_paths(experiment))
+    experiment = without_separator(with_absolute_paths(experiment))
     experiment = with_data_for_model(with_known_base(experiment))
     experiment = replace(experiment, data=without_small_files(experiment.data))
     tune_process(experiment)
@@ -133,7 +133,7 @@ def without_small_files(data: DataConfig) -> DataConfig:
     return data.with_template_text() if isinstance(data, ChatConfig) else without_schema_file(data)
 
 
-def _without_separator(experiment: Experiment) -> Experiment:
+def without_separator(experiment: Experiment) -> Experiment:
     """Removes a separator from a model for conversations. It could hide a question from its
     answer, since many templates begin every turn with the same token."""
     model = experiment.model

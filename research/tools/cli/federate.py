@@ -6,12 +6,17 @@ Its commands prepare and run a federation, manage keys and members, and show wha
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from research.base.configuration import PositiveInt, nearest
+from research.base.paths import expand_home
 from research.errors import UserError
+from research.tools.cli.commands import add_cpu_devices
 from research.tools.cli.launch import SECONDS
 from research.tools.cli.options import Parser, number, override, path
+
+if TYPE_CHECKING:
+    from research.deployment.federation.folders import FederationFolder
 
 WORDS = {
     "prepare": "CONFIG --sites NAME ... --to FOLDER",
@@ -33,6 +38,8 @@ WORDS = {
 """The commands after `research federate`, with their arguments."""
 
 PORT = 7443
+SITE_AXES = ("data", "fsdp", "expert", "context", "tensor")
+"""Axes of a site's mesh. They leave the names and shapes of the parameters as they are."""
 
 
 def federate(command: str, parser: Parser, rest: list[str]) -> int:
@@ -107,6 +114,8 @@ def _prepare(parser: Parser, rest: list[str]) -> int:
     print(f"server      research federate server {server}")
     for site in sites:
         print_next_step(site, [each for each in requests if each.name == site.name])
+    if getattr(experiment.data, "tokenizer", "byte") != "byte":
+        print("Each site adds --base MODEL: the pretrained model's name, or its own copy of it.")
     print("Send each folder only to its owner, in a way that nobody else can read: it has a key.")
     print(f"Keep {options.to / 'authority'} away from the server: its key adds and revokes sites.")
     if has_public_seed(experiment):
@@ -206,6 +215,7 @@ def _server(parser: Parser, rest: list[str]) -> int:
     )
     parser.add_argument("--stay", action="store_true", help="wait for later experiments")
     parser.add_argument("--experiment", metavar="NAME", help="run only this one (all open ones)")
+    _add_base(parser)
     options = parser.parse_args(rest)
     from research.hosts.group import processes
 
@@ -215,8 +225,10 @@ def _server(parser: Parser, rest: list[str]) -> int:
 
     if options.listen is not None:
         check_address(options.listen, "--listen")
+    folder = FederationFolder.read(options.folder, True)
+    _keep_bases(folder, options.base)
     serve(
-        FederationFolder.read(options.folder, True),
+        folder,
         options.listen,
         options.round_seconds,
         options.absent_seconds,
@@ -234,7 +246,7 @@ def _join(parser: Parser, rest: list[str]) -> int:
         type=path,
         required=True,
         metavar="FILE",
-        help="your table, or your folder of images, which stays here",
+        help="your table, texts or conversations, or your folder of images, which stay here",
     )
     parser.add_argument(
         "--trainer",
@@ -250,16 +262,25 @@ def _join(parser: Parser, rest: list[str]) -> int:
         default=3600.0,
         help="time for which to look for a server that does not answer (seconds; 3600)",
     )
+    _add_base(parser)
+    add_cpu_devices(parser)
+    for axis in SITE_AXES:
+        parser.add_argument(f"--mesh.{axis}", type=int, metavar="N", help="devices of this site")
     options = parser.parse_args(rest)
     from research.hosts.group import processes
 
-    processes.initialize(None)
+    processes.initialize(options.cpu_devices)
     from research.deployment.federation.at_site.join import join, stay
     from research.deployment.federation.folders import FederationFolder
+    from research.parallel.spmd.mesh import MeshConfig
 
     folder = FederationFolder.read(options.folder, False).at(options.address)
+    _keep_bases(folder, options.base)
+    sizes = {axis: vars(options)[f"mesh.{axis}"] for axis in SITE_AXES}
+    given = {axis: size for axis, size in sizes.items() if size is not None}
+    mesh = MeshConfig(**given) if given else None
     take_part = stay if options.stay else join
-    take_part(folder, options.data, options.give_up_seconds, options.trainer, options.policy)
+    take_part(folder, options.data, options.give_up_seconds, options.trainer, options.policy, mesh)
     return 0
 
 
@@ -287,6 +308,24 @@ def _verify(parser: Parser, rest: list[str]) -> int:
     folder = options.folder.parent if options.folder.name == RECEIPT else options.folder
     print_receipt(FederationFolder.read(folder, connects=False), options.policy)
     return 0
+
+
+def _add_base(parser: Parser) -> None:
+    parser.add_argument(
+        "--base",
+        nargs="+",
+        default=[],
+        metavar="MODEL",
+        help="folders, or names on the Hugging Face Hub, of the pretrained models and tokenizers "
+        "that this machine may load (those that were last given)",
+    )
+
+
+def _keep_bases(folder: "FederationFolder", places: Sequence[str]) -> None:
+    from research.deployment.federation.base_model import write_bases
+
+    if places:
+        write_bases(folder.path, [expand_home(place.removeprefix("hf:")) for place in places])
 
 
 def add_days(parser: Parser) -> None:

@@ -43,7 +43,7 @@ class Federation:
     def folder(self, name):
         return FederationFolder.read(self.places[name])
 
-    def start(self, name, before=lambda question: None, trainer=None):
+    def start(self, name, before=lambda question: None, trainer=None, mesh=None):
         """Starts a site, which calls `before` with each question."""
         asked = self.asked[name]
 
@@ -53,7 +53,7 @@ class Federation:
                 before(question)
                 return super().answer(question)
 
-        site = Watched(self.folder(name), self.files[name], trainer)
+        site = Watched(self.folder(name), self.files[name], trainer, mesh=mesh)
 
         def work():
             try:
@@ -64,8 +64,8 @@ class Federation:
         self.threads[name] = threading.Thread(target=work, daemon=True)
         self.threads[name].start()
 
-    def serve(self, absent_seconds=0.5):
-        serve(self.folder("server"), None, 30, absent_seconds)
+    def serve(self, absent_seconds=0.5, round_seconds=30):
+        serve(self.folder("server"), None, round_seconds, absent_seconds)
 
     def wait(self, *names):
         for name in names or self.threads:

@@ -289,7 +289,7 @@ def _only_evaluate(
     training = DeployedTraining(setup.training, sites, run.path, round_seconds)
     training.gets_losses = False
     with jax.set_mesh(setup.mesh):
-        state = started(training.functions, folder.path)
+        state = started(training.functions, folder.path, experiment)
     _evaluate(training, run, state, folder.sites, site_targets(experiment.data))
     _finish(folder, experiment, state, None)
 
@@ -309,7 +309,11 @@ def _write_model(folder: FederationFolder, state: Any) -> None:
 
 
 def _evaluate(
-    training: DeployedTraining, run: RunFolder, state: Any, names: Sequence[str], kind: Targets
+    training: DeployedTraining,
+    run: RunFolder,
+    state: Any,
+    names: Sequence[str],
+    kind: Targets | None,
 ) -> None:
     """Lets all sites evaluate a model on their test examples, and prints the results."""
     step, training.empty_scores = int(state.step), empty_score_sums(kind)
@@ -331,7 +335,7 @@ def _evaluate(
     if metrics:
         log(f"step {step}, test split of {among(evaluated)}: {metrics_text(metrics)}")
     result = {"step": step, "split": "test", **counted(evaluated), **metrics, **final}
-    if shared:
+    if shared and kind is not None:
         scores = scores_of_sums(kind, jax.tree.map(lambda *each: sum(each), *shared.values()))
         result = scores | result | {"scored": counted(shared)}
         lines += [f"scores of {result['scored']['examples']:,} examples at {among(shared)}:"]

@@ -7,10 +7,14 @@ simulation, so that the result has the same bits.
 
 Every answer is checked before it is added. An update waits in its file until it is added. So a mean
 needs the memory of one update and of the sum, for any number of sites.
+
+A site gets frozen parameters until it has answered once, and sends none. Sites of earlier releases
+get and send them in every round, and so do all that share a secure sum with one.
 """
 
+from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +50,7 @@ from research.deployment.federation.secure_sums import SecureServer, from_intege
 from research.deployment.federation.server_setup import results_of_site
 from research.errors import RunError
 from research.hosts.group.log import log
+from research.optimizers.groups import name_of
 from research.parallel.spmd.compilation import compiler_options
 from research.privacy.noise import KEY
 
@@ -194,6 +199,8 @@ class DeployedTraining(FederatedTraining):
         self._sites, self._folder, self._round_seconds = sites, folder, round_seconds
         self._secure, self._secure_stage = secure, secure_stage(simulated.algorithm)
         self._rounds: Rounds | None = None
+        self._sent = self.functions.round.sent
+        self._omitting: set[int] = set()  # sites whose updates of this round lack frozen arrays
         self.empty_scores: dict[str, np.ndarray] = {}
         """The `score_sums` of no example, with the shapes that sites may send ({}: none count)."""
         self.evaluated: dict[int, dict[str, np.ndarray]] = {}
@@ -233,7 +240,13 @@ class DeployedTraining(FederatedTraining):
             sent_results(self.algorithm, results),
         )
         options = compiler_options(self.deterministic)
-        self._run_server = self.functions.jit(
+        # The server calls no model, and a program of the model would load the weights of its base.
+        jit = (
+            jax.jit
+            if jax.tree.leaves(self.functions.single.frozen.abstract)
+            else self.functions.jit
+        )
+        self._run_server = jit(
             self.functions.run_server, donate_argnums=0, compiler_options=options
         )
         return self._step
@@ -264,21 +277,46 @@ class DeployedTraining(FederatedTraining):
             metadata["release"] = list(self.account.event)
         # With Poisson sampling, a round has room for more clients.
         questions = self._questions("train", metadata, state, clients[clients != EMPTY])
-        read = partial(read_update, self._results)
-        return self._sites.ask(questions, read, needed, self._round_seconds)
+        self._omitting = set(filter(self._keeps_frozen, questions))
+        if self._secure_stage is not None and len(self._omitting) < len(questions):
+            self._omitting = set()  # the terms of a secure sum have one length
+        for site in self._omitting:
+            questions[site].metadata["only_trained"] = True
+        return self._sites.ask(questions, self._read_update, needed, self._round_seconds)
+
+    def _keeps_frozen(self, site: int) -> bool:
+        return bool(self._sent.frozen) and self._sites.keeps_frozen.get(site, False)
+
+    def _read_update(self, site: int, answer: SiteMessage) -> SiteMessage:
+        """Is `read_update`, with zeros for the frozen arrays that the site was told to omit."""
+        if site not in self._omitting:
+            return read_update(self._results, site, answer)
+        read_update(self._sent.take(self._results), site, answer)
+        self._sites.has_frozen.add(site)
+        zeros = {
+            name_of(path): np.broadcast_to(np.zeros((), like.dtype), like.shape)
+            for path, like in jax.tree.leaves_with_path(self._results)
+            if not self._sent.has(path)
+        }
+        return answer._replace(arrays=ChainMap(zeros, answer.arrays))  # type: ignore[arg-type]
 
     def _questions(
         self, kind: str, metadata: dict[str, Any], state: State, sites: np.ndarray
     ) -> dict[int, SiteMessage]:
         """Returns a question to each site. The model is in a file, where slow sites can keep it."""
         rounds = self._rounds or Rounds(self._folder, self.setup.steps)
-        arrays = store(to_arrays(sent_to_sites(self.functions, state)), self._folder)
+        whole = sent_to_sites(self.functions, state)
+
+        @cache
+        def arrays(only_trained: bool) -> Mapping[str, np.ndarray]:
+            return store(to_arrays(self._sent.take(whole) if only_trained else whole), self._folder)
+
         metadata = metadata | {"largest": int(self.batches.clients.sizes.max())}
         return {
             site: SiteMessage(
                 kind,
                 metadata | {"state": rounds.last(site), "oldest": rounds.oldest_needed(site)},
-                arrays,
+                arrays(self._keeps_frozen(site) and site in self._sites.has_frozen),
             )
             for site in map(int, sites)
         }
@@ -367,13 +405,18 @@ class DeployedTraining(FederatedTraining):
         groups = np.asarray(assign_groups(context, stage.groups))
         totals: dict[int, np.ndarray] = {}
         summed: dict[int, SiteMessage] = {}
+        leaves = jax.tree.leaves_with_path(self._update)
+        is_sent = [self._sent.has(path) or not self._omitting for path, _ in leaves]
+        is_in_sum = np.repeat(is_sent, [leaf.size for _, leaf in leaves])
         for group in range(stage.groups):
             members = [site for site in map(int, clients[groups == group]) if site in answers]
             total, survivors = secure.add_up(
-                step, members, self._size, stage.minimum, stage.colluding
+                step, members, int(is_in_sum.sum()), stage.minimum, stage.colluding
             )
             if survivors:
-                totals[clients.tolist().index(survivors[0])] = total
+                row = clients.tolist().index(survivors[0])
+                totals[row] = np.zeros(self._size, np.uint32)
+                totals[row][is_in_sum] = total
             summed |= {site: answers[site] for site in survivors}
         return totals, summed
 

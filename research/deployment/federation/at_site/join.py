@@ -18,7 +18,7 @@ import numpy as np
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base.user_code.modules import find
-from research.data.federated.one_site import read_site
+from research.data.federated.one_site import Texts, read_site
 from research.deployment.federation.at_server.admit_or_refuse import OTHER_EXPERIMENT, introduction
 from research.deployment.federation.at_server.training import ANSWERED, SCORES
 from research.deployment.federation.at_site.ledger import (
@@ -43,8 +43,13 @@ from research.deployment.federation.at_site.policy import (
     violations_of_schema,
 )
 from research.deployment.federation.at_site.site_data import SiteData
-from research.deployment.federation.at_site.site_model import PrivateSiteModel, SiteModel
+from research.deployment.federation.at_site.site_model import (
+    PrivateSiteModel,
+    SiteModel,
+    default_mesh,
+)
 from research.deployment.federation.at_site.trainer import Trainer, TrainerModel, check_trainer
+from research.deployment.federation.base_model import with_own_base
 from research.deployment.federation.connection import take_part
 from research.deployment.federation.deployable import MODEL, PERSONAL, federated
 from research.deployment.federation.final_model import (
@@ -70,8 +75,10 @@ from research.deployment.federation.receipt import (
 from research.deployment.federation.secure_sums import Declined, SecureSite, secure_stage, text_of
 from research.deployment.federation.submissions import FIRST, SUBMISSION, store
 from research.errors import RunError, UserError, in_one_line
+from research.experiment import MeshConfig
 from research.hosts.group.log import errors_as_warnings, log
 from research.learner.evaluation.totals import means
+from research.parallel.spmd.mesh import describe
 from research.privacy.accounting import does_not_hold
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
 from research.runs.preparation.setup import tune_process
@@ -88,11 +95,13 @@ def join(
     give_up_seconds: float,
     trainer: str | None = None,
     policy: Path | None = None,
+    mesh: MeshConfig | None = None,
 ) -> None:
     """Takes part in a federation with the examples in the file `data`, until the run is over.
 
     `trainer` is the place of the owner's own function for the local steps, `FILE.py:NAME`.
     `policy` is the file with the owner's demands (None: `policy.toml` in the folder, if it exists).
+    `mesh` divides the site's devices (None: see `default_mesh`).
     Raises UserError if the examples, the trainer or the demands do not fit the experiment.
     """
     if _has_model(folder):
@@ -120,7 +129,7 @@ def join(
         if trainer is not None and not callable(own_steps):
             raise UserError(f"--trainer {trainer} is no function: write FILE.py:FUNCTION")
         with _failing_alone(folder):
-            site = Site(folder, data, own_steps)
+            site = Site(folder, data, own_steps, mesh=mesh)
         site.take_part(give_up_seconds)
 
 
@@ -147,6 +156,7 @@ def stay(
     give_up_seconds: float,
     trainer: str | None = None,
     policy: Path | None = None,
+    mesh: MeshConfig | None = None,
 ) -> None:
     """Takes part in every experiment of the server that this site accepts, as `join` does.
 
@@ -166,7 +176,7 @@ def stay(
         if accepted is not None:
             log(f"the experiment {accepted.name} begins, in {accepted.path}")
             try:
-                join(accepted, data, give_up_seconds, trainer, policy)
+                join(accepted, data, give_up_seconds, trainer, policy, mesh)
             except Refusal as refusal:  # by its owner meanwhile, or for what only its data show
                 if accepted.submission is None:
                     raise
@@ -283,6 +293,7 @@ class Site:
         data: Path,
         trainer: Trainer | None = None,
         policy: Policy | None = None,
+        mesh: MeshConfig | None = None,
     ):
         self._folder, self._trainer = folder, trainer
         self._read_policy = lambda: policy or Policy.read(folder.path, folder.policy)
@@ -291,6 +302,10 @@ class Site:
         self._policy.check_members(folder)
         self._experiment = saved_experiment(folder.run)
         self._policy.check_terms(folder, self._experiment)
+        try:
+            self._experiment = with_own_base(self._experiment, folder.path)
+        except UserError as error:
+            raise Refusal(str(error), "it has another base or tokenizer") from None
         self._total = self._policy.total(folder)
         self._agreement = Agreement(self._experiment, len(folder.sites), not folder.evaluates)
         if trainer is not None:
@@ -307,6 +322,11 @@ class Site:
             algorithm.check_delta(self.examples["train"])
             self._ledger = ledger_of(folder.path, self._experiment)
         tune_process(self._experiment)
+        self._mesh = mesh or default_mesh(self._experiment)
+        if (devices := self._mesh.build()).size > 1:
+            log(f"this site trains on the mesh {describe(devices)}")
+            if self._data.has_schema:  # a mistake shows before the server waits for this site
+                self._new_model(self.examples["train"]).check_mesh()
 
     @property
     def examples(self) -> dict[str, int]:
@@ -552,22 +572,30 @@ class Site:
 
     def _model_for(self, question: SiteMessage) -> SiteModel:
         largest = int(question.metadata["largest"])
+        data = self._experiment.data
+        has_batches = federated(self._experiment).local_work(data.batch).batch_size is not None
+        if isinstance(data, Texts) and has_batches:
+            # Other sites only add padding, and several devices would compute each padded step.
+            largest = self.examples["train"]
         if self._model is None or self._model.largest != largest:
-            folder, names = self._folder, self._folder.sites
-            write_schema(folder, self._data.dataset)
-            model = SiteModel if self._trainer is None else partial(TrainerModel, self._trainer)
-            if self._ledger is not None:
-                model = PrivateSiteModel
-            self._model = model(
-                self._data.experiment,
-                self._data.dataset,
-                names,
-                names.index(folder.owner),
-                largest,
-                folder.path / "states",
-                self._secure.keep,
-            )
+            write_schema(self._folder, self._data.dataset)
+            self._model = self._new_model(largest)
         return self._model
+
+    def _new_model(self, largest: int) -> SiteModel:
+        folder = self._folder
+        model = SiteModel if self._trainer is None else partial(TrainerModel, self._trainer)
+        if self._ledger is not None:
+            model = PrivateSiteModel
+        return model(
+            replace(self._data.experiment, mesh=self._mesh),
+            self._data.dataset,
+            folder.sites,
+            folder.sites.index(folder.owner),
+            largest,
+            folder.path / "states",
+            self._secure.keep,
+        )
 
     def _record(self, message: SiteMessage, what: str, **spent: float) -> bytes:
         return record(self._folder.path, message, what, b"", **spent)

@@ -18,6 +18,7 @@ from typing import Any
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base import formats
+from research.data.federated.one_site import Texts
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema
 from research.deployment.federation.members import fingerprint
@@ -148,7 +149,10 @@ def ledger_of(path: Path, experiment: Experiment) -> SiteLedger:
 
 def unit_of(experiment: Experiment) -> str:
     """Returns the unit of privacy of sites that add the noise themselves."""
-    return "person" if getattr(experiment.data, "person", "") else "example"
+    data = experiment.data
+    if isinstance(data, Texts) and data.unit is not None:
+        return f"block of {data.context + 1} characters" if data.unit == "block" else data.unit
+    return "person" if getattr(data, "person", "") else "example"
 
 
 SPENT, SHARED = "spent.json", "shared_ledger.json"

@@ -22,14 +22,16 @@ from pathlib import Path
 from typing import Any
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
-from research.base.configuration import IMPORT, nearest
+from research.base.configuration import IMPORT, Json, nearest
+from research.base.paths import is_address
 from research.base.user_code.source import read_source
-from research.data.federated.one_site import site_schema
+from research.data.federated.one_site import Texts, site_schema
 from research.data.schema import Schema
 from research.data.schema.encoding import target_columns
 from research.data.schema.stated import stated_schema, takes_schema
 from research.data.tables.config import TableFile
 from research.deployment.federation.at_site.ledger import TotalLedger, unit_of
+from research.deployment.federation.base_model import Pin, pins_in
 from research.deployment.federation.deployable import federated
 from research.deployment.federation.first_round import has_first_round
 from research.deployment.federation.folders import FederationFolder
@@ -192,6 +194,8 @@ class Policy:
     """Whether a later experiment that keeps all demands needs no approval of the owner."""
     ledger: str | None = None
     """File with the privacy spent, which the site shares with other federations on its data."""
+    approved_models: list[str] | None = None
+    """Digests of the bases and tokenizers that it may load (None: those given with `--base`)."""
 
     @classmethod
     def read(cls, folder: Path, path: Path | None = None) -> "Policy":
@@ -225,7 +229,9 @@ class Policy:
         return f"{'warning: ' * path.exists()}this site demands nothing, because {path} {reason}"
 
     def check_code(self, folder: FederationFolder) -> None:
-        """Raises UserError if the folder has code that is not approved. It runs none."""
+        """Raises UserError if the folder has code or a model that is not approved. It runs none."""
+        if folder.owner != SERVER:
+            self._check_models(folder.run.read("config"))
         if folder.submission is not None:
             if folder.owner != SERVER and not decision(folder) and not self._knows_code(folder):
                 raise _needs_approval(folder, "has new code")
@@ -238,6 +244,19 @@ class Policy:
                     f"{folder.path / name} would run, and its SHA-256 {digest} is not in "
                     "approved_code",
                     "read the file, and add its digest if you trust it",
+                )
+
+    def _check_models(self, config: Json) -> None:
+        """Checks the JSON, because building an experiment from it can already download a model."""
+        for place in _foreign_places(config):
+            raise _refused(f"the experiment would open {place!a:.200}, which is not its --base")
+        if self.approved_models is None:
+            return
+        for part, pin in pins_in(config).items():
+            if pin.digest not in map(str.lower, self.approved_models):
+                raise _refused(
+                    f"the digest {pin.digest} of the {part} is not in approved_models",
+                    "add it if you trust these files",
                 )
 
     def _knows_code(self, folder: FederationFolder) -> bool:
@@ -268,6 +287,8 @@ class Policy:
             self.check_total(self.total(folder), experiment, own)
         if not decision(folder) and (names := _new_columns(folder, experiment)):
             raise _needs_approval(folder, f"reads the new columns {names!r:.200}")
+        if not decision(folder) and isinstance(experiment.data, Texts) and _reads_anew(folder):
+            raise _needs_approval(folder, "reads the files as another kind of text")
 
     def total(self, folder: FederationFolder) -> TotalLedger:
         """Returns the ledger of all experiments of a site."""
@@ -395,6 +416,34 @@ def _new_columns(folder: FederationFolder, experiment: Experiment) -> list[str]:
     return [*new, f"--data.person {config.person or None}"] if is_other_person else new
 
 
+def _reads_anew(folder: FederationFolder) -> bool:
+    """Returns whether no approved experiment has the same kind of data and unit of privacy. As a
+    text, a table would show all its columns."""
+
+    def reading(experiment: FederationFolder) -> list[object]:
+        data = experiment.run.read("config")["data"]
+        return [data.get(name) for name in ("type", "person", "unit")]
+
+    approved = filter(decision, folder.experiments().values())
+    return reading(folder) not in map(reading, approved)
+
+
+def _foreign_places(config: Json) -> Iterator[object]:
+    """Yields the models and files that an experiment names without a digest. `prepare` writes
+    none. A user's class of data is code, which the policy approves with its settings."""
+    data = {} if ":" in str(config["data"].get("type")) else config["data"]
+    if config["model"].get("type") == "HuggingFace":
+        yield config["model"].get("place")
+    start = config["run"].get("initialize_from")
+    if start is not None and not (Pin.read(start) and "tokenizer" in config["data"]):
+        yield start
+    if data.get("tokenizer") not in (None, "byte") and not Pin.read(data["tokenizer"]):
+        yield data["tokenizer"]
+    if data.get("template") is not None:
+        yield data["template"]
+    yield from filter(is_address, (data.get("path"), data.get("schema")))
+
+
 def has_fixed_test_split(folder: FederationFolder) -> bool:
     """Returns whether an experiment holds out the same records as the earliest one to which the
     owner has agreed. Nearly every setting of the data can move records, so all are compared."""
@@ -431,7 +480,8 @@ def code_in(folder: FederationFolder) -> dict[str, str]:
 
 
 def named_code(folder: FederationFolder) -> list[str]:
-    """Returns the classes and functions that the experiment imports by their names."""
+    """Returns the classes and functions that the experiment imports by their names, and a chat
+    template of the coordinator, which is a program too."""
 
     def names(value: Any) -> Iterator[str]:
         if isinstance(value, dict):
@@ -439,6 +489,8 @@ def named_code(folder: FederationFolder) -> list[str]:
                 yield str(value[IMPORT])
             if ":" in str(value.get("type", "")):
                 yield str(value["type"])
+            if template := value.get("template_text"):
+                yield f"chat template {hashlib.sha256(ascii(template).encode()).hexdigest()}"
             value = list(value.values())
         for part in value if isinstance(value, list) else ():
             yield from names(part)
@@ -447,12 +499,15 @@ def named_code(folder: FederationFolder) -> list[str]:
 
 
 def describe_code(folder: FederationFolder) -> list[str]:
-    """Returns lines that say which code the experiment in a folder runs."""
+    """Returns lines that say which code the experiment in a folder runs, and what it loads."""
+    pins = pins_in(folder.run.read("config"))
+    loaded = [f"its {part} has the digest {' '.join(pin)}".strip() for part, pin in pins.items()]
     if not (files := code_in(folder)):
-        return ["the experiment runs only the code of this package"]
+        return ["the experiment runs only the code of this package", *loaded]
     return [
         f"the experiment runs code from outside of this package: {ascii(named_code(folder))[1:-1]}",
         *(f"  {digest}  {ascii(name)[1:-1]}" for name, digest in files.items()),
+        *loaded,
     ]
 
 

@@ -29,20 +29,50 @@ from research.algorithms.federated.engine.round import ClientResults, FederatedS
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.data import Dataset
-from research.data.federated.one_site import data_of_site
+from research.data.federated.one_site import Texts, data_of_site
 from research.deployment.federation.at_server.rounds import NEVER
 from research.deployment.federation.at_server.training import sent_results, sent_to_sites
 from research.deployment.federation.deployable import federated, started
-from research.deployment.federation.messages import SiteMessage, decode, encode, to_arrays, to_tree
+from research.deployment.federation.messages import (
+    SiteMessage,
+    decode,
+    encode,
+    read_file,
+    to_arrays,
+    to_tree,
+)
 from research.deployment.federation.secure_sums import secure_stage, to_integers
-from research.experiment import Experiment
+from research.deployment.federation.server_setup import results_of_site
+from research.errors import UserError
+from research.experiment import Experiment, MeshConfig
+from research.hosts.group.log import warn
 from research.hosts.system.private_folders import write_private
 from research.learner import Batch
 from research.learner.stack import replica_at
 from research.parallel.spmd.compilation import compiler_options
 from research.privacy.keys import KEY_BYTES, NOISE, SimulatedKeys
+from research.runs.preparation.kernels import choose_kernels
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import TrainedModel
+
+FROZEN = "frozen.safetensors"
+"""File with the last whole model of the server, if later ones lack their frozen parameters."""
+
+
+def default_mesh(experiment: Experiment) -> MeshConfig:
+    """Returns data parallelism for a language model. Other models use one device, on which they
+    have the bits of a simulation."""
+    if not isinstance(experiment.data, Texts):
+        return MeshConfig(data=1)
+    rows = experiment.data.batch // getattr(experiment.optimizer, "microbatches", 1)
+    devices = jax.device_count()
+    used = max(count for count in range(1, devices + 1) if rows % count == 0)
+    if used < devices:
+        warn(
+            f"batches of {rows} sequences use only {used} of this site's {devices} devices: split "
+            "the model too, with --mesh.tensor"
+        )
+    return MeshConfig(data=used)
 
 
 def _of_one_site(algorithm: FederatedAlgorithm) -> FederatedAlgorithm:
@@ -93,23 +123,31 @@ class SiteModel:
         """`data` are the examples of the site with this `number` among `names`, and `largest` is
         the largest number of training examples of a site. `states` is the folder for what the site
         keeps between rounds. `keep_for_sum(step, integers)` gets the update, if the algorithm has a
-        secure sum."""
+        secure sum. The mesh of `experiment` is the site's own."""
         self._keep_for_sum = keep_for_sum
         self.largest, self._number, self._states = largest, number, states
         self._secure = secure_stage(federated(experiment))
         algorithm = _of_one_site(federated(experiment))
-        self.mesh = experiment.mesh.build(jax.devices()[:1])
+        self.mesh = experiment.mesh.build()
         of_site = data_of_site(data, names, number, largest)
         setup = RunSetup(replace(experiment, algorithm=algorithm), self.mesh, of_site)
         training = setup.training
         assert isinstance(training, FederatedTraining)
         functions = SiteFunctions(algorithm, training.setup)
+        functions.single.frozen.read = training.functions.single.frozen.read  # of the base
         self._training = FederatedTraining(algorithm, training.setup, functions)
         self._functions = functions
+        setup.training = self._training
+        choose_kernels(setup)
         options = compiler_options(experiment.run.deterministic)
         self._run = functions.jit(functions.run_clients, compiler_options=options)
         with jax.set_mesh(self.mesh):
-            self._initial: FederatedState = started(functions, states.parent)
+            self._initial: FederatedState = started(functions, states.parent, experiment)
+
+    def check_mesh(self) -> None:
+        """Traces a round. Raises UserError if the mesh cannot divide its batches or the model."""
+        with jax.set_mesh(self.mesh):
+            results_of_site(self._training, self._number)
 
     def train(self, question: SiteMessage) -> dict[str, np.ndarray]:
         """Trains for one round, and returns the arrays that the server needs."""
@@ -121,6 +159,8 @@ class SiteModel:
         with jax.set_mesh(self.mesh):
             results, client_state = self._local_steps(state, info, batches)
         self._keep(step, client_state, int(question.metadata["oldest"]))
+        if question.metadata.get("only_trained"):
+            results = self._functions.round.sent.take(results)
         if self._secure is not None:
             self._keep_for_sum(step, to_integers(self._secure.codec, results.separate.updates))
         return to_arrays(sent_results(self._training.algorithm, results))
@@ -176,9 +216,8 @@ class SiteModel:
 
     def _state(self, question: SiteMessage) -> FederatedState:
         """Returns the server's state in `question`, with that of this client."""
-        like = sent_to_sites(self._functions, self._functions.abstract_state)
-        sent: FederatedState = to_tree(question.arrays, like)
-        return self._initial._replace(
+        sent = self._with_frozen(question.arrays)
+        state = self._initial._replace(
             step=sent.step,
             parameters=sent.parameters,
             buffers=sent.buffers,
@@ -187,6 +226,28 @@ class SiteModel:
             stages={**self._initial.stages, **sent.stages},
             clients=self._client_state(int(question.metadata["state"])),
         )
+        if self.mesh.size == 1:
+            return state
+        return jax.device_put(state, self._functions.shardings._replace(optimizer=()))
+
+    def _with_frozen(self, arrays: Mapping[str, np.ndarray]) -> FederatedState:
+        """Returns the server's state in `arrays`, with the frozen parameters that it last sent."""
+        like = sent_to_sites(self._functions, self._functions.abstract_state)
+        part, file = self._functions.round.sent, self._states.parent / FROZEN
+        if not part.frozen:
+            return to_tree(arrays, like)
+        if len(arrays) == len(jax.tree.leaves(like)):
+            whole = to_tree(arrays, like)
+            write_private(file, encode(SiteMessage("model", {}, arrays)))
+            return whole
+        try:
+            whole = to_tree(read_file(file).arrays, like)
+        except (OSError, ValueError):
+            raise UserError(
+                f"{file} is missing or damaged: join again after this round, or after a restart of "
+                "the server, which then sends the frozen parameters again"
+            ) from None
+        return part.fill(to_tree(arrays, part.take(like)), whole)
 
     def _client_state(self, after: int) -> Tree:
         """Returns the state of this client after a round."""
