@@ -85,7 +85,7 @@ from research.runs.storage.folder import RunFolder
 
 FILES = {"key": KEY, "certificate": "certificate.pem", "authority": "authority.pem"}
 MIN_SITES = 2
-LATER_SETTINGS = (("run", "tokens_per_parameter"),)
+LATER_SETTINGS = (("run", "tokens_per_parameter"), ("compute", "memory_gb"))
 """Settings that a site of release 3a5eaf52 would refuse. `config.json` omits them if None."""
 
 
@@ -306,7 +306,14 @@ def _write_experiment(
         if place is not None:
             with jax.set_mesh(training.setup.mesh):
                 write_start(folder.path, place, training.functions)
+    _omit_later_settings(folder)
+
+
+def _omit_later_settings(folder: RunFolder) -> None:
+    """Removes the settings without an effect that sites of the last release do not know."""
     config = folder.read("config")
+    if config["loss"] is None or config["optimizer"].get("microbatches", 1) == 1:
+        del config["loss_by_microbatch"]
     for part, name in LATER_SETTINGS:
         if config[part].get(name) is None:
             config[part].pop(name, None)
