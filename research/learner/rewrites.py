@@ -6,7 +6,7 @@ from typing import TypeVar
 import jax
 
 from research.base import Tree
-from research.hosts.group.log import errors_as_warnings
+from research.hosts.group.log import errors_as_warnings, warn_once
 from research.learner.objectives import totals_of
 from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, TrainState
@@ -21,15 +21,20 @@ Result = TypeVar("Result")
 def rewrite_settings(structure: Structure) -> RewriteSettings:
     """Returns the rewrites that `--compute` asks for."""
     compute = structure.compute
-    return RewriteSettings(
+    settings = RewriteSettings(
         bfloat16=bool(compute.dtype and compute.own_matmuls),
         float8=compute.dtype == "float8",
         attention=compute.fused_attention,
         experts=compute.local_experts,
         max_logits=compute.max_logits,
-        version=compute.rewrite_version,
         bfloat16_attention=compute.bfloat16_attention,
     )
+    if compute.rewrite_version == 1 and settings.has_kernels:
+        warn_once(
+            "--compute.rewrite-version 1 has no effect any more, so the model may get further "
+            "kernels, which change only its rounding: accept them with --compute.rewrite-version 2"
+        )
+    return settings
 
 
 def rewritten(forward: Callable[[], Result], structure: Structure, weights: Tree) -> Result:

@@ -187,7 +187,7 @@ def predicted(call: Callable[[Any], Any], module: nnx.Module, is_exported: bool 
         attention=compute.fused_attention and not (is_exported and platform() == "gpu"),
         experts=compute.local_experts and not is_exported,
         max_logits=None,
-        version=1 if is_exported and platform() == "tpu" else compute.rewrite_version,
+        is_portable=is_exported,
         bfloat16_attention=compute.bfloat16_attention,
     )
     rewrites = rewrites_for(settings, notes=[])

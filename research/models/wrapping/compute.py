@@ -30,13 +30,13 @@ from research.models.wrapping.batch_invariance import intercepting
 from research.models.wrapping.effects import layers_of, place_of_rounded_positions
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.layer_stacks.remat import Level
-from research.parallel.rewrites.order import MAX_LOGITS, NEWEST_VERSION
+from research.parallel.rewrites.order import MAX_LOGITS
 from research.parallel.rewrites.precision import pinned, widened
 from research.parallel.spmd.layout import path_text
 
 DEFAULT_SHARE = 0.75
 """Share of the layers with matrices from which a stated float32 is the model's default."""
-KNOWN_VERSION = Range(f"from 1 to {NEWEST_VERSION}", lambda version: 1 <= version <= NEWEST_VERSION)
+KNOWN_VERSION = Range("from 1 to 2", lambda version: 1 <= version <= 2)
 
 
 @dataclass(frozen=True)
@@ -88,11 +88,10 @@ class ComputeConfig:
     its queries and keys."""
 
     rewrite_version: Annotated[int, KNOWN_VERSION] = field(
-        default=NEWEST_VERSION, kw_only=True, metadata={IF_ABSENT: 1}
+        default=2, kw_only=True, metadata={IF_ABSENT: 1}
     )
-    """Version of the rewrites, with which a stored run keeps its kernels. From 2 on, kernels also
-    take attention with added masks, biases, caps, dropout or reshapes, attention on TPUs, experts
-    with a scale each, and a head whose logits are sliced."""
+    """Former version of the rewrites. It has no effect: all runs get the present kernels, which
+    change only their rounding."""
 
     max_logits: PositiveInt | None = field(
         default=MAX_LOGITS, kw_only=True, metadata={IF_ABSENT: None}
@@ -113,9 +112,7 @@ def compute_of(module: nnx.Module) -> ComputeConfig:
     """Returns the settings with which `module` was built. A `Model` chooses its own kernels."""
     compute = vars(module).get("to_nnx__compute", ComputeConfig())
     if isinstance(module, Model):
-        return replace(
-            compute, fused_attention=False, local_experts=False, max_logits=None, rewrite_version=1
-        )
+        return replace(compute, fused_attention=False, local_experts=False, max_logits=None)
     return compute
 
 

@@ -147,7 +147,7 @@ def _attend(
         queries, rows = block
         keys, values = (array[:, read].astype(key.dtype) for array in widened)
         mask = visible(rows, mask_inputs)[..., read]
-        if reach is not None and platform() == "cpu":  # stored runs have no `reach`
+        if reach is not None and platform() == "cpu":  # its rows without a key are arbitrary
             return _attention_on_cpu(queries, keys, values, mask, scale)
         return xla_attention(queries, keys, values, mask=mask, scale=scale)
 

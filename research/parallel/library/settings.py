@@ -84,7 +84,6 @@ class Settings:
             experts=self.kernels,
             max_logits=MAX_LOGITS if self.kernels else None,
             center_head=self.kernels,
-            version=None if self.kernels else 1,
             bfloat16_attention=self.bfloat16_attention,
         )
 

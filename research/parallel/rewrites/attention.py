@@ -98,9 +98,8 @@ WITHOUT_KERNEL = "without a fused kernel, because"
 class AttentionOptions(NamedTuple):
     """The settings of the rewrite, which `order.py` takes from those of a run or of `shard`."""
 
-    general_patterns: bool = True
-    """False with `--compute.rewrite-version 1`. Stored runs of that version keep their programs,
-    so each form that only later kernels take is behind it."""
+    is_portable: bool = False
+    """Whether the program has to run on other devices too, and so gets no fused kernel."""
     bfloat16_attention: bool = False
     """Whether float32 is rounded to bfloat16 for a fused kernel. See `ComputeConfig`."""
 
@@ -239,7 +238,7 @@ def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
     try:
         return _replace_by_kernel(graph, region, options)
     except NearMiss as reason:
-        if not (options.general_patterns and _has_more_tokens(first, LONGEST_WHOLE)):
+        if not _has_more_tokens(first, LONGEST_WHOLE):
             raise
         # A CPU has no fused kernel that the user could miss.
         cause = "" if platform() == "cpu" else f", {WITHOUT_KERNEL} {reason}"
@@ -251,9 +250,7 @@ def _replace_by_kernel(graph: Graph, region: Region, options: AttentionOptions) 
     """Replaces an attention by a kernel, and returns the text of its note. Raises NearMiss."""
     softmax = match_softmax(graph, region.equations[0])
     attention = identify_operands(softmax)
-    masking = read_terms(graph, attention, softmax.weights.terms, options.general_patterns)
-    if not options.general_patterns:
-        masking = _of_basic_pattern(softmax, masking)
+    masking = read_terms(graph, attention, softmax.weights.terms)
     match = _Match(
         attention,
         softmax,
@@ -301,23 +298,6 @@ class _Match(NamedTuple):
         return self.softmax.weights.scale if self.masking.is_added else 0
 
 
-def _of_basic_pattern(softmax: Softmax, masking: Masking) -> Masking:
-    """Returns the `masking` of a run without `general_patterns`, or raises NearMiss.
-
-    Such a run has a kernel for one mask at most. An added one must be a pure band. A mask that
-    needs an array gets no band besides.
-    """
-    terms = softmax.weights.terms
-    is_causal = masking.band.is_causal and not masking.masks
-    adds_no_band = any(term.fill is None for term in terms) and not is_causal
-    between = {equation.primitive.name for equation in softmax.equations[1:-1]}
-    # Version 1 follows none of these between the matmuls. The `dot_general` is a mask of heads.
-    general_steps = between & {"copy", "dot_general", "reshape"}
-    if len(terms) > 1 or adds_no_band or softmax.weights.is_masked_again or general_steps:
-        raise NearMiss("its form needs --compute.rewrite-version 2")
-    return masking._replace(band=Band()) if masking.masks else masking
-
-
 def _copies_of_heads(graph: Graph, attention: Attention) -> int:
     """Returns how many neighboring heads are copies of one, in both the keys and the values."""
     counts = [
@@ -340,7 +320,7 @@ def _dtype(graph: Graph, attention: Attention, options: AttentionOptions) -> jnp
     is_lossless = shape_of(attention.value.array).dtype == jnp.bfloat16 and all(
         _was_bfloat16(graph, operand) for operand in operands
     )
-    rounds = options.bfloat16_attention or (is_lossless and options.general_patterns)
+    rounds = options.bfloat16_attention or is_lossless
     return jnp.dtype(jnp.bfloat16) if rounds else dtype
 
 
@@ -384,7 +364,7 @@ def _choose_kernel(
     is_long = min(num_queries, num_keys) > LONGEST_WHOLE
     # Blocks stand in for a refused kernel, exchange tokens for heads, or save the memory of scores.
     blocks_are_useful = obstacle is not None or by_heads or is_long
-    blocks = _blockwise_kernel(match, by_heads, is_long, options) if blocks_are_useful else None
+    blocks = _blockwise_kernel(match, by_heads, is_long) if blocks_are_useful else None
     if blocks is None:
         raise NearMiss(obstacle or misfit)
     return blocks, obstacle
@@ -406,24 +386,22 @@ def _obstacle(library: Library, match: _Match) -> str | None:
     return None if reason is None else f"{library} {reason}"
 
 
-def _blockwise_kernel(
-    match: _Match, by_heads: bool, is_long: bool, options: AttentionOptions
-) -> Kernel | None:
+def _blockwise_kernel(match: _Match, by_heads: bool, is_long: bool) -> Kernel | None:
     """Returns the kernel "blocks" for an attention, or None if the user's equations are better."""
     masking = match.masking
     if masking.bias is not None:  # the kernel takes none
         return None
     num_queries = match.attention.sizes[match.attention.queries]
     # A span is a loop over blocks that read the same keys. With only one, no key is left out.
-    skips_keys = options.general_patterns and masking.band.is_causal and num_spans(num_queries) > 1
+    skips_keys = masking.band.is_causal and num_spans(num_queries) > 1
     scale = match.softmax.weights.scale
     kernel = Kernel("blocks", scale, masking.band, by_heads, skips_keys)
     if not masking.masks:
         return kernel
 
     # A whole mask grows with the square of the length, so each block computes its rows of a long
-    # one. Runs of version 1 and sequences that `context` splits get the whole mask all the same.
-    reads_whole_mask = not (options.general_patterns and is_long) or is_split("sequence")
+    # one. Sequences that `context` splits get the whole mask all the same.
+    reads_whole_mask = not is_long or is_split("sequence")
     if reads_whole_mask:
         return Kernel("blocks", scale, Band(), by_heads)  # the mask includes the band
     # The user's equations in blocks need no whole mask either, so the kernel gains only by skipping
@@ -437,9 +415,9 @@ def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptio
     masking = match.masking
     lengths = attention.sizes[attention.queries], attention.sizes[attention.keys]
     has_array = bool(masking.masks) or masking.bias is not None
-    # A CPU has no fused kernel, and version 1 uses none on a TPU. A long attention runs in blocks
+    # A CPU has no fused kernel. A long attention runs in blocks
     # there, so this reason is worded for a short one.
-    if platform() == "cpu" or (platform() == "tpu" and not options.general_patterns):
+    if platform() == "cpu" or options.is_portable:
         return "no fused kernel is faster for so few tokens"
     if match.dtype != jnp.bfloat16:
         return "it computes in float32, which the option `bfloat16_attention` would round"
@@ -454,8 +432,6 @@ def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptio
         return f"cuDNN takes no heads of width {attention.width} on these GPUs"
     if (has_array or _call(match).has_mask) and is_side_by_side():
         return "cuDNN's masks and biases do not work under `vmap`"
-    if not options.general_patterns and any(length % 2 for length in lengths):
-        return "its odd length needs --compute.rewrite-version 2"
     if masking.bias is not None and (
         masking.masks or by_heads or not is_repeated(graph, masking.bias, attention.batch)
     ):

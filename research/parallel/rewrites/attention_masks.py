@@ -66,16 +66,11 @@ class _Mask(NamedTuple):
     """Whether all data leave it visible."""
 
 
-def read_terms(
-    graph: Graph, attention: Attention, terms: tuple[Term, ...], is_general: bool
-) -> Masking:
-    """Returns the meaning of some `terms`. Raises NearMiss if no kernel computes the same.
-
-    `is_general` is `AttentionOptions.general_patterns`: False for version 1 of the rewrites.
-    """
+def read_terms(graph: Graph, attention: Attention, terms: tuple[Term, ...]) -> Masking:
+    """Returns the meaning of some `terms`. Raises NearMiss if no kernel computes the same."""
     is_square = attention.sizes[attention.queries] == attention.sizes[attention.keys]
     # Only a square has a band. With a length of 1, the reader tells only which values occur.
-    reader = MaskReader(graph, attention.sizes[attention.keys] if is_square else 1, is_general)
+    reader = MaskReader(graph, attention.sizes[attention.keys] if is_square else 1)
     found = [_as_mask(reader, attention, term) for term in terms]
     masks = [mask for mask in found if mask is not None]
     biases = [term.operand for term, mask in zip(terms, found, strict=True) if mask is None]
@@ -100,7 +95,7 @@ def read_terms(
         if not is_repeated(graph, mask.term.operand, attention.heads + attention.group):
             raise NearMiss("its heads may have different masks")
     sees_itself = bool(must_see[reader.length - 1])  # at distance 0; then no row is wholly hidden
-    fill = None if sees_itself and is_general else _fill_of_hidden_rows(masks)
+    fill = None if sees_itself else _fill_of_hidden_rows(masks)
     return Masking(band, tuple(mask.term for mask in masks), fill, bias)
 
 

@@ -50,9 +50,9 @@ class _Replacement(NamedTuple):
     equations: list[JaxprEqn]
 
 
-def with_local_experts(notes: list[Note], is_general: bool = True) -> Rewrite:
+def with_local_experts(notes: list[Note]) -> Rewrite:
     """Returns the rewrite. It leaves a mixture whose sorted rows have any other use."""
-    replacements_in = cache(partial(_replacements, is_general))
+    replacements_in = cache(_replacements)
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
         program, _ = nesting[-1]
@@ -68,7 +68,7 @@ def with_local_experts(notes: list[Note], is_general: bool = True) -> Rewrite:
     return rewrite
 
 
-def _replacements(is_general: bool, program: Jaxpr) -> dict[Var, _Replacement]:
+def _replacements(program: Jaxpr) -> dict[Var, _Replacement]:
     """Returns the replacements in a `program`, by the results of their last equations."""
     if not any(map(is_ragged, program.eqns)):
         return {}
@@ -76,7 +76,7 @@ def _replacements(is_general: bool, program: Jaxpr) -> dict[Var, _Replacement]:
     found: dict[Var, _Replacement] = {}
     rewritten: list[JaxprEqn] = []
     for equation in program.eqns:
-        mixture = match_mixture(program, sources, equation, is_general)
+        mixture = match_mixture(program, sources, equation)
         if mixture is None:
             rewritten.append(equation)
             continue

@@ -67,13 +67,8 @@ class _NoMixture(Exception):
     """The equations before a gather or a scatter are not those of the pattern."""
 
 
-def match_mixture(
-    program: Jaxpr, sources: Sources, last: JaxprEqn, is_general: bool
-) -> Mixture | None:
-    """Returns the mixture of a `program` that ends in its equation `last`, if there is one.
-
-    `is_general` is `RewriteSettings.general_patterns`.
-    """
+def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture | None:
+    """Returns the mixture of a `program` that ends in its equation `last`, if there is one."""
     if not _moves_rows(last):
         return None
     mesh = mesh_of(last)
@@ -91,7 +86,7 @@ def match_mixture(
     matmuls = [equation for equation in needed_for(program.eqns, [rows]) if is_ragged(equation)]
     if not matmuls:
         return None
-    walk = _Walk(sources, order, sizes=matmuls[-1].invars[2], is_general=is_general)
+    walk = _Walk(sources, order, sizes=matmuls[-1].invars[2])
     try:
         output = walk.copy(rows)
     except _NoMixture:
@@ -121,8 +116,7 @@ def match_mixture(
 class _Walk:
     """Copies the equations that compute sorted rows, back to the gathers that have sorted them."""
 
-    def __init__(self, sources: Sources, order: Atom, sizes: Atom, is_general: bool):
-        self._is_general = is_general
+    def __init__(self, sources: Sources, order: Atom, sizes: Atom):
         self._sources = sources
         self._order = order
         self._num_rows = shape(order)[0]
@@ -156,7 +150,7 @@ class _Walk:
         elif _moves_rows(source) and _name(source) != "scatter-add":
             table, index = source.invars[:2]
             base, k = _as_quotient(self._sources, index)
-            if self._is_general and k == 1:
+            if k == 1:
                 base, k = _as_repeated_range(self._sources, base)
             if base is self._order and shape(table)[0] * k == self._num_rows:  # x[order // k]
                 self.copies[rows] = Var(rows.aval)
@@ -165,7 +159,7 @@ class _Walk:
             operands = [_new_input(self.inputs.others, table), self.copy(index)]  # such as a bias
         elif is_by_row(source, self._num_rows):
             operands = [*map(self.copy, source.invars)]
-        elif self._is_general and shape_of(rows).dtype.kind in "iu" and len(shape(rows)) == 1:
+        elif shape_of(rows).dtype.kind in "iu" and len(shape(rows)) == 1:
             # Such as `repeat(arange(experts), sizes)`, the index of a scale for each expert.
             in_order_of_tokens = Var(rows.aval)
             self.unsorted[in_order_of_tokens] = rows

@@ -45,8 +45,6 @@ IN_NUMPY: dict[str, Callable[..., np.ndarray]] = {
 }
 """The elementwise primitives that are followed."""
 MOVES = ("broadcast_in_dim", "transpose", "reshape", "squeeze", "slice", "copy", "stop_gradient")
-ONLY_IN_GENERAL = ("or", "xor", "neg", "min", "max", "squeeze", "slice", "copy", "stop_gradient")
-"""The primitives that are followed only with `general_patterns`."""
 KEEP_REPEATS = *ELEMENTWISE, "broadcast_in_dim", "transpose", "reshape"
 BOOL = np.dtype(bool)
 EXACT_POSITIONS = {
@@ -74,7 +72,7 @@ def constant(graph: Graph, atom: Atom) -> float | None:
     """Returns the real number that all entries of an array have, if the trace shows it."""
     if jax.dtypes.issubdtype(shape_of(atom).dtype, np.complexfloating):
         return None
-    cases = MaskReader(graph, length=1, is_general=True).cases(atom, NO_AXES)
+    cases = MaskReader(graph, length=1).cases(atom, NO_AXES)
     return float(cases[0].values[0]) if cases is not None and len(cases) == 1 else None
 
 
@@ -84,7 +82,6 @@ class MaskReader:
 
     graph: Graph
     length: int
-    is_general: bool
 
     def cases(self, atom: Atom, axes: Axes) -> list[Diagonals] | None:
         """Returns the cases of an array, or None if its entries may be any numbers."""
@@ -111,7 +108,7 @@ class MaskReader:
     def _positions(self, axis: int, axes: Axes, dtype: np.dtype) -> list[Diagonals] | None:
         """Returns the one case of an array that counts along an `axis`."""
         is_exact = self.length < EXACT_POSITIONS.get(dtype, 0)
-        if axis not in axes or not is_exact or (dtype.kind == "f" and not self.is_general):
+        if axis not in axes or not is_exact:
             return None
         distances = np.arange(1 - self.length, self.length)
         counts_queries = axis == axes[0]  # i = j + (i - j)
@@ -123,12 +120,12 @@ class MaskReader:
         name = equation.primitive.name
         if name == "iota":
             return self._positions(equation.params["dimension"], axes, dtype)
-        if name == "gt" and self.is_general and constant(self.graph, equation.invars[1]) == 0:
+        if name == "gt" and constant(self.graph, equation.invars[1]) == 0:
             operand = equation.invars[0]
             return self._is_positive(operand, _axes_before(equation, operand, axes))
         divides_integers = name == "div" and dtype.kind in "iu"  # NumPy would not truncate
         is_followed = name in (*IN_NUMPY, *MOVES) and not divides_integers
-        if not is_followed or (name in ONLY_IN_GENERAL and not self.is_general):
+        if not is_followed:
             return None
         operands = []
         for operand in equation.invars:

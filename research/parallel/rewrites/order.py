@@ -35,35 +35,24 @@ class RewriteSettings(NamedTuple):
     """Number of logits on a device above which the LM head runs in chunks (None: never)."""
     center_head: bool = False
     """Whether the mean of a large head's rows is subtracted before they are rounded."""
-    version: int | None = None
-    """The last version of `REWRITES` that applies (None: all)."""
+    is_portable: bool = False
+    """Whether the program has to run on other devices too, as an export does."""
     bfloat16_attention: bool = False
     """Whether attention in float32 is rounded for a fused kernel."""
 
-    def has_version(self, version: int) -> bool:
-        return self.version is None or self.version >= version
-
     @property
-    def general_patterns(self) -> bool:
-        """Whether the kernels take more than the basic forms. See `ComputeConfig`."""
-        return self.has_version(2)
+    def has_kernels(self) -> bool:
+        """Whether any pattern may be replaced, beyond a change of precision."""
+        return self.attention or self.experts or self.max_logits is not None
 
 
 Build = Callable[[RewriteSettings, list[Note]], Rewrite | None]
 """Returns a rewrite that appends to the notes, or None if the settings switch it off."""
 
 
-class Row(NamedTuple):
-    """A line in the table of rewrites."""
-
-    build: Build
-    since: int = 1
-    """The version that has added it. A run stores its version, and gets no later rewrite."""
-
-
 def pattern(name: str, find: Find) -> Build:
     """Returns the builder of a rewrite without settings. Its notes begin with `name`."""
-    return lambda _, notes: replacing(name, find, notes)
+    return lambda settings, notes: replacing(name, find, notes) if settings.has_kernels else None
 
 
 def _bfloat16(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
@@ -77,12 +66,12 @@ def _float8(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
 def _attention(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
     if not settings.attention:
         return None
-    options = AttentionOptions(settings.general_patterns, settings.bfloat16_attention)
+    options = AttentionOptions(settings.is_portable, settings.bfloat16_attention)
     return replacing("attention", partial(find_attention, options=options), notes)
 
 
 def _sorted_experts(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
-    return with_local_experts(notes, settings.general_patterns) if settings.experts else None
+    return with_local_experts(notes) if settings.experts else None
 
 
 def _one_hot_experts(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
@@ -117,26 +106,23 @@ def _devices_along(axis: str) -> int:
     return jax.sharding.get_abstract_mesh().shape.get(axis, 1)
 
 
-REWRITES = (
+REWRITES: tuple[Build, ...] = (
     # Precision comes first, because the choice of a kernel depends on the dtypes.
-    Row(_bfloat16),
-    Row(_float8),
-    Row(_attention),
-    Row(_sorted_experts),
-    Row(_one_hot_experts),
-    Row(_sliced_head, since=2),
-    Row(_head_in_chunks),
-    Row(_embeddings),
+    _bfloat16,
+    _float8,
+    _attention,
+    _sorted_experts,
+    _one_hot_experts,
+    _sliced_head,
+    _head_in_chunks,
+    _embeddings,
 )
 """All rewrites. Each gets the program that those before it have left."""
-
-NEWEST_VERSION = max(row.since for row in REWRITES)
-"""The version that a new run stores."""
 
 
 def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
     """Returns the chosen rewrites in their order. They append to `notes`."""
-    built = (row.build(settings, notes) for row in REWRITES if settings.has_version(row.since))
+    built = (build(settings, notes) for build in REWRITES)
     return [rewrite for rewrite in built if rewrite is not None]
 
 

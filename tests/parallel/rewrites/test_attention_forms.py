@@ -23,7 +23,6 @@ from research.parallel.spmd.mesh import AXES
 from tests.absent_gpus import on_absent_gpu
 from tests.parallel.rewrites.test_attention_rewrite import (
     AS_WRITTEN,
-    BASIC,
     HEADS,
     LEFT,
     LENGTH,
@@ -273,18 +272,15 @@ def test_blocks_that_skip_hidden_keys_run_in_a_scan_over_layers(four_spans):
 
 
 @pytest.mark.parametrize(
-    ("function", "options", "keys"),
+    ("function", "keys"),
     [
-        (like_transformers, attention.DEFAULTS, {4, 8, 12, 16}),
-        (packed, attention.DEFAULTS, {4, 8, 4 + 6}),  # the window has 6 keys before a query's own
-        (by_einsum, attention.DEFAULTS, {4, 8, 12, 16}),
-        (by_einsum, BASIC, {16}),  # a stored run keeps its program
+        (like_transformers, {4, 8, 12, 16}),
+        (packed, {4, 8, 4 + 6}),  # the window has 6 keys before a query's own
+        (by_einsum, {4, 8, 12, 16}),
     ],
 )
-def test_a_span_of_four_queries_reads_only_the_keys_of_its_band(
-    function, options, keys, four_spans
-):
-    equations = gradient_equations(rewritten(function, [], options), *inputs())
+def test_a_span_of_four_queries_reads_only_the_keys_of_its_band(function, keys, four_spans):
+    equations = gradient_equations(rewritten(function, []), *inputs())
     powers = [each.outvars[0].aval for each in equations if each.primitive.name == "exp"]
     assert {array.shape[-1] for array in powers} == keys
 
@@ -356,8 +352,6 @@ def test_a_mask_that_is_causal_and_more_stays_causal_in_cudnn(name):
     function, *expected = IN_CUDNN[name]
     [(mask_type, window, _, _, array)], _ = on_h100(function)
     assert [mask_type, window, array] == expected
-    stored, _ = on_h100(function, BASIC)
-    assert [settings[0] for settings in stored] == (["NO_MASK"] if name == "packed" else [])
 
 
 NOT_IN_CUDNN = {

@@ -18,8 +18,6 @@ LENGTH, HEADS, WIDTH = 16, 4, 8
 CAUSAL = "runs in blocks, causal"
 MASKED = "runs in blocks, with a mask"
 AS_WRITTEN = "runs blockwise, with its own operations"
-BASIC = attention.AttentionOptions(general_patterns=False)
-"""The options of runs from earlier releases."""
 
 
 @pytest.fixture(autouse=True)
@@ -234,27 +232,21 @@ def test_a_kernel_has_the_values_and_gradients_of_the_plain_program(name):
     assert __file__.rpartition("/")[2] in notes[-1].place
 
 
-@pytest.mark.parametrize("name", REPLACED)
-def test_a_stored_run_keeps_its_kernel(name):
-    function, text = REPLACED[name]
-    jax.eval_shape(rewritten(function, notes := [], BASIC), *inputs())
-    assert notes[-1].text.endswith(text)
-
-
 @pytest.mark.parametrize("name", LEFT)
-def test_a_near_miss_of_a_stored_run_keeps_its_program_and_is_named(name):
-    (function, reason), notes = LEFT[name], []
-    found, plain = (
-        jax.jit(f).lower(*inputs()).as_text() for f in (rewritten(function, notes, BASIC), function)
-    )
-    assert found.count("stablehlo.") == plain.count("stablehlo.")
+def test_a_short_near_miss_keeps_its_program_and_is_named(name, monkeypatch):
+    monkeypatch.setattr(attention, "LONGEST_WHOLE", LENGTH)
+    function, reason = LEFT[name]
+    new = rewritten(function, notes := [])
+    with on_absent_gpu("h100"):
+        found, plain = (jax.make_jaxpr(f)(*inputs()).eqns for f in (new, function))
+    assert [each.primitive for each in found] == [each.primitive for each in plain]
     assert [(reason in note.text, note.is_replaced) for note in notes] == [(True, False)]
 
 
 @pytest.mark.parametrize(("axis", "is_replaced"), [(-1, True), (-2, False)])
 def test_two_shifts_cancel_only_if_both_run_over_the_keys(axis, is_replaced):
     function = with_shifts(lambda scores: scores.max(axis, keepdims=True), row_maximum)
-    jax.eval_shape(rewritten(function, notes := [], BASIC), *inputs())
+    jax.eval_shape(rewritten(function, notes := []), *inputs())
     assert [note.is_replaced for note in notes] == [is_replaced]
 
 

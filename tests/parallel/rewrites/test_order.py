@@ -1,9 +1,15 @@
-"""A line in the table of rewrites reaches new runs and `shard`, and no stored run."""
+"""A line in the table of rewrites reaches every model that has kernels."""
 
 import jax
 import jax.numpy as jnp
 import pytest
+from flax import nnx
 
+from research import ComputeConfig
+from research.hosts.group.log import warn_once
+from research.learner.rewrites import rewrite_settings
+from research.models.wrapping.any_module import Structure
+from research.models.wrapping.compute import build_computing
 from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.rewrites import order
 from research.parallel.rewrites.masks import constant
@@ -17,11 +23,25 @@ def find_sine(graph, equation):
     return replace if equation.primitive.name == "sin" else None
 
 
-@pytest.mark.parametrize(("version", "expected"), [(2, 0.0), (3, 1.0)])
-def test_a_rewrite_applies_from_its_version_on(version, expected, monkeypatch):
-    row = order.Row(order.pattern("a sine", find_sine), since=3)
-    monkeypatch.setattr(order, "REWRITES", (*order.REWRITES, row))
-    settings = order.RewriteSettings(False, False, False, False, None, version=version)
+SETTINGS = order.RewriteSettings(False, False, attention=True, experts=False, max_logits=None)
+
+
+def test_a_former_version_gets_the_same_rewrites_and_a_notice(capsys):
+    def settings_of(version):
+        compute = ComputeConfig(rewrite_version=version)
+        return rewrite_settings(Structure(build_computing(nnx.Module, compute, trace=None)))
+
+    warn_once.cache_clear()
+    present = settings_of(2)
+    assert not capsys.readouterr().err
+    assert settings_of(1) == present
+    assert "--compute.rewrite-version 1 has no effect" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("has_kernels", "expected"), [(False, 0.0), (True, 1.0)])
+def test_a_rewrite_applies_unless_kernels_are_off(has_kernels, expected, monkeypatch):
+    monkeypatch.setattr(order, "REWRITES", (*order.REWRITES, order.pattern("a sine", find_sine)))
+    settings = SETTINGS._replace(attention=has_kernels)
     x = jnp.zeros(())
     rewrites = order.rewrites_for(settings, [])
     assert with_rewrites(lambda: jnp.sin(x), x, rewrites, [])() == expected
@@ -36,6 +56,6 @@ def test_a_pattern_gets_only_real_constants(factor, expected):
             numbers.append(constant(graph, equation.invars[1]))
 
     x = jnp.ones(3, jnp.result_type(factor))
-    rewrite = order.pattern("a product", find)(None, [])
+    rewrite = order.pattern("a product", find)(SETTINGS, [])
     with_rewrites(lambda: jax.lax.mul(x, factor), x, [rewrite], [])
     assert numbers == [expected]
