@@ -13,6 +13,7 @@ from research.learner.state import Batch, TrainState
 from research.losses import Objective
 from research.models.wrapping.any_module import Structure
 from research.parallel.jaxprs.rewriting import Note, with_rewrites
+from research.parallel.layer_stacks.remat import REPEATS_SCORES
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 
 Result = TypeVar("Result")
@@ -27,6 +28,7 @@ def rewrite_settings(structure: Structure) -> RewriteSettings:
         attention=compute.fused_attention,
         experts=compute.local_experts,
         max_logits=compute.max_logits,
+        has_remat=compute.remat in REPEATS_SCORES,
         bfloat16_attention=compute.bfloat16_attention,
     )
     if compute.rewrite_version == 1 and settings.has_kernels:

@@ -27,7 +27,7 @@ from research.cost.planner.time import PlannedTime, planned_time
 from research.cost.planner.workload import ORDER, Division, OwnStep, Saved, Workload
 from research.cost.step_time import StepTime
 from research.errors import UserError
-from research.models.decoder.attention import widest_head
+from research.parallel.kernels.cudnn_attention import widest_head
 from research.parallel.kernels.grouped_matmul import LANES
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import IN_LOCKSTEP, PipelineConfig
@@ -82,7 +82,7 @@ class Setting:
             return model.attention != "xla" and size <= 256
         cuda = self.hardware.cuda  # a GPU without a data sheet counts as an H100
         fits = size % 8 == 0 and size <= widest_head(cuda.capability if cuda else HOPPER)
-        return model.attention != "xla" and fits and self.workload.sequence % 2 == 0
+        return model.attention != "xla" and fits
 
     def has_grouped(self, tensor: int) -> bool:
         """Returns whether the experts of the model get a grouped matmul."""

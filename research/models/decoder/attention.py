@@ -3,7 +3,7 @@
 Vaswani et al. 2017, arXiv:1706.03762; grouped queries: Ainslie et al. 2023, arXiv:2305.13245;
 rotary positions: Su et al. 2021, arXiv:2104.09864.
 
-`choose_kernel` chooses the kernel: cuDNN's on GPUs, splash on TPUs, or else XLA's.
+`kernels/attention_choice.py` chooses the kernel: cuDNN's on GPUs, splash on TPUs, or else XLA's.
 
 `context_method` chooses the method for a sequence that `context` splits. The method determines the
 order of the tokens.
@@ -19,7 +19,7 @@ gather       every device gets all keys and values
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -34,21 +34,27 @@ from research.models.decoder.config import HIGH_FREQUENCY, LOW_FREQUENCY, Transf
 from research.models.decoder.matmuls import dot_general_of, for_three_matmuls
 from research.models.kernels.elementwise import apply_layer
 from research.models.model import positions_in
+from research.parallel.kernels.attention_choice import (
+    FUSED,
+    NAMES,
+    Facts,
+    KernelName,
+    Obstacle,
+    Scores,
+    choose_attention,
+    split_sequence,
+)
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
     SMALLEST_BLOCK,
-    WIDEST_SPLASH_HEAD,
     blockwise_attention,
-    obstacle_to_splash,
     splash_attention,
     xla_attention,
 )
-from research.parallel.kernels.choices import FAILED
 from research.parallel.kernels.cudnn_attention import (
     cudnn_attention,
-    missing_kernel,
-    obstacle_to_cudnn,
+    scores_on_device,
 )
 from research.parallel.kernels.sharded_attention import (
     attend_by_heads,
@@ -57,149 +63,75 @@ from research.parallel.kernels.sharded_attention import (
     ring_attention,
     zigzag,
 )
-from research.parallel.layer_stacks.remat import ATTENDED
-from research.parallel.rewrites.user_cudnn import widest_head
-from research.parallel.spmd.compilation import compute_capability, lacks_bfloat16
+from research.parallel.layer_stacks.remat import ATTENDED, REPEATS_SCORES
+from research.parallel.spmd.compilation import lacks_bfloat16
 from research.parallel.spmd.layout import constrain, num_parts
 from research.parallel.spmd.mesh import platform
 from research.parallel.spmd.sequence_parallel import can_split
-from research.parallel.spmd.side_by_side import is_side_by_side
-
-Kernel = Literal["xla", "cudnn", "splash"]
-
-FUSED: dict[str, Kernel] = {"gpu": "cudnn", "tpu": "splash"}
-"""The flash attention of each platform."""
-NAMES = {"cudnn": "cuDNN", "splash": "splash attention"}
-
-
-class Obstacle(NamedTuple):
-    """A reason against a kernel."""
-
-    reason: str  # continues "cuDNN ..."
-    remedy: str  # continues "use ..."
-
-    def error(self, kernel: str = "cudnn") -> UserError:
-        """Returns the error for a user who has demanded the `kernel`."""
-        return UserError(
-            f"--model.attention {kernel} {self.reason}: use --model.attention auto, or "
-            f"{self.remedy}"
-        )
-
-    def warn(self, kernel: str) -> None:
-        """Says once what it costs that `auto` cannot use the `kernel`."""
-        warn_once(
-            "attention falls back to XLA's kernel, which writes and reads about 16 bytes of memory "
-            f"per score and pass, because {NAMES[kernel]} {self.reason}: use {self.remedy}, or "
-            "accept it with --model.attention xla"
-        )
 
 
 def choose_kernel(
-    config: TransformerSettings, platform: str, query: jax.Array, has_mask: bool
-) -> Kernel:
-    """Returns the kernel for `query` [batch, sequence, heads, head_dim] on the current mesh.
+    config: TransformerSettings,
+    platform: str,
+    call: Call,
+    dtype: jnp.dtype,
+    has_documents: bool = False,
+) -> KernelName:
+    """Returns the kernel for a `call` on the current mesh. See `Facts` for the arguments.
 
     Warns once if `auto` cannot use a fused kernel for bfloat16 on an accelerator. Raises UserError
     if the config demands a kernel where it does not apply.
     """
-    if config.attention == "xla":
-        return "xla"
-    kernel = FUSED.get(platform, "cudnn") if config.attention == "auto" else config.attention
-    unsuited = _of_setting(kernel, platform, query.dtype)
-    obstacle = unsuited or (_of_model if kernel == "cudnn" else _of_splash)(config, has_mask)
-    length, is_whole = query.shape[1], num_parts("sequence") == 1
-    if config.attention != "auto":
-        if obstacle:
-            raise obstacle.error(kernel)
-        return kernel if is_whole else "xla"  # a prompt that the devices cannot share
-    if unsuited or (kernel == "splash" and length < SMALLEST_BLOCK):
-        return "xla"
-    if obstacle := obstacle or _of_sequence(kernel, length, is_whole):
-        obstacle.warn(kernel)
-        return "xla"
+    parts = num_parts("sequence")
+    layers = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
+    scores = Scores(
+        count=scores_on_device(call) // parts,
+        layers=None if config.attention == "xla" else layers,
+        is_long=call.queries > LONGEST_WHOLE,
+    )
+    wanted = config.attention
+    is_too_short = wanted == "auto" and platform == "tpu" and call.queries < SMALLEST_BLOCK
+    is_split_prompt = wanted in NAMES and parts > 1  # `check_context` refuses this for training
+    if is_too_short or is_split_prompt:
+        wanted = "xla"
+    facts = Facts(
+        call,
+        dtype,
+        platform,
+        scores,
+        is_split=parts > 1,
+        has_documents=has_documents,
+        wanted=wanted,
+    )
+    kernel, obstacle = choose_attention(facts)
+    if obstacle and wanted in NAMES:
+        raise _error(wanted, obstacle)
+    if obstacle and platform in FUSED and dtype == jnp.bfloat16:
+        _warn(facts.fused, obstacle)
     return kernel
 
 
-def check_kernel(config: TransformerSettings, length: int, is_whole: bool) -> None:
-    """Raises UserError if the config demands a kernel that cannot train on `length` tokens.
+def _error(kernel: str, obstacle: Obstacle) -> UserError:
+    """Returns the error for a user who has demanded the `kernel`."""
+    return UserError(
+        f"--model.attention {kernel} {obstacle.reason}: use --model.attention auto, or "
+        f"{obstacle.remedy}"
+    )
 
-    `is_whole` says whether a device attends with all tokens of a sequence.
-    """
-    kernel = config.attention
-    if kernel in NAMES and (obstacle := _of_sequence(kernel, length, is_whole)):
-        raise obstacle.error(kernel)
+
+def _warn(kernel: str, obstacle: Obstacle) -> None:
+    """Says once what it costs that `auto` cannot use the `kernel`."""
+    warn_once(
+        "attention falls back to XLA's kernel, which writes and reads about 16 bytes of memory "
+        f"per score and pass, because {NAMES[kernel]} {obstacle.reason}: use {obstacle.remedy}, or "
+        "accept it with --model.attention xla"
+    )
 
 
 def warn_of_ring(config: TransformerSettings, platform: str) -> None:
     """Warns once if a ring keeps `auto` from using the fused kernel of an accelerator."""
     if config.attention == "auto" and config.fuses_attention(platform):
-        _split().warn(FUSED[platform])
-
-
-def _of_setting(kernel: str, platform: str, dtype: Any) -> Obstacle | None:
-    if FUSED.get(platform) != kernel:
-        devices = "NVIDIA GPUs" if kernel == "cudnn" else "TPUs"
-        return Obstacle(f"does not run on a {platform.upper()}", devices)
-    if dtype != jnp.bfloat16:
-        return Obstacle(f"does not compute in {dtype}", "--model.dtype bfloat16")
-    return None
-
-
-def _of_splash(config: TransformerSettings, has_mask: bool) -> Obstacle | None:
-    if has_mask:
-        return Obstacle("takes no array as its mask", "causal=True or a window instead")
-    if config.size_of_head > WIDEST_SPLASH_HEAD:
-        return Obstacle("needs heads of width 256 or less", "--model.head-dim 256")
-    return None
-
-
-def _of_model(config: TransformerSettings, has_mask: bool) -> Obstacle | None:
-    largest, size = widest_head(compute_capability()), config.size_of_head
-    if not largest:
-        return Obstacle("has no flash attention for these GPUs", "NVIDIA GPUs from the A100 on")
-    if size % 8 or size > largest:
-        return Obstacle(
-            f"needs heads whose width is a multiple of 8, at most {largest} on these GPUs, but it "
-            f"is {size}",
-            f"--model.head-dim {min(largest, size + -size % 8)}",
-        )
-    if has_mask and is_side_by_side():
-        option = "full-attention-every" if config.separator is None else "separator"
-        return Obstacle(
-            f"cannot apply the mask of --model.{option} with per-example gradients or "
-            "--algorithm.schedule vmap",
-            f"--model.{option} None",
-        )
-    if reason := missing_kernel(has_mask):
-        return Obstacle(reason, "a model without a mask")
-    return None
-
-
-def _of_devices(kernel: str, call: Call) -> Obstacle | None:
-    """Returns what the kernel's trial or the devices' memory says against an automatic choice."""
-    reason = obstacle_to_cudnn(call) if kernel == "cudnn" else obstacle_to_splash(call)
-    if reason is None:
-        return None
-    if reason == FAILED:
-        return Obstacle(reason, "other versions of JAX and its libraries")
-    return Obstacle(reason, "smaller microbatches or a larger --mesh.tensor")
-
-
-def _of_sequence(kernel: str, length: int, is_whole: bool) -> Obstacle | None:
-    if not is_whole:
-        return _split()
-    if kernel == "cudnn" and length % 2:
-        return Obstacle("cannot train on an odd number of tokens", "an even --data.context")
-    return None
-
-
-def _split() -> Obstacle:
-    parts = num_parts("sequence")
-    return Obstacle(
-        f"needs whole sequences, but --mesh.context {parts} splits them",
-        f"--model.context-parallelism all_to_all with a multiple of {parts * num_parts('heads')} "
-        "heads",
-    )
+        _warn(FUSED[platform], split_sequence())
 
 
 def context_method(config: TransformerSettings) -> str:
@@ -261,7 +193,8 @@ def check_context(config: TransformerSettings, length: int) -> None:
             f"--model.sequence-parallel True cannot divide {length} tokens over context × tensor = "
             f"{devices}: use --data.context {multiples_near(length, devices)}, or turn it off"
         )
-    check_kernel(config, length, is_whole=parts == 1 or method == "all_to_all")
+    if config.attention in NAMES and parts > 1 and method != "all_to_all":
+        raise _error(config.attention, split_sequence())
     if parts == 1 or length % chunks == 0:
         return
     below, above = length - length % chunks, length + chunks - length % chunks
@@ -404,23 +337,23 @@ class Attention(nnx.Module):
         documents: jax.Array | None,
         mask: jax.Array | None,
     ) -> jax.Array:
-        if platform() == "tpu":
-            window, is_packed = self.config.window, documents is not None
-            if self._implementation(query, key, mask is not None, window, is_packed) == "splash":
-                return attend_locally(self._splash, query, key, value, layer, documents)
         window, near = self._hidden(query.shape[1], layer, documents)
         given = mask
         if near is not None:
             mask = near if mask is None else mask & near
-        implementation = "xla"
-        if platform() != "tpu":
-            implementation = self._implementation(query, key, mask is not None, window)
-        if implementation == "xla" and query.shape[1] > LONGEST_WHOLE:
+        if platform() == "tpu":  # splash attention needs no array for windows and documents
+            has_mask = given is not None or documents is not None
+            kernel = self._implementation(query, key, has_mask, self.config.window, given is None)
+        else:
+            kernel = self._implementation(query, key, mask is not None, window)
+        if kernel == "splash":
+            return attend_locally(self._splash, query, key, value, layer, documents)
+        if kernel == "blocks":
             visible = partial(self._visible, query.shape[1])
             return blockwise_attention(query, key, value, visible, (layer, documents, given))
 
         def masked(*arrays: Any) -> jax.Array:
-            if implementation == "cudnn":
+            if kernel == "cudnn":
                 return cudnn_attention(*arrays, is_causal=self.is_causal, window=window)
             # The rewrite of a user's attention leaves out the calls that come from this folder.
             attend: Callable[..., jax.Array] = jax.nn.dot_product_attention
@@ -431,7 +364,7 @@ class Attention(nnx.Module):
                 *arrays[:3], mask=arrays[3], is_causal=self.is_causal, local_window_size=sizes
             )
 
-        run = partial(attend_locally, masked) if implementation == "cudnn" else masked
+        run = partial(attend_locally, masked) if kernel == "cudnn" else masked
         if self.config.remat == "attention":
             return checkpoint_name(jax.checkpoint(run)(query, key, value, mask), ATTENDED)
         return run(query, key, value, mask)
@@ -497,12 +430,8 @@ class Attention(nnx.Module):
         key: jax.Array,
         has_mask: bool,
         window: int | None,
-        is_packed: bool = False,
-    ) -> Kernel:
-        """Returns the kernel. With `is_packed`, it gets documents, which need no mask on a TPU."""
-        kernel = choose_kernel(self.config, platform(), query, has_mask)
-        if kernel == "xla" or self.config.attention != "auto":
-            return kernel
+        has_documents: bool = False,
+    ) -> KernelName:
         batch, length, heads, width = query.shape
         call = Call(
             batch=batch,
@@ -513,12 +442,9 @@ class Attention(nnx.Module):
             width=width,
             is_causal=self.is_causal,
             has_window=window is not None,
-            has_mask=has_mask or is_packed,
+            has_mask=has_mask,
         )
-        if obstacle := _of_devices(kernel, call):
-            obstacle.warn(kernel)
-            return "xla"
-        return kernel
+        return choose_kernel(self.config, platform(), call, query.dtype, has_documents)
 
 
 class RecentTokens:

@@ -188,6 +188,7 @@ def predicted(call: Callable[[Any], Any], module: nnx.Module, is_exported: bool 
         experts=compute.local_experts and not is_exported,
         max_logits=None,
         is_portable=is_exported,
+        has_remat=True,  # a prediction saves nothing either
         bfloat16_attention=compute.bfloat16_attention,
     )
     rewrites = rewrites_for(settings, notes=[])

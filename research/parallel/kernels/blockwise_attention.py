@@ -37,7 +37,7 @@ from research.parallel.spmd.mesh import platform, summable
 BLOCK = 128
 """Rows of scores that are in memory at once, per head."""
 LONGEST_WHOLE = 1024
-"""Longest sequence whose scores are computed at once, and saved for the backward pass."""
+"""Longest sequence whose scores are stored if the memory is unknown, as that of a CPU is."""
 MAX_SPANS = 4
 """Number of loops of causal attention. Each one has to be compiled, and eight would save only
 another tenth of the scores."""

@@ -12,7 +12,13 @@ from jax.typing import ArrayLike
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.kernels.choices import FAILED, TARGET, has_fault, max_workspace
-from research.parallel.spmd.compilation import BLACKWELL, compute_capability, is_deterministic
+from research.parallel.spmd.compilation import (
+    AMPERE,
+    BLACKWELL,
+    HOPPER,
+    compute_capability,
+    is_deterministic,
+)
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.side_by_side import num_side_by_side
 
@@ -74,6 +80,17 @@ def cudnn_attention(
     return attended[:, :num_queries]
 
 
+def widest_head(capability: int) -> int:
+    """Returns the largest head width that cuDNN trains at a major compute `capability` (0: none).
+
+    The limits are those of the backward pass in cudnn-frontend 1.23, `SDPABackwardNode`. JAX also
+    accepts 256 for the GPUs after the H100, but cuDNN refuses it.
+    """
+    if capability < AMPERE:
+        return 0
+    return 256 if capability == HOPPER else 128
+
+
 def pads_with_mask(num_keys: int, is_causal: bool) -> bool:
     """Returns whether `cudnn_attention` needs a mask to hide the key that it adds."""
     return num_keys % 2 == 1 and not is_causal
@@ -93,17 +110,20 @@ def obstacle_to_cudnn(call: Call) -> str | None:
     if reason := missing_kernel(call.has_mask or call.has_bias):
         return reason
     is_long = min(call.queries, call.keys) > LONGEST_WHOLE
-    if call.has_bias and is_long:  # its workspace has 2 bytes for each score, on all GPUs
-        return "would store the gradients of all scores for a bias"
     if has_fault(trial_of(call)):
         return FAILED
     # A short sequence would store all its scores instead, which takes more memory.
     if _is_deterministic() and is_long:
-        sizes = _on_device(call.batch, "batch"), _on_device(call.heads, "heads")
-        scores = num_side_by_side() * math.prod(sizes) * call.queries * call.keys
+        scores = scores_on_device(call)
         if deterministic_workspace(scores, compute_capability()) > (limit := max_workspace()):
             return f"needs a workspace of over {limit / 1e9:.3g} GB for deterministic gradients"
     return None
+
+
+def scores_on_device(call: Call) -> int:
+    """Returns the number of scores for a device's examples and heads."""
+    sizes = _on_device(call.batch, "batch"), _on_device(call.heads, "heads")
+    return num_side_by_side() * math.prod(sizes) * call.queries * call.keys
 
 
 def missing_kernel(has_mask: bool) -> str | None:

@@ -23,6 +23,8 @@ REPEATS_PROJECTIONS = ("full", "attention_output")
 """Levels whose backward pass computes the matmuls around attention again."""
 REPEATS_MLP = (*REPEATS_PROJECTIONS, "narrow_dots", "deep_dots")
 """Levels whose backward pass computes the MLP or the experts again."""
+REPEATS_SCORES = (*REPEATS_MLP, "dots_without_batch")
+"""Levels that save no scores of attention."""
 
 DEEP = 2048
 """Number of products in each result of a matmul or convolution from which `deep_dots` saves it."""

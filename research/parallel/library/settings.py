@@ -12,7 +12,7 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.configuration import check_range, check_type, field_types, multiples_near
 from research.errors import UserError
-from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.layer_stacks.remat import REMAT_POLICIES, REPEATS_SCORES
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.rewrites.order import MAX_LOGITS, RewriteSettings
@@ -84,6 +84,7 @@ class Settings:
             experts=self.kernels,
             max_logits=MAX_LOGITS if self.kernels else None,
             center_head=self.kernels,
+            has_remat=self.remat in REPEATS_SCORES,
             bfloat16_attention=self.bfloat16_attention,
         )
 

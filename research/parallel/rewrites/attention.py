@@ -10,7 +10,7 @@
     match_softmax          follows the scores to the second matmul      attention_pattern.py
     identify_operands      finds q, k and v, and labels their axes      attention_pattern.py
     read_terms             turns masks into a band, arrays and a bias   attention_masks.py
-    _choose_kernel         takes the best kernel for these devices
+    _choose_kernel         states the facts for the choice of a kernel  attention_choice.py
     _in_terms_of_kernel    moves the user's axes to the kernel's, and back
 
 An attention has one of four outcomes. Its note says which:
@@ -18,7 +18,7 @@ An attention has one of four outcomes. Its note says which:
     runs in cuDNN, or in splash attention       a *fused* kernel of a GPU or a TPU
     runs in blocks                              our kernel, `kernels/blockwise_attention.py`
     runs blockwise, with its own operations     the user's equations, `attention_blocks.py`
-    stays as it is written                      a near miss
+    stays as it is written                      a near miss, or its scores fit
 
 `num_parts` and `is_split` take the logical axes of `layout.py`. The mesh axis `context` splits
 "sequence", and `tensor` splits "heads".
@@ -28,35 +28,47 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial, reduce
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, jaxprs_in_params
 
 from research.parallel.dimensions.execution import run
-from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import Part, Program
 from research.parallel.jaxprs.rewriting import JAX, equations_of, shape_of
+from research.parallel.kernels.attention_choice import (
+    NAMES,
+    Facts,
+    KernelName,
+    Obstacle,
+    Scores,
+    choose_attention,
+)
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
     BLOCK,
     LONGEST_WHOLE,
-    WIDEST_SPLASH_HEAD,
     blockwise_attention,
     num_spans,
-    obstacle_to_splash,
     sees_any_key,
     splash_attention,
 )
 from research.parallel.kernels.cudnn_attention import (
     cudnn_attention,
-    obstacle_to_cudnn,
-    pads_with_mask,
 )
 from research.parallel.kernels.sharded_attention import attend_by_heads, attend_locally
 from research.parallel.rewrites.attention_blocks import replace_by_blocks, rows_of_masks
-from research.parallel.rewrites.attention_masks import Band, Masking, is_repeated, read_terms
+from research.parallel.rewrites.attention_masks import (
+    LARGEST_SCORE,
+    USUAL_SCORE,
+    Band,
+    Masking,
+    is_repeated,
+    read_terms,
+    was_bfloat16,
+)
 from research.parallel.rewrites.attention_pattern import (
     DTYPES,
     FEATURES,
@@ -71,7 +83,7 @@ from research.parallel.rewrites.hidden_rows import (
     with_hidden_rows,
     with_zeros_in_hidden_rows,
 )
-from research.parallel.rewrites.masks import MOVES, repeats
+from research.parallel.rewrites.masks import repeats
 from research.parallel.rewrites.patterns import (
     Costly,
     Graph,
@@ -81,16 +93,13 @@ from research.parallel.rewrites.patterns import (
     sums_products,
 )
 from research.parallel.rewrites.tiling import Region
-from research.parallel.rewrites.user_cudnn import widest_head
-from research.parallel.spmd.compilation import compute_capability
 from research.parallel.spmd.layout import is_split, num_parts
 from research.parallel.spmd.mesh import platform
-from research.parallel.spmd.side_by_side import is_side_by_side
+from research.parallel.spmd.side_by_side import num_side_by_side
 
 PRECISIONS = None, (jax.lax.Precision.DEFAULT,) * 2, jax.lax.DotAlgorithmPreset.BF16_BF16_F32
 """The precisions of a matmul that the kernels keep."""
 
-Library = Literal["cuDNN", "splash attention", "blocks"]
 WITHOUT_KERNEL = "without a fused kernel, because"
 """The words of a note before its reason, which an inspection repeats in its answer."""
 
@@ -102,6 +111,8 @@ class AttentionOptions(NamedTuple):
     """Whether the program has to run on other devices too, and so gets no fused kernel."""
     bfloat16_attention: bool = False
     """Whether float32 is rounded to bfloat16 for a fused kernel. See `ComputeConfig`."""
+    has_remat: bool = False
+    """Whether the layers will get a checkpoint that saves no scores."""
 
 
 DEFAULTS = AttentionOptions()
@@ -111,7 +122,7 @@ DEFAULTS = AttentionOptions()
 class Kernel:
     """A kernel with its settings. Its arrays are [batch, tokens, heads, features]."""
 
-    library: Library
+    library: KernelName
     scale: float
     band: Band
     by_heads: bool
@@ -143,11 +154,11 @@ class Kernel:
         bias: jax.Array | None = None,
     ) -> jax.Array:
         is_causal, window = self.band
-        if self.library == "cuDNN":
+        if self.library == "cudnn":
             return cudnn_attention(
                 query, key, value, mask, bias, is_causal=is_causal, window=window, scale=self.scale
             )
-        if self.library == "splash attention":
+        if self.library == "splash":
             return splash_attention(
                 query, key, value, is_causal=is_causal, window=window, scale=self.scale
             )
@@ -165,7 +176,7 @@ class Kernel:
 
     def describe(self) -> str:
         """Returns the words that follow "attention" in a note."""
-        parts = [f"runs in {self.library}"]
+        parts = [f"runs in {NAMES.get(self.library, self.library)}"]
         if self.band.is_causal:
             parts.append("causal")
         if self.band.window:
@@ -232,13 +243,13 @@ def _longest_plain_sequence() -> int:
 def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
     """Replaces the attention in a `region`. Returns the text of its note.
 
-    If no kernel takes it, a long attention runs its own equations on blocks of queries.
+    If no kernel takes it and its scores do not fit, its own equations run on blocks of queries.
     """
-    first = region.equations[0]
+    scores = _scores(graph, region, options)
     try:
-        return _replace_by_kernel(graph, region, options)
+        return _replace_by_kernel(graph, region, scores, options)
     except NearMiss as reason:
-        if not _has_more_tokens(first, LONGEST_WHOLE):
+        if scores.fit():
             raise
         # A CPU has no fused kernel that the user could miss.
         cause = "" if platform() == "cpu" else f", {WITHOUT_KERNEL} {reason}"
@@ -246,7 +257,20 @@ def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
     return f"runs blockwise, with its own operations{cause}"
 
 
-def _replace_by_kernel(graph: Graph, region: Region, options: AttentionOptions) -> str:
+def _scores(graph: Graph, region: Region, options: AttentionOptions) -> Scores:
+    """Returns what a device would store for the attention in a `region`."""
+    first = region.equations[0]
+    count = num_side_by_side() * region.size // _num_devices()
+    is_long = _has_more_tokens(first, LONGEST_WHOLE)
+    if options.is_portable or platform() == "cpu":
+        return Scores(count, layers=None, is_long=is_long)
+    layers = graph.footprint.layers_like(first, options.has_remat)
+    return Scores(count, layers, is_long, graph.footprint.spare_bytes(options.has_remat))
+
+
+def _replace_by_kernel(
+    graph: Graph, region: Region, scores: Scores, options: AttentionOptions
+) -> str:
     """Replaces an attention by a kernel, and returns the text of its note. Raises NearMiss."""
     softmax = match_softmax(graph, region.equations[0])
     attention = identify_operands(softmax)
@@ -258,7 +282,7 @@ def _replace_by_kernel(graph: Graph, region: Region, options: AttentionOptions) 
         copies=_copies_of_heads(graph, attention),
         dtype=_dtype(graph, attention, options),
     )
-    kernel, obstacle = _choose_kernel(graph, match, options)
+    kernel, obstacle = _choose_kernel(graph, match, scores, options)
 
     inputs = [attention.query.array, attention.key.array, attention.value.array]
     masks = [mask.operand for mask in masking.masks]
@@ -271,6 +295,8 @@ def _replace_by_kernel(graph: Graph, region: Region, options: AttentionOptions) 
     text = kernel.describe()
     if masks:
         text += ", with a mask"
+    if masking.absorbed < LARGEST_SCORE:
+        text += f" (a query that sees no key must have scores within ±{masking.absorbed:g})"
     if masking.bias is not None:
         inputs.append(masking.bias.array)
         text += ", with a bias"
@@ -318,56 +344,49 @@ def _dtype(graph: Graph, attention: Attention, options: AttentionOptions) -> jnp
         return dtype
     # The fused kernels compute the scores in float32, so a mere conversion changes nothing.
     is_lossless = shape_of(attention.value.array).dtype == jnp.bfloat16 and all(
-        _was_bfloat16(graph, operand) for operand in operands
+        was_bfloat16(graph, operand) for operand in operands
     )
     rounds = options.bfloat16_attention or is_lossless
     return jnp.dtype(jnp.bfloat16) if rounds else dtype
-
-
-def _was_bfloat16(graph: Graph, atom: Atom) -> bool:
-    """Returns whether all entries of an array are numbers of bfloat16."""
-    if shape_of(atom).dtype == jnp.bfloat16:
-        return True
-    origin = graph.origin(atom)
-    if not isinstance(origin, JaxprEqn) or shape_of(atom).dtype != jnp.float32:
-        return False
-    is_moved = origin.primitive.name in (*MOVES, "convert_element_type")
-    return is_moved and _was_bfloat16(graph, origin.invars[0])
 
 
 # The kernel ---------------------------------------------------------------------------------------
 
 
 def _choose_kernel(
-    graph: Graph, match: _Match, options: AttentionOptions
+    graph: Graph, match: _Match, scores: Scores, options: AttentionOptions
 ) -> tuple[Kernel, str | None]:
-    """Returns the best kernel, and the obstacle to a fused one, if there is any.
-
-    Two things rule out a fused kernel. A *misfit* follows from the form of the attention, such as
-    its dtype. An *obstacle* is the library's refusal of a form that fits, as after a failed trial.
+    """Returns the best kernel, and the obstacle to an accelerator's fused one, if there is any.
 
     Raises NearMiss if the user's own equations are best. `_replace` may still run them in blocks.
     """
     _check_arithmetic(match)
     attention = match.attention
-    num_queries = attention.sizes[attention.queries]
-    num_keys = attention.sizes[attention.keys]
+    call = _call(match)
     num_heads = attention.size(attention.heads + attention.group)
-    by_heads = _exchanges_heads(num_heads, num_queries, num_keys)
+    by_heads = _exchanges_heads(num_heads, call.queries, call.keys)
+    facts = Facts(
+        call,
+        match.dtype,
+        platform(),
+        scores,
+        is_split=is_split("sequence") and not by_heads,
+        misfit=_misfit(graph, match, scores, by_heads, options),
+    )
+    name, obstacle = choose_attention(facts)
+    if obstacle is None:
+        return Kernel(name, match.softmax.weights.scale, match.masking.band, by_heads), None
 
-    fused: Library = "splash attention" if platform() == "tpu" else "cuDNN"
-    misfit = _misfit(graph, match, by_heads, options)
-    obstacle = _obstacle(fused, match) if misfit is None else None
-    if misfit is None and obstacle is None:
-        return Kernel(fused, match.softmax.weights.scale, match.masking.band, by_heads), None
-
-    is_long = min(num_queries, num_keys) > LONGEST_WHOLE
-    # Blocks stand in for a refused kernel, exchange tokens for heads, or save the memory of scores.
-    blocks_are_useful = obstacle is not None or by_heads or is_long
-    blocks = _blockwise_kernel(match, by_heads, is_long) if blocks_are_useful else None
+    reason = None  # a CPU has no fused kernel that the user could miss
+    if platform() != "cpu":
+        reason = f"{NAMES[facts.fused]} {obstacle.reason}"
+        if match.dtype != jnp.bfloat16:
+            reason += ", which the option `bfloat16_attention` would round"
+    needs_kernel = name == "blocks" or by_heads  # only a kernel exchanges tokens for heads
+    blocks = _blockwise_kernel(match, by_heads, scores.is_long) if needs_kernel else None
     if blocks is None:
-        raise NearMiss(obstacle or misfit)
-    return blocks, obstacle
+        raise NearMiss(reason or "no fused kernel is faster for so few tokens")
+    return blocks, reason
 
 
 def _check_arithmetic(match: _Match) -> None:
@@ -379,17 +398,12 @@ def _check_arithmetic(match: _Match) -> None:
         raise NearMiss(f"no kernel computes in {match.dtype}")
 
 
-def _obstacle(library: Library, match: _Match) -> str | None:
-    """Returns why a fused `library` refuses an attention whose form fits it, or None."""
-    call = _call(match)
-    reason = obstacle_to_cudnn(call) if library == "cuDNN" else obstacle_to_splash(call)
-    return None if reason is None else f"{library} {reason}"
-
-
 def _blockwise_kernel(match: _Match, by_heads: bool, is_long: bool) -> Kernel | None:
     """Returns the kernel "blocks" for an attention, or None if the user's equations are better."""
     masking = match.masking
     if masking.bias is not None:  # the kernel takes none
+        return None
+    if masking.absorbed < LARGEST_SCORE:  # the user's equations need no bound of the scores
         return None
     num_queries = match.attention.sizes[match.attention.queries]
     # A span is a loop over blocks that read the same keys. With only one, no key is left out.
@@ -409,33 +423,27 @@ def _blockwise_kernel(match: _Match, by_heads: bool, is_long: bool) -> Kernel | 
     return kernel if skips_keys and platform() == "cpu" else None
 
 
-def _misfit(graph: Graph, match: _Match, by_heads: bool, options: AttentionOptions) -> str | None:
-    """Returns why the fused kernel of these devices does not take an attention, or None."""
-    attention = match.attention
+def _misfit(
+    graph: Graph, match: _Match, scores: Scores, by_heads: bool, options: AttentionOptions
+) -> Obstacle | None:
+    """Returns a reason against a fused kernel that only the traced program shows."""
     masking = match.masking
-    lengths = attention.sizes[attention.queries], attention.sizes[attention.keys]
-    has_array = bool(masking.masks) or masking.bias is not None
-    # A CPU has no fused kernel. A long attention runs in blocks
-    # there, so this reason is worded for a short one.
-    if platform() == "cpu" or options.is_portable:
-        return "no fused kernel is faster for so few tokens"
-    if match.dtype != jnp.bfloat16:
-        return "it computes in float32, which the option `bfloat16_attention` would round"
-    if is_split("sequence") and not by_heads:  # a fused kernel needs whole sequences
-        return "`context` cannot divide its heads"
-    if platform() == "tpu":
-        if has_array or lengths[0] != lengths[1]:
-            return "splash attention takes no mask as an array, no bias and no second length"
-        return "its heads are too wide" if attention.width > WIDEST_SPLASH_HEAD else None
-
-    if attention.width % 8 or attention.width > widest_head(compute_capability()):
-        return f"cuDNN takes no heads of width {attention.width} on these GPUs"
-    if (has_array or _call(match).has_mask) and is_side_by_side():
-        return "cuDNN's masks and biases do not work under `vmap`"
+    if options.is_portable:
+        return Obstacle("does not run on other devices")
     if masking.bias is not None and (
-        masking.masks or by_heads or not is_repeated(graph, masking.bias, attention.batch)
+        masking.masks or by_heads or not is_repeated(graph, masking.bias, match.attention.batch)
     ):
-        return "cuDNN would need a bias as large as the scores"
+        return Obstacle("would need a bias as large as the scores")
+    if masking.absorbed < USUAL_SCORE:
+        return Obstacle(
+            f"needs a mask that absorbs hidden scores, but it adds only {masking.fill:.3g}: add "
+            "`jnp.finfo(dtype).min`, or select with `jnp.where`"
+        )
+    if masking.absorbed < LARGEST_SCORE:
+        # A bound of the scores is not worth memory too. A mask is like the scores of one head.
+        heads = max(_call(match).heads // num_parts("heads"), 1)
+        if not scores._replace(count=scores.count // heads).fit():
+            return Obstacle("has no room for the whole mask")
     return None
 
 
@@ -445,18 +453,16 @@ def _call(match: _Match) -> Call:
     attention = match.attention
     masking = match.masking
     parts = num_parts("sequence")
-    num_keys = attention.sizes[attention.keys]
-    is_padded = masking.bias is None and pads_with_mask(num_keys, masking.band.is_causal)
     return Call(
         batch=attention.size(attention.batch),
         heads=attention.size(attention.heads + attention.group) // parts,
         key_heads=math.lcm(attention.size(attention.heads) // match.copies, parts) // parts,
         queries=attention.sizes[attention.queries],
-        keys=num_keys,
+        keys=attention.sizes[attention.keys],
         width=attention.width,
         is_causal=masking.band.is_causal,
         has_window=masking.band.window is not None,
-        has_mask=bool(masking.masks) or is_padded,
+        has_mask=bool(masking.masks),
         has_bias=masking.bias is not None,
     )
 
@@ -611,6 +617,6 @@ def _split_cudnn(graph: Graph, call: JaxprEqn) -> str:
     if not (is_plain and _exchanges_heads(num_heads, num_queries, shape(key)[1])):
         raise NearMiss("`context` cannot divide its heads, or it has a mask, a bias or dropout")
     band = Band(options["mask_type"].name == "CAUSAL", options["sliding_window_length"])
-    kernel = Kernel("cuDNN", options["scale"], band, by_heads=True)
+    kernel = Kernel("cudnn", options["scale"], band, by_heads=True)
     graph.replace([call], lambda *arrays: kernel(*arrays), [query, key, value], call.outvars)
     return kernel.describe()

@@ -14,6 +14,7 @@ A kernel skips the scores outside of the band. `masks.py` proves which these are
 The band is the narrowest one around `may_see`. If `must_see` fills it, the kernel needs no array.
 """
 
+import math
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -21,6 +22,7 @@ import numpy as np
 from jax.extend.core import JaxprEqn
 
 from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.rewrites.attention_pattern import HIDDEN, Attention, Labelled, Term
 from research.parallel.rewrites.masks import MOVES, NO_AXES, MaskReader, repeats
@@ -28,6 +30,8 @@ from research.parallel.rewrites.patterns import Graph, NearMiss
 
 LARGEST_SCORE = 2.0**12
 """Bound of the scores that an added mask must absorb in a row that it hides wholly."""
+USUAL_SCORE = 2.0**4
+"""The lower bound with which cuDNN still gets such a mask, and a note. -1e9 in float32 has 32."""
 
 
 class Band(NamedTuple):
@@ -47,6 +51,14 @@ class Masking(NamedTuple):
     fill: float | None = None
     """The value of all scores of a query that sees no key (None: every query sees one)."""
     bias: Labelled | None = None
+
+    @property
+    def absorbed(self) -> float:
+        """The bound of the scores s for which s + fill is the fill: half of its rounding step."""
+        if self.fill is None or math.isinf(self.fill) or not self.is_added:
+            return math.inf
+        precision = float(jnp.finfo(shape_of(self.masks[0].operand.array).dtype).eps)
+        return 2.0 ** (math.ceil(math.log2(-self.fill)) - 2) * precision
 
     @property
     def is_added(self) -> bool:
@@ -74,10 +86,10 @@ def read_terms(graph: Graph, attention: Attention, terms: tuple[Term, ...]) -> M
     found = [_as_mask(reader, attention, term) for term in terms]
     masks = [mask for mask in found if mask is not None]
     biases = [term.operand for term, mask in zip(terms, found, strict=True) if mask is None]
-    are_learned = (_is_looked_up(graph, b.array) and graph.is_learned(b.array) for b in biases)
+    are_learned = (_is_learned_bias(graph, bias.array) for bias in biases)
     if biases[1:] or not all(are_learned):
         # The kernel would round it to bfloat16, which ALiBi's large distances do not survive.
-        raise NearMiss("it adds a bias to its scores that is no learned table")
+        raise NearMiss("it adds a bias to its scores that is no learned table or parameter")
     bias = biases[0] if biases else None
     if not masks:
         return Masking(bias=bias)
@@ -142,14 +154,6 @@ def _fill_of_hidden_rows(masks: list[_Mask]) -> float:
         return first.fill
     if first.fill is None or masks[1:]:
         raise NearMiss("its masks hide keys by different scores")
-    # One mask is left, and it is added. s + fill is the fill only if s is below half of the fill's
-    # rounding step. That step is at least |fill| · eps / 2.
-    precision = float(jnp.finfo(shape_of(first.term.operand.array).dtype).eps)
-    if -first.fill * precision / 4 < LARGEST_SCORE:
-        raise NearMiss(
-            f"it adds only {first.fill:.3g} to hidden scores, which does not absorb them: add "
-            "`jnp.finfo(dtype).min`, or select with `jnp.where`"
-        )
     return first.fill
 
 
@@ -162,12 +166,27 @@ def is_repeated(graph: Graph, operand: Labelled, labels: list[int]) -> bool:
     )
 
 
-def _is_looked_up(graph: Graph, atom: Atom) -> bool:
-    """Returns whether the entries of an array are looked up in a table, as those of T5 and Swin."""
+def _is_learned_bias(graph: Graph, bias: Atom) -> bool:
+    """Returns whether a bias is learned, and a kernel may round it like any other weight.
+
+    It is a parameter, is looked up in one as in T5, or has been rounded already as in AlphaFold.
+    """
+    forms = _earlier_forms(graph, bias)
+    origin = graph.origin(forms[-1])
+    is_parameter = origin is None and not graph.roles().weights.isdisjoint(variables(forms))
+    is_looked_up = isinstance(origin, JaxprEqn) and origin.primitive.name == "gather"
+    return (is_parameter or is_looked_up or was_bfloat16(graph, bias)) and graph.is_learned(bias)
+
+
+def was_bfloat16(graph: Graph, atom: Atom) -> bool:
+    """Returns whether all entries of an array are numbers of bfloat16."""
+    dtypes = (shape_of(form).dtype for form in _earlier_forms(graph, atom))
+    return next((dtype == jnp.bfloat16 for dtype in dtypes if dtype != jnp.float32), False)
+
+
+def _earlier_forms(graph: Graph, atom: Atom) -> list[Atom]:
+    """Returns an array, and those of which it is a move or a conversion, the earliest one last."""
     origin = graph.origin(atom)
-    if not isinstance(origin, JaxprEqn):
-        return False
-    if origin.primitive.name == "gather":
-        return True
-    is_moved = origin.primitive.name in (*MOVES, "convert_element_type")
-    return is_moved and _is_looked_up(graph, origin.invars[0])
+    if isinstance(origin, JaxprEqn) and origin.primitive.name in (*MOVES, "convert_element_type"):
+        return [atom, *_earlier_forms(graph, origin.invars[0])]
+    return [atom]

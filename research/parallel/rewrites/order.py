@@ -39,6 +39,8 @@ class RewriteSettings(NamedTuple):
     """Whether the program has to run on other devices too, as an export does."""
     bfloat16_attention: bool = False
     """Whether attention in float32 is rounded for a fused kernel."""
+    has_remat: bool = False
+    """Whether the layers will get a checkpoint that saves no scores."""
 
     @property
     def has_kernels(self) -> bool:
@@ -66,7 +68,9 @@ def _float8(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
 def _attention(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
     if not settings.attention:
         return None
-    options = AttentionOptions(settings.is_portable, settings.bfloat16_attention)
+    options = AttentionOptions(
+        settings.is_portable, settings.bfloat16_attention, settings.has_remat
+    )
     return replacing("attention", partial(find_attention, options=options), notes)
 
 

@@ -32,7 +32,8 @@ from research.parallel.jaxprs.rewriting import (
     place_of,
     shape_of,
 )
-from research.parallel.rewrites.roles import RoleFinder
+from research.parallel.rewrites.footprint import Footprint
+from research.parallel.rewrites.roles import RoleFinder, Roles
 
 ELEMENTWISE = {"add", "sub", "mul", "div", "neg", "abs", "sign", "max", "exp", "log", "tanh"}
 ELEMENTWISE |= {"and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "select_n", "is_finite"}
@@ -95,15 +96,17 @@ class Graph:
         origins: dict[int, Origin] = {id(v): e for e in self.equations for v in e.outvars}
         origins |= zip(map(id, program.constvars), known_constants(program), strict=False)
         self.origins = ChainMap(origins, *outer_origins)
-        self.learned: Callable[[], set[Var]] = set
-        """Returns the program's floats that depend on a parameter. Few patterns need them."""
+        self.roles: Callable[[], Roles] = lambda: Roles(set(), set(), set(), set(), set())
+        """Returns the roles of the program's variables. Few patterns need them."""
+        self.footprint = Footprint(program)
+        """The memory of the outermost program."""
 
     def is_learned(self, atom: Atom) -> bool:
         """Returns whether a variable depends on a parameter, also within an opened function."""
         sources = (
             operand for each in needed_for(self.equations, [atom]) for operand in each.invars
         )
-        return not self.learned().isdisjoint(variables([atom, *sources]))
+        return not self.roles().learned.isdisjoint(variables([atom, *sources]))
 
     def origin(self, atom: Atom) -> Origin:
         """Returns the equation or the constant behind a variable, or None for an input."""
@@ -233,9 +236,10 @@ class _PatternRewrite:
             origins = map(outer.origin, _unchanged_operands(call))
             passed = dict(zip(map(id, program.invars), origins, strict=False))
             graph = Graph(program, passed, outer.origins)
+            graph.footprint = outer.footprint
         else:
             graph = Graph(program)
-        graph.learned = lambda: self._roles_in(nesting).learned
+        graph.roles = lambda: self._roles_in(nesting)
         self._graphs[key] = graph
         for equation in graph.equations:
             replacement = self._find(graph, equation)

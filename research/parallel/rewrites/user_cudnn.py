@@ -14,22 +14,10 @@ from jax.extend.core import JaxprEqn
 
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.rewriting import Nesting, as_call
-from research.parallel.spmd.compilation import AMPERE, HOPPER
 from research.parallel.spmd.layout import axes_of_spec, partition_spec
 
 KERNELS = ("dot_product_attention_fwd_wrapper", "dot_product_attention_bwd_wrapper")
 BIAS = 3  # its position among the operands, and among the gradients
-
-
-def widest_head(capability: int) -> int:
-    """Returns the largest head width that cuDNN trains at a major compute `capability` (0: none).
-
-    The limits are those of the backward pass in cudnn-frontend 1.23, `SDPABackwardNode`. JAX also
-    accepts 256 for the GPUs after the H100, but cuDNN refuses it.
-    """
-    if capability < AMPERE:
-        return 0
-    return 256 if capability == HOPPER else 128
 
 
 def local_attention(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:

@@ -47,10 +47,10 @@ from research.experiment import Experiment
 from research.hosts.group.log import spinner
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.models import TransformerConfig
-from research.models.decoder.attention import FUSED
 from research.models.frozen import is_frozen
 from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, LoRA
+from research.parallel.kernels.attention_choice import FUSED
 from research.runs.planning.inspect import inspect_experiment, largest_batch, stated_shapes
 from research.runs.planning.plan_by_compiling import CANDIDATES, CompilingSearch
 from research.runs.plots.console import ProgressBar
@@ -59,7 +59,7 @@ COMPILING_THREADS = 4
 """Number of plans that are compiled at a time. Each takes about one core."""
 
 NEEDS = {
-    "cudnn": "an NVIDIA GPU from the A100 on, an even context, and heads whose width is a multiple "
+    "cudnn": "an NVIDIA GPU from the A100 on, and heads whose width is a multiple "
     "of 8 up to 128 (256 on the H100 and H200)",
     "splash": "a TPU, and heads of a width up to 256",
     "pallas": "a TPU, H100 or H200, and sizes that are multiples of 128",

@@ -74,11 +74,12 @@ def test_a_fault_after_the_agreement_names_the_switches():
 def test_our_transformer_tries_splash_attention_on_a_tpu(monkeypatch, capsys):
     interpreted = partial(blockwise_attention.splash_attention, interpret=True)
     call = cudnn_attention.Call(1, 4, 2, 128, 128, 16, True, has_window=True, has_mask=True)
-    assert our_attention._of_devices("splash", call).reason == choices.FAILED
+    arguments = research.TransformerConfig(), "tpu", call, jnp.dtype(jnp.bfloat16)
+    assert our_attention.choose_kernel(*arguments, has_documents=True) == "blocks"
     assert "splash attention (heads of width 16" in capsys.readouterr().err  # on no CPU
     choices._fault_on_device.cache_clear()
     monkeypatch.setattr(blockwise_attention, "splash_attention", interpreted)
-    assert our_attention._of_devices("splash", call) is None
+    assert our_attention.choose_kernel(*arguments, has_documents=True) == "splash"
 
 
 def test_a_loss_runs_in_blocks_if_cudnn_is_refused(monkeypatch, capsys):

@@ -106,15 +106,6 @@ def test_only_deterministic_attention_needs_the_workspace(gpu, flags, fits, monk
         assert (obstacle_to_cudnn(call) is None) == fits
 
 
-def test_only_a_short_sequence_gets_cudnn_with_a_bias():
-    short = Call(1, 8, 8, 1024, 1024, 64, False, has_window=False, has_mask=False, has_bias=True)
-    with on_absent_gpu("h100"):
-        assert obstacle_to_cudnn(short) is None
-        assert "gradients of all scores" in obstacle_to_cudnn(
-            short._replace(queries=2048, keys=2048)
-        )
-
-
 def test_the_workspace_grows_with_the_models_side_by_side():
     call = Call(1, 32, 32, 8192, 8192, 128, is_causal=True, has_window=False, has_mask=False)
     found = []

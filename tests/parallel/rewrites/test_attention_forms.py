@@ -15,7 +15,7 @@ from research import MeshConfig
 from research.cost.topology import compiling_for
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
-from research.parallel.kernels import blockwise_attention
+from research.parallel.kernels import attention_choice, blockwise_attention
 from research.parallel.kernels.blockwise_attention import splash_attention
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.rewrites import attention
@@ -323,14 +323,20 @@ def xla_for_cudnn(monkeypatch):
         "dot_product_attention",
         lambda *x, implementation=None, **options: plain(*x, **options),
     )
-    monkeypatch.setattr(attention, "_misfit", lambda *_: None)
-    monkeypatch.setattr(attention, "obstacle_to_cudnn", lambda _: None)
+    monkeypatch.setattr(attention_choice, "_misfit", lambda *_: None)
+    monkeypatch.setattr(attention_choice, "obstacle_to_cudnn", lambda _: None)
 
 
 @pytest.mark.parametrize("name", IN_CUDNN)
 def test_the_operands_of_cudnn_give_the_plain_values_and_gradients(name, xla_for_cudnn):
     assert_same_results(IN_CUDNN[name][0], notes := [], inputs())
     assert "runs in cuDNN" in notes[0].text
+
+
+def test_padding_of_minus_1e9_has_the_plain_results_in_rows_without_keys(xla_for_cudnn):
+    assert_same_results(partial(like_transformers, lowest=-1e9), notes := [], inputs())
+    assert "runs in cuDNN" in notes[0].text and "within ±32" in notes[0].text
+    assert np.float32(-1e9) + np.float32(31.9) == -1e9 != np.float32(-1e9) + np.float32(32.1)
 
 
 def test_devices_divide_the_heads_of_a_bias_and_add_up_its_gradient(xla_for_cudnn):
@@ -356,7 +362,7 @@ def test_a_mask_that_is_causal_and_more_stays_causal_in_cudnn(name):
 
 NOT_IN_CUDNN = {
     "alibi": (partial(by_einsum, before=lambda x: x + 0.1 * distances(x.dtype)), "no learned"),
-    "weak fill": (partial(like_transformers, lowest=-1e9), "adds only -1e+09"),
+    "weak fill": (partial(like_transformers, lowest=-1e8), "adds only -1e+08"),
     "another mask of weights": (IN_BLOCKS["another mask of weights"], "(select_n)"),
     "factor of heads": (IN_BLOCKS["factor of heads"], "(dot_general)"),
     "two fills": (with_mask_of_each_kind, "different scores"),
@@ -434,8 +440,10 @@ def test_a_tpu_lowers_splash_attention_for_a_plain_model():
 
 def test_splash_attention_has_the_plain_results_in_the_interpreter(monkeypatch):
     monkeypatch.setattr(attention, "platform", lambda: "tpu")
-    monkeypatch.setattr(attention, "_misfit", lambda *_: None)  # so that it computes in float32
-    monkeypatch.setattr(attention, "obstacle_to_splash", lambda _: None)
+    monkeypatch.setattr(
+        attention_choice, "_misfit", lambda *_: None
+    )  # so that it computes in float32
+    monkeypatch.setattr(attention_choice, "obstacle_to_splash", lambda _: None)
     monkeypatch.setattr(attention, "splash_attention", partial(splash_attention, interpret=True))
     assert_same_results(windowed, notes := [], inputs())
     assert notes[0].text == "attention runs in splash attention, causal, in a window of 5"

@@ -18,6 +18,7 @@ from research.experiment import Experiment, ImagesConfig, TextConfig, Transforme
 from research.hosts.group.log import warn_once
 from research.models.decoder.attention import choose_kernel
 from research.parallel.kernels import blockwise_attention, grouped_matmul
+from research.parallel.kernels.attention_trials import Call
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.parallel.spmd.side_by_side import side_by_side
 from research.runs.planning.inspect import inspect_experiment
@@ -60,9 +61,8 @@ def lowered(topology, options):
         ("b200:1", "--model.head-dim 192", "at most 128"),
         ("t4:1", "", "from the A100 on"),
         ("h100:1", "--model.head-dim 50", "--model.head-dim 56"),
-        ("h100:1", "--data.context 15", "odd number"),
     ],
-    ids=["private", "vmap", "wide-heads", "rtx5090", "b200", "t4", "heads-of-50", "odd-context"],
+    ids=["private", "vmap", "wide-heads", "rtx5090", "b200", "t4", "heads-of-50"],
 )
 def test_auto_falls_back_and_says_so_and_cudnn_is_refused(topology, options, reason, capsys):
     assert "__cudnn$" not in lowered(topology, options)
@@ -144,7 +144,9 @@ def test_absent_gpus_compile_again_without_the_plans_of_cudnn():
 
 
 def test_an_h100_keeps_cudnn_for_wide_heads_and_masks(capsys):
-    assert "__cudnn$" in lowered("h100:1", "--model.head-dim 256 --model.separator 10")
+    assert "__cudnn$" in lowered(
+        "h100:1", "--model.head-dim 256 --model.separator 10 --data.context 15"
+    )
     assert "falls back" not in capsys.readouterr().err
 
 
@@ -157,11 +159,12 @@ def test_an_h100_keeps_cudnn_for_wide_heads_and_masks(capsys):
     ],
 )
 def test_cudnn_needs_bfloat16_on_a_recent_gpu(platform, gpu, dtype, reason):
-    query = jax.ShapeDtypeStruct((1, 16, 2, 16), dtype)
+    call = Call(1, 2, 2, 16, 16, 16, is_causal=True, has_window=False, has_mask=False)
+    dtype = np.dtype(dtype)
     with on_absent_gpu(gpu):
-        assert choose_kernel(MODEL, platform, query, False) == "xla"  # too short for splash
+        assert choose_kernel(MODEL, platform, call, dtype) == "whole"  # too short for splash
         with pytest.raises(UserError, match=reason):
-            choose_kernel(replace(MODEL, attention="cudnn"), platform, query, False)
+            choose_kernel(replace(MODEL, attention="cudnn"), platform, call, dtype)
 
 
 @pytest.mark.parametrize("options", [PRIVATE, f"{VMAP} --mesh.expert 2"], ids=["private", "vmap"])

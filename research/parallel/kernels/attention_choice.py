@@ -1,0 +1,199 @@
+"""Chooses the kernel of an attention, for our transformer and for the rewrite of a user's model.
+
+    cudnn, splash     the *fused* kernel of a GPU or a TPU, if nothing rules it out
+    blocks            otherwise, if a device has no room for the scores
+    whole             otherwise: storing scores is faster than computing them again
+
+Two things rule out a fused kernel. A *misfit* follows from the form of the attention, such as its
+dtype. A *refusal* is the library's answer to a form that fits, as after a failed trial.
+"""
+
+import math
+from typing import Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from research.parallel.kernels.attention_trials import Call
+from research.parallel.kernels.blockwise_attention import (
+    LONGEST_WHOLE,
+    WIDEST_SPLASH_HEAD,
+    obstacle_to_splash,
+)
+from research.parallel.kernels.choices import FAILED, max_workspace
+from research.parallel.kernels.cudnn_attention import (
+    missing_kernel,
+    obstacle_to_cudnn,
+    pads_with_mask,
+    scores_on_device,
+    widest_head,
+)
+from research.parallel.spmd.compilation import compute_capability
+from research.parallel.spmd.layout import num_parts
+from research.parallel.spmd.side_by_side import is_side_by_side
+
+KernelName = Literal["cudnn", "splash", "blocks", "whole"]
+
+FUSED: dict[str, KernelName] = {"gpu": "cudnn", "tpu": "splash"}
+"""The flash attention of each platform."""
+NAMES = {"cudnn": "cuDNN", "splash": "splash attention"}
+BYTES_PER_SCORE = 12
+"""Memory of a stored score: about three copies in float32, such as those of a cap and a softmax."""
+
+
+class Obstacle(NamedTuple):
+    """A reason against a fused kernel."""
+
+    reason: str
+    """It continues the kernel's name."""
+    remedy: str = ""
+    """It continues "use", for our transformer."""
+
+
+class Scores(NamedTuple):
+    """The scores that a device would store, and its room for them."""
+
+    count: int
+    """Those of one layer, for the device's own examples, heads and queries."""
+    layers: int | None
+    """Number of layers whose scores are in memory together (None: only the length decides)."""
+    is_long: bool
+    """Whether there are over `LONGEST_WHOLE` queries and keys."""
+    spare_bytes: float = 0.0
+    """Memory that the step is known to have left. See `rewrites/footprint.py`."""
+
+    def fit(self) -> bool:
+        """Returns whether they may be stored.
+
+        A long sequence needs memory that is known to be spare. A short one may take as much as a
+        kernel's workspace. So an uncertain estimate neither fills a device nor slows a step.
+        """
+        is_unknown = max_workspace() == math.inf or jax.export.is_symbolic_dim(self.count)
+        if is_unknown or self.layers is None:
+            return not self.is_long
+        limit = self.spare_bytes if self.is_long else max_workspace()
+        return BYTES_PER_SCORE * self.count * self.layers <= limit
+
+
+class Facts(NamedTuple):
+    """All that decides about the kernel of an attention on the current mesh."""
+
+    call: Call
+    dtype: jnp.dtype
+    platform: str
+    scores: Scores
+    is_split: bool
+    """Whether a device has only some tokens of a sequence, also during attention."""
+    has_documents: bool = False
+    """Whether the mask only separates documents, for which splash attention needs no array."""
+    wanted: Literal["auto", "xla", "cudnn", "splash"] = "auto"
+    """A fused kernel that is named gets no trial."""
+    misfit: Obstacle | None = None
+    """A reason that only the caller knows."""
+
+    @property
+    def fused(self) -> KernelName:
+        """The fused kernel in question."""
+        if self.wanted == "cudnn" or self.wanted == "splash":
+            return self.wanted
+        return FUSED.get(self.platform, "cudnn")
+
+
+class Choice(NamedTuple):
+    """A kernel, and the reason if it is not the fused one that was wanted."""
+
+    kernel: KernelName
+    obstacle: Obstacle | None = None
+
+
+def choose_attention(facts: Facts) -> Choice:
+    """Returns the fastest kernel that computes an attention within a device's memory."""
+    call = facts.call
+    if facts.fused == "cudnn" and not call.has_bias and pads_with_mask(call.keys, call.is_causal):
+        facts = facts._replace(call=call._replace(has_mask=True))
+    scores = facts.scores
+    obstacle = None if facts.wanted == "xla" else _misfit(facts)
+    if facts.wanted != "xla" and obstacle is None:
+        obstacle = _refusal(facts)
+        if obstacle is None:
+            return Choice(facts.fused)
+        # The user has planned the step's memory for a kernel that stores no scores.
+        scores = scores._replace(is_long=True)
+    return Choice("whole" if scores.fit() else "blocks", obstacle)
+
+
+def split_sequence() -> Obstacle:
+    """Returns the obstacle of a sequence that the current mesh splits."""
+    parts = num_parts("sequence")
+    return Obstacle(
+        f"needs whole sequences, but --mesh.context {parts} splits them",
+        f"--model.context-parallelism all_to_all with a multiple of {parts * num_parts('heads')} "
+        "heads",
+    )
+
+
+def _misfit(facts: Facts) -> Obstacle | None:
+    if FUSED.get(facts.platform) != facts.fused:
+        devices = "NVIDIA GPUs" if facts.fused == "cudnn" else "TPUs"
+        return Obstacle(f"does not run on a {facts.platform.upper()}", devices)
+    if facts.dtype != jnp.bfloat16:
+        return Obstacle(f"does not compute in {facts.dtype}", "--model.dtype bfloat16")
+    if facts.is_split:
+        return split_sequence()
+    of_kernel = _misfit_of_cudnn(facts.call) if facts.fused == "cudnn" else _misfit_of_splash(facts)
+    return of_kernel or facts.misfit
+
+
+def _misfit_of_splash(facts: Facts) -> Obstacle | None:
+    call = facts.call
+    if call.has_bias or (call.has_mask and not facts.has_documents):
+        return Obstacle("takes no array as its mask or bias", "causal=True or a window instead")
+    if call.queries != call.keys:
+        return Obstacle("needs as many keys as queries")
+    if call.width > WIDEST_SPLASH_HEAD:
+        return Obstacle("needs heads of width 256 or less", "--model.head-dim 256")
+    return None
+
+
+def _misfit_of_cudnn(call: Call) -> Obstacle | None:
+    largest = widest_head(compute_capability())
+    if not largest:
+        return Obstacle("has no flash attention for these GPUs", "NVIDIA GPUs from the A100 on")
+    if call.width % 8 or call.width > largest:
+        return Obstacle(
+            f"needs heads whose width is a multiple of 8, at most {largest} on these GPUs, but it "
+            f"is {call.width}",
+            f"--model.head-dim {min(largest, call.width + -call.width % 8)}",
+        )
+    if (call.has_mask or call.has_bias) and is_side_by_side():
+        return Obstacle(
+            "cannot apply a mask or a bias with per-example gradients or --algorithm.schedule vmap",
+            "a model without the mask of --model.separator or --model.full-attention-every",
+        )
+    return None
+
+
+def _refusal(facts: Facts) -> Obstacle | None:
+    call = facts.call
+    is_cudnn = facts.fused == "cudnn"
+    if is_cudnn and (reason := missing_kernel(call.has_mask or call.has_bias)):
+        return Obstacle(reason, "a model without a mask")
+    if facts.wanted != "auto":
+        return None
+    if call.has_bias and not _has_room_for_bias(call, facts.scores):
+        return Obstacle("would store the gradients of all scores for a bias")
+    reason = obstacle_to_cudnn(call) if is_cudnn else obstacle_to_splash(call)
+    if reason is None:
+        return None
+    if reason == FAILED:
+        return Obstacle(reason, "other versions of JAX and its libraries")
+    return Obstacle(reason, "smaller microbatches or a larger --mesh.tensor")
+
+
+def _has_room_for_bias(call: Call, scores: Scores) -> bool:
+    workspace = 2 * scores.count  # on all GPUs, for one layer at a time
+    if min(call.queries, call.keys) <= LONGEST_WHOLE:
+        return workspace <= max_workspace()
+    # Blocks would compute their own rows of the bias, but cuDNN reads and saves all of it.
+    biases = BYTES_PER_SCORE * scores_on_device(call._replace(batch=1)) * (scores.layers or 1)
+    return workspace + biases <= scores.spare_bytes

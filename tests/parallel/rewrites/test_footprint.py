@@ -1,0 +1,106 @@
+"""Scores and logits stay whole only where a device has room for them. These tests only trace."""
+
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import pytest
+
+from research import TransformerConfig
+from research.models.decoder.attention import choose_kernel
+from research.parallel.jaxprs.rewriting import with_rewrites
+from research.parallel.kernels.attention_trials import Call
+from research.parallel.kernels.choices import TARGET
+from research.parallel.rewrites.order import MAX_LOGITS, RewriteSettings, rewrites_for
+from tests.absent_gpus import on_absent_gpu
+
+SETTINGS = RewriteSettings(False, False, attention=True, experts=False, max_logits=MAX_LOGITS)
+MEMORY = 80e9  # a quarter is 20 GB
+HEADS = 16
+
+
+def array(*shape, dtype=jnp.bfloat16):
+    return jax.ShapeDtypeStruct(shape, dtype)
+
+
+def note_of(function, weights, x, **settings):
+    notes = []
+
+    def trace(weights, x):
+        rewrites = rewrites_for(SETTINGS._replace(**settings), notes)
+        with_rewrites(partial(function, weights, x), weights, rewrites, notes)
+
+    with on_absent_gpu("h100"), TARGET.changed(absent_memory=MEMORY):
+        jax.eval_shape(trace, weights, x)
+    [text] = {note.text for note in notes}
+    return text
+
+
+def attend(x, change=jnp.tanh):
+    scores = change(jnp.einsum("bqhd,bkhd->bhqk", x, x).astype(jnp.float32))
+    return jnp.einsum("bhqk,bkhd->bqhd", jax.nn.softmax(scores).astype(x.dtype), x)
+
+
+def scanned(x, layer=attend, length=8):
+    return jax.lax.scan(lambda x, _: (layer(x), None), x, length=length)[0]
+
+
+SAVES_DOTS = jax.checkpoint_policies.dots_saveable
+MODELS = {
+    "4 layers": (partial(scanned, length=4), True),
+    "8 layers": (scanned, False),
+    "4 pairs": (partial(scanned, layer=lambda x: attend(attend(x)), length=4), False),
+    "remat": (partial(scanned, layer=jax.checkpoint(attend)), True),
+    "saved dots": (partial(scanned, layer=jax.checkpoint(attend, policy=SAVES_DOTS)), False),
+    "remat of all": (jax.checkpoint(scanned), False),
+}
+
+
+@pytest.mark.parametrize(("batch", "length"), [(4, 2048), (64, 512)])
+@pytest.mark.parametrize("name", MODELS)
+def test_blocks_depend_on_the_scores_of_all_live_layers(name, batch, length):
+    """A layer has 2²⁸ scores, which count as 3.2 GB."""
+    model, fits = MODELS[name]
+    text = note_of(lambda _, x: model(x), (), array(batch, length, HEADS, 8))
+    assert ("stays as it is" if fits else "runs blockwise") in text
+
+
+@pytest.mark.parametrize(("weights", "form"), [(10**9, "stays"), (5 * 10**9, "runs blockwise")])
+def test_long_scores_leave_a_full_device_alone(weights, form):
+    """With gradients and Adam, the weights take 16 or 80 GB."""
+    x = array(4, 2048, HEADS, 8)
+    w = array(1000, weights // 1000)
+    assert form in note_of(lambda w, x: scanned(x * w.sum()), w, x, has_remat=True)
+
+
+@pytest.mark.parametrize(("remat", "kernel"), [("none", "blocks"), ("full", "whole")])
+def test_our_transformer_counts_its_layers_too(remat, kernel):
+    config = TransformerConfig(layers=8, remat=remat)
+    call = Call(64, HEADS, HEADS, 512, 512, 8, is_causal=True, has_window=False, has_mask=False)
+    with on_absent_gpu("h100"), TARGET.changed(absent_memory=MEMORY):
+        assert choose_kernel(config, "gpu", call, jnp.dtype(jnp.float32)) == kernel
+
+
+TERMS = {
+    "parameter": lambda w, x: w[None],
+    "slopes": lambda w, x: w * jnp.arange(2048),
+    "padding": lambda w, x: jnp.where(x[:, None, None, :, 0, 0] > 0, 0, -1e9),
+}
+
+
+@pytest.mark.parametrize(
+    ("term", "batch", "words"),
+    [
+        ("parameter", 64, "runs in cuDNN, with a bias"),
+        ("parameter", 256, "gradients of all scores"),  # 2 bytes for each are 34 GB
+        ("slopes", 64, "no learned table"),
+        ("padding", 64, "runs in cuDNN, with a mask"),
+        ("padding", 1024, "no room for the whole mask"),
+    ],
+)
+def test_cudnn_takes_a_long_bias_or_added_padding_if_it_has_room(term, batch, words):
+    def model(w, x):
+        return attend(x, lambda scores: scores + TERMS[term](w, x))
+
+    w = array(HEADS, 2048, 2048, dtype=jnp.float32)
+    assert words in note_of(model, w, array(batch, 2048, HEADS, 8))
