@@ -11,12 +11,18 @@ from research.learner.objectives import totals_of
 from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, TrainState
 from research.losses import Objective
+from research.losses.cross_entropy import needed_chunks, num_chunks
+from research.models.decoder.transformer import Transformer
 from research.models.wrapping.any_module import Structure
 from research.parallel.jaxprs.rewriting import Note, with_rewrites
 from research.parallel.layer_stacks.remat import REPEATS_SCORES
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 
 Result = TypeVar("Result")
+WHOLE_HEAD = (
+    "the LM head holds more logits than --model.max-logits, because only --loss cross-entropy "
+    "without a teacher runs in chunks"
+)
 
 
 def rewrite_settings(structure: Structure) -> RewriteSettings:
@@ -59,4 +65,15 @@ def notes_of(model: PlacedModel, loss: Objective, rows: int) -> list[Note]:
     with errors_as_warnings("the rewritten patterns are not listed"), jax.set_mesh(model.mesh):
         if rewrites := rewrites_for(rewrite_settings(model.structure), notes):
             model.jit(trace).eval_shape(model.abstract_model, model.specification.batch(rows))
+        if _has_large_whole_head(model, loss, rows):
+            notes.append(Note(WHOLE_HEAD, "the transformer's output layer", is_replaced=False))
     return notes
+
+
+def _has_large_whole_head(model: PlacedModel, loss: Objective, rows: int) -> bool:
+    """Returns whether our transformer exceeds --model.max-logits, because it gets no chunks."""
+    if not isinstance(model.shapes, Transformer):
+        return False
+    batch = model.specification.batch(rows)
+    needed = needed_chunks(model.shapes, (rows, *model.specification.shape))
+    return needed > model.mesh.shape["stage"] and num_chunks(loss, model.shapes, batch) == 1

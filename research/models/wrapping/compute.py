@@ -30,7 +30,7 @@ from research.models.wrapping.batch_invariance import intercepting
 from research.models.wrapping.effects import layers_of, place_of_rounded_positions
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.layer_stacks.remat import Level
-from research.parallel.rewrites.order import MAX_LOGITS
+from research.parallel.rewrites.logits import MAX_LOGITS
 from research.parallel.rewrites.precision import pinned, widened
 from research.parallel.spmd.layout import path_text
 
@@ -97,7 +97,8 @@ class ComputeConfig:
         default=MAX_LOGITS, kw_only=True, metadata={IF_ABSENT: None}
     )
     """Number of logits that a device holds at most. With more, a linear head and its loss run on
-    chunks of tokens. A CPU holds at most 2²⁴ (None: never use chunks)."""
+    chunks of tokens. A CPU holds at most 2²⁴. With the default, a device with spare memory may hold
+    more where that is faster (None: never use chunks)."""
 
     bucket_gradients: bool = field(default=True, kw_only=True, metadata={IF_ABSENT: False})
     """Whether CPU processes on --mesh.data add all small gradients in one message."""

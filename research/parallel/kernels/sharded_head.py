@@ -46,11 +46,11 @@ def copies_of_head(head: jax.Array, parts: tuple[int, int]) -> jax.Array:
 
 copies_of_head.defvjp(
     lambda head, parts: (copies_of_head(head, parts), None),
-    lambda parts, _, gradients: (sum_over_parts(gradients),),
+    lambda parts, _, gradients: (_sum_over_parts(gradients),),
 )
 
 
-def sum_over_parts(gradients: jax.Array) -> jax.Array:
+def _sum_over_parts(gradients: jax.Array) -> jax.Array:
     """Returns the sum of [parts, width, vocabulary], sharded like the head.
 
     XLA's partitioner would sum whole matrices over `data` and `fsdp` at once, and split afterwards.

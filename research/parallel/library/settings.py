@@ -15,7 +15,8 @@ from research.errors import UserError
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, REPEATS_SCORES
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.schedules import PipelineConfig
-from research.parallel.rewrites.order import MAX_LOGITS, RewriteSettings
+from research.parallel.rewrites.logits import MAX_LOGITS
+from research.parallel.rewrites.order import RewriteSettings
 from research.parallel.spmd.layout import Axes
 
 Rules = Sequence[tuple[str, Axes]]

@@ -2,8 +2,9 @@
 
 The program's own operations run on each chunk (`tiling.py`), so a loss keeps its formula. If that
 is one sum over the tokens, the chunks reach as far as this sum, and take their gradients at once.
-Otherwise, as for DPO, the backward pass computes each chunk again. Either way, a microbatch gathers
-the head once and reduces its gradient once (`kernels/sharded_head.py`).
+Otherwise, as for DPO, the backward pass computes each chunk again, so such logits stay whole if the
+device has room. A microbatch gathers the head once and reduces its gradient once
+(`kernels/sharded_head.py`). Our own transformer takes the same path, through `call_in_chunks`.
 
 Most losses drop the last position first. `find_sliced_head` moves that slice before the head:
 
@@ -11,14 +12,17 @@ Most losses drop the last position first. `find_sliced_head` moves that slice be
 """
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn
+from jax.extend.core import JaxprEqn, jaxprs_in_params
 
+from research.base import Tree
+from research.hosts.group.log import warn_once
 from research.parallel.dimensions.execution import bind, run
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import shape
@@ -27,6 +31,9 @@ from research.parallel.dimensions.steps import Part, Program, Step, Value, varia
 from research.parallel.jaxprs.primitives import ELEMENTWISE
 from research.parallel.jaxprs.rewriting import (
     PACKAGE,
+    Note,
+    call_rewritten,
+    equations_of,
     has_custom_gradient,
     is_float,
     needed_for,
@@ -48,11 +55,14 @@ from research.parallel.rewrites.patterns import (
     has_size,
     is_call_of,
     is_matmul,
+    replacing,
     sums_products,
 )
+from research.parallel.rewrites.roles import MATMULS
 from research.parallel.rewrites.tiling import (
     Region,
     Tiles,
+    WithWideGradient,
     in_one_pass,
     in_tiles,
     only_loss,
@@ -61,20 +71,79 @@ from research.parallel.rewrites.tiling import (
 )
 from research.parallel.spmd.layout import constrain, num_parts
 from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.side_by_side import num_side_by_side
 
 NORMALIZER = f"log_normalizer at {PACKAGE}"
+MAX_LOGITS = 2**29
+"""Default number of logits on a device from which a head runs in chunks. Any other limit also holds
+where memory is spare."""
+COPIES_OF_LOGITS = 3
+"""Arrays like the head's result that a step holds at once, with their gradient."""
 MAX_ON_CPUS = 2**24
 """Number of logits that a CPU holds at most. Chunks of this size save time there, too."""
 CHEAP = {*ELEMENTWISE, "broadcast_in_dim", "reshape"}
 """Primitives with which a chunk computes its part of a large operand, such as one-hot targets."""
 
 
-def find_head(max_logits: int, graph: Graph, head: JaxprEqn) -> Replacement | None:
+def find_head(
+    max_logits: int, graph: Graph, head: JaxprEqn, has_remat: bool = False
+) -> Replacement | None:
     """Returns a replacement for a `head` of which a device would hold more than `max_logits`."""
-    if not _needs_chunks(max_logits, graph, head):
+    if _needs_chunks(max_logits, graph, head):
+        spare = graph.footprint.spare_bytes(has_remat) if max_logits == MAX_LOGITS else 0.0
+        replacement = partial(_replace, max_logits, spare, graph, head)
+    elif _is_other_head(max_logits, graph, head):
+        replacement = partial(_leave, graph, head)
+    else:
         return None
-    gigabytes = Region.after(graph, head).gigabytes(_num_devices())
-    return Costly(partial(_replace, max_logits, graph, head), "logits", gigabytes)
+    return Costly(replacement, "logits", Region.after(graph, head).gigabytes(_num_devices()))
+
+
+def call_in_chunks(loss: Callable[[], Tree], count: int, is_one_sum: bool) -> Tree:
+    """Returns `loss()`, whose only matmul is a head, from at least `count` chunks of tokens."""
+
+    def find(graph: Graph, head: JaxprEqn) -> Replacement | None:
+        if not is_matmul(head):
+            return None
+        readers = graph.readers_down_to(2, head) if is_one_sum else graph.large_readers(head)
+        region = Region.between(graph, [head], readers)
+        return partial(_replace_region, graph, region, count, has_loss=is_one_sum)
+
+    notes = list[Note]()
+    result = call_rewritten(loss, replacing("the LM head", find, notes))
+    for note in notes:
+        if not note.is_replaced:
+            warn_once(note.text)
+    return result
+
+
+def _is_other_head(max_logits: int, graph: Graph, matmul: JaxprEqn) -> bool:
+    """Returns whether a `matmul` seems to be a large head, in a form that gets no chunks."""
+    if id(matmul) in graph.edits or _times_the_limit(max_logits, matmul) == 1:
+        return False
+    (summed, _), (batch_axes, _) = matmul.params["dimension_numbers"]
+    width = math.prod(shape(matmul.invars[0])[axis] for axis in summed)
+    roles = graph.roles()
+    weights = roles.weights.intersection(variables(matmul.invars))
+    if batch_axes or not has_size([*weights], width**2 + 1):  # a vocabulary exceeds the width
+        return False
+    if find_sliced_head(max_logits, graph, matmul):
+        return False  # it has a note already
+    readers = graph.large_readers(matmul)
+    bodies = [body for reader in readers for body in jaxprs_in_params(reader.params)]
+    inner = [equation for body in bodies for equation in equations_of(body)]
+    results = (result for each in (matmul, *readers) for result in each.outvars)
+    if not any(each.primitive.name in MATMULS for each in readers + inner):
+        return not roles.last.isdisjoint(results)
+    return {"exp", "reduce_max"} <= {reader.primitive.name for reader in readers}
+
+
+def _leave(graph: Graph, head: JaxprEqn) -> str:
+    if not _is_linear(head):
+        raise NearMiss("it is not written as [..., tokens, width] @ [width, vocabulary]")
+    if any(map(sums_products, graph.large_readers(head))):
+        raise NearMiss("another matmul reads all logits")
+    raise NearMiss("no softmax reads its logits within the same `jit`, checkpoint or loop")
 
 
 def _needs_chunks(max_logits: int, graph: Graph, head: JaxprEqn) -> bool:
@@ -84,18 +153,25 @@ def _needs_chunks(max_logits: int, graph: Graph, head: JaxprEqn) -> bool:
 
 
 def _fewest_chunks(max_logits: int, head: JaxprEqn) -> int:
-    """Returns the number of chunks that fit, or 1 unless `head` is [..., tokens, width] @ [width,
-    vocabulary]."""
+    """Returns the number of chunks that fit, or 1 unless `head` is linear."""
+    count = _times_the_limit(max_logits, head)
+    return min(count, shape(head.outvars[0])[-2]) if count > 1 and _is_linear(head) else 1
+
+
+def _times_the_limit(max_logits: int, head: JaxprEqn) -> int:
+    """Returns a device's share of a matmul's result in units of `max_logits`, rounded up."""
     if platform() == "cpu":
         max_logits = min(max_logits, MAX_ON_CPUS)
     if not is_matmul(head) or not has_size(head.outvars, max_logits + 1):
         return 1
-    sizes = shape(head.outvars[0])
+    return math.ceil(math.prod(shape(head.outvars[0])) / _num_devices() / max_logits)
+
+
+def _is_linear(head: JaxprEqn) -> bool:
+    """Returns whether a matmul is [..., tokens, width] @ [width, vocabulary]."""
+    rank = len(shape(head.outvars[0]))
     (summed, _), (batch_axes, _) = head.params["dimension_numbers"]
-    is_linear = not batch_axes and len(shape(head.invars[1])) == 2 and summed == (len(sizes) - 1,)
-    if not is_linear or len(sizes) < 2:
-        return 1
-    return min(math.ceil(math.prod(sizes) / _num_devices() / max_logits), sizes[-2])
+    return not batch_axes and len(shape(head.invars[1])) == 2 and summed == (rank - 1,) and rank > 1
 
 
 def _num_devices() -> int:
@@ -109,18 +185,30 @@ def _ends_in_softmax(graph: Graph, equation: JaxprEqn) -> bool:
     return has_softmax and not any(map(sums_products, readers))
 
 
-def _replace(max_logits: int, graph: Graph, head: JaxprEqn) -> str:
+def _replace(max_logits: int, spare_bytes: float, graph: Graph, head: JaxprEqn) -> str:
     """Tries the regions of a head from the largest to the smallest."""
     fewest = _fewest_chunks(max_logits, head)
     alone = Region.after(graph, head)
+    logits = num_side_by_side() * alone.size / _num_devices()
+    whole_bytes = COPIES_OF_LOGITS * logits * shape_of(head.outvars[0]).dtype.itemsize
+
+    def num_chunks(region: Region) -> int:
+        """Two heads share the limit only if they have to: each chunk reads and writes a head."""
+        heads = len(region.matmuls)
+        return fewest if heads * whole_bytes / fewest <= spare_bytes else fewest * heads
+
     up_to_scalars = _with_partner(max_logits, graph, head, smallest=2)
     if _scales_with_cotangent(up_to_scalars):
         with suppress(NearMiss):
-            return _replace_region(graph, up_to_scalars, fewest, has_loss=True)
+            return _replace_region(graph, up_to_scalars, num_chunks(up_to_scalars), has_loss=True)
+    # The margin of `spare_bytes` covers a second head, such as that of DPO's reference.
+    pairs = math.ceil(graph.footprint.layers_like(head, has_remat=False) / 2)
+    if pairs * whole_bytes <= spare_bytes:
+        raise NearMiss("its logits fit, and chunks would compute them twice")
     together = _with_partner(max_logits, graph, head, smallest=alone.size)
     if len(together.matmuls) > 1:
         with suppress(NearMiss):
-            return _replace_region(graph, together, fewest, has_loss=False)
+            return _replace_region(graph, together, num_chunks(together), has_loss=False)
     return _replace_region(graph, alone, fewest, has_loss=False)
 
 
@@ -169,7 +257,7 @@ def _replace_region(graph: Graph, region: Region, fewest: int, has_loss: bool) -
     lengths = [
         own[-2] for own in arrays if own[-1:] == sizes[-1:] and math.prod(own) == region.size
     ]
-    tiles = Tiles.of(math.gcd(*lengths), fewest * len(heads))
+    tiles = Tiles.of(math.gcd(*lengths), fewest)
     program = program_of_tile(graph, region, len(sizes) - 2, tiles, recomputed, adapt, has_loss)
     if program is None:
         raise NearMiss(
@@ -181,23 +269,44 @@ def _replace_region(graph: Graph, region: Region, fewest: int, has_loss: bool) -
 
     def in_chunks(*arrays: jax.Array) -> list[jax.Array]:
         inputs = map(partial(_for_chunks, region, program, tiles), program.inputs, arrays)
-        return (in_one_pass if has_loss else in_tiles)(region, program, tiles, *inputs)
+        if not has_loss:
+            return in_tiles(region, program, tiles, *inputs)
+        wide = [
+            number
+            for number, value in enumerate(program.inputs)
+            if _head_of(region, program, value) and shape_of(value.atom).dtype == jnp.bfloat16
+        ]
+        return in_one_pass(region, program, tiles, *inputs, wide=wide)
 
     graph.replace(region.equations, in_chunks, [atom for atom, _ in program.inputs], region.outputs)
     partner = ", together with a second head" if len(heads) > 1 else ""
     return f"runs in {tiles.count} chunks of tokens{partner}"
 
 
+def _head_of(region: Region, program: Program, value: Value) -> JaxprEqn | None:
+    """Returns a head whose weights are this input, if nothing reads them in another way."""
+    readers = [step.equation for step in program.steps if value in step.reads]
+    heads = [head for head in region.matmuls if head.invars[1] is value.atom]
+    axes = {head.params["dimension_numbers"] for head in heads}
+    return (
+        heads[0] if value.form is None and len(readers) == len(heads) and len(axes) == 1 else None
+    )
+
+
+def _width_axis(head: JaxprEqn) -> int:
+    """Returns the axis of the weights over which a head sums."""
+    (_, (axis,)), _ = head.params["dimension_numbers"]
+    return int(axis)
+
+
 def _for_chunks(
     region: Region, program: Program, tiles: Tiles, value: Value, array: jax.Array
 ) -> jax.Array:
     """Returns the `copies_of_head` for the weights of a head, and any other input as it is."""
-    readers = [step.equation for step in program.steps if value in step.reads]
-    heads = [head for head in region.matmuls if head.invars[1] is value.atom]
-    axes = {head.params["dimension_numbers"] for head in heads}
-    if value.form is not None or len(readers) != len(heads) or len(axes) != 1:
+    head = _head_of(region, program, value)
+    if head is None:
         return array
-    *examples, length, _ = shape(heads[0].outvars[0])
+    *examples, length, _ = shape(head.outvars[0])
     tokens = length // tiles.rows  # each chunk has a multiple of these
     if examples:
         parts = parts_along("batch", examples[0]), parts_along("sequence", tokens)
@@ -206,34 +315,71 @@ def _for_chunks(
         parts = of_batch, parts_along("sequence", tokens // of_batch)
     if parts == (1, 1):
         return array
-    [((_, (width_axis,)), _)] = axes
-    return copies_of_head(jnp.moveaxis(array, width_axis, 0), parts)
+    return copies_of_head(jnp.moveaxis(array, _width_axis(head), 0), parts)
 
 
-def _logits(head: JaxprEqn, operands: list[jax.Array], _: Part) -> list[jax.Array]:
+def _logits(head: JaxprEqn, operands: list[Tree], _: Part) -> list[jax.Array]:
     features, weights = operands
+    if not isinstance(weights, WithWideGradient):
+        return [_product(head, features, weights)]
+
+    def forward(features: jax.Array, weights: WithWideGradient) -> tuple[jax.Array, Tree]:
+        return _product(head, features, weights.array), (features, weights.array)
+
+    def backward(saved: Tree, of_logits: jax.Array) -> Tree:
+        features, array = saved
+        _, pullback = jax.vjp(lambda x: _product(head, x, array), features)
+        of_weights = _gradient_of_weights(head, features, array, of_logits)
+        return *pullback(of_logits), WithWideGradient(jnp.zeros_like(array), of_weights)
+
+    product = jax.custom_vjp(lambda x, weights: _product(head, x, weights.array))
+    product.defvjp(forward, backward)
+    return [product(features, weights)]
+
+
+def _gradient_of_weights(
+    head: JaxprEqn, features: jax.Array, weights: jax.Array, of_logits: jax.Array
+) -> jax.Array:
+    """Returns the gradient of a `_product` by its `weights`, in float32."""
+    einsum = partial(
+        jnp.einsum, precision=head.params["precision"], preferred_element_type=jnp.float32
+    )
     if weights.ndim == 2:
-        [logits] = bind(head, operands)
+        formula = "...w,...v->vw" if _width_axis(head) else "...w,...v->wv"
+        return einsum(formula, features, of_logits)
+    of_logits = constrain(_by_part(of_logits, weights), *PARTS, None, None, "vocab")
+    gradient = einsum("bsrtw,bsrtv->bswv", _by_part(features, weights), of_logits)
+    return constrain(gradient, *PARTS, None, "vocab")
+
+
+def _product(head: JaxprEqn, features: jax.Array, weights: jax.Array) -> jax.Array:
+    """Returns the logits, given the `weights` as they are written or as `copies_of_head`."""
+    if weights.ndim == 2:
+        [logits] = bind(head, [features, weights])
     else:
         logits = _logits_by_part(head, features, weights)
     if logits.ndim == 2:
-        return [constrain(logits, ("batch", "sequence"), "vocab")]
-    return [constrain(logits, "batch", *[None] * (logits.ndim - 3), "sequence", "vocab")]
+        return constrain(logits, ("batch", "sequence"), "vocab")
+    return constrain(logits, "batch", *[None] * (logits.ndim - 3), "sequence", "vocab")
 
 
 def _logits_by_part(head: JaxprEqn, features: jax.Array, copies: jax.Array) -> jax.Array:
     """Returns the logits that each device computes with its own one of the `copies_of_head`."""
-    of_batch, of_sequence, width, vocabulary = copies.shape
-    rows = max(math.prod(features.shape[:-2]) // of_batch, 1)
-    local = features.reshape(of_batch, rows, of_sequence, -1, width).swapaxes(1, 2)
     logits = jax.lax.dot_general(  # [parts, rows, tokens, vocabulary]
-        constrain(local, *PARTS, None, None, None),
+        constrain(_by_part(features, copies), *PARTS, None, None, None),
         constrain(copies, *PARTS, None, "vocab"),
         dimension_numbers=(((4,), (2,)), ((0, 1), (0, 1))),
         precision=head.params["precision"],
         preferred_element_type=head.params["preferred_element_type"],
     )
-    return logits.swapaxes(1, 2).reshape(*features.shape[:-1], vocabulary)
+    return logits.swapaxes(1, 2).reshape(*features.shape[:-1], -1)
+
+
+def _by_part(array: jax.Array, copies: jax.Array) -> jax.Array:
+    """Returns [..., tokens, n] as [parts, rows, tokens, n], with the parts of some `copies`."""
+    of_batch, of_sequence = copies.shape[:2]
+    rows = max(math.prod(array.shape[:-2]) // of_batch, 1)
+    return array.reshape(of_batch, rows, of_sequence, -1, array.shape[-1]).swapaxes(1, 2)
 
 
 def _for_split_vocabulary(step: Step) -> Step:

@@ -20,9 +20,6 @@ from research.parallel.rewrites.precision import in_bfloat16, in_float8
 from research.parallel.spmd.layout import is_split
 from research.parallel.spmd.mesh import platform
 
-MAX_LOGITS = 2**29
-"""Default number of logits that a device holds at most."""
-
 
 class RewriteSettings(NamedTuple):
     """The rewrites that a front end asks for."""
@@ -97,7 +94,7 @@ def _sliced_head(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None
 def _head_in_chunks(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
     if not settings.max_logits:
         return None
-    find = partial(find_head, _limit_of_logits(settings.max_logits))
+    find = partial(find_head, _limit_of_logits(settings.max_logits), has_remat=settings.has_remat)
     return replacing("the LM head", find, notes)
 
 

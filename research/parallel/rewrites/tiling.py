@@ -20,7 +20,7 @@ of the value (None).
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
@@ -256,11 +256,25 @@ def only_loss(program: Program, varying: Iterable[Atom]) -> int | None:
     return numbers[0]
 
 
-def in_one_pass(region: Region, program: Program, tiles: Tiles, *arrays: jax.Array) -> Arrays:
+class WithWideGradient(NamedTuple):
+    """An input of all tiles, whose readers compute its gradient in float32 themselves.
+
+    cuBLAS then adds a matmul's result to the total of all tiles, without a further pass.
+    """
+
+    array: jax.Array
+    wide: jax.Array
+    """It gets the gradient. Nothing reads its values."""
+
+
+def in_one_pass(
+    region: Region, program: Program, tiles: Tiles, *arrays: jax.Array, wide: Container[int] = ()
+) -> Arrays:
     """Returns the same as `in_tiles`, and computes no tile twice if the program has an `only_loss`.
 
     Each tile then takes the gradients of its share of that loss at once, and the backward pass only
-    scales them (Hsu et al. 2024, *Liger Kernel*, arXiv:2410.10989).
+    scales them (Hsu et al. 2024, *Liger Kernel*, arXiv:2410.10989). The steps that read an input
+    at one of the `wide` positions must accept it `WithWideGradient`.
     """
 
     def plain(*arrays: jax.Array) -> Arrays:
@@ -277,7 +291,7 @@ def in_one_pass(region: Region, program: Program, tiles: Tiles, *arrays: jax.Arr
             inputs = dict(enumerate(primals))
             varying = {number: inputs[number] for number in changes}
             return jax.jvp(lambda new: plain(*(inputs | new).values()), (varying,), (changes,))
-        outputs, gradients = _with_gradients(program, tiles, primals, loss, [*changes])
+        outputs, gradients = _with_gradients(program, tiles, primals, loss, [*changes], wide)
         terms = (jnp.sum(wide_array(gradients[n]) * wide_array(changes[n])) for n in changes)
         of_outputs = zero_from_primal(outputs, symbolic_zeros=True)
         of_outputs[loss] = jnp.asarray(sum(terms), outputs[loss].dtype)
@@ -289,7 +303,12 @@ def in_one_pass(region: Region, program: Program, tiles: Tiles, *arrays: jax.Arr
 
 
 def _with_gradients(
-    program: Program, tiles: Tiles, arrays: Sequence[jax.Array], loss: int, varying: list[int]
+    program: Program,
+    tiles: Tiles,
+    arrays: Sequence[jax.Array],
+    loss: int,
+    varying: list[int],
+    wide: Container[int],
 ) -> tuple[Arrays, Numbered]:
     """Returns the whole outputs, and the gradients of output `loss` by the `varying` inputs."""
     by_row, shared = _arranged(program, tiles, arrays)
@@ -298,13 +317,15 @@ def _with_gradients(
     def add_tile(totals: Numbered, tile: Tile) -> tuple[Numbered, Arrays]:
         rows, own = tile
         inputs = own | shared
+        stand_ins = {number: total for number, total in totals.items() if number in wide}
 
         def share_of_loss(changed: Numbered) -> tuple[jax.Array, Arrays]:
-            results = _run_tile(program, tiles, rows, inputs | changed)
+            pairs: Tree = {n: WithWideGradient(inputs[n], changed[n]) for n in stand_ins}
+            results = _run_tile(program, tiles, rows, inputs | changed | pairs)
             return results[loss], results
 
         gradient = jax.grad(share_of_loss, has_aux=True)
-        gradients, results = gradient({number: inputs[number] for number in varying})
+        gradients, results = gradient({number: inputs[number] for number in varying} | stand_ins)
         totals = {number: total + gradients[number] for number, total in totals.items()}
         return totals, [*results, *(gradients[number] for number in with_rows)]
 

@@ -11,7 +11,8 @@ from research.models.decoder.attention import choose_kernel
 from research.parallel.jaxprs.rewriting import with_rewrites
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.choices import TARGET
-from research.parallel.rewrites.order import MAX_LOGITS, RewriteSettings, rewrites_for
+from research.parallel.rewrites.logits import MAX_LOGITS
+from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from tests.absent_gpus import on_absent_gpu
 
 SETTINGS = RewriteSettings(False, False, attention=True, experts=False, max_logits=MAX_LOGITS)
@@ -104,3 +105,29 @@ def test_cudnn_takes_a_long_bias_or_added_padding_if_it_has_room(term, batch, wo
 
     w = array(HEADS, 2048, 2048, dtype=jnp.float32)
     assert words in note_of(model, w, array(batch, 2048, HEADS, 8))
+
+
+def normalizers(w, x):
+    return jax.nn.logsumexp((x @ w).astype(jnp.float32), -1)
+
+
+def by_example(w, x):
+    return jnp.tanh(normalizers(w, x).sum(1)).sum()
+
+
+@pytest.mark.parametrize(
+    ("loss", "batch", "max_logits", "words"),
+    [
+        (lambda w, x: normalizers(w, x).sum(), 4, MAX_LOGITS, "runs in 4 chunks"),
+        (by_example, 4, MAX_LOGITS, "its logits fit"),  # three copies take 13 GB
+        (by_example, 8, MAX_LOGITS, "runs in 8 chunks"),
+        (by_example, 4, MAX_LOGITS // 2, "runs in 8 chunks"),
+        (lambda w, x: jax.nn.logsumexp(jax.jit(lambda: x @ w)(), -1), 4, MAX_LOGITS, "same `jit`"),
+        (lambda w, x: jax.nn.softmax(x @ w) @ w.T, 4, MAX_LOGITS, "another matmul"),
+        (lambda w, x: jax.nn.logsumexp(w.T @ x[0].T, 0), 1, 2**28, "not written as"),
+        (lambda w, x: normalizers(w, jax.nn.elu(x @ w) @ w.T).sum(), 4, MAX_LOGITS, "4 chunks"),
+    ],
+    ids=["sum", "fits", "too large", "own limit", "jit", "matmul", "transposed", "after an MLP"],
+)
+def test_a_large_head_gets_chunks_or_a_reason(loss, batch, max_logits, words):
+    assert words in note_of(loss, array(64, 2**17), array(batch, 4096, 64), max_logits=max_logits)

@@ -12,6 +12,7 @@ from flax import nnx
 from research import ComputeConfig, MeshConfig
 from research.losses import CrossEntropy
 from research.parallel.jaxprs.rewriting import call_rewritten
+from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.patterns import replacing
 from tests.own_models.axes import (
@@ -184,6 +185,33 @@ def test_a_loss_in_one_pass_takes_a_shorter_last_chunk_on_a_mesh():
 
     with jax.set_mesh(MeshConfig(data=1, fsdp=2, tensor=4).build()):
         assert compare(loss, 17, (find_sliced_head, find_head)) == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("formula", "mesh"),
+    [
+        ("btw,wv->btv", {"data": 1}),
+        ("btw,vw->btv", {"data": 1}),
+        ("btw,vw->btv", {"data": 1, "fsdp": 2, "context": 2, "tensor": 2}),
+    ],
+    ids=["plain", "tied", "mesh"],
+)
+def test_a_head_in_bfloat16_has_the_gradients_of_float32(formula, mesh):
+    def loss(x, w):
+        return jax.nn.logsumexp(jnp.einsum(formula, x, w).astype(np.float32), -1).mean()
+
+    def in_chunks(x, w):
+        return call_rewritten(partial(loss, x, w), replacing("head", partial(find_head, 18), notes))
+
+    notes = []
+    draw = np.random.default_rng(0).standard_normal
+    arrays = [(draw(s) / 2).astype(jnp.bfloat16) for s in ((2, SIZE, SIZE), (SIZE, SIZE))]
+    expected = jax.jit(jax.grad(loss, (0, 1)))(*map(np.float32, arrays))
+    config = MeshConfig(**mesh)
+    with jax.set_mesh(config.build(jax.devices()[: config.named_devices])):
+        found = jax.jit(jax.grad(in_chunks, (0, 1)))(*arrays)
+    assert notes[0].is_replaced
+    assert difference(found, expected) < TOLERANCE  # that of any kernel in bfloat16
 
 
 def test_only_the_logits_of_one_device_count():
