@@ -220,6 +220,11 @@ def _ragged_dot(equation: JaxprEqn, facts: Sequence[Fact], sources: Sources) -> 
     return Step(equation, (*facts,), (rows,))
 
 
+def is_histogram(sizes: Atom, keys: Atom, sources: Sources) -> bool:
+    """Returns whether `sizes` counts the `keys`, with negative ones as 0."""
+    return _counted(sizes, sources) is _unchanged(keys, sources)
+
+
 def _counted(sizes: Atom, sources: Sources) -> Atom | None:
     """Returns the keys of which `sizes` is the histogram, if that treats negative ones as 0."""
     source = _source(sizes, sources)

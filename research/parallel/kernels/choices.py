@@ -26,6 +26,7 @@ from research.errors import RunError
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import count, gather_from_processes, index
 from research.parallel.kernels.custom_kernels import TOLERANCE
+from research.parallel.spmd.compilation import compiler_options
 from research.parallel.spmd.mesh import platform
 
 WORKSPACE_SHARE = 0.25
@@ -53,7 +54,7 @@ class Trial(Protocol):
         """Traces the kernel and its gradient. Raises the error with which JAX refuses them."""
 
     def difference(self) -> float:
-        """Returns the `difference` from the plain form, on a device of this process."""
+        """Returns the `difference` from the plain form, on devices of this process."""
 
 
 @dataclass
@@ -156,9 +157,9 @@ def run_alone(
     function: Callable[..., tuple[jax.Array, ...]], *arrays: np.ndarray, deterministic: bool = False
 ) -> tuple[jax.Array, ...]:
     """Returns `function(*arrays)` from a program that other processes need not compile."""
-    options = None
-    if jax.default_backend() == "gpu":  # XLA must not wait for the autotuning of the others
-        options = {"xla_gpu_shard_autotuning": False, "xla_gpu_deterministic_ops": deterministic}
+    options = compiler_options()  # a fault may need a step's scheduler
+    if options is not None:  # XLA must not wait for the autotuning of the others
+        options |= {"xla_gpu_shard_autotuning": False, "xla_gpu_deterministic_ops": deterministic}
     return jax.jit(function, compiler_options=options)(*arrays)
 
 

@@ -23,18 +23,23 @@ its rows in rounds:
 
 No row is dropped. The backward pass computes the further rounds again, so their number does not
 change the memory. `ragged_all_to_all` sends only the rows of a round, and they arrive sorted by
-expert. XLA has it for GPUs and TPUs.
+expert. XLA has it for GPUs and TPUs. If it fails its trial there, the exchange is padded.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.ad_checkpoint import checkpoint_name
+from jax.sharding import AbstractMesh, Mesh
 
 from research.base import Tree
+from research.parallel.kernels.choices import has_fault, run_alone
+from research.parallel.kernels.custom_kernels import difference
 from research.parallel.kernels.grouped_matmul import block_rows
 from research.parallel.layer_stacks.remat import SAVED
 from research.parallel.spmd.mesh import platform
@@ -284,9 +289,65 @@ def _backward(
 _further_rounds.defvjp(_forward, _backward)
 
 
-def uses_rounds() -> bool:
-    """Returns whether devices can exchange unequal numbers of rows."""
-    return platform() != "cpu" and not is_side_by_side()
+@dataclass(frozen=True)
+class ExchangeTrial:
+    """A `Trial` of the rounds. Their gradients have been reported to be NaN with the scheduler that
+    hides latency (marin-community/marin, issues 8077 and 8081).
+
+    A trace must not wait for other processes, so only the devices of this one exchange rows.
+    """
+
+    name = "the exchange of tokens by ragged_all_to_all"
+    ROWS = 256
+    WIDTH = 128
+    LOCAL_EXPERTS = 2
+
+    def trace(self) -> None:
+        jax.eval_shape(self.program(AbstractMesh((2,), (AXIS,))), *self.inputs(2))
+
+    def difference(self) -> float:
+        mesh = Mesh(np.array(jax.local_devices()), (AXIS,))
+        counts, *arrays = self.inputs(mesh.size)
+        results = run_alone(self.program(mesh), counts, *arrays)
+        rows, scales, of_outputs = (array.astype(np.float32) for array in arrays)
+        chosen = np.repeat(np.tile(np.arange(len(scales)), mesh.size), counts)
+        of_scales = np.zeros_like(scales)
+        np.add.at(of_scales, chosen, rows * of_outputs)
+        return difference(results, [rows * scales[chosen], of_outputs * scales[chosen], of_scales])
+
+    def inputs(self, devices: int) -> list[np.ndarray]:
+        """Returns each device's counts and rows, the experts' scales, and the outputs' gradient."""
+        random = np.random.default_rng(0)
+        experts = devices * self.LOCAL_EXPERTS
+        shares = np.arange(experts)  # one expert gets no row, and the last ones need further rounds
+        counts = random.multinomial(self.ROWS, shares / shares.sum(), size=devices)
+        rows = random.normal(size=(2, devices * self.ROWS, self.WIDTH)).astype(jnp.bfloat16)
+        scales = random.normal(size=(experts, self.WIDTH)).astype(np.float32)
+        return [counts.ravel().astype(np.int32), rows[0], scales, rows[1]]
+
+    def program(self, mesh: Mesh | AbstractMesh) -> Callable[..., tuple[jax.Array, ...]]:
+        """Returns the function from the `inputs` to the outputs and their gradients."""
+
+        def scale(rows: jax.Array, scales: jax.Array, sizes: jax.Array) -> jax.Array:
+            by_row = jnp.repeat(scales, sizes, axis=0, total_repeat_length=len(rows))
+            return (rows * by_row).astype(rows.dtype)
+
+        def on_device(
+            counts: jax.Array, rows: jax.Array, scales: jax.Array, of_outputs: jax.Array
+        ) -> tuple[jax.Array, ...]:
+            apply = partial(apply_in_rounds, scale, counts=counts, device=jax.lax.axis_index(AXIS))
+            outputs, backward = jax.vjp(apply, rows, scales)
+            return outputs, *backward(of_outputs)
+
+        spec = jax.P(AXIS)
+        return jax.shard_map(on_device, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=False)
+
+
+def _uses_rounds(devices: int) -> bool:
+    """Returns whether so many `devices` can exchange unequal numbers of rows."""
+    if platform() == "cpu" or is_side_by_side():
+        return False
+    return devices == 1 or not has_fault(ExchangeTrial())
 
 
 def dispatch(
@@ -305,7 +366,7 @@ def dispatch(
     zeros, whose outputs are not used.
     """
     by_expert = sort_by_expert(experts.ravel(), count)
-    if not uses_rounds():
+    if not _uses_rounds(devices):
         return _apply_padded(apply, tokens, experts, by_expert, weights, devices)
     assignments, positions, counts, _ = by_expert
     rows = _take(tokens, assignments, positions)

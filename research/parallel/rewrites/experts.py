@@ -1,16 +1,17 @@
 """Gives a mixture that sorts its tokens for `ragged_dot` a sort on each device, and our kernel.
 
-    order = argsort(chosen)                                        as written
+    order = argsort(chosen)                                            as written
     y     = ragged_dot(x[order // k], weights, sizes)[argsort(order)]
 
-    expert = the group in which `order` and `sizes` put each row   afterwards
-    y      = on each device: dispatch(its rows of x, their experts, weights)
+    y     = on each device: dispatch(its rows of x, chosen, weights)   afterwards
 
 XLA cannot split the first sort, so every device would multiply all rows. But y is the same for any
-order, as long as each row keeps its expert. The rewrite reads the experts from `order` and `sizes`,
-and each device sorts its own rows. So it assumes nothing about the router, and only integers are
-still sorted across devices. XLA removes the original rows. With the mesh axis `expert`, the rows
-travel to their experts as in our own mixture, and all operations on them run there.
+order, as long as each row keeps its expert. So each device sorts its own rows, and XLA removes
+the original sort. With the mesh axis `expert`, the rows travel to their experts as in our own
+mixture, and all operations on them run there.
+
+That needs a proof that `sizes` counts `chosen`. Without one, the rewrite reads each row's expert
+from `order` and `sizes`. Integers are then still sorted across devices, and the note says so.
 """
 
 import math
@@ -24,7 +25,15 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.base import Tree
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.rewriting import Nesting, Note, Rewrite, inlined, needed_for, place_of
+from research.parallel.jaxprs.rewriting import (
+    Nesting,
+    Note,
+    Rewrite,
+    inlined,
+    needed_for,
+    place_of,
+    shape_of,
+)
 from research.parallel.kernels.expert_exchange import dispatch
 from research.parallel.kernels.grouped_matmul import grouped, obstacle_to_kernel
 from research.parallel.rewrites.by_row import call_by_row
@@ -33,6 +42,10 @@ from research.parallel.spmd.layout import num_parts, partition_spec
 from research.parallel.spmd.mesh import summable
 
 REPLACED = "experts with a sort on each device"
+SORTS_ALL = (
+    f"{REPLACED}, and one of all devices' choices (to avoid it, count them with `jnp.bincount`, "
+    "and index by `chosen[order]`)"
+)
 LEFT = (
     "ragged_dot multiplies all rows by all experts: between `argsort` and its inverse, compute "
     "each row alone, in one function, one type and with the default precision"
@@ -61,11 +74,18 @@ def with_local_experts(notes: list[Note]) -> Rewrite:
             return None
         result = equation.outvars[0]
         if is_ragged(equation):
-            is_replaced = any(result in each.mixture.covered for each in replacements.values())
-            notes.append(Note(REPLACED if is_replaced else LEFT, place_of(equation), is_replaced))
+            mixtures = (each.mixture for each in replacements.values())
+            mixture = next((each for each in mixtures if result in each.covered), None)
+            notes.append(Note(_describe(mixture), place_of(equation), mixture is not None))
         return replacements[result].equations if result in replacements else None
 
     return rewrite
+
+
+def _describe(mixture: Mixture | None) -> str:
+    if mixture is None:
+        return LEFT
+    return SORTS_ALL if mixture.chosen is None or mixture.unsorted else REPLACED
 
 
 def _replacements(program: Jaxpr) -> dict[Var, _Replacement]:
@@ -96,7 +116,12 @@ def _replacements(program: Jaxpr) -> dict[Var, _Replacement]:
 def _new_equations(mixture: Mixture) -> list[JaxprEqn]:
     last = mixture.last
     experts = Var(mixture.order.aval)
-    equations = inlined(last, _unsorted, [mixture.order, mixture.sizes], [mixture.numbers, experts])
+    dtype = shape_of(mixture.order).dtype
+    equations = inlined(last, partial(jax.lax.iota, dtype, mixture.num_rows), [], [mixture.numbers])
+    if mixture.chosen is None:
+        equations += inlined(last, _groups_of_rows, [mixture.order, mixture.sizes], [experts])
+    else:  # the count takes negative choices for the first expert
+        equations += inlined(last, lambda x: x.astype(dtype).clip(0), [mixture.chosen], [experts])
     for new, vector in mixture.unsorted.items():
         equations += inlined(last, _in_order_of_tokens, [mixture.order, vector], [new])
     inputs = [experts, *mixture.inputs.all.values()]
@@ -108,11 +133,10 @@ def _new_equations(mixture: Mixture) -> list[JaxprEqn]:
     return equations + inlined(last, _add_to_tokens, [rows, target], last.outvars)
 
 
-def _unsorted(order: jax.Array, sizes: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Returns the number and the expert of each row before the sort. Rows after all groups get
-    the expert `len(sizes)`."""
+def _groups_of_rows(order: jax.Array, sizes: jax.Array) -> jax.Array:
+    """Returns the expert of each row before the sort, or `len(sizes)` after all groups."""
     experts = jnp.sum(jnp.argsort(order)[:, None] >= jnp.cumsum(sizes), axis=-1)
-    return jnp.arange(len(order), dtype=order.dtype), experts.astype(order.dtype)
+    return experts.astype(order.dtype)
 
 
 def _in_order_of_tokens(order: jax.Array, vector: jax.Array) -> jax.Array:

@@ -16,6 +16,8 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var, jaxprs_in_params
 
 from research.hosts.system.jax_internals import mesh_of
 from research.parallel.dimensions.rules import Atom, shape
+from research.parallel.dimensions.sorted_rows import is_histogram
+from research.parallel.dimensions.steps import Step
 from research.parallel.jaxprs.rewriting import JAX, is_from, needed_for, shape_of
 from research.parallel.rewrites.by_row import is_by_row
 from research.parallel.spmd.mesh import AXES
@@ -48,6 +50,8 @@ class Mixture(NamedTuple):
     """Whether that is a scatter, which also adds up the k rows of each token."""
     order: Atom
     sizes: Atom
+    chosen: Atom | None
+    """The expert of each row, if `order` sorts these and `sizes` counts them."""
     numbers: Var
     """A new variable for `arange(rows)`. Sorted like the tokens, it takes the place of `order`."""
     unsorted: dict[Var, Atom]
@@ -76,7 +80,9 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
         return None  # the model has a mesh of its own
     adds = _name(last) == "scatter-add"
     index, k = _as_quotient(sources, last.invars[1])
-    order = index if adds else _inverted(sources, index, k)
+    if not adds and k != 1:
+        return None
+    order = index if adds else _sorted_by(sources, index)
     if order is None or not _is_argsort(sources, order) or len(shape(order)) != 1:
         return None
     if shape(last.invars[0])[0] * k != shape(order)[0]:
@@ -105,12 +111,19 @@ def match_mixture(program: Jaxpr, sources: Sources, last: JaxprEqn) -> Mixture |
         adds=adds,
         order=order,
         sizes=walk.sizes,
+        chosen=_counted_keys(program, sources, order, walk.sizes),
         numbers=walk.numbers,
         unsorted=walk.unsorted,
         program=of_experts,
         inputs=walk.inputs,
         covered={*walk.copies},
     )
+
+
+def _counted_keys(program: Jaxpr, sources: Sources, order: Atom, sizes: Atom) -> Atom | None:
+    keys = _sorted_by(sources, order)
+    steps = {result: Step.whole(each) for each in program.eqns for result in each.outvars}
+    return keys if keys is not None and is_histogram(sizes, keys, steps) else None
 
 
 class _Walk:
@@ -229,9 +242,9 @@ def _wraps_negative_indexes(sources: Sources, select: JaxprEqn) -> bool:
     return test.invars[0] is select.invars[1] and _integer(test.invars[1]) == 0
 
 
-def _inverted(sources: Sources, index: Atom, k: int) -> Atom | None:
-    """Returns the permutation that `index // k` undoes, if `index` is its ascending `argsort`."""
-    if k != 1 or not _is_argsort(sources, index):
+def _sorted_by(sources: Sources, index: Atom) -> Atom | None:
+    """Returns the array whose ascending `argsort` is `index`, if there is one."""
+    if not _is_argsort(sources, index):
         return None
     argsort = sources[id(index)]
     is_descending = any(_name(equation) == "rev" for equation in argsort.params["jaxpr"].eqns)

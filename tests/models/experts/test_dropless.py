@@ -8,10 +8,12 @@ import numpy as np
 import pytest
 from flax import nnx
 
+from research.hosts.group.log import warn_once
 from research.models import TransformerConfig
 from research.models.decoder.mixture import Mixture
 from research.models.experts import dropless
-from research.parallel.kernels import expert_exchange, grouped_matmul
+from research.parallel.kernels import choices, expert_exchange, grouped_matmul
+from research.parallel.kernels.custom_kernels import difference
 from research.parallel.spmd.mesh import MeshConfig
 
 CONFIG = TransformerConfig(
@@ -72,6 +74,26 @@ def use_the_form_for_accelerators(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (dropless, expert_exchange, grouped_matmul):
         monkeypatch.setattr(module, "platform", lambda: "gpu")
     monkeypatch.setattr(jax.lax, "ragged_all_to_all", ragged_all_to_all)
+    assert not choices.has_fault(expert_exchange.ExchangeTrial())
+
+
+def test_an_exchange_with_nan_gradients_gives_way_to_the_padded_one(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    function, *arguments = gradients(is_even=False)
+    expected = jax.jit(function)(*arguments)
+    use_the_form_for_accelerators(monkeypatch)
+    sound = expert_exchange._exchange
+    monkeypatch.setattr(
+        expert_exchange, "_exchange", lambda x, *ways: sound(x + jnp.sqrt(x - x), *ways)
+    )
+    monkeypatch.setattr(choices, "_fault_on_device", choices._fault_on_device.__wrapped__)
+    warn_once.cache_clear()
+    with jax.set_mesh(MESHES[0].build(jax.devices("cpu"))):
+        result = jax.jit(function)(*jax.device_get(arguments))
+    assert "ragged_all_to_all differs from its plain form by inf" in capsys.readouterr().err
+    # Sums of float32 in another order.
+    assert difference(*map(jax.tree.leaves, (result, expected))) < 1e-4
 
 
 @pytest.mark.parametrize("mesh", MESHES, ids=["expert4", "expert2-fsdp2-tensor2", "expert8"])

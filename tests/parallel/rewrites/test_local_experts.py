@@ -31,6 +31,7 @@ SHAPES = {"router": (WIDTH, EXPERTS), "up": (EXPERTS, WIDTH, 16), "down": (EXPER
 def mixture(w, x, form=""):
     shares, chosen = jax.lax.top_k(jax.nn.softmax(x @ w["router"]), K)
     chosen = jnp.ones_like(chosen) if form == "all choose one expert" else chosen
+    chosen = 2 * chosen - 1 if form == "choices out of range" else chosen
     order = jnp.argsort(chosen.ravel())
     sizes = jnp.bincount(chosen.ravel(), length=EXPERTS)
     sizes = jnp.minimum(sizes, 5) if form == "sizes that leave out rows" else sizes
@@ -87,6 +88,7 @@ def with_gradients(function, arguments):
         ("", 16, {"data": 1, "tensor": 2}),  # no axis splits the tokens
         ("scatter", 6, {"data": 4}),  # the devices do not divide the tokens
         ("take", 16, {"data": 1}),
+        ("choices out of range", 16, {"data": 2}),
         ("bias", 16, {"data": 2}),
         ("scale", 16, {"data": 2, "expert": 2}),
         ("sizes that leave out rows", 16, {"data": 2}),
@@ -117,6 +119,18 @@ def test_the_rounds_of_accelerators_equal_plain_jax(form, mesh, monkeypatch):
     use_the_form_for_accelerators(monkeypatch)
     monkeypatch.setattr(experts, "obstacle_to_kernel", lambda _: "runs on no CPU")
     compare(form, 16, {"data": 1} | mesh)
+
+
+@pytest.mark.parametrize(
+    ("form", "sorts_all"),
+    [("", False), ("scatter", False), ("bias", False), ("sizes that leave out rows", True)],
+)
+def test_no_device_sorts_all_choices_if_the_sizes_count_them(form, sorts_all):
+    function, _, arguments, notes = rewritten(form)
+    with jax.set_mesh(MeshConfig(data=8).build()):
+        needed = equations_of(pruned(jax.make_jaxpr(function)(*arguments).jaxpr)[0])
+    lengths = {each.invars[0].aval.size for each in needed if each.primitive.name == "sort"}
+    assert (16 * K in lengths) == sorts_all == (notes[0].text == experts.SORTS_ALL)
 
 
 def compare(form, tokens, mesh):
