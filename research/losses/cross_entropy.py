@@ -14,7 +14,6 @@ chunk of tokens at a time. `parallel/rewrites/logits.py` does that, as for a use
 """
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -117,18 +116,30 @@ def totals_of_head(loss: Loss, model: Transformer, x: jax.Array, batch: Batch) -
     count = num_chunks(loss, model, batch)
     if count == 1:
         return loss.totals(model.read(x), batch)
-    return call_in_chunks(_with_head(loss.totals, model, x, batch), count, is_one_sum=True)
+    features, head = model.features_and_head(x)
+    targets = batch["targets"]
+    weights = batch.get("weights", jnp.ones(len(targets))).reshape(len(targets), -1)
+    tokens = {"targets": targets, "weights": jnp.broadcast_to(weights, targets.shape)}
+    features, tokens = jax.tree.map(_in_one_row, (features, tokens))
+    return call_in_chunks(lambda: loss.totals(features @ head, tokens), count, is_one_sum=True)
 
 
 def totals_of_each_of_head(loss: Loss, model: Transformer, x: jax.Array, batch: Batch) -> Totals:
     """Returns `loss.totals_of_each(model.read(x), batch)` in chunks, for evaluations."""
-    totals = _with_head(loss.totals_of_each, model, x, batch)
-    return call_in_chunks(totals, num_chunks(loss, model, batch), is_one_sum=False)
-
-
-def _with_head(
-    totals: Callable[[jax.Array, Batch], Totals], model: Transformer, x: jax.Array, batch: Batch
-) -> Callable[[], Totals]:
-    """Returns the function that computes only the logits and their `totals`."""
     features, head = model.features_and_head(x)
-    return lambda: totals(features @ head, batch)
+    count = num_chunks(loss, model, batch)
+    return call_in_chunks(
+        lambda: loss.totals_of_each(features @ head, batch), count, is_one_sum=False
+    )
+
+
+def _in_one_row(array: jax.Array) -> jax.Array:
+    """Joins each device's examples of [batch, sequence, ...], so that no token is sent.
+
+    The number of chunks then need not divide the sequence.
+    """
+    rows, length, *rest = array.shape
+    of_batch = parts_along("batch", rows)
+    of_sequence = parts_along("sequence", length)
+    by_part = array.reshape(of_batch, rows // of_batch, of_sequence, -1, *rest).swapaxes(1, 2)
+    return by_part.reshape(of_batch, -1, *rest)

@@ -69,7 +69,7 @@ from research.parallel.rewrites.tiling import (
     program_of_tile,
     with_constant_shift,
 )
-from research.parallel.spmd.layout import constrain, num_parts
+from research.parallel.spmd.layout import constrain, is_split, num_parts
 from research.parallel.spmd.mesh import platform
 from research.parallel.spmd.side_by_side import num_side_by_side
 
@@ -191,11 +191,18 @@ def _replace(max_logits: int, spare_bytes: float, graph: Graph, head: JaxprEqn) 
     alone = Region.after(graph, head)
     logits = num_side_by_side() * alone.size / _num_devices()
     whole_bytes = COPIES_OF_LOGITS * logits * shape_of(head.outvars[0]).dtype.itemsize
+    gathered_bytes = 0
+    if is_split("embed") and max_logits == MAX_LOGITS and platform() != "cpu":
+        weights = shape_of(head.invars[1])  # with their gradient in float32
+        gathered_bytes = weights.size * (weights.dtype.itemsize + 4) // num_parts("vocab")
 
     def num_chunks(region: Region) -> int:
-        """Two heads share the limit only if they have to: each chunk reads and writes a head."""
+        """Each chunk reads a head and adds to its gradient, so fewer chunks are faster."""
         heads = len(region.matmuls)
-        return fewest if heads * whole_bytes / fewest <= spare_bytes else fewest * heads
+        if heads * whole_bytes / fewest + gathered_bytes <= spare_bytes:
+            return fewest
+        # Chunks of half the size make room for a gathered head.
+        return fewest * heads * (2 if gathered_bytes else 1)
 
     up_to_scalars = _with_partner(max_logits, graph, head, smallest=2)
     if _scales_with_cotangent(up_to_scalars):
@@ -209,7 +216,7 @@ def _replace(max_logits: int, spare_bytes: float, graph: Graph, head: JaxprEqn) 
     if len(together.matmuls) > 1:
         with suppress(NearMiss):
             return _replace_region(graph, together, num_chunks(together), has_loss=False)
-    return _replace_region(graph, alone, fewest, has_loss=False)
+    return _replace_region(graph, alone, num_chunks(alone), has_loss=False)
 
 
 def _with_partner(max_logits: int, graph: Graph, head: JaxprEqn, smallest: int) -> Region:

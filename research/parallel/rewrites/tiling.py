@@ -291,7 +291,8 @@ def in_one_pass(
             inputs = dict(enumerate(primals))
             varying = {number: inputs[number] for number in changes}
             return jax.jvp(lambda new: plain(*(inputs | new).values()), (varying,), (changes,))
-        outputs, gradients = _with_gradients(program, tiles, primals, loss, [*changes], wide)
+        loop = partial(_with_gradients, program, tiles, loss=loss, varying=[*changes], wide=wide)
+        outputs, gradients = _in_one_piece(loop)(primals)
         terms = (jnp.sum(wide_array(gradients[n]) * wide_array(changes[n])) for n in changes)
         of_outputs = zero_from_primal(outputs, symbolic_zeros=True)
         of_outputs[loss] = jnp.asarray(sum(terms), outputs[loss].dtype)
@@ -300,6 +301,16 @@ def in_one_pass(
     function = jax.custom_jvp(plain)
     function.defjvp(derivative, symbolic_zeros=True)
     return function(*arrays)
+
+
+def _in_one_piece(function: Callable[..., Tree]) -> Callable[..., Tree]:
+    """Returns `function`, out of whose loops JAX moves nothing when it linearizes a derivative.
+
+    It would move the zeros of a `where`, which are as large as a tile, and XLA would store them.
+    """
+    opaque = jax.custom_jvp(lambda *arrays: function(*arrays))
+    opaque.defjvp(lambda primals, tangents: jax.jvp(function, primals, tangents))
+    return opaque
 
 
 def _with_gradients(

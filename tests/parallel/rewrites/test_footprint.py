@@ -24,14 +24,14 @@ def array(*shape, dtype=jnp.bfloat16):
     return jax.ShapeDtypeStruct(shape, dtype)
 
 
-def note_of(function, weights, x, **settings):
+def note_of(function, weights, x, fsdp=1, **settings):
     notes = []
 
     def trace(weights, x):
         rewrites = rewrites_for(SETTINGS._replace(**settings), notes)
         with_rewrites(partial(function, weights, x), weights, rewrites, notes)
 
-    with on_absent_gpu("h100"), TARGET.changed(absent_memory=MEMORY):
+    with on_absent_gpu("h100", fsdp=fsdp), TARGET.changed(absent_memory=MEMORY):
         jax.eval_shape(trace, weights, x)
     [text] = {note.text for note in notes}
     return text
@@ -124,10 +124,19 @@ def by_example(w, x):
         (by_example, 4, MAX_LOGITS // 2, "runs in 8 chunks"),
         (lambda w, x: jax.nn.logsumexp(jax.jit(lambda: x @ w)(), -1), 4, MAX_LOGITS, "same `jit`"),
         (lambda w, x: jax.nn.softmax(x @ w) @ w.T, 4, MAX_LOGITS, "another matmul"),
-        (lambda w, x: jax.nn.logsumexp(w.T @ x[0].T, 0), 1, 2**28, "not written as"),
+        (lambda w, x: jax.nn.logsumexp(w.T @ x.mT, 1), 4, MAX_LOGITS, "not written as"),
         (lambda w, x: normalizers(w, jax.nn.elu(x @ w) @ w.T).sum(), 4, MAX_LOGITS, "4 chunks"),
     ],
     ids=["sum", "fits", "too large", "own limit", "jit", "matmul", "transposed", "after an MLP"],
 )
 def test_a_large_head_gets_chunks_or_a_reason(loss, batch, max_logits, words):
     assert words in note_of(loss, array(64, 2**17), array(batch, 4096, 64), max_logits=max_logits)
+
+
+@pytest.mark.parametrize(("weights", "chunks"), [(10**6, 4), (10**10, 8)])
+def test_smaller_chunks_make_room_for_a_gathered_head_on_a_full_device(weights, chunks):
+    def loss(w, x):
+        return normalizers(w["head"], x * w["others"].sum()).sum()
+
+    w = {"head": array(64, 2**17), "others": array(1000, weights // 1000)}
+    assert f"in {chunks} chunks" in note_of(loss, w, array(8, 4096, 64), fsdp=2)

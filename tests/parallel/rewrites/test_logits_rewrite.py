@@ -9,9 +9,10 @@ import optax
 import pytest
 from flax import nnx
 
-from research import ComputeConfig, MeshConfig
+from research import ComputeConfig, MeshConfig, TransformerConfig
+from research.learner.rewrites import WHOLE_HEAD, notes_of
 from research.losses import CrossEntropy
-from research.parallel.jaxprs.rewriting import call_rewritten
+from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.patterns import replacing
@@ -179,6 +180,18 @@ def test_only_a_loss_that_is_no_sum_over_tokens_computes_its_head_twice(name, ma
     assert program.count("stablehlo.dot_general") == matmuls
 
 
+def test_no_array_as_large_as_a_chunk_leaves_the_loop():
+    def in_chunks(w):
+        def loss():
+            return ours(jnp.ones((2, SIZE, 4)) @ w, jnp.ones((2, SIZE), int))[0]
+
+        return call_rewritten(loss, replacing("head", partial(find_head, SIZE**2), []))
+
+    program = jax.make_jaxpr(jax.grad(in_chunks))(jnp.ones((4, SIZE)))
+    [loop] = [each for each in equations_of(program) if each.primitive.name == "scan"]
+    assert max(operand.aval.size for operand in loop.invars) < SIZE**2
+
+
 def test_a_loss_in_one_pass_takes_a_shorter_last_chunk_on_a_mesh():
     def loss(x, w, b, t):
         return by_optax((jnp.einsum("btd,vd->btv", x, w.T) + b)[:, :-1], t[:, 1:]).mean()
@@ -234,3 +247,12 @@ def test_our_loss_on_a_model_of_the_user_runs_in_chunks(mesh):
     result = step_of(learner, batch)
     assert_same(result, *in_plain_flax(Net(nnx.Rngs(0)), result.parameters, batch, ("blocks",)))
     assert "chunks of tokens" in learner.notes[-1].text
+
+
+def test_our_transformer_gets_a_note_if_its_loss_takes_no_chunks():
+    class OwnLoss(CrossEntropy):
+        pass
+
+    learner = learner_of(TransformerConfig(layers=1, width=8, heads=2, max_logits=100))
+    assert not notes_of(learner, CrossEntropy(), rows=64)
+    assert [note.text for note in notes_of(learner, OwnLoss(), rows=64)] == [WHOLE_HEAD]
