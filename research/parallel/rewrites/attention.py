@@ -10,7 +10,7 @@
     match_softmax          follows the scores to the second matmul      attention_pattern.py
     identify_operands      finds q, k and v, and labels their axes      attention_pattern.py
     read_terms             turns masks into a band, arrays and a bias   attention_masks.py
-    _choose_kernel         states the facts for the choice of a kernel  attention_choice.py
+    _choose_kernel         states the facts that decide on a kernel     attention_choice.py
     _in_terms_of_kernel    moves the user's axes to the kernel's, and back
 
 An attention has one of four outcomes. Its note says which:
