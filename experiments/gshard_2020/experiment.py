@@ -8,7 +8,7 @@ Compiles the 18 layers with experts of the paper's models, with one expert on ea
 from matplotlib.axes import Axes
 
 from research import SGD, MeshConfig, TransformerConfig
-from research.cost.flops import matrix_flops
+from research.parallel.compiling.flops import matrix_flops
 from research.runs.plots.picture import TEXT_COLOR
 from research.tools.reproduction.compiled import GB, MB, CompiledProgram, compile_step, two_panels
 from research.tools.reproduction.reproduce import Measurement, Results, computed

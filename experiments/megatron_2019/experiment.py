@@ -8,7 +8,7 @@ Compiles the models of the paper's table 1 for their numbers of GPUs, and counts
 from matplotlib.axes import Axes
 
 from research import MeshConfig
-from research.cost.collectives import Collective
+from research.parallel.compiling.collectives import Collective
 from research.tools.reproduction.compiled import (
     GB,
     MB,

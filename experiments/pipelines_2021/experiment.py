@@ -9,7 +9,7 @@ import numpy as np
 from matplotlib.axes import Axes
 
 from research import MeshConfig
-from research.cost.flops import flops_by_pass
+from research.parallel.compiling.flops import flops_by_pass
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.pipelines.ticks import Ticks
 from research.runs.plots.picture import MUTED_COLOR, SERIES

@@ -9,7 +9,7 @@ import numpy as np
 from matplotlib.axes import Axes
 
 from research import MeshConfig, PipelineConfig
-from research.cost.flops import flops_by_pass
+from research.parallel.compiling.flops import flops_by_pass
 from research.parallel.pipelines.schedules import IDLE
 from research.parallel.pipelines.ticks import Ticks
 from research.tools.reproduction.compiled import CompiledProgram, compile_step, draw_bars, gpt

@@ -25,6 +25,7 @@ from typing import Any, Literal, NamedTuple
 import jax
 
 from research.base import Tree
+from research.parallel.compiling.collectives import wire_share
 
 Kind = Literal["all-reduce", "reduce-scatter", "all-to-all", "all-gather", "collective-permute"]
 
@@ -109,11 +110,6 @@ def expected_sum(
     ordered_axes = tuple(axis for axis in mesh if axis in axes)
     share = wire_share("all-reduce", math.prod(mesh[axis] for axis in ordered_axes))
     return Expected("all-reduce", ordered_axes, purpose, formula, payload * share)
-
-
-def wire_share(kind: str, devices: int) -> float:
-    """Returns the bytes that a device sends per byte of payload, in a group of `devices`."""
-    return (2 if kind == "all-reduce" else 1) * (devices - 1) / devices
 
 
 def wire_messages(kind: str, devices: int) -> int:

@@ -10,7 +10,7 @@ import numpy as np
 from research.algorithms.auditing import AuditableTraining
 from research.compatibility.adapters import Federation, Totals
 from research.compatibility.learners import as_learner
-from research.cost.collectives import collectives, summary
+from research.parallel.compiling.collectives import collectives, summary
 from research.runs.preparation.prepare import prepare
 
 Answered = namedtuple("Answered", "log_p labels")

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from research.base.configuration import divisors
 from research.cost.hardware import Hardware, calibrated
 from research.cost.inspect_program import Choices, Inspection
-from research.cost.origins import without_layer_numbers
 from research.cost.planner.time import PlannedTime
+from research.parallel.compiling.origins import without_layer_numbers
 from research.parallel.spmd.compilation import AMPERE
 
 SMALLEST_GAIN = 0.05

@@ -50,11 +50,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from research.communication.message import Expected, expected_sum, wire_share
-from research.cost.collectives import Collective
+from research.communication.message import Expected, expected_sum
 from research.cost.step import Passes, Step, passes_of
 from research.models import TransformerConfig
 from research.models.experts.routing import capacity_of
+from research.parallel.compiling.collectives import Collective, wire_share
 from research.parallel.kernels.expert_exchange import rows_of_further_round
 from research.parallel.layer_stacks.remat import REMAT_POLICIES, REPEATS_MLP, REPEATS_PROJECTIONS
 from research.parallel.spmd.layout import axes_of_spec, bytes_per_device

@@ -23,15 +23,22 @@ import jax
 
 from research.base.configuration import is_shipped
 from research.communication.message import Expected
-from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import Traffic, expected, traffic
-from research.cost.flops import flops_by_pass, is_attention, matrix_flops, scores_of
 from research.cost.hardware import Hardware, hardware_of
-from research.cost.hlo import Array, Computation, HloProgram, Instruction, parse, pass_of
-from research.cost.origins import Origins
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
 from research.models import TransformerConfig
+from research.parallel.compiling.collectives import Collective, collectives
+from research.parallel.compiling.flops import flops_by_pass, is_attention, matrix_flops, scores_of
+from research.parallel.compiling.hlo import (
+    Array,
+    Computation,
+    HloProgram,
+    Instruction,
+    parse,
+    pass_of,
+)
+from research.parallel.compiling.origins import Origins
 from research.parallel.kernels.cudnn_attention import deterministic_workspace
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.ticks import Ticks

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from research.cost.collectives import KINDS, Collective, collectives_of
-from research.cost.flops import flops_of, is_attention, scores_of
 from research.cost.hardware import Hardware, Rates, best_case, calibrated
-from research.cost.hlo import (
+from research.parallel.compiling.collectives import KINDS, Collective, collectives_of
+from research.parallel.compiling.flops import flops_of, is_attention, scores_of
+from research.parallel.compiling.hlo import (
     Array,
     Computation,
     HloProgram,
@@ -34,7 +34,7 @@ from research.cost.hlo import (
     pass_of,
     stated_runs,
 )
-from research.cost.origins import Origin, Origins
+from research.parallel.compiling.origins import Origin, Origins
 
 NO_KERNEL = {
     *("parameter", "constant", "tuple", "get-tuple-element", "bitcast", "after-all"),

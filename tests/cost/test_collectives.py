@@ -10,10 +10,10 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from research.cost.collectives import Collective, collectives, without_slices
-from research.cost.flops import matrix_flops
-from research.cost.hlo import parse
 from research.cost.topology import devices_of
+from research.parallel.compiling.collectives import Collective, collectives, without_slices
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.parallel.spmd.compilation import compile_program
 
 FOLDER = Path(__file__).parent / "programs"

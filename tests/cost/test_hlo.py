@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from research.cost.collectives import axes_of, collectives, groups_of, pairs_of
-from research.cost.hlo import Array, bits_of, parse
+from research.parallel.compiling.collectives import axes_of, collectives, groups_of, pairs_of
+from research.parallel.compiling.hlo import Array, bits_of, parse
 
 PROGRAM = """HloModule jit_f, is_scheduled=true, num_partitions=8
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from research.cost.flops import matrix_flops
-from research.cost.hlo import parse
 from research.experiment import Experiment, MeshConfig, TextConfig, TransformerConfig
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.parallel.spmd.compilation import GPU_OPTIONS
 from research.runs.planning.inspect import inspect_experiment
 from research.tools.cli.options import override

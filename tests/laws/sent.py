@@ -4,8 +4,8 @@ from collections import Counter
 
 import jax
 
-from research.cost.collectives import KINDS, axes_of, groups_of, pairs_of
-from research.cost.hlo import Visit, parse
+from research.parallel.compiling.collectives import KINDS, axes_of, groups_of, pairs_of
+from research.parallel.compiling.hlo import Visit, parse
 
 SCALARS = ("all-reduce", "collective-permute")
 """Kinds of which single numbers are left out: sums of losses, counts and norms for the metrics, and

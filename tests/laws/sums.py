@@ -9,7 +9,7 @@ their messages, which the law of communication checks.
 import math
 import re
 
-from research.cost.hlo import branches_of, parse
+from research.parallel.compiling.hlo import branches_of, parse
 
 LONG = 8
 """Number of terms from which a sum is long. Their roundings can then cost 3 of its 8 bits."""

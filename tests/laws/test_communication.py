@@ -13,10 +13,10 @@ import pytest
 from research.aggregation.robust import Median
 from research.algorithms import PostLocalSGD, StreamingDiLoCo
 from research.communication import Int8, LowBit, Mean
-from research.cost.collectives import collectives
 from research.cost.expected_communication import STATISTICS, TOLERANCE, expected, traffic
 from research.cost.step import Step
 from research.experiment import SGD, MeshConfig
+from research.parallel.compiling.collectives import collectives
 from tests.laws.algorithms import (
     ASYNCHRONOUS,
     ENSEMBLES,

@@ -6,7 +6,6 @@ from typing import Any
 import jax
 import pytest
 
-from research.cost.collectives import collectives
 from research.cost.expected_communication import (
     SMALL,
     STATISTICS,
@@ -20,6 +19,7 @@ from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
 from research.models.decoder import transformer
 from research.models.stacks import blocks
+from research.parallel.compiling.collectives import collectives
 from research.parallel.spmd.layout import constrain
 from tests.laws.models import deep
 from tests.laws.run import Run

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from research.algorithms import DPFTRL, DPSGD, Algorithm, ClientPrivacy, FedAvg
-from research.cost.collectives import Collective, collectives
 from research.cost.expected_communication import STATISTICS
 from research.data import IID
 from research.experiment import MeshConfig
+from research.parallel.compiling.collectives import Collective, collectives
 from research.parallel.spmd.layout import bytes_per_device
 from tests.laws.models import MODELS, SMALL
 from tests.laws.run import Run

@@ -5,15 +5,15 @@ import jax
 import pytest
 
 from research.algorithms import Algorithm, DiLoCo, Synchronous
-from research.cost.collectives import collectives
 from research.cost.expected_communication import expected, traffic
-from research.cost.flops import matrix_flops
-from research.cost.hlo import parse
 from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
 from research.models.decoder import matmuls, transformer
 from research.models.decoder.attention import Attention
 from research.models.kernels import elementwise
+from research.parallel.compiling.collectives import collectives
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.parallel.kernels import log_normalizer
 from tests.laws.models import MESHES, MODELS, PIPELINES, SMALL, Case, deep
 from tests.laws.run import OF_LARGEST, RELATIVE, Run, largest_error, on_one_device

@@ -11,8 +11,8 @@ import pytest
 from flax import nnx
 
 import research
-from research.cost.collectives import collectives
 from research.learner.placed_model import shardings_of
+from research.parallel.compiling.collectives import collectives
 from research.parallel.spmd.layout import batch_sharding, path_text
 from tests.own_models.axes import VOCABULARY, Built, learner_of, token_batch
 

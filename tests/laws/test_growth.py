@@ -13,10 +13,10 @@ import optax
 import pytest
 
 import research
-from research.cost.collectives import collectives
-from research.cost.flops import matrix_flops
-from research.cost.hlo import parse
 from research.cost.topology import compiling_for
+from research.parallel.compiling.collectives import collectives
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.parallel.gradients import step
 from research.parallel.spmd.compilation import compile_program
 

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from research.algorithms import Algorithm, DiLoCo, Synchronous
-from research.cost.collectives import collectives
 from research.cost.expected_communication import expected, expected_of_matrices, traffic
 from research.cost.step import Step
 from research.experiment import MeshConfig, PipelineConfig
 from research.optimizers import SOAP, Muon, ScheduledOptimizer, Shampoo
+from research.parallel.compiling.collectives import collectives
 from research.runs.storage.checkpoints import Checkpoints
 from tests.laws.models import SMALL
 from tests.laws.run import Run

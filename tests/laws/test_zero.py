@@ -11,11 +11,11 @@ import pytest
 from flax import nnx
 
 import research
-from research.cost.collectives import collectives
 from research.cost.expected_communication import expected, traffic
 from research.cost.step import Step
 from research.errors import UserError
 from research.experiment import MeshConfig, ShardingConfig
+from research.parallel.compiling.collectives import collectives
 from research.parallel.spmd.layout import bytes_per_device
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.summary import describe_zero

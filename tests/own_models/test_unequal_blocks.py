@@ -5,10 +5,10 @@ import pytest
 from flax import nnx
 
 import research
-from research.cost.flops import matrix_flops
-from research.cost.hlo import parse
 from research.layers import Blocks
 from research.models import TransformerConfig
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.preparation.setup import RunSetup
 from tests.own_models.axes import (

@@ -6,7 +6,7 @@ import pytest
 
 import research
 from research.algorithms import DiLoCo
-from research.cost.collectives import collectives
+from research.parallel.compiling.collectives import collectives
 
 BASE = research.Experiment(
     model=research.LinearConfig(),

@@ -12,9 +12,9 @@ import pytest
 import research
 from research import ArraysConfig, Experiment, MLPConfig, RunConfig
 from research.cost import hardware
-from research.cost.hlo import parse
 from research.cost.step_time import TRACED, measured_time
 from research.errors import UserError
+from research.parallel.compiling.hlo import parse
 from research.tools.cli.main import main
 
 X = np.random.default_rng(0).normal(size=(64, 24)).astype(np.float32)

@@ -11,9 +11,9 @@ which they slow down a little. The device waits for the rest:
 
 from dataclasses import dataclass
 
-from research.communication.message import wire_share
 from research.cost.hardware import Hardware, Rates
 from research.cost.planner.workload import Division, Matmul, Workload
+from research.parallel.compiling.collectives import wire_share
 
 PASSES = 1.4
 """Memory traffic of elementwise operations, relative to reading and writing each array once. It is

@@ -13,7 +13,6 @@ from typing import Any
 
 import jax
 
-from research.cost.collectives import collectives, summary
 from research.errors import (
     BudgetReached,
     Diverged,
@@ -35,6 +34,7 @@ from research.hosts.launcher.supervision import (
     report_phase,
     send_report,
 )
+from research.parallel.compiling.collectives import collectives, summary
 from research.parallel.spmd.mesh import describe
 from research.runs.loop.hooks import ActiveRun, attach_features
 from research.runs.loop.loop import MetricsLogger

@@ -23,13 +23,13 @@ from research.base.configuration import (
     option_name,
     value_text,
 )
-from research.cost.collectives import collectives
 from research.cost.inspect_program import Step, formula_flops, placed_parameters
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings
 from research.models.wrapping.building import ShardedModel
 from research.models.wrapping.lora import AdaptedModel
+from research.parallel.compiling.collectives import collectives
 from research.runs.pages.html_page import content_of, html_page, index_folder, link_to_index
 from research.runs.pages.index_page import write_index
 from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients

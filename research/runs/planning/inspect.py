@@ -19,9 +19,7 @@ import jax
 from research.algorithms import Synchronous, Training
 from research.base.configuration import is_shipped, short_repr
 from research.cost.advice import has_repeated_blocks
-from research.cost.flops import matrix_flops
 from research.cost.hardware import Hardware, hardware_of, peak_flops
-from research.cost.hlo import HloProgram, parse
 from research.cost.inspect_program import (
     Choices,
     Inspection,
@@ -40,6 +38,8 @@ from research.hosts.group.log import errors_as_warnings, spinner, warn
 from research.hosts.group.processes import barrier, is_first
 from research.learner.findings import doubts_about_modes, unreached
 from research.models.specification import Specification
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import HloProgram, parse
 from research.parallel.spmd.compilation import compile_program
 from research.runs.loop.loop import Agenda, Loop
 from research.runs.plots.inspection import InspectionView

@@ -10,13 +10,14 @@ from typing import Any
 import jax
 
 from research.base import Tree
-from research.communication.message import Expected, wire_share
+from research.communication.message import Expected
 from research.cost.advice import has_repeated_blocks
 from research.cost.expected_communication import traffic
 from research.cost.hardware import GPUS
 from research.cost.inspect_program import Choices, read_step, slow_types
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
+from research.parallel.compiling.collectives import wire_share
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, restore_static
 from research.parallel.spmd.compilation import compile_program

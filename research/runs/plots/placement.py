@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 import numpy as np
 
 from research.base.plain_text import figure_text
-from research.cost.origins import without_layer_numbers
 from research.errors import UserError
+from research.parallel.compiling.origins import without_layer_numbers
 
 if TYPE_CHECKING:  # matplotlib and JAX are imported only by functions that draw
     import jax

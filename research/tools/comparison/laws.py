@@ -12,13 +12,13 @@ from pathlib import Path
 
 import jax
 
-from research.cost.collectives import collectives
 from research.cost.expected_communication import STATISTICS, TOLERANCE, expected
 from research.cost.step import Step
 from research.errors import UserError
 from research.experiment import MeshConfig
 from research.hosts.group import processes
 from research.hosts.group.log import log
+from research.parallel.compiling.collectives import collectives
 from research.parallel.spmd.compilation import optimizations
 from research.runs.preparation.setup import RunSetup, tune_process
 from research.tools.checks.training import first_difference, resuming_changes_nothing

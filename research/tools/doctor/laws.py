@@ -11,12 +11,12 @@ import jax
 
 from research.algorithms import DPSGD, AsyncSGD, DeepEnsemble, DiLoCo, FedAvg
 from research.cost.hardware import hardware_of
-from research.cost.hlo import parse
 from research.cost.step_time import step_time
 from research.data import IID
 from research.errors import UserError
 from research.experiment import SGD, Experiment, PipelineConfig, RunConfig, TableConfig, TextConfig
 from research.models import MLPConfig, TransformerConfig
+from research.parallel.compiling.hlo import parse
 from research.parallel.layer_stacks.rows import LayerOrder, rows_of
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.runs.preparation.autotune import time_steps

@@ -12,13 +12,13 @@ from typing import Any, Self
 import jax
 from matplotlib.axes import Axes
 
-from research.cost.collectives import Collective, collectives
-from research.cost.hlo import HloProgram, parse
 from research.cost.topology import compiling_for
 from research.data import TextConfig
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import is_terminal, log, spinner
 from research.models import TransformerConfig
+from research.parallel.compiling.collectives import Collective, collectives
+from research.parallel.compiling.hlo import HloProgram, parse
 from research.parallel.spmd.compilation import compile_program
 from research.runs.planning.inspect import data_for_shapes
 from research.runs.plots.picture import GRID_COLOR, SERIES

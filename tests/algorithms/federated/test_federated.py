@@ -9,11 +9,11 @@ import pytest
 
 from research.algorithms import FedAvg, FedNova, FedProx, FedSGD, MimeLite, Scaffold
 from research.base.configuration import check
-from research.cost.collectives import KINDS
-from research.cost.hlo import parse
 from research.errors import UserError
 from research.models import MLPConfig
 from research.optimizers import Adam, AdamW
+from research.parallel.compiling.collectives import KINDS
+from research.parallel.compiling.hlo import parse
 from research.parallel.spmd.mesh import MeshConfig
 from tests.algorithms.federated.tiny import (
     BASE,

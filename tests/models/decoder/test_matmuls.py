@@ -7,9 +7,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.cost.hlo import parse
 from research.experiment import MeshConfig
 from research.models.decoder import matmuls
+from research.parallel.compiling.hlo import parse
 from tests.laws.models import SMALL
 from tests.laws.run import Run
 

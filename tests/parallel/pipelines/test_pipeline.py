@@ -8,14 +8,14 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from research.cost.flops import flops_by_pass, matrix_flops
-from research.cost.hlo import parse
 from research.learner.analysis import Analysis
 from research.learner.pipelined import Pipelined
 from research.losses import CrossEntropy
 from research.models import Specification, TransformerConfig
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.pipeline_stages import into_rounds
+from research.parallel.compiling.flops import flops_by_pass, matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.parallel.pipelines import executor
 from research.parallel.pipelines.orders import ORDERS
 from research.parallel.pipelines.pipeline import (

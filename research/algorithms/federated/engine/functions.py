@@ -43,7 +43,7 @@ from research.algorithms.federated.engine.round import (
 from research.base import Tree
 from research.base.configuration import option_name
 from research.communication.collective import DEVICE
-from research.communication.message import Expected, expected_sum, wire_share
+from research.communication.message import Expected, expected_sum
 from research.data import FederatedDataset, HeldOut, Source
 from research.errors import UserError
 from research.learner import Batch, StepMetrics
@@ -61,6 +61,7 @@ from research.learner.evaluation.totals import (
 from research.learner.placed_model import shardings_of
 from research.learner.stack import stack_copies
 from research.losses import Totals
+from research.parallel.compiling.collectives import wire_share
 from research.parallel.spmd.layout import BatchLayout, batch_sharding, bytes_per_device
 from research.privacy import Ledger
 from research.privacy.keys import NOISE

@@ -21,8 +21,14 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from research.communication.message import wire_share
-from research.cost.hlo import Array, Computation, HloProgram, Instruction, Visit, parse
+from research.parallel.compiling.hlo import (
+    Array,
+    Computation,
+    HloProgram,
+    Instruction,
+    Visit,
+    parse,
+)
 
 KINDS = (
     "all-gather",
@@ -58,6 +64,11 @@ class Collective:
     def total(self) -> float:
         """Bytes that a device sends per step."""
         return self.calls * self.wire
+
+
+def wire_share(kind: str, devices: int) -> float:
+    """Returns the bytes that a device sends per byte of payload, in a group of `devices`."""
+    return (2 if kind == "all-reduce" else 1) * (devices - 1) / devices
 
 
 def collectives(

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from research.base.plain_text import listed
-from research.cost.hlo import Computation, HloProgram, Instruction, branches_of
 from research.errors import user_place
+from research.parallel.compiling.hlo import Computation, HloProgram, Instruction, branches_of
 
 MOVES = {
     *("bitcast", "copy", "reshape", "convert", "transpose", "reduce-precision", "broadcast"),

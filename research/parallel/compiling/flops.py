@@ -10,7 +10,14 @@ import re
 
 import numpy as np
 
-from research.cost.hlo import Array, Computation, HloProgram, Instruction, Visit, pass_of
+from research.parallel.compiling.hlo import (
+    Array,
+    Computation,
+    HloProgram,
+    Instruction,
+    Visit,
+    pass_of,
+)
 from research.parallel.kernels.custom_kernels import stated_work
 
 
