@@ -27,7 +27,7 @@ from research.parallel.jaxprs.rewriting import Note, place_of, pruned
 from research.parallel.microbatches.phases import Plan, work_of
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pipeline import ByExample, on_current_mesh
-from research.parallel.spmd.layout import partition_spec
+from research.parallel.spmd.layout import constrain_only, num_parts
 
 Arrays = list[jax.Array]
 EXTREMES = {Reduction.MAX: jnp.max, Reduction.MIN: jnp.min}
@@ -129,12 +129,8 @@ class _Share:
 
 def _on_their_devices(rows: jax.Array) -> jax.Array:
     """Returns `rows` [examples, ...], split like the batch. XLA shards their other dimensions."""
-    mesh = jax.sharding.get_abstract_mesh()
-    [axes] = partition_spec(("batch",), rows.shape[:1], mesh, strict=False)
-    if axes is None:
-        return rows
-    others = [jax.P.UNCONSTRAINED] * (rows.ndim - 1)
-    return jax.lax.with_sharding_constraint(rows, jax.P(axes, *others))
+    parts = num_parts("batch")
+    return constrain_only(rows, {0: "batch"}) if parts > 1 and len(rows) % parts == 0 else rows
 
 
 class BatchSums:

@@ -27,7 +27,13 @@ from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float, rewritten_program
 from research.parallel.kernels.embedding_lookup import is_in_own_module
-from research.parallel.spmd.layout import axes_of_dimension, is_split, num_parts, partition_spec
+from research.parallel.spmd.layout import (
+    axes_of_dimension,
+    constrain_only,
+    is_split,
+    num_parts,
+    partition_spec,
+)
 
 READ_WEIGHTS = "dot_general", "conv_general_dilated", "gather"
 
@@ -95,11 +101,7 @@ class _Examples(Propagation):
         return Split(axis, sizes[axis] // self.count)
 
     def constrain(self, array: jax.Array, split: Split | None) -> jax.Array:
-        if split is None:
-            return array
-        entries: list[object] = [jax.P.UNCONSTRAINED] * array.ndim
-        entries[split.axis] = self._axes
-        return jax.lax.with_sharding_constraint(array, jax.P(*entries))
+        return array if split is None else constrain_only(array, {split.axis: "batch"})
 
     def results(self, equation: JaxprEqn, operands: Splits) -> Splits:
         """A stated sharding wins over the table."""

@@ -23,7 +23,7 @@ from research.parallel.jaxprs.rewriting import (
     inlined,
     place_of,
 )
-from research.parallel.spmd.layout import Axes, partition_spec
+from research.parallel.spmd.layout import constrain_only
 from research.parallel.spmd.mesh import AXES
 from research.parallel.weight_rules.derived_rules import axes_in_mixtures
 
@@ -46,19 +46,12 @@ def with_sent_tokens(notes: list[Note]) -> Rewrite:
             return None  # no part of a mixture, or the user's explicit axes decide
         if any("expert" in each for each in axes):
             notes.append(Note(REPLACED, place_of(equation), True))
+        names = [dict(enumerate(each)) for each in axes]
 
         def multiply(*operands: jax.Array) -> jax.Array:
-            result = equation.primitive.bind(*map(_constrained, operands, axes), **equation.params)
-            return _constrained(result, axes[2])
+            factors = map(constrain_only, operands, names)
+            return constrain_only(equation.primitive.bind(*factors, **equation.params), names[2])
 
         return inlined(equation, multiply, equation.invars, equation.outvars)
 
     return rewrite
-
-
-def _constrained(array: jax.Array, axes: Axes) -> jax.Array:
-    """Returns `array`, split by its `axes`. XLA shards the dimensions without a name."""
-    spec = partition_spec(axes, array.shape, jax.sharding.get_abstract_mesh(), strict=False)
-    pairs = zip(spec, axes, strict=True)
-    entries = (entry if name else jax.P.UNCONSTRAINED for entry, name in pairs)
-    return jax.lax.with_sharding_constraint(array, jax.P(*entries))

@@ -150,6 +150,14 @@ def constrain(array: jax.Array, *axes: Name) -> jax.Array:
     return jax.lax.with_sharding_constraint(array, spec)
 
 
+def constrain_only(array: jax.Array, names: Mapping[int, Name]) -> jax.Array:
+    """Shards the dimensions with these numbers by their `names`, and leaves the others to XLA."""
+    axes = tuple(map(names.get, range(array.ndim)))
+    spec = partition_spec(axes, array.shape, jax.sharding.get_abstract_mesh(), strict=False)
+    entries = (entry if name else P.UNCONSTRAINED for entry, name in zip(spec, axes, strict=True))
+    return jax.lax.with_sharding_constraint(array, P(*entries))
+
+
 ScanBody = Callable[[Tree, Tree], tuple[Tree, Tree]]
 """`layer(activations, row)` returns the new activations, and other results that are stacked."""
 
