@@ -160,6 +160,29 @@ def traced(loss, parameters, mesh, monkeypatch, **options):
     return cuts, sharded._compilation.pipeline, str(program)
 
 
+@pytest.mark.parametrize(("form", "mesh"), [("scan", {}), exhaustive("list", {"stage": 2})])
+def test_blocks_that_each_return_a_penalty_are_of_one_kind(form, mesh, monkeypatch):
+    def penalized(x, w):
+        hidden = jnp.tanh(0.5 * x @ w["up"])
+        return x + hidden @ w["down"], (hidden**2).sum()
+
+    def loss(parameters, tokens, key):
+        x = parameters["embed"][tokens]
+        if form == "scan":
+            x, penalties = jax.lax.scan(penalized, x, parameters["blocks"])
+        else:
+            penalties = [None] * LAYERS
+            for number, w in enumerate(parameters["blocks"]):
+                x, penalties[number] = penalized(x, w)
+        return jnp.sin(x).sum() + (jnp.asarray(penalties) * jnp.arange(1, LAYERS + 1)).sum()
+
+    arguments = init(KEY, form), TOKENS, KEY
+    cuts, _, _ = traced(loss, arguments[0], mesh, monkeypatch, remat="full")
+    assert cuts[0].kinds.tolist() == [0] * LAYERS
+    sharded = research.shard(loss, *arguments, mesh=mesh, remat="full")
+    assert_close(sharded.value_and_grad(*arguments), jax.jit(jax.value_and_grad(loss))(*arguments))
+
+
 @pytest.mark.parametrize("form", ["list", "rows", "scan"])
 def test_blocks_without_markers_are_of_one_kind_and_send_one_array(form, monkeypatch):
     loss, parameters = partial(language_model, form=form), on_one_device(form)[0]

@@ -22,6 +22,7 @@ through a message. A user's `custom_vjp` need not be linear in its cotangent, so
 if it is free, stages send its results, and dummy passes select its gradient away.
 
 Layers with the same operations are of one *kind*, even if their numbers and free inputs differ.
+So may the slots that they fill, as when each layer returns a router's loss.
 Each kind is compiled once, and a stage runs its layers in a scan. The body of the model's own scan
 is one kind already, so it is unrolled only if more than its carry leads from layer to layer.
 """
@@ -86,7 +87,7 @@ class _Layer(NamedTuple):
     inputs: list[Var]
     """The slots of a message, the parameters, and the `free` values."""
     outputs: list[Var]
-    """The slots of the next message, and what the layer writes."""
+    """The values that the layer computes for the next message, and what it writes."""
     free: list[Var]
 
 
@@ -686,9 +687,11 @@ class _OfLayers(Cut):
 
         of_first = read_by(0)
         of_second = read_by(min(1, self._num_layers - 1))
+        read = {variable for layer in range(self._num_layers) for variable in read_by(layer)}
         message = [*self._messages[0]]
         for number, (sent, slot) in enumerate(zip(self._messages[1], self._slots, strict=True)):
-            if message[number] is not None:
+            is_for_rest = all(later[number] not in read for later in self._messages)
+            if message[number] is not None or (is_for_rest and self._num_layers > 1):
                 continue
             position = of_second.index(sent) if sent in of_second else 0
             candidates = [*of_first[position : position + 1], *of_first]  # the same place first
@@ -728,16 +731,25 @@ class _OfLayers(Cut):
         results = [*_present(self._messages[layer + 1]), *self._written[layer].values()]
         return needed_operations(operations, results, keeps_effects=True)
 
+    def _made_by(self, layer: int) -> list[Var]:
+        """Returns the values of the next message that a layer computes, in that order."""
+        sent = {*self._messages[layer + 1]}
+        operations = self._operations_of(layer)
+        return [v for equation, _ in operations for v in equation.outvars if v in sent]
+
+    def _sources_of(self, layer: int) -> list[int]:
+        """Returns where each slot of the next message comes from: its position among the slots that
+        the layer gets, followed by the values `_made_by` it. An unused slot is passed on."""
+        values = [*self._messages[layer], *self._made_by(layer)]
+        message = enumerate(self._messages[layer + 1])
+        return [slot if variable is None else values.index(variable) for slot, variable in message]
+
     def _program_of(self, layer: int) -> _Layer:
         operations = self._operations_of(layer)
-        inputs = []
-        outputs = []
-        messages = self._messages[layer : layer + 2]
-        for slot, before, after in zip(self._slots, *messages, strict=True):
-            inputs.append(Var(slot.aval) if before is None else before)
-            outputs.append(inputs[-1] if after is None else after)  # an unused slot is passed on
+        received = zip(self._slots, self._messages[layer], strict=True)
+        inputs = [Var(slot.aval) if variable is None else variable for slot, variable in received]
         inputs += self.graph.parameters[layer]
-        outputs += self._written[layer].values()
+        outputs = [*self._made_by(layer), *self._written[layer].values()]
         given = set(inputs)
         free = [variable for variable in inputs_of(operations, outputs) if variable not in given]
         return _Layer(operations, inputs + free, outputs, free)
@@ -753,7 +765,7 @@ class _OfLayers(Cut):
         for number, layer in enumerate(self._layers):
             equations = [operation.equation for operation in layer.operations]
             form = form_of(equations, layer.inputs, layer.outputs)
-            forms.append((form, self._lack_cotangents(number + 1)))
+            forms.append((form, [v in self._without_cotangent for v in self._made_by(number)]))
         return np.array([forms.index(form) for form in forms])
 
     def _layer_function(self, others: Tree, size: int) -> LayerFunction:
@@ -794,8 +806,23 @@ class _OfLayers(Cut):
             values.append(_chosen(rank, variables, free))
         known = dict(zip(program.inputs, values, strict=True))
         y = self.graph.evaluate(program.operations, known, program.outputs)
-        message = _stopped(map(as_sent, y, self._slots), self._lack_cotangents(kind + 1))
-        return message, y[len(self._slots) :]
+
+        made = self._made_by(kind)
+        candidates = [*map(as_sent, values, self._slots)]
+        candidates += _stopped(map(as_sent, y, made), (v in self._without_cotangent for v in made))
+        sources = zip(*map(self._sources_of, alike), strict=True)
+        message = [_routed(rank, of_slot, candidates) for of_slot in sources]
+        lack_cotangents = zip(*map(self._lack_cotangents, alike + 1), strict=True)
+        return _stopped(message, map(all, lack_cotangents)), y[len(made) :]
+
+
+def _routed(rank: jax.Array, sources: Sequence[int], candidates: list[jax.Array]) -> jax.Array:
+    """Returns `candidates[sources[rank]]`."""
+    distinct, choices = np.unique(sources, return_inverse=True)
+    if len(distinct) == 1:
+        return candidates[sources[0]]
+    choice = jnp.asarray(choices, jnp.int32)[rank]
+    return jax.lax.select_n(choice, *(candidates[source] for source in distinct))
 
 
 def _chosen(rank: jax.Array, variables: Sequence[Var], free: Known) -> jax.Array:
