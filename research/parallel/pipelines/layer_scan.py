@@ -15,6 +15,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.experimental.layout import Layout, with_layout_constraint
 
 from research.base import Tree
 from research.parallel.jaxprs.side_effects import as_scan_body
@@ -82,7 +83,7 @@ class LayerScan:
 
         body = self._body(layer, frozen, has_remat=bool(checkpoint_options))
         if self.saves_shares:
-            x = as_shares(x)
+            x = _only_values(as_shares, x)
         if checkpoint_options:
             # Without a loop between the two passes, XLA would reuse what should be recomputed.
             is_one_iteration = 1 < num_layers < 2 * unroll
@@ -178,8 +179,29 @@ def _split(splits_tokens: bool, x: jax.Array) -> jax.Array:
 
 def _between_shares(layer: Body, x: Tree, row: Tree) -> tuple[Tree, Tree]:
     """Returns `layer(x, row)`, with only a share of its input and its output on each device."""
-    y, result = layer(as_activations(as_shares(x)), row)
-    return as_shares(y), result
+    y, result = layer(row_major(as_activations(_only_values(as_shares, x))), row)
+    return _only_values(as_shares, row_major(y)), result
+
+
+def _only_values(sharded: Callable[[jax.Array], jax.Array], x: Tree) -> Tree:
+    """Returns the arrays of `x` `sharded`, but not their gradients. Nothing saves a gradient, so
+    its shares would only cost another all-gather in each layer."""
+    function = jax.custom_jvp(sharded)
+    function.defjvp(lambda arrays, tangents: (sharded(*arrays), *tangents))
+    return jax.tree.map(function, x)
+
+
+def row_major(x: Tree) -> Tree:
+    """Returns activations [rows, tokens, features] that a GPU stores in this order.
+
+    XLA prefers another layout for a mean or an all-gather over the tokens. It would give that to
+    the whole residual stream, and transpose the stream around each matmul.
+    """
+
+    def stored(array: jax.Array) -> jax.Array:
+        return with_layout_constraint(array, Layout((0, 1, 2))) if array.ndim == 3 else array
+
+    return jax.tree.map(stored, x) if platform() == "gpu" else x
 
 
 def _is_read_as_bits(frozen: jax.Array) -> bool:

@@ -32,7 +32,7 @@ from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.layer_stacks.stacks import Stack
 from research.parallel.pipelines.cutting import Cut, cut
 from research.parallel.pipelines.graph import LayerGraph
-from research.parallel.pipelines.layer_scan import LayerScan
+from research.parallel.pipelines.layer_scan import LayerScan, row_major
 from research.parallel.pipelines.pipeline import (
     Batch,
     Own,
@@ -113,6 +113,8 @@ def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple
 
     x = as_activations(parts.enter((shared, batch, buffers)))
     x, sums = _run_layers(model, parts, shared, layers, x, batch, jnp.int32(0), buffers)
+    if not scan.splits_tokens:
+        x = row_major(x)
     (terms, report), buffers = parts.leave(x, (shared, batch, sums.buffers))
     return (sums.objective + total_of(terms), joined(sums.report, report)), buffers
 
