@@ -36,6 +36,9 @@ def figures_of(inspection: Inspection, batch: int, tokens: int, prints: bool) ->
     for row in inspection.messages[:6] if prints else ():
         subject = row["parameter"] or row["code"]
         print(f"  {row['sent'] / 1e9:6.2f} GB {row['collective']} over {row['axes']}: {subject}")
+    for warning in inspection.warnings:
+        if warning.startswith("a device sends"):
+            print(f"  warning: {warning}")
     units = {"steps": 1, "examples": batch, "tokens": batch * tokens}[inspection.unit]
     return {
         "memory GB": inspection.memory.total / 1e9,
@@ -80,7 +83,9 @@ def main() -> None:
     for unit, limit in GOALS.items():
         largest = max(ratio[unit] for ratio in ratios.values())
         print(results.goal(f"largest ratio of {unit}", largest, limit, " ×"))
-    mean = statistics.geometric_mean(ratio[TIME] for ratio in ratios.values())
+    # A step with two hand versions counts once, beside the faster one.
+    counted = [name for name in names if not WORKLOADS[name].sums_exactly] or names
+    mean = statistics.geometric_mean(ratios[name][TIME] for name in counted)
     print(results.goal("geometric mean of the times", mean, 1, " ×"))
 
     if options.output or not options.workloads:  # a part must not replace the published whole

@@ -114,7 +114,10 @@ def accumulated(
 def with_whole_weights(
     gradient: Callable[..., Tree], workload: Workload, weights: Tree, batch: Tree, *others: Tree
 ) -> Tree:
-    """Implements data parallelism and ZeRO-1. Weights and gradients travel once, in bfloat16."""
+    """Implements data parallelism and ZeRO-1. Weights and gradients travel once, in bfloat16.
+
+    That is exact for the weights, which the model rounds anyway, but not for the gradients.
+    """
     specs = megatron_specs(workload, weights)
 
     def gathered(shard: jax.Array, spec: jax.P) -> jax.Array:
@@ -122,7 +125,8 @@ def with_whole_weights(
 
     def reduced(whole: jax.Array, spec: jax.P) -> jax.Array:
         axis = spec.index("fsdp")
-        shard = jax.lax.psum_scatter(narrow(whole), "fsdp", scatter_dimension=axis, tiled=True)
+        sent = whole if workload.sums_exactly else narrow(whole)
+        shard = jax.lax.psum_scatter(sent, "fsdp", scatter_dimension=axis, tiled=True)
         return jax.lax.pmean(shard, "data").astype(jnp.float32) / workload.fsdp
 
     def of_device(shards: Tree, rows: Tree, others: Tree) -> Tree:

@@ -32,6 +32,8 @@ class Workload:
     attention: Literal["causal", "full", "soft cap"] = "causal"
     is_tied: bool = False
     lora_rank: int = 0
+    sums_exactly: bool = False
+    """Whether the hand version with whole weights sends its gradients in float32, as we do."""
     is_run: bool = False
     """Whether our side is an `Experiment`, and not a step of `research.shard`."""
 
@@ -57,7 +59,9 @@ WORKLOADS = {
     "scan-in-a-run": replace(DEFAULTS, is_run=True),
     "remat": Workload(layers=16),
     "data": Workload(data=64, fsdp=1, microbatches=4),
+    "data-exact": Workload(data=64, fsdp=1, microbatches=4, sums_exactly=True),
     "zero-1": Workload(zero=1, microbatches=4),
+    "zero-1-exact": Workload(zero=1, microbatches=4, sums_exactly=True),
     "data-fsdp": Workload(data=8, fsdp=8, remat=False),
     "fsdp-tensor": Workload(fsdp=8, tensor=8, remat=False),
     "three-axes": replace(LARGE_HEAD, data=2, fsdp=4, tensor=8, microbatches=4),
