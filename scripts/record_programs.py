@@ -4,7 +4,7 @@
     python scripts/record_programs.py --tpu      also for a TPU v5e:2x4 (needs `jax[tpu]`)
 
 Run it once with every supported version of JAX. The programs are small functions with known
-communication. `research.parallel.compiling.collectives` must find the same communication in all versions.
+communication. The reader of collectives must find the same communication in all versions.
 """
 
 import argparse

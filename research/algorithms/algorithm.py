@@ -57,6 +57,7 @@ from research.losses import CrossEntropy, Objective
 from research.optimizers import Optimizer, is_schedule_free, logged_learning_rate
 from research.optimizers.groups import freezes
 from research.optimizers.optimizer import with_learning_rate, with_other_numbers
+from research.parallel.compiling.excess_traffic import Needs, warn_of_traffic
 from research.parallel.compiling.program_inputs import ProgramInputs
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.compilation import compile_on_all_processes
@@ -215,6 +216,14 @@ class Functions:
         self.structure = single.structure
         self.jit = single.jit
         self.replicated: Any = NamedSharding(single.mesh, PartitionSpec())
+
+    def _needs(self) -> Needs | None:
+        """Returns the sizes that decide what a step sends, if it is one update of each model."""
+        if not self.takes_turns:
+            return None
+        single = self.single
+        weights = single.shards, single.frozen.abstract
+        return Needs(self.mesh.shape, *weights, single.microbatches, self.models_per_device)
 
     def _initial(self, weights: Tree = None) -> State:
         """Returns the state before the first step."""
@@ -522,6 +531,8 @@ class Training:
                 options = self.deterministic, self.traced
                 programs[layout.count] = compile_on_all_processes(self.lowered_at(first), *options)
                 self.compiling_seconds += time.perf_counter() - start
+                if needs := self.functions._needs():
+                    warn_of_traffic(programs[layout.count], needs)
                 release_freed_memory()
         program, *others = programs.values()
         if reduce_metrics is None and not others:

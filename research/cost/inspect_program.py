@@ -29,6 +29,7 @@ from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
 from research.models import TransformerConfig
 from research.parallel.compiling.collectives import Collective, collectives
+from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.compiling.flops import flops_by_pass, is_attention, matrix_flops, scores_of
 from research.parallel.compiling.hlo import (
     Array,
@@ -324,6 +325,8 @@ def inspect(
     if found.time and hardware and model_flops:
         peak = single.mesh.size * hardware.flops
         utilization = model_flops * units / found.time.total / peak
+    needs = step.functions._needs()
+    excess = excess_traffic(program, needs) if needs else ()
     return replace(
         found,
         parameters=sum(leaf.size for leaf in jax.tree.leaves(single.own_shapes)),
@@ -333,7 +336,7 @@ def inspect(
         flops=flops / units,
         model_flops=model_flops,
         utilization=utilization,
-        warnings=(*found.warnings, *_float32_gathers(sent, step)),
+        warnings=(*found.warnings, *_float32_gathers(sent, step), *excess),
         remat_option="--model.remat" if is_shipped(type(step.model)) else "--compute.remat",
     )
 

@@ -217,6 +217,13 @@ def unbound_axes(names: Sequence[str]) -> Iterator[None]:
         core.trace_ctx.set_axis_env(outside)
 
 
+def is_tracing() -> bool:
+    """Returns whether the caller runs inside a transformation, such as `jax.jit`."""
+    from jax._src import core
+
+    return not core.trace_state_clean()
+
+
 # Compilation ----------------------------------------------------------------------------------
 
 

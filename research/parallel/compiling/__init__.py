@@ -1,1 +1,1 @@
-"""Turns a traced step into a program: its inputs, the options of XLA, and its checks."""
+"""Turns a traced step into a program: its inputs, the options of XLA, its reader and checks."""

@@ -17,9 +17,10 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.stages import Compiled, Lowered, Wrapped
+from jax.stages import Compiled, Lowered, Traced, Wrapped
 
 from research.base import Tree
+from research.hosts.system import jax_internals
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
 from research.parallel.spmd.compilation import DETERMINISTIC, compile_program, compiler_options
 
@@ -63,7 +64,15 @@ class CheckedProgram:
     _tuned: Wrapped | None
     """The same with the options of XLA. These depend on the mesh, so the first call sets it."""
 
-    def __init__(self, owner: Compilation, function: Callable[..., Tree], options: Options):
+    def __init__(
+        self,
+        owner: Compilation,
+        function: Callable[..., Tree],
+        options: Options,
+        before_first_run: Callable[[Traced], None] | None = None,
+    ):
+        """`before_first_run` gets the trace that will run. If it compiles that, JAX reuses it."""
+        self._before_first_run = before_first_run
         self._owner = owner
         self._function = function
         self._stated_xla_options = options.pop("compiler_options", None)
@@ -94,6 +103,9 @@ class CheckedProgram:
             return self._plain(*arguments, **named)
         if not self._check(arguments, named):
             return self._call(arguments, named)
+        if self._before_first_run and not jax_internals.is_tracing():
+            self._before_first_run(self._tuned.trace(*arguments, **named))
+            self._before_first_run = None
         return self._tuned(*arguments, **named)
 
     def _with_xla_options(self) -> Wrapped:
@@ -101,6 +113,11 @@ class CheckedProgram:
         if not options:
             return self._outermost
         return jax.jit(self._traceable, compiler_options=options, **self._jit_options)
+
+    def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
+        """Returns the function, traced for the shapes of `arguments`."""
+        with self.tracing():
+            return self._outermost.trace(*arguments, **named)
 
     def lower(self, /, *arguments: Tree, **named: Tree) -> Any:
         """Returns the function, lowered for the shapes of `arguments`. Its `compile` takes the

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Hashable
 from functools import cache
 
-from jax.stages import Compiled, Lowered
+from jax.stages import Compiled, Lowered, Traced
 
 from research.base import Tree
 from research.base.spelling import setting
@@ -58,6 +58,9 @@ class BudgetedProgram:
 
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         return self._chosen(arguments, named)(*arguments, **named)
+
+    def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
+        return self._chosen(arguments, named).trace(*arguments, **named)
 
     def lower(self, /, *arguments: Tree, **named: Tree) -> Lowered:
         return self._chosen(arguments, named).lower(*arguments, **named)

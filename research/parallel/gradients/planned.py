@@ -23,13 +23,14 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from research.base import Tree
-from research.base.spelling import has_arguments
+from research.base.spelling import has_arguments, setting
 from research.hosts.group.log import warn_once
+from research.parallel.compiling.excess_traffic import SMALL_STEP
 from research.parallel.gradients.batch_sums import BatchSums, ForParts
 from research.parallel.gradients.step import add_notes
 from research.parallel.jaxprs.rewriting import Note, place_of
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
-from research.parallel.microbatches.phases import Plan
+from research.parallel.microbatches.phases import Plan, work_of_step
 from research.parallel.microbatches.planning import NoPlan, Request
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
 from research.parallel.spmd.layout import constrain, num_parts
@@ -74,6 +75,7 @@ class PlannedLoss:
         """The `arguments` are the weights, the batch and all others. It adds to the `notes`."""
         self._sums = BatchSums(request, plan)
         self._num_rows = plan.count
+        self._is_large = sum(map(work_of_step, plan.parts.steps)) >= SMALL_STEP
         self._arguments = arguments
         self._add_up = add_up
         self._notes = notes
@@ -93,6 +95,11 @@ class PlannedLoss:
             totals = sums.zeros()  # the cotangents are the same for any totals
         else:
             add_notes(self._notes, [Note(SECOND_PASS, sums.place_of_loss, is_replaced=False)])
+            if self._is_large:
+                warn_once(
+                    f"{sums.place_of_loss or 'an unknown line'}: {SECOND_PASS}: if the whole "
+                    f"batch fits, use {setting('optimizer.microbatches', 1)} and no stages"
+                )
             totals, _ = self._over_parts(sums.no_cotangents(), backward=False)
         cotangents = sums.cotangents(self._arguments, totals)
         totals, through_parts = self._over_parts(cotangents, backward=True)

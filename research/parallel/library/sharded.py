@@ -6,13 +6,16 @@ from typing import NoReturn
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.sharding import Mesh, NamedSharding, use_abstract_mesh
+from jax.stages import Traced
 
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn, warn_once
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
+from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
 from research.parallel.compiling.memory_budget import BudgetedProgram
 from research.parallel.gradients.planned import ALONE, has_sequence
 from research.parallel.gradients.step import Division, partitionable
@@ -40,7 +43,9 @@ from research.parallel.library.sharded_loss import (
 )
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
+from research.parallel.library.undivided_work import warning_of_undivided_work
 from research.parallel.library.user_loss import Others, UserLoss, user_constraints
+from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
@@ -106,6 +111,10 @@ class Sharded:
         self._derived_rules = placement.derived
         self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero)
         self._warn_of_replicated_weights()
+        if any(self.mesh.shape[axis] > 1 for axis in LAYOUT["batch"].mesh_axes):
+            warning = warning_of_undivided_work(jaxpr, len(weights.trained), rows)
+            if warning:
+                warn_once(warning)
 
         # Put the passes together.
         self._compilation = Compilation()
@@ -225,6 +234,20 @@ class Sharded:
             if estimate.warning and estimate.line not in self._warned:
                 self._warned.add(estimate.line)
                 warn_once(estimate.warning)
+
+    def _warn_of_traffic(self, step: Traced) -> None:
+        is_large = self.mesh.size > 1 and sum(map(work_of, step.jaxpr.eqns)) >= SMALL_STEP
+        if is_large and (needs := self._needs(step)):
+            warn_of_traffic(step.lower().compile(), needs)
+
+    def _needs(self, step: Traced) -> Needs | None:
+        """Returns the sizes that decide what a `step` sends (None: it does not call the loss)."""
+        calls = _calls_of_loss(step.jaxpr.jaxpr)
+        if not calls:
+            return None
+        trained = self._trees.shards
+        frozen = [*self._trees.by_name.values()][len(trained) :]
+        return Needs(self.mesh.shape, trained, frozen, self._settings.microbatches, calls)
 
     # The loss -----------------------------------------------------------------------------------
 
@@ -384,7 +407,8 @@ class Sharded:
         """Returns `jax.jit(function, **options)` on the mesh, or without a function a decorator.
 
         Its results keep their `shardings`. It checks the compiled program for collective-permutes
-        that could deadlock, so that idle stages can skip their passes on every mesh.
+        that could deadlock, so that idle stages can skip their passes on every mesh. Its first
+        call warns if the program sends far more than the mesh needs.
         """
         if function is None:
             return partial(self.jit, **options)
@@ -404,6 +428,7 @@ class Sharded:
             return restore_static(on_mesh(program, *arguments, **named))
 
         step.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
+        step.trace = partial(on_mesh, program.trace)  # type: ignore[attr-defined]
         step.sharded = self  # type: ignore[attr-defined]
         step.options = options  # type: ignore[attr-defined]
         return step
@@ -412,7 +437,7 @@ class Sharded:
         self, function: Callable[..., Tree], options: dict[str, Tree]
     ) -> CheckedProgram | BudgetedProgram:
         if self._settings.memory_gb is None:
-            return CheckedProgram(self._compilation, function, {**options})
+            return CheckedProgram(self._compilation, function, {**options}, self._warn_of_traffic)
 
         def program_with(remat: str | None) -> CheckedProgram:
             @wraps(function)
@@ -424,7 +449,7 @@ class Sharded:
                 finally:
                     self._passes = usual
 
-            return CheckedProgram(self._compilation, traced, {**options})
+            return CheckedProgram(self._compilation, traced, {**options}, self._warn_of_traffic)
 
         return BudgetedProgram(self._settings.memory_gb, program_with)
 
@@ -529,6 +554,17 @@ def _split_when_mapped(array: jax.Array) -> jax.Array:
         return rows, True
 
     return identity(array)
+
+
+def _calls_of_loss(step: Jaxpr) -> int:
+    """Returns how often a `step` calls a sharded loss, which may be in a scan over batches."""
+    if step.debug_info.func_name == _undifferentiated.fun.__name__:
+        return 1
+    return sum(
+        equation.params.get("length", 1) * _calls_of_loss(body)
+        for equation in step.eqns
+        for body in jaxprs_in_params(equation.params)
+    )
 
 
 @jax.custom_jvp

@@ -18,6 +18,7 @@ from research.cost.inspect_program import Choices, read_step, slow_types
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
 from research.parallel.compiling.collectives import wire_share
+from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, restore_static
 from research.parallel.spmd.compilation import compile_program
@@ -104,7 +105,9 @@ def _inspect(
     gathered = bytes_per_device(without_fsdp(passes.stored)) - stored if settings.zero < 3 else 0
     held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
     parts = passes.stages, settings.zero, sharded._remat == "full", held, seconds
-    inspection, _, sent = read_step(compiled, sharded.mesh, weights, *parts)
+    inspection, program, sent = read_step(compiled, sharded.mesh, weights, *parts)
+    if needs := sharded._needs(step.trace(*restore_static(arguments))):
+        slow += excess_traffic(program, needs)
 
     rows = _rows_of_batch(sharded, others)
     choices = Choices(

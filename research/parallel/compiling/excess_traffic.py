@@ -1,0 +1,112 @@
+"""Warns of a compiled step that sends far more than its mesh needs.
+
+XLA's partitioner propagates shardings, and does not minimize communication. So it may gather the
+batch in place of a weight. For each microbatch, a device needs to send about this much at most:
+
+    data      2 × its gradients                 one all-reduce
+    fsdp      3 × the weights                   two all-gathers and a reduce-scatter
+    tensor    the results of its matmuls        an all-reduce for every second one
+
+Weights count in the dtype in which they are stored. The other mesh axes are not judged.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+import jax
+from jax.stages import Compiled
+
+from research.base import Tree
+from research.hosts.group.log import errors_as_warnings, warn_once
+from research.parallel.compiling.collectives import Collective, collectives, wire_share
+from research.parallel.compiling.flops import flops_of
+from research.parallel.compiling.hlo import HloProgram, parse
+from research.parallel.compiling.origins import Origins
+from research.parallel.spmd.layout import axes_of_spec, bytes_per_device
+
+FAR_MORE = 2.5
+"""Factor over the formulas from which a step gets a warning. A second forward pass, a reference
+model or Muon may rightly double the bytes."""
+SMALLEST_EXCESS = 10**9
+"""Number of needless bytes that are worth a warning."""
+SMALL_STEP = 10**9
+"""Number of multiplications below which the cost of a step is not worth a warning."""
+FEW_TEMPORARIES = 2**26
+"""Bytes of temporary memory below which a program is not worth the time to read it."""
+
+
+class Needs(NamedTuple):
+    """The sizes from which the formulas compute the bytes of a step."""
+
+    mesh: Mapping[str, int]
+    trained: Tree
+    """The shapes and shardings of the gradients."""
+    frozen: Tree
+    microbatches: int
+    batches: int
+    """Number of batches for which a device computes the loss in one step."""
+
+    def for_weights(self) -> float:
+        """Returns the bytes that a device sends over `data` and `fsdp`."""
+        fsdp = self.mesh["fsdp"]
+        gathered = sum(
+            bytes_per_device(shard) * (fsdp if "fsdp" in axes_of_spec(shard.sharding.spec) else 1)
+            for shard in jax.tree.leaves((self.trained, self.frozen))
+        )
+        over_fsdp = 3 * gathered * wire_share("all-gather", fsdp)
+        # The same all-reduce adds the gradients of all these devices.
+        copies = self.mesh["data"] * self.mesh["expert"] * self.mesh["context"]
+        over_data = bytes_per_device(self.trained) * wire_share("all-reduce", copies)
+        passes = self.microbatches + self.mesh["stage"] - 1  # idle stages may run dummy passes
+        return self.batches * passes * (over_fsdp + over_data)
+
+
+def warn_of_traffic(compiled: Compiled, needs: Needs) -> None:
+    """Prints the warnings of `excess_traffic`, but does not read a small program."""
+    if all(needs.mesh[axis] == 1 for axis in ("data", "fsdp", "tensor")):
+        return
+    with errors_as_warnings("the bytes that the step sends were not checked"):
+        memory = compiled.memory_analysis()
+        if memory and memory.temp_size_in_bytes >= FEW_TEMPORARIES:
+            for warning in excess_traffic(parse(str(compiled.as_text())), needs):
+                warn_once(warning)
+
+
+def excess_traffic(program: HloProgram, needs: Needs) -> Iterator[str]:
+    """Yields a warning for `data` and `fsdp`, and one for `tensor`, if they carry far too much."""
+    messages = collectives(program, needs.mesh, one_branch=True)
+    messages = [message for message in messages if "replica" not in message.axes]
+    of_batch = [message for message in messages if {"data", "fsdp"} & {*message.axes}]
+    of_tensor = [message for message in messages if message.axes == ("tensor",)]
+    yield from _warning(program, of_batch, needs.for_weights())
+    if of_tensor:
+        # An optimizer such as Muon needs whole matrices.
+        of_optimizer = needs.batches * bytes_per_device(needs.trained)
+        yield from _warning(program, of_tensor, _results_of_matmuls(program) + of_optimizer)
+
+
+def _results_of_matmuls(program: HloProgram) -> int:
+    """Returns the bytes that the matmuls of one device write in a step."""
+    matmuls = (v for v in program.visits() if flops_of(v.instruction, v.computation))
+    return sum(matmul.times * matmul.instruction.arrays[0].bytes for matmul in matmuls)
+
+
+def _warning(program: HloProgram, messages: list[Collective], needed: float) -> Iterator[str]:
+    sent = sum(message.total for message in messages)
+    if sent < FAR_MORE * needed or sent - needed < SMALLEST_EXCESS:
+        return
+    origins = Origins(program)
+    by_place: dict[str, float] = defaultdict(float)
+    for message in messages:
+        computation = program.computations[message.computation]
+        origin = origins.of_collective(computation, computation.instructions[message.instruction])
+        by_place[origin.line or origin.parameter or "an unknown line"] += message.total
+    place = max(by_place, key=by_place.__getitem__)
+    axes = " × ".join(max(messages, key=lambda message: message.total).axes)
+    yield (
+        f"a device sends {sent / 1e9:,.1f} GB over `{axes}` in each step, where "
+        f"{needed / 1e9:,.1f} GB should do, and {by_place[place] / 1e9:,.1f} GB of them for "
+        f"{place}: unless the loss needs that array whole, keep it sharded with "
+        "`research.layers.constrain`"
+    )

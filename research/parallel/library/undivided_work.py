@@ -1,0 +1,54 @@
+"""Warns of a loss whose matmuls do not read the batch, so that splitting the batch gains little.
+
+    def loss(weights, labels, graphs):       only `labels` is the batch
+        x = graphs.nodes @ weights           each device along `data` computes all nodes
+
+Anything that XLA might split like the batch counts as a part of it, so the share is an upper bound.
+"""
+
+from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
+
+from research.parallel.dimensions.rules import shape
+from research.parallel.dimensions.steps import variables
+from research.parallel.jaxprs.primitives import CALLS, DRAWS
+from research.parallel.jaxprs.rewriting import needed_for, place_of
+from research.parallel.microbatches.phases import work_of
+from research.parallel.microbatches.tracing import Traced, opened
+
+LITTLE_WORK = 0.25
+"""Share of the FLOPs below which the batch gets a warning."""
+STATE_A_SHARDING = "sharding_constraint", "shard_map"
+
+
+def warning_of_undivided_work(loss: Jaxpr, num_weights: int, rows: int) -> str | None:
+    """Returns the warning for a `loss` that takes its weights first, and a batch of `rows`."""
+    flat = opened(Traced([], [], [], loss.eqns, loss.outvars, constants={}, result=None), CALLS)
+    equations = needed_for(flat.equations, flat.outputs)
+    # A further argument may have a row for each example too, as the carry of an RNN does.
+    of_batch = {array for array in loss.invars[num_weights:] if shape(array)[:1] == (rows,)}
+    undivided: list[JaxprEqn] = []
+    for equation in equations:
+        reads_batch = not of_batch.isdisjoint(variables(equation.invars))
+        if reads_batch or _may_be_split(equation, rows):
+            of_batch.update(equation.outvars)
+        else:
+            undivided.append(equation)
+
+    share = 1 - sum(map(work_of, undivided)) / max(sum(map(work_of, equations)), 1)
+    if share >= LITTLE_WORK:
+        return None
+    place = place_of(max(undivided, key=work_of)) or "an unknown line"
+    return (
+        f"the batch splits only {share:.0%} of the FLOPs among the devices, because matmuls such "
+        f"as that at {place} do not read it: put all data into the batch, with the examples first, "
+        "or for packed graphs, stack one pack for each device and `jax.vmap` over the packs"
+    )
+
+
+def _may_be_split(equation: JaxprEqn, rows: int) -> bool:
+    """Returns whether an equation states a sharding, or draws examples as a GAN does."""
+    if equation.primitive.name in DRAWS:
+        return shape(equation.outvars[0])[:1] == (rows,)
+    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
+    is_stated = equation.primitive.name in STATE_A_SHARDING
+    return is_stated or any(_may_be_split(each, rows) for each in inner)

@@ -1,0 +1,140 @@
+"""Before its first run, a step warns of needless bytes, of a second pass and of undivided work."""
+
+import re
+from dataclasses import dataclass
+from functools import partial
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+import research
+from research.hosts.group.log import warn_once
+from research.parallel.compiling import excess_traffic
+from research.parallel.gradients import planned
+from research.parallel.gradients import step as passes
+from research.parallel.library import sharded as library
+from tests.laws.test_growth import BYTES, TOKENS, WEIGHTS, floats, language_model
+
+X = np.ones((512, 16), "float32")
+W = {"w": np.eye(16, dtype="float32")}
+
+
+@pytest.fixture
+def warned(monkeypatch, capsys):
+    """Returns a reader of the warnings. No step is too small for them, so that tests can run it."""
+    warn_once.cache_clear()
+    monkeypatch.setattr(planned, "SMALL_STEP", 0)
+    monkeypatch.setattr(library, "SMALL_STEP", 0)
+    monkeypatch.setattr(excess_traffic, "FEW_TEMPORARIES", 0)
+    monkeypatch.setattr(excess_traffic, "SMALLEST_EXCESS", 0)
+    return lambda: capsys.readouterr().err
+
+
+def plain(weights, x):
+    return jnp.tanh(x @ weights["w"]).mean()
+
+
+def gathered(x):
+    return jnp.sin(jax.lax.with_sharding_constraint(jnp.tanh(x), jax.P()))
+
+
+GATHERS_AT = f"{__file__}:{gathered.__code__.co_firstlineno + 1}"
+
+
+def test_a_decoder_without_our_constraints_gets_its_line_and_its_gigabytes(monkeypatch):
+    def warnings():
+        tokens = jax.ShapeDtypeStruct((256, TOKENS), "int32")
+        sharded = research.shard(language_model, WEIGHTS, tokens, mesh={"fsdp": 8}, has_aux=True)
+        return research.inspect(sharded.jit(sharded.value_and_grad), WEIGHTS, tokens).warnings
+
+    assert not warnings()
+    monkeypatch.setattr(passes, "with_local_examples", lambda batch, program: program)
+    [warning] = warnings()
+    assert f"over `fsdp` in each step, where {3 * BYTES * 7 / 8 / 1e9:.1f} GB" in warning
+    assert re.search(r"test_growth\.py:\d+", warning)
+
+
+def test_logits_that_are_gathered_over_tensor_get_a_warning():
+    arguments = {"head": floats(64, 2**16)}, floats(2**14, 64)
+    options = {"mesh": {"tensor": 8}, "rules": {"head": (None, "tensor")}, "kernels": False}
+    sharded = research.shard(lambda w, x: gathered(x @ w["head"]).sum(), *arguments, **options)
+    [warning] = research.inspect(sharded.jit(sharded.value_and_grad), *arguments).warnings
+    assert f"sends {4 * 2**30 * 7 / 8 / 1e9:.1f} GB over `tensor`" in warning
+
+
+@pytest.mark.parametrize("options", [{}, {"compiler_options": {"xla_cpu_enable_fast_math": False}}])
+def test_the_first_call_warns_and_compiles_once(warned, caplog, options):
+    sharded = research.shard(lambda w, x: gathered(x @ w["w"]).sum(), W, X, mesh={"data": 4})
+
+    @sharded.jit(donate_argnums=0, **options)
+    def update(weights, x):
+        return sharded.value_and_grad(weights, x)[1]
+
+    weights = sharded.place(W)
+    with jax.log_compiles():
+        update(update(weights, X), X)
+    assert warned().count(GATHERS_AT) == 1
+    assert caplog.text.count("Finished XLA compilation of jit(update)") == 1
+
+
+def test_a_scan_over_batches_may_send_the_gradients_of_each(warned):
+    sharded = research.shard(plain, W, X, mesh={"data": 4})
+
+    def update(weights, x):
+        return sharded.value_and_grad(weights, x)[::-1]
+
+    sharded.jit(partial(jax.lax.scan, update))(W, np.stack([X] * 8))
+    assert not warned()
+
+
+@dataclass(frozen=True)
+class Classifier:
+    gathers: bool
+
+    def build(self, specification, rngs):
+        return nnx.Sequential(nnx.Linear(16, 16, rngs=rngs), gathered if self.gathers else jnp.sin)
+
+
+@pytest.mark.parametrize("gathers", [False, True])
+def test_a_run_warns(warned, gathers):
+    examples = X, np.arange(len(X)) % 16
+    experiment = research.Experiment(
+        model=Classifier(gathers),
+        data=research.ArraysConfig(train=examples, validation=examples, batch=len(X)),
+        mesh=research.MeshConfig(data=4),
+    )
+    research.Stepper(experiment).step()
+    text = warned()
+    assert ("sends" in text, GATHERS_AT in text) == (gathers, gathers)
+
+
+@pytest.mark.parametrize(("finish", "is_linear"), [(jnp.negative, True), (jnp.sqrt, False)])
+def test_a_second_forward_pass_is_named(warned, finish, is_linear):
+    sharded = research.shard(lambda w, x: finish(plain(w, x)), W, X, mesh={}, microbatches=2)
+    sharded.value_and_grad(W, X)
+    warning = re.search(rf"{__file__}:\d+: the network runs forward twice", warned())
+    assert (warning is None) == is_linear
+
+
+def test_packed_graphs_are_led_to_a_form_that_divides_the_work(warned):
+    @jax.jit
+    def of_pack(weights, labels, nodes):
+        nodes *= jax.random.bernoulli(jax.random.key(0), 0.9, nodes.shape)
+        sums = jax.ops.segment_sum((nodes @ weights["w"]).sum(1), np.arange(len(nodes)) % 8, 8)
+        return ((sums - labels) ** 2).mean()
+
+    def of_packs(weights, packs):
+        return jax.vmap(partial(of_pack, weights))(*packs).mean()
+
+    def of_noise(weights, x):
+        return plain(weights, jax.random.normal(jax.random.key(0), x.shape))
+
+    research.shard(of_pack, W, floats(8), X, mesh={})
+    research.shard(of_packs, W, (floats(4, 8), floats(4, *X.shape)), mesh={"data": 4})
+    research.shard(of_noise, W, X, mesh={"data": 4})
+    assert not warned()
+    research.shard(of_pack, W, floats(8), X, mesh={"data": 4})
+    assert re.search(rf"splits only 0% .* {__file__}:\d+ .*`jax.vmap` over the packs", warned())
