@@ -15,6 +15,7 @@ from research.cost.hardware import Hardware, calibrated
 from research.cost.inspect_program import Choices, Inspection
 from research.cost.planner.time import PlannedTime
 from research.parallel.compiling.origins import without_layer_numbers
+from research.parallel.layer_stacks.remat import REPEATS_MLP
 from research.parallel.spmd.compilation import AMPERE
 
 SMALLEST_GAIN = 0.05
@@ -167,18 +168,22 @@ class _Rules:
     def _less_remat(self) -> Iterator[Change]:
         remat, copies = self.choices.remat, self.causes.copies_in_loops
         has_stages = self.mesh["stage"] > 1
-        keeps_scan = self.choices.section == "model" or has_stages
+        keeps_scan = self.choices.has_own_scan or has_stages
         if remat == "none" and not keeps_scan:
             reason = "the scan over the blocks copies what they save"
             yield Change({self.remat: None}, reason, copies)
         if remat in (None, "none") or not self.causes.recomputation:
+            return
+        # Without remat, a scan also stores each elementwise result, which is slower than to
+        # recompute it. So the least remat for a scan is `dots`.
+        if keeps_scan and remat not in REPEATS_MLP:
             return
         results = self.causes.recomputed_bytes
         # A scan copies each saved result into its stack, and out of it again.
         gain = self.causes.recomputation + (-self._moving(4 * results) if keeps_scan else copies)
         held = results if has_stages else results / self.choices.microbatches
         reason = "the backward pass recomputes results for which there is room"
-        yield Change({self.remat: "none" if keeps_scan else None}, reason, gain, -held)
+        yield Change({self.remat: "dots" if keeps_scan else None}, reason, gain, -held)
 
     def _without_tensor(self) -> Iterator[Change]:
         tensor = self.mesh["tensor"]
@@ -210,11 +215,12 @@ class _Rules:
 
     def _zero_2(self) -> Iterator[Change]:
         data, fsdp, microbatches = self.mesh["data"], self.mesh["fsdp"], self.choices.microbatches
+        gathered = 0.5 if self.choices.gathers_16_bits else 1.0  # share of the weights' bytes
         if fsdp == 1 and data > 1:
             # An update reads the gradients, and reads and writes the weights and the state.
             update = self._moving(3 * self.memory.gradients + 2 * self.memory.optimizer)
             # Nothing hides the all-gather of the weights at the beginning of a step.
-            gather = self.memory.gradients / 2 / self._bandwidth()
+            gather = gathered * self.memory.gradients / self._bandwidth()
             yield Change(
                 {"mesh.data": 1, "mesh.fsdp": data, "sharding.zero": 2},
                 "every device repeats the whole update of the optimizer",
@@ -222,8 +228,10 @@ class _Rules:
             )
         elif fsdp > 1 and self.choices.zero == 3 and microbatches > 1:
             whole = (fsdp - 1) * self.memory.gradients
-            # Each microbatch then adds to whole gradients, and one exchange remains.
-            cost = self._moving(2 * whole * microbatches) + 1.5 * whole / self._bandwidth()
+            # Each microbatch then converts whole weights and adds to whole gradients, and one
+            # exchange remains.
+            cost = self._moving(4 * whole * microbatches)
+            cost += (1 + gathered) * whole / self._bandwidth()
             yield Change(
                 {"sharding.zero": 2},
                 "ZeRO-3 all-gathers the weights for every microbatch",

@@ -139,12 +139,14 @@ def _choices(experiment: Experiment, step: Step, inspection: Inspection) -> Choi
         remat = getattr(model, "remat", None)
         has_blocks = remat is not None
         may_narrow = getattr(model, "dtype", None) == "float32"
+        has_own_scan = True
     else:
         section = "compute"
         remat = experiment.compute.remat
         is_stacked = experiment.compute.runs_blocks or inspection.pipeline is not None
         has_blocks = is_stacked or has_repeated_blocks(inspection)
         may_narrow = experiment.compute.dtype is None
+        has_own_scan = experiment.compute.scan or not step.single.stack.members
     is_synchronous = isinstance(experiment.algorithm, Synchronous)
     return Choices(
         section=section,
@@ -154,6 +156,8 @@ def _choices(experiment: Experiment, step: Step, inspection: Inspection) -> Choi
         remat=remat,
         has_blocks=has_blocks,
         may_narrow=may_narrow,
+        has_own_scan=has_own_scan,
+        gathers_16_bits=step.itemsize == 2,
     )
 
 

@@ -118,6 +118,7 @@ def _inspect(
         remat=sharded._remat,
         has_blocks=passes.layers is not None or has_repeated_blocks(inspection),
         may_narrow=settings.dtype is None,
+        has_own_scan=passes.layers is not None and not passes.layers.stack.members,
     )
     stated = vars(settings) | {"mesh": None, "rules": dict(settings.rules)}
     return replace(

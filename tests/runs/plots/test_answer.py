@@ -49,6 +49,7 @@ def on_h100(inspection, mesh, state=1, activations=1, causes=None, **choices):
 
 
 RECOMPUTES = Causes(recomputation=0.2, recomputed_bytes=30 * GB)
+IN_OWN_SCAN = {"causes": RECOMPUTES, "has_own_scan": True}
 WAITS = Causes(waiting={"tensor": 0.6})
 
 
@@ -59,6 +60,8 @@ WAITS = Causes(waiting={"tensor": 0.6})
         ({"fsdp": 8}, {"activations": 200}, {"optimizer.microbatches": 4}),  # 50 GB of 72
         ({"fsdp": 8}, {"causes": RECOMPUTES, "remat": "full"}, {"compute.remat": None}),
         ({"fsdp": 8}, {"causes": RECOMPUTES, "remat": "full", "activations": 50}, None),
+        ({"fsdp": 8}, IN_OWN_SCAN | {"remat": "full"}, {"compute.remat": "dots"}),
+        ({"fsdp": 8}, IN_OWN_SCAN | {"remat": "dots"}, None),
         ({"tensor": 8}, {"causes": WAITS}, {"mesh.tensor": 1, "mesh.data": 8}),
         ({"tensor": 8}, {"causes": WAITS, "rows": 4}, None),  # too few rows for 8 devices
         ({"tensor": 8}, {"causes": WAITS, "state": 20}, None),  # 160 GB if it is replicated
