@@ -4,7 +4,8 @@
 
 `kernels` traces a step for an absent H100, and `cost` compiles it. Both need the extra
 `gpu-compiler`. `right` compares a tiny model on fsdp × tensor × stage with plain JAX. `cpu` times a
-long sequence beside plain JAX, by default for three models.
+long sequence beside plain JAX, by default for three models. The held-out third also gets `fsdp`,
+its cost on 64 H100s, and `right-with-kernels`, a comparison at sizes at which a CPU has kernels.
 
 The collections are installed into build/public_models/. All weights are random. Each result is
 stored at once, so `--resume` continues a benchmark that was interrupted.
@@ -123,12 +124,12 @@ def run(options: argparse.Namespace) -> None:
         measures = ["kernels"] if options.quick else list(MEASURES)
     tasks = []
     for measure in measures:
-        usual = ON_CPU if measure == "cpu" else MODELS
+        usual = ON_CPU if measure == "cpu" else HELD_OUT if measure in page.OF_A_THIRD else MODELS
         models = select(options.models or (QUICK if options.quick else usual))
         if options.resume:
             models = [model for model in models if measure not in stored.get(model, {})]
         tasks += [(measure, model) for model in models]
-    if any(measure in ("kernels", "cost") for measure, _ in tasks):
+    if any(measure in ("kernels", "cost", "fsdp") for measure, _ in tasks):
         devices_of("h100:1")  # without the compiler, every model would be stored as a failure
 
     provenance = results.provenance()

@@ -13,7 +13,7 @@ import optax
 from jax.sharding import Mesh
 
 import research
-from harness.public.problem import LONG, REALISTIC, TINY, problem_of, shapes_of
+from harness.public.problem import LONG, REALISTIC, TINY, WITH_KERNELS, Sizes, problem_of, shapes_of
 from harness.public.programs import has_pipeline, kernels_of
 from research import Tree
 from research.cost.topology import compiling_for
@@ -21,6 +21,7 @@ from research.errors import RunError, UserError
 from research.hosts.group.log import warn_once
 
 THREE_AXES = {"fsdp": 2, "tensor": 2, "stage": 2}
+FSDP_DEVICES = 64
 ROUNDS = 3
 """Number of timed steps of each side on the CPU."""
 
@@ -39,13 +40,22 @@ def kernels(model: str) -> dict[str, Tree]:
 
 def right(model: str) -> dict[str, Tree]:
     """Compares the loss and its gradients on three axes with those of plain JAX on one device."""
-    problem = problem_of(model, TINY)
+    return _compared(model, TINY, THREE_AXES)
+
+
+def right_with_kernels(model: str) -> dict[str, Tree]:
+    """Makes the same comparison on `fsdp`, at sizes at which a CPU gets our kernels."""
+    return _compared(model, WITH_KERNELS, {"fsdp": 2})
+
+
+def _compared(model: str, sizes: Sizes, mesh: dict[str, int]) -> dict[str, Tree]:
+    problem = problem_of(model, sizes)
     parameters = _random_parameters(problem.init)
     printed = io.StringIO()
     warn_once.cache_clear()  # an earlier model may have got the same warning
     try:
         with contextlib.redirect_stderr(printed), _compiling_fast():
-            sharded = research.shard(problem.loss, parameters, problem.batch, mesh=THREE_AXES)
+            sharded = research.shard(problem.loss, parameters, problem.batch, mesh=mesh)
             placed = sharded.place(parameters)
             is_decided = sharded.check(placed, problem.batch)
             _, gradients = jax.device_get(sharded.value_and_grad(placed, problem.batch))
@@ -59,11 +69,16 @@ def right(model: str) -> dict[str, Tree]:
     if not is_decided:
         raise ValueError("rounding could hide a wrong gradient, so the agreement shows nothing")
     # A loss that cannot be divided runs as a whole, which is right but is no pipeline.
-    verdict = "right" if has_pipeline(step.jaxpr) else "no pipeline"
-    # A warning names a line of the collection, whose folder differs between machines.
-    lines = re.sub(r"\S*/build/public_models/[^/]+/", "", printed.getvalue()).splitlines()
+    verdict = "no pipeline" if "stage" in mesh and not has_pipeline(step.jaxpr) else "right"
+    lines = _without_folders(printed.getvalue()).splitlines()
     warnings = [line for line in lines if line.startswith("warning")]
-    return {"verdict": verdict, "warnings": warnings}
+    replaced = sorted({note.text for note in sharded.notes if note.is_replaced})
+    return {"verdict": verdict, "warnings": warnings, "replaced": replaced}
+
+
+def _without_folders(text: str) -> str:
+    """A warning names a line of a collection or an adapter, whose folder differs by machine."""
+    return re.sub(r"\S*/(build/public_models/[^/]+|scripts/benchmarks)/", "", text)
 
 
 @contextlib.contextmanager
@@ -91,6 +106,26 @@ def cost(model: str) -> dict[str, Tree]:
             report = research.inspect(sharded.jit(sharded.value_and_grad), *shapes)
             sides[side] = {"GB": report.memory.total / 1e9, "seconds": report.time.total}
     return sides
+
+
+def fsdp(model: str) -> dict[str, Tree]:
+    """Compiles them for absent H100s along `fsdp`, each of which has the batch of `cost`."""
+    problem = problem_of(model, REALISTIC)
+    parameters, batch = shapes_of(problem)
+    rows = FSDP_DEVICES * REALISTIC.rows
+    batch = jax.tree.map(lambda x: x.update(shape=(rows, *x.shape[1:])), batch)
+    with compiling_for(f"h100:{FSDP_DEVICES}") as devices:
+        mesh = Mesh(np.array(devices), ("fsdp",))
+        sharded = research.shard(problem.loss, parameters, batch, mesh=mesh, dtype="bfloat16")
+        batch = jax.tree.map(lambda x: x.update(sharding=sharded.batch_sharding), batch)
+        report = research.inspect(sharded.jit(sharded.value_and_grad), parameters, batch)
+    return {
+        "GB": report.memory.total / 1e9,
+        "seconds": report.time.total,
+        "sent GB": sum(row["sent"] for row in report.messages) / 1e9,
+        "formula GB": 3 * 2 * report.parameters / 1e9,  # three times the weights in bfloat16
+        "warnings": [*map(_without_folders, report.warnings)],
+    }
 
 
 def cpu(model: str) -> dict[str, Tree]:
@@ -139,4 +174,11 @@ def _random_parameters(init: Callable[[], Tree]) -> Tree:
     return jax.tree.map(draw, jax.eval_shape(init))
 
 
-MEASURES = {"kernels": kernels, "right": right, "cost": cost, "cpu": cpu}
+MEASURES = {
+    "kernels": kernels,
+    "right": right,
+    "cost": cost,
+    "cpu": cpu,
+    "fsdp": fsdp,
+    "right-with-kernels": right_with_kernels,
+}

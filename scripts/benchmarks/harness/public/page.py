@@ -14,7 +14,11 @@ COLUMNS = {
     "kernels": ["scores", "cuDNN", "large head"],
     "cost": ["GB, without → with", "estimated ms, without → with"],
     "cpu": ["GB, plain → ours", "ms, plain → ours", "relative difference of gradients"],
+    "fsdp": ["GB", "estimated ms", "GB sent", "GB by formula"],
+    "right-with-kernels": ["with kernels", "what was replaced"],
 }
+OF_A_THIRD = ["fsdp", "right-with-kernels"]
+"""The measures that only the held-out models get."""
 NOT_MEASURED = "not measured"
 
 Results = dict[str, dict[str, Tree]]
@@ -34,6 +38,7 @@ def page_of(stored: dict[str, Tree]) -> str:
         totals=_table(totals(results)),
         models="\n\n".join(sections),
         cpu=_rows(results, on_cpu, ["cpu"]) if on_cpu else "This was not measured.",
+        third=_rows(results, HELD_OUT, OF_A_THIRD),
         failures=_failures(results),
         commits=_commits(results),
         processor=stored["provenance"]["cpu"],
@@ -89,6 +94,12 @@ def _cells(measure: str, result: Tree | None) -> list[str]:
         return ["fails"] * len(COLUMNS[measure])
     if measure == "right":
         return [result["verdict"] + (" with `blocks=`" if result.get("blocks") else "")]
+    if measure == "right-with-kernels":
+        patterns = {note.partition(" runs ")[0] for note in result.get("replaced", ())}
+        return [result["verdict"], "; ".join(sorted(patterns)) or "nothing"]
+    if measure == "fsdp":
+        sent = [f"{result[name]:.2f}" for name in ("sent GB", "formula GB")]
+        return [f"{result['GB']:.1f}", f"{1000 * result['seconds']:,.0f}", *sent]
     if measure == "kernels":
         in_cudnn = f"{result['in_cudnn']} of {result['attentions']}" if result["in_cudnn"] else "no"
         return [

@@ -73,6 +73,16 @@ TINY = Sizes(
     encoder_tokens=16,
     patches=2,
 )
+WITH_KERNELS = Sizes(
+    rows=2,
+    layers=2,
+    width=32,
+    heads=4,
+    vocabulary=16_384,  # a CPU computes a row's logits in chunks
+    decoder_tokens=1280,  # and attention blockwise
+    encoder_tokens=1280,
+    patches=33,
+)
 LONG = Sizes(
     rows=1,
     layers=2,
