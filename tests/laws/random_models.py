@@ -82,7 +82,8 @@ class Heads(nnx.Module):
     """A layer of the user's own, with a weight of three dimensions and a scalar."""
 
     def __init__(self, rngs):
-        self.w, self.gain = nnx.Param(normal(WIDTH, 2, 4)(rngs.params())), nnx.Param(jnp.ones(()))
+        self.w = nnx.Param(normal(WIDTH, 2, WIDTH // 2)(rngs.params()))
+        self.gain = nnx.Param(jnp.ones(()))
 
     def __call__(self, x):
         return self.gain * jnp.einsum("btd,dhk->bthk", x, self.w[...]).reshape(x.shape)
@@ -91,7 +92,8 @@ class Heads(nnx.Module):
 class LinenHeads(linen.Module):
     @linen.compact
     def __call__(self, x):
-        w, gain = self.param("w", normal(WIDTH, 2, 4)), self.param("gain", lambda _: jnp.ones(()))
+        w = self.param("w", normal(WIDTH, 2, WIDTH // 2))
+        gain = self.param("gain", lambda _: jnp.ones(()))
         return gain * jnp.einsum("btd,dhk->bthk", x, w).reshape(x.shape)
 
 

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 
 import research
 from research.cost.topology import compiling_for
@@ -19,6 +20,7 @@ from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse
 from research.parallel.gradients import step
 from research.parallel.spmd.compilation import compile_program
+from tests.laws import random_models, random_programs
 
 ROWS, TOKENS, WIDTH, WORDS, LAYERS = 4, 2048, 256, 16_384, 2
 cross_entropy = optax.softmax_cross_entropy_with_integer_labels
@@ -58,15 +60,15 @@ class Cost(NamedTuple):
     payload: int
 
 
-def cost_of(loss, mesh, topology=None, **options):
+def cost_of(loss, mesh, topology=None, weights=WEIGHTS, **options):
     """Returns the cost of one device, in a program for CPUs or for a `topology`."""
-    rows = ROWS * mesh.get("data", 1) * mesh["fsdp"]
+    rows = ROWS * mesh.get("data", 1) * mesh.get("fsdp", 1)
     with compiling_for(topology) if topology else contextlib.nullcontext(jax.devices()) as devices:
         grid = np.resize(np.array(devices), tuple(mesh.values()))
         tokens = jax.ShapeDtypeStruct((rows, TOKENS), "int32")
         mesh = jax.sharding.Mesh(grid, tuple(mesh))
-        sharded = research.shard(loss, WEIGHTS, tokens, mesh=mesh, has_aux=True, **options)
-        w = jax.tree.map(lambda w, s: w.update(sharding=s), WEIGHTS, sharded.shardings(WEIGHTS))
+        sharded = research.shard(loss, weights, tokens, mesh=mesh, has_aux=True, **options)
+        w = jax.tree.map(lambda w, s: w.update(sharding=s), weights, sharded.shardings(weights))
         tokens = tokens.update(sharding=sharded.batch_sharding)
         lowered = sharded.jit(sharded.value_and_grad).lower(w, tokens)
         with jax.set_mesh(sharded.mesh):
@@ -81,7 +83,7 @@ def cost_of(loss, mesh, topology=None, **options):
 def assert_no_growth(few, many):
     """A tenth is for vectors with one number for each token. A gathered batch would double."""
     for name, before, after in zip(Cost._fields, few, many, strict=True):
-        assert after <= 1.1 * before, name
+        assert after <= 1.1 * before, (name, few, many)
 
 
 def test_fsdp_sends_three_times_the_weights_whatever_the_devices_and_the_chunks():
@@ -105,6 +107,42 @@ def test_three_axes_gather_no_logits():
     mesh = {"data": 2, "fsdp": 2, "tensor": 2}
     cost = cost_of(language_model, mesh, microbatches=2, kernels=False)
     assert cost.payload < 4 * ROWS * TOKENS * WORDS
+
+
+LEFT_OUT = {"sorted", "ragged", "psum", "linen"}
+"""Idioms that sort the tokens of all devices as they are written, or that only a run can call."""
+
+
+def assert_no_growth_of(program, monkeypatch):
+    """Compiles a random program at real sizes, with 2 and with 4 or 8 devices along its batch."""
+    for name, size in {"LENGTH": 512, "WIDTH": WIDTH, "WORDS": WORDS}.items():
+        monkeypatch.setattr(random_models, name, size)
+    idioms = tuple(idiom for idiom in program.idioms if idiom not in LEFT_OUT)
+    model = random_models.Model(idioms, program.layers).build(None, nnx.Rngs(0))
+    graph, weights, rest = nnx.split(model, nnx.Param, ...)
+
+    def loss(w, tokens):
+        tokens = tokens[:, : random_models.LENGTH]
+        outputs = nnx.merge(graph, w, rest, copy=True)(tokens, tokens[:, :12] / WORDS)
+        total, count, metrics = random_models.loss(outputs, {"targets": tokens})
+        return total / count, metrics
+
+    options = {"weights": jax.tree.map(lambda w: floats(*w.shape), weights), "blocks": "blocks"}
+    for word in program.layout:
+        settings = {} if word == "three" else random_programs.LAYOUTS[word]
+        options |= {path.partition(".")[2]: value for path, value in settings.items()}
+    if options.pop("scan", False):
+        options["remat"] = "none"
+    axes = [a for a in ("stage", "tensor", "context", "data", "fsdp") if options.pop(a, None)]
+    growing = "data" if "data" in axes else "fsdp"
+    fixed = {axis: 2 for axis in axes[:1] if axis != growing}  # 8 devices allow only one
+    meshes = (fixed | {growing: n} for n in (2, 4 if fixed else 8))
+    assert_no_growth(*(cost_of(loss, mesh, **options) for mesh in meshes))
+
+
+@pytest.mark.parametrize("number", range(12))
+def test_nothing_grows_in_a_random_program(number, monkeypatch):
+    assert_no_growth_of(random_programs.draw("growth", number), monkeypatch)
 
 
 @pytest.mark.exhaustive
