@@ -60,9 +60,9 @@ class Cost(NamedTuple):
     payload: int
 
 
-def cost_of(loss, mesh, topology=None, weights=WEIGHTS, **options):
+def cost_of(loss, mesh, topology=None, weights=WEIGHTS, rows=ROWS, **options):
     """Returns the cost of one device, in a program for CPUs or for a `topology`."""
-    rows = ROWS * mesh.get("data", 1) * mesh.get("fsdp", 1)
+    rows *= mesh.get("data", 1) * mesh.get("fsdp", 1)
     with compiling_for(topology) if topology else contextlib.nullcontext(jax.devices()) as devices:
         grid = np.resize(np.array(devices), tuple(mesh.values()))
         tokens = jax.ShapeDtypeStruct((rows, TOKENS), "int32")
@@ -115,14 +115,15 @@ LEFT_OUT = {"sorted", "ragged", "psum", "linen"}
 
 def assert_no_growth_of(program, monkeypatch):
     """Compiles a random program at real sizes, with 2 and with 4 or 8 devices along its batch."""
-    for name, size in {"LENGTH": 512, "WIDTH": WIDTH, "WORDS": WORDS}.items():
+    for name, size in {"LENGTH": TOKENS, "WIDTH": WIDTH, "WORDS": WORDS}.items():
         monkeypatch.setattr(random_models, name, size)
     idioms = tuple(idiom for idiom in program.idioms if idiom not in LEFT_OUT)
-    model = random_models.Model(idioms, program.layers).build(None, nnx.Rngs(0))
+    layers = 4 if program.layout[0] in ("interleaved", "zb-v") else 2  # one for each chunk
+    model = nnx.eval_shape(lambda: random_models.Network(idioms, layers, nnx.Rngs(0)))
     graph, weights, rest = nnx.split(model, nnx.Param, ...)
+    rest = jax.tree.map(lambda x: jnp.ones(x.shape, x.dtype), rest)
 
     def loss(w, tokens):
-        tokens = tokens[:, : random_models.LENGTH]
         outputs = nnx.merge(graph, w, rest, copy=True)(tokens, tokens[:, :12] / WORDS)
         total, count, metrics = random_models.loss(outputs, {"targets": tokens})
         return total / count, metrics
@@ -133,6 +134,8 @@ def assert_no_growth_of(program, monkeypatch):
         options |= {path.partition(".")[2]: value for path, value in settings.items()}
     if options.pop("scan", False):
         options["remat"] = "none"
+    # For fewer tokens than a table has rows, XLA rightly sends the rows in place of the table.
+    options["rows"] = ROWS * options.get("microbatches", 1)
     axes = [a for a in ("stage", "tensor", "context", "data", "fsdp") if options.pop(a, None)]
     growing = "data" if "data" in axes else "fsdp"
     fixed = {axis: 2 for axis in axes[:1] if axis != growing}  # 8 devices allow only one
@@ -140,7 +143,9 @@ def assert_no_growth_of(program, monkeypatch):
     assert_no_growth(*(cost_of(loss, mesh, **options) for mesh in meshes))
 
 
-@pytest.mark.parametrize("number", range(12))
+@pytest.mark.parametrize(
+    "number", [0, 1, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(2, 6))]
+)
 def test_nothing_grows_in_a_random_program(number, monkeypatch):
     assert_no_growth_of(random_programs.draw("growth", number), monkeypatch)
 

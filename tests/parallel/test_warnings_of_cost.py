@@ -67,7 +67,10 @@ def test_logits_that_are_gathered_over_tensor_get_a_warning():
 
 @pytest.mark.parametrize("options", [{}, {"compiler_options": {"xla_cpu_enable_fast_math": False}}])
 def test_the_first_call_warns_and_compiles_once(warned, caplog, options):
-    sharded = research.shard(lambda w, x: gathered(x @ w["w"]).sum(), W, X, mesh={"data": 4})
+    def loss(weights, x):
+        return gathered(x @ weights["w"]).sum()  # XLA gathers the result of this matmul
+
+    sharded = research.shard(loss, W, X, mesh={"data": 4})
 
     @sharded.jit(donate_argnums=0, **options)
     def update(weights, x):
@@ -76,7 +79,7 @@ def test_the_first_call_warns_and_compiles_once(warned, caplog, options):
     weights = sharded.place(W)
     with jax.log_compiles():
         update(update(weights, X), X)
-    assert warned().count(GATHERS_AT) == 1
+    assert warned().count(f"{__file__}:{loss.__code__.co_firstlineno + 1}:") == 1
     assert caplog.text.count("Finished XLA compilation of jit(update)") == 1
 
 
