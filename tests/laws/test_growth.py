@@ -109,6 +109,18 @@ def test_three_axes_gather_no_logits():
     assert cost.payload < 4 * ROWS * TOKENS * WORDS
 
 
+def test_shares_of_a_block_s_input_cost_no_all_gather_of_its_gradient():
+    """A block has one all-reduce in each pass. Each pass gathers its input, and the loss gathers
+    the last output."""
+    weights = {"blocks": WEIGHTS["blocks"]}
+
+    def loss(w, tokens):
+        return returned_rows(w | {"embed": jnp.eye(WIDTH)}, tokens)[0], ()
+
+    cost = cost_of(loss, {"tensor": 2}, weights=weights, remat="full")
+    assert cost.payload // (4 * ROWS * TOKENS * WIDTH) <= 4 * LAYERS + 1
+
+
 LEFT_OUT = {"sorted", "ragged", "psum", "linen"}
 """Idioms that sort the tokens of all devices as they are written, or that only a run can call."""
 
@@ -144,7 +156,7 @@ def assert_no_growth_of(program, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "number", [0, 1, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(2, 6))]
+    "number", [1, 5, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (0, 2, 3, 4))]
 )
 def test_nothing_grows_in_a_random_program(number, monkeypatch):
     assert_no_growth_of(random_programs.draw("growth", number), monkeypatch)

@@ -24,13 +24,16 @@ W = {"w": np.eye(16, dtype="float32")}
 
 @pytest.fixture
 def warned(monkeypatch, capsys):
-    """Returns a reader of the warnings. No step is too small for them, so that tests can run it."""
+    """Yields a reader of the warnings. No step is too small for them, so that tests can run it."""
     warn_once.cache_clear()
     monkeypatch.setattr(planned, "SMALL_STEP", 0)
     monkeypatch.setattr(library, "SMALL_STEP", 0)
     monkeypatch.setattr(excess_traffic, "FEW_TEMPORARIES", 0)
     monkeypatch.setattr(excess_traffic, "SMALLEST_EXCESS", 0)
-    return lambda: capsys.readouterr().err
+    # A cached program would have the lines of an earlier version of this file.
+    jax.config.update("jax_compilation_cache_include_metadata_in_key", True)
+    yield lambda: capsys.readouterr().err
+    jax.config.update("jax_compilation_cache_include_metadata_in_key", False)
 
 
 def plain(weights, x):

@@ -1,5 +1,6 @@
 """Writes the page of the public models from their results."""
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 from string import Template
@@ -95,7 +96,7 @@ def _cells(measure: str, result: Tree | None) -> list[str]:
     if measure == "right":
         return [result["verdict"] + (" with `blocks=`" if result.get("blocks") else "")]
     if measure == "right-with-kernels":
-        patterns = {note.partition(" runs ")[0] for note in result.get("replaced", ())}
+        patterns = {re.split(" runs | computes ", note)[0] for note in result.get("replaced", ())}
         return [result["verdict"], "; ".join(sorted(patterns)) or "nothing"]
     if measure == "fsdp":
         sent = [f"{result[name]:.2f}" for name in ("sent GB", "formula GB")]
