@@ -71,7 +71,7 @@ def test_logits_that_are_gathered_over_tensor_get_a_warning():
 @pytest.mark.parametrize("options", [{}, {"compiler_options": {"xla_cpu_enable_fast_math": False}}])
 def test_the_first_call_warns_and_compiles_once(warned, caplog, options):
     def loss(weights, x):
-        return gathered(x @ weights["w"]).sum()  # XLA gathers the result of this matmul
+        return jnp.sin(jax.lax.with_sharding_constraint(jnp.tanh(x @ weights["w"]), jax.P())).sum()
 
     sharded = research.shard(loss, W, X, mesh={"data": 4})
 

@@ -810,9 +810,9 @@ class _OfLayers(Cut):
         made = self._made_by(kind)
         candidates = [*map(as_sent, values, self._slots)]
         candidates += _stopped(map(as_sent, y, made), (v in self._without_cotangent for v in made))
-        sources = zip(*map(self._sources_of, alike), strict=True)
+        sources = zip(*map(self._sources_of, alike.tolist()), strict=True)
         message = [_routed(rank, of_slot, candidates) for of_slot in sources]
-        lack_cotangents = zip(*map(self._lack_cotangents, alike + 1), strict=True)
+        lack_cotangents = zip(*map(self._lack_cotangents, (alike + 1).tolist()), strict=True)
         return _stopped(message, map(all, lack_cotangents)), y[len(made) :]
 
 

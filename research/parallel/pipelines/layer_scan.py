@@ -187,7 +187,7 @@ def _only_values(sharded: Callable[[jax.Array], jax.Array], x: Tree) -> Tree:
     """Returns the arrays of `x` `sharded`, but not their gradients. Nothing saves a gradient, so
     its shares would only cost another all-gather in each layer."""
     function = jax.custom_jvp(sharded)
-    function.defjvp(lambda arrays, tangents: (sharded(*arrays), *tangents))
+    function.defjvp(lambda arrays, tangents: (sharded(arrays[0]), tangents[0]))
     return jax.tree.map(function, x)
 
 
@@ -201,7 +201,9 @@ def row_major(x: Tree) -> Tree:
     def stored(array: jax.Array) -> jax.Array:
         return with_layout_constraint(array, Layout((0, 1, 2))) if array.ndim == 3 else array
 
-    return jax.tree.map(stored, x) if platform() == "gpu" else x
+    # The partitioner of JAX 0.10 sends more with this constraint.
+    is_free = jax.__version_info__ >= (0, 12, 1)
+    return jax.tree.map(stored, x) if is_free and platform() == "gpu" else x
 
 
 def _is_read_as_bits(frozen: jax.Array) -> bool:
