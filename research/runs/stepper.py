@@ -34,9 +34,10 @@ from research.optimizers.groups import name_of
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
-from research.runs.loop.loop import MetricsLogger, Steps, first_not_finite, is_recorded, log_layers
+from research.runs.loop.loop import Steps, is_recorded, log_layers
+from research.runs.loop.open_run import open_checkpoints
 from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
-from research.runs.loop.run_to_end import open_checkpoints
+from research.runs.loop.recorder import MetricsLogger, first_not_finite
 from research.runs.opening import (
     Continued,
     New,
@@ -510,7 +511,7 @@ class Stepper:
                 record_guarantee(account, folder, self._step, account.epsilon_after(self._state, 0))
             elif is_first():  # a student of PATE has an ε too
                 report_guarantee(None, folder, setup.experiment)
-            checkpoints, _ = open_checkpoints(folder, setup.experiment, stack)
+            checkpoints, _ = open_checkpoints(folder, setup.experiment.run, stack)
             checkpoints.position = getattr(self._training.batches, "position", None)
             checkpoints.orders = self._training.functions.single.orders
             checkpoints.save(self._step, self._state)

@@ -29,7 +29,8 @@ from harness import results
 from research.base.run_config import RunConfig
 from research.hosts.group.stopping import StopRequest
 from research.runs.loop.hooks import plan_snapshot
-from research.runs.loop.loop import Loop, MetricsLogger
+from research.runs.loop.loop import Loop
+from research.runs.loop.recorder import MetricsLogger
 from research.runs.storage import snapshots
 from research.runs.storage.folder import RunFolder
 from research.runs.storage.snapshot_files import memory_folder

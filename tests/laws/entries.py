@@ -16,7 +16,7 @@ import research
 from research.deployment.actors import run as launcher
 from research.deployment.actors.ray_engine import Options
 from research.errors import Preempted, RunError
-from research.runs.loop import loop
+from research.runs.loop import recorder
 from research.runs.storage import digests
 from research.runs.storage.folder import Outcome, RunFolder
 from research.tools.cli.main import main
@@ -105,7 +105,7 @@ def with_fault(fault, at):
 
     if fault == "read error":
         return patch.object(digests, "of_file", side_effect=OSError(errno.EIO, "I/O error"))
-    return patch.object(loop, "report_step", after)
+    return patch.object(recorder, "report_step", after)
 
 
 def check_sequence(root, seed, part, steps_in, capture, change_machine=lambda: None):

@@ -18,9 +18,10 @@ import numpy as np
 from flax import nnx
 
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.base.formats import Json
 from research.data.streams import StreamBatches
 from research.errors import BudgetReached, UserError, in_one_line
-from research.hosts.group.log import errors_as_warnings, is_notebook, spinner, warn
+from research.hosts.group.log import errors_as_warnings, spinner, warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first, on_process_0, to_host
 from research.hosts.group.stopping import BY_CALLBACK, PhaseStopped, StopRequest, stop_point
 from research.hosts.launcher.supervision import GROWTH
@@ -33,19 +34,10 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.parallel.spmd.mesh import platform
-from research.runs.loop.loop import (
-    SKIPPED,
-    Agenda,
-    Hooks,
-    Loop,
-    SkippedBatches,
-    first_not_finite,
-    log_layers,
-    name_diverged_layer,
-)
+from research.runs.loop.loop import SKIPPED, Loop, SkippedBatches, log_layers, name_diverged_layer
+from research.runs.loop.open_run import OpenRun
 from research.runs.loop.pace import NOTABLE
-from research.runs.loop.progress import ProgressReport
-from research.runs.pages.notebook import LiveReport
+from research.runs.loop.recorder import Agenda, Hooks, first_not_finite
 from research.runs.pages.run_page import RunPage
 from research.runs.planning.inspect import Tracer, log_utilization
 from research.runs.plots.run_pictures import draw_data
@@ -65,13 +57,12 @@ from research.runs.storage.metrics import (
     Medium,
     Record,
     TensorBoard,
-    Tracker,
     WeightsAndBiases,
     as_result,
     remove_records_after,
 )
 from research.runs.storage.origin import Origin
-from research.runs.storage.snapshots import Snapshots, TimedSnapshots, stream_position
+from research.runs.storage.snapshots import Snapshots, TimedSnapshots
 from research.runs.storage.table import BYTES, StoredRun
 
 
@@ -87,10 +78,10 @@ class ActiveRun(Loop):
         identity: str,
         resources: ExitStack,
     ):
-        """`resources` are closed when the run ends, also after an error."""
-        super().__init__(setup.training, setup.experiment.run, folder, checkpoints, stop)
-        self.setup, self.identity, self.resources = setup, identity, resources
-        self.records: list[Record] = []  # those from before a resume, on process 0
+        config = setup.experiment.run
+        super().__init__(setup.training, config, folder, checkpoints, stop, identity, resources)
+        self.setup, self.unit = setup, setup.data.unit
+        self.order = self.training.functions.single.order
         self.consumed: Consumed  # known when the state is restored
         self.unlogged: Record | None = None  # of the restored step, if it lacks its evaluation
         best, is_private = self.config.keep_best, self.training.account is not None
@@ -98,13 +89,6 @@ class ActiveRun(Loop):
         self.criterion = None if is_off else Criterion.of(best)  # of the best step
 
         self.on_restore: Hooks[ActiveRun] = Hooks()  # the state is there, and steps are left
-        self.on_start: Hooks[ActiveRun] = Hooks()  # the step is compiled
-        self.on_media: Hooks[int, str, Medium] = Hooks()  # an evaluation has an image or a text
-        self.on_end: Hooks[ActiveRun] = Hooks()  # the loop has ended or stopped
-        self.on_saved: Hooks[ActiveRun] = Hooks()  # the last checkpoint is complete
-        self.on_finish: Hooks[ActiveRun] = Hooks()  # old checkpoints are deleted
-        self.on_record.append(lambda _: folder.check_owned())
-        self.on_media.append(lambda *_: folder.check_owned())
 
     def compile(self) -> None:
         """Prepares the steps. Raises UserError if the experiment allows none."""
@@ -116,15 +100,18 @@ class ActiveRun(Loop):
         self.resources.callback(feed.close)  # type: ignore[attr-defined]
         return feed
 
-    def new_progress(self) -> ProgressReport:
-        """Returns what shows the steps to the user."""
-        shown = self.step, self.config.steps, self.setup.data.unit
-        is_live = is_notebook() and is_first()
-        return LiveReport(*shown) if is_live else ProgressReport(*shown, quiet=not is_first())
-
     def resume_command(self) -> str:
         """Returns what continues this run."""
         return resume_command(self.folder, self.setup.experiment)
+
+    def resume_call(self) -> str:
+        return f"research.resume({self.folder.place!r})"
+
+    def settings(self) -> Json:
+        return self.setup.experiment.to_json()
+
+    def new_page(self) -> RunPage:
+        return RunPage(self.folder, self.records, self.setup.experiment, self.training)
 
     def counted_bytes(self, step: int) -> Any:
         """Returns the bytes up to an earlier `step`, as the metrics of this run count them."""
@@ -134,11 +121,6 @@ class ActiveRun(Loop):
         """Makes the current step the last one of the run."""
         self.config, self.end = replace(self.config, steps=self.step), self.step
 
-    @property
-    def is_finished(self) -> bool:
-        """Whether the last step is taken and evaluated."""
-        return self.step >= self.config.steps and not self.lacks_evaluation
-
     def _stops_without_batch(self) -> bool:
         batches = self.training.batches
         has_ended = isinstance(batches, StreamBatches) and batches.is_exhausted
@@ -146,11 +128,6 @@ class ActiveRun(Loop):
             self.end_here()
             return True
         return super()._stops_without_batch()
-
-    def track(self, tracker: Tracker) -> None:
-        """Gives each record to `tracker`, and closes it at the end."""
-        self.on_record.append(tracker.log)
-        self.resources.callback(tracker.close)
 
 
 def attach_features(run: ActiveRun) -> None:
@@ -175,6 +152,13 @@ def attach_features(run: ActiveRun) -> None:
     run.on_start += [_look_inside, _measure_steps]
     run.on_end += [_record_spent_budget, _sample_text]
     run.on_finish += [_draw_examples, _stop_at_budget]
+
+
+def attach_folder_features(run: OpenRun) -> None:
+    """Attaches those of the same hooks that need no experiment, for a user's own loop."""
+    if is_first():
+        run.on_start += [_open_logs, _open_tensorboard, _open_wandb]
+    run.on_start += [_watch_saves, save_by_time, _take_snapshots]
 
 
 def _continue_format_1(run: ActiveRun) -> None:
@@ -235,12 +219,12 @@ def _stop_at_budget(run: ActiveRun) -> None:
 # Logs and the user's callbacks, on process 0 ------------------------------------------------------
 
 
-def _open_logs(run: ActiveRun) -> None:
+def _open_logs(run: OpenRun) -> None:
     run.records = remove_records_after(run.folder.metrics, run.step)
     run.track(lines := JsonLines(run.folder.metrics))
     run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
     run.on_media.append(MediaFiles(run.folder.path, run.step).show)
-    run.track(RunPage(run.folder, run.records, run.setup.experiment, run.training))
+    run.track(run.new_page())
 
 
 def _keep_source(run: ActiveRun) -> None:
@@ -282,16 +266,16 @@ def _continue_bytes(run: ActiveRun) -> None:
     run.on_metrics.append(add)
 
 
-def _open_tensorboard(run: ActiveRun) -> None:
+def _open_tensorboard(run: OpenRun) -> None:
     if run.config.tensorboard:
         with spinner("starting TensorBoard's log"):
             run.track(board := TensorBoard(run.folder.tensorboard, run.step))
         run.on_media.append(board.show)
 
 
-def _open_wandb(run: ActiveRun) -> None:
+def _open_wandb(run: OpenRun) -> None:
     if (project := run.config.wandb_project) is not None:
-        wandb = WeightsAndBiases(project, run.folder.path, run.setup.experiment.to_json())
+        wandb = WeightsAndBiases(project, run.folder.path, run.settings())
         run.track(wandb)
         run.on_media.append(wandb.show)
 
@@ -486,12 +470,12 @@ def count_skipped(loop: Loop, skipped: SkippedBatches, step: int, values: dict[s
         values["batches_skipped"] = len(skipped)
 
 
-def _watch_saves(run: ActiveRun) -> None:
+def _watch_saves(run: OpenRun) -> None:
     """Ends the run as soon as a save has failed. It would lose all steps until the next one."""
     run.on_step.append(lambda _: run.checkpoints.check())
 
 
-def save_by_time(run: ActiveRun) -> None:
+def save_by_time(run: OpenRun) -> None:
     """Saves after `--run.checkpoint-minutes` without a save."""
     if (minutes := run.config.checkpoint_minutes) is not None:
         run.on_step.append(partial(SaveTimer(60 * minutes, run.step).plan, run))
@@ -508,7 +492,7 @@ class SaveTimer:
         self._seconds, self._next = seconds, step + 1
         self._saved = step, time.monotonic()
 
-    def plan(self, loop: Loop, agenda: Agenda) -> None:
+    def plan(self, loop: OpenRun, agenda: Agenda) -> None:
         """Adds a save to the `agenda` if it is due."""
         if loop.step >= self._next and not agenda.saves:
             steps, passed = loop.step - self._saved[0], time.monotonic() - self._saved[1]
@@ -520,7 +504,7 @@ class SaveTimer:
             self._saved = loop.step, time.monotonic()
 
 
-def _take_snapshots(run: ActiveRun) -> None:
+def _take_snapshots(run: OpenRun) -> None:
     place, config = (run.identity, run.folder.path), run.config
     if config.snapshot_every is not None:
         snapshots = Snapshots.from_environment(*place, config.snapshot_every)
@@ -529,13 +513,13 @@ def _take_snapshots(run: ActiveRun) -> None:
         snapshots = TimedSnapshots.from_environment(*place, 0, **start)
     if snapshots is not None:
         snapshots.position = run.checkpoints.position
-        snapshots.order = run.training.functions.single.order
+        snapshots.order = run.order
         snapshots.segments = shared_segments(run.folder)
         run.on_step.append(partial(plan_snapshot, run, snapshots))
         run.on_end.append(lambda _: snapshots.wait())
 
 
-def plan_snapshot(loop: Loop, snapshots: Snapshots, agenda: Agenda) -> None:
+def plan_snapshot(loop: OpenRun, snapshots: Snapshots, agenda: Agenda) -> None:
     """Copies the state into host memory when that is due, and before a stop."""
     if snapshots.due(loop.step) or agenda.stops:
         agenda.tasks += [loop.on_snapshot, lambda: snapshots.save(loop.step, loop.state, loop.warn)]
@@ -554,8 +538,7 @@ def _follow_stream(run: ActiveRun) -> None:
     batches = run.training.batches
     if not isinstance(batches, StreamBatches):
         return
-    in_memory = on_process_0(lambda: stream_position(run.identity, run.folder.path, run.step))
-    if saved := run.checkpoints.saved_position(run.step) or in_memory:
+    if saved := run.saved_position():
         batches.restore(saved, run.step)
     run.checkpoints.position = batches.position
 

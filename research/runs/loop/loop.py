@@ -1,13 +1,10 @@
 """The training loop of all algorithms. It logs, evaluates, saves, and stops on request.
 
-The device always has work: the loop reads the metrics of a step while later steps run. Before it
-saves, it reads the metrics of all steps so far. So no checkpoint holds parameters that are not
-finite, or that follow an update whose loss was not finite. It saves before it evaluates, so a crash
-in an evaluation does not lose the checkpoint. A signal ends an evaluation between two batches, and
-a resume repeats it.
+It saves before it evaluates, so a crash in an evaluation does not lose the checkpoint. A signal
+ends an evaluation between two batches, and a resume repeats it.
 
 `Steps.steps` is the generator that `train`, a `Stepper` and the server of Ray all consume. `Loop`
-adds the run folder to it.
+adds the run folder to it, which is an `OpenRun`.
 
 Everything else is attached to the loop as a hook (see `research.runs.loop.hooks`).
 """
@@ -17,65 +14,29 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Any, Generic, ParamSpec
+from typing import Any
 
 import jax
 import numpy as np
 
 from research.algorithms import Training
-from research.base.piecewise import Piecewise
 from research.base.run_config import RunConfig
 from research.errors import Diverged, RunError, UserError
-from research.hosts.group import failures
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
-from research.hosts.launcher.supervision import report_phase, report_step
-from research.hosts.system.network import widen_send_buffers
 from research.optimizers.optimizer import SKIPPED_IN_STEP
+from research.runs.loop.open_run import NOT_FINITE, OpenRun
 from research.runs.loop.pace import Pace
 from research.runs.loop.probe import LayerLog, Probe, Sample
-from research.runs.loop.progress import ProgressReport
+from research.runs.loop.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
 from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import RunFolder, write_atomically
-from research.runs.storage.metrics import Record, Tracker, kept, remove_records_after
+from research.runs.storage.folder import RunFolder
+from research.runs.storage.metrics import Record, kept, remove_records_after
 
-IN_FLIGHT = 2
-"""Number of steps that run before the loop reads their metrics. More steps hide more work of the
-host, but delay the reaction to an error."""
-
-FINITE_METRICS = ("loss", "gradient_norm", "parameter_norm")
-"""Metrics that must be finite before a state is saved. The error names the first one that is not:
-a loss that is not finite also makes the norms infinite."""
-
-COUNTED = ("replicas_dropped", "clients_dropped", "examples_dropped", "members_frozen")
-"""Metrics that count excluded models, clients or examples. A warning is printed when one grows."""
-
-State = Any
 StepFunction = Callable[[State, Any], tuple[State, Any]]
-P = ParamSpec("P")
-
-
-class Hooks(list[Callable[P, object]], Generic[P]):
-    """The functions that are called at one event, in order."""
-
-    def __call__(self, *arguments: P.args, **keywords: P.kwargs) -> None:
-        for hook in self:
-            hook(*arguments, **keywords)
-
-
-@dataclass
-class Agenda:
-    """The work of the loop after a step."""
-
-    evaluates: bool
-    saves: bool
-    stops: bool
-    tasks: Hooks[[]]
-    """Other work with the state. It comes last, when all metrics so far are known to be finite."""
 
 
 def is_recorded(config: RunConfig, step: int) -> bool:
@@ -84,38 +45,22 @@ def is_recorded(config: RunConfig, step: int) -> bool:
     return step in (1, config.steps) or any(every and step % every == 0 for every in periods)
 
 
-class Steps:
+class Steps(Recorder):
     """Takes `state` from `step` to `end`, checks the metrics, and calls its hooks on the way."""
 
-    in_flight = IN_FLIGHT
     step_function: StepFunction
 
     def __init__(self, training: Training, config: RunConfig):
-        self.training, self.config = training, config
-        self.state: State = None
-        self.step, self.end = 0, config.steps
-        self.progress = ProgressReport(0, self.end, "", quiet=True)
-        self.on_batch: Hooks[Any] = Hooks()
-        """The next step has its batch, and the state is still the old one."""
-        self.on_step: Hooks[Agenda] = Hooks()
-        """A step is dispatched. Hooks can change its agenda."""
-        self.on_metrics: Hooks[int, dict[str, float]] = Hooks()
-        """The metrics of a step have arrived, up to `IN_FLIGHT` steps later. Hooks can change
-        them."""
-        self.on_record: Hooks[Record] = Hooks()
-        """A step is logged."""
-        self.lacks_evaluation = False
-        """Whether a signal has ended the evaluation of this step. No step may follow it."""
-        self._counts: dict[str, float] = {}
+        super().__init__(config)
+        self.training = training
 
-    def steps(self, feed: Iterator[Any], logger: "MetricsLogger") -> Iterator[bool]:
+    def steps(self, feed: Iterator[Any], logger: MetricsLogger) -> Iterator[bool]:
         """Takes a step for each batch of `feed`, and then yields whether it was the last one.
 
         Raises Diverged if a metric is not finite, and RunError if the run cannot continue or save.
         """
-        self._logger, self._start, self._pace = logger, self.step, Pace()
-        self._counts = self._counts if self.step else dict.fromkeys(COUNTED, 0.0)
-        self._pending: deque[tuple[int, Any]] = deque()
+        self._start_recording(logger)
+        self._pace = Pace()
         is_last = self.lacks_evaluation or self.step >= self.end
         while not is_last:
             try:
@@ -126,31 +71,7 @@ class Steps:
                     return
                 raise
             self.on_batch(batch)
-            metrics = self._take_step(batch)
-            self._pending.append((self.step, metrics))
-            failures.check()
-            self.on_step(agenda := self._agenda())
-            uses_state = agenda.evaluates or agenda.saves or agenda.tasks
-            record = self._read_pending(0 if uses_state else self.in_flight, agenda.evaluates)
-            self._carry_out(agenda, record)
-            yield (is_last := agenda.stops or self.lacks_evaluation or self.step >= self.end)
-
-    def batches_of(self, step: int) -> Sequence[int]:
-        """Returns the numbers of the batches that have led to `step`. A push can have several."""
-        return [step - 1]
-
-    def is_due(self, every: int) -> bool:
-        """Returns whether the current step is the last one, or a multiple of `every` (0: never)."""
-        return self.step >= self.end or (every > 0 and self._has_passed(self.step, every))
-
-    def _before(self, step: int) -> int:
-        return step - len(self.batches_of(step))
-
-    def _has_passed(self, step: int, every: int) -> bool:
-        return step // every > self._before(step) // every
-
-    def _is_logged(self, step: int) -> bool:
-        return self._before(step) == 0 or self._has_passed(step, self.config.log_every)
+            yield (is_last := self.record_step(self._take_step(batch)))
 
     def _take_step(self, batch: Any) -> dict[str, Any]:
         step = self.step + 1
@@ -162,61 +83,20 @@ class Steps:
             return metrics | self.training.extra_metrics(step, self.state) | before
         return metrics
 
-    def _read_pending(self, left: int, evaluates: bool = False) -> Record:
-        """Logs all but `left` steps. If it `evaluates`, it returns the newest record instead."""
-        while len(self._pending) > left:
-            step, metrics = self._pending.popleft()
-            if evaluates and step == self.step:
-                return self._read(step, metrics, is_evaluated=True)
-            if record := self._read(step, metrics, is_evaluated=False):
-                self.on_record(record)
-        return {}
+    def _stop_reason(self, values: dict[str, float]) -> str | None:
+        return self.training.functions.stop_reason(values)
 
-    def _read(self, step: int, metrics: Any, is_evaluated: bool) -> Record:
-        """Waits for the metrics of `step`, and checks them. Returns its record, if it is logged."""
-        values = _as_floats(metrics)
-        if (reason := self.training.functions.stop_reason(values)) is not None:
-            raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
-        self.on_metrics(step, values)
-        if metric := first_not_finite(values):
-            raise self._diverged(step, metric, values)
-        for name in COUNTED:
-            if (number := values.get(name, 0)) > self._counts.get(name, number):
-                self.warn(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
-            self._counts[name] = number
-        self.progress.advance(step)
-        report_step(step)
-        is_logged = is_evaluated or self._is_logged(step)
-        if count() > 1 and (is_logged or self._before(step) == self._start):
-            widen_send_buffers()
-        if not is_logged:
-            return {}
+    def _step_times(self, step: int) -> dict[str, float]:
         step_times, warning = self._pace.measure()
         if warning is not None:
             self.warn(f"step {step}: {warning}")
-        return self._logger.measure(step, values | step_times)
-
-    def warn(self, text: str) -> None:
-        """Prints a warning above the live bar."""
-        self.progress.line(f"warning: {text}")
-
-    def _agenda(self) -> Agenda:
-        return Agenda(False, False, False, Hooks())
-
-    def _carry_out(self, agenda: Agenda, record: Record) -> None:
-        agenda.tasks()
+        return step_times
 
     def _stops_without_batch(self) -> bool:
         return False
 
-    def _what_is_kept(self) -> str:
-        raise NotImplementedError
 
-    def _diverged(self, step: int, metric: str, values: dict[str, float]) -> Diverged:
-        raise NotImplementedError
-
-
-class Loop(Steps):
+class Loop(Steps, OpenRun):
     """Steps that evaluate, save, and stop on request. The last state is always saved."""
 
     def __init__(
@@ -226,16 +106,16 @@ class Loop(Steps):
         folder: RunFolder,
         checkpoints: Checkpoints,
         stop: StopRequest,
+        identity: str = "",
+        resources: ExitStack | None = None,
     ):
-        super().__init__(training, config)
-        self.folder, self.checkpoints, self.stop = folder, checkpoints, stop
+        OpenRun.__init__(self, config, folder, checkpoints, stop, identity, resources)
+        self.training = training
         self._has_evaluated = False
         self.on_results: Hooks[dict[str, float], bool] = Hooks()
         """An evaluation is computed. Hooks can add results, and learn whether its step is saved."""
         self.on_evaluation: Hooks[Record, bool] = Hooks()
         """An evaluation is logged. Hooks also learn whether its step is saved."""
-        self.on_snapshot: Hooks[[]] = Hooks()
-        """The state is about to be copied into host memory."""
         self.on_divergence: Hooks[int, dict[str, Any]] = Hooks()
         """A step is not finite. Hooks can add the `layer` and a `finding` to its report."""
 
@@ -243,7 +123,7 @@ class Loop(Steps):
         self,
         step_function: StepFunction,
         feed: Iterator[Any],
-        logger: "MetricsLogger",
+        logger: MetricsLogger,
         unlogged: Record | None = None,
     ) -> None:
         """Takes all steps until `end`, or until a request to stop."""
@@ -251,7 +131,7 @@ class Loop(Steps):
         self.begin(logger, unlogged)
         deque(self.steps(feed, logger), maxlen=0)
 
-    def begin(self, logger: "MetricsLogger", unlogged: Record | None) -> None:
+    def begin(self, logger: MetricsLogger, unlogged: Record | None) -> None:
         """Completes the current step. `unlogged` is its record, if it still lacks an evaluation."""
         self._logger = logger
         if unlogged is not None:
@@ -261,23 +141,23 @@ class Loop(Steps):
             self.checkpoints.save(0, self.state)
 
     def _agenda(self) -> Agenda:
-        stops = self.stop.reached(self.step)
-        periods = self.config.checkpoint_every, self.config.keep_every or 0
-        saves = stops or any(map(self.is_due, periods))
-        return Agenda(self.is_due(self.config.evaluate_every), saves, stops, Hooks())
+        agenda = super()._agenda()
+        agenda.evaluates = self.is_due(self.config.evaluate_every)
+        return agenda
 
     def _carry_out(self, agenda: Agenda, record: Record) -> None:
-        if agenda.saves and agenda.evaluates:
+        if not agenda.evaluates:
+            super()._carry_out(agenda, record)
+            return
+        if agenda.saves:
             with kept(record, self.folder):
                 # The first evaluation is the likeliest to exhaust the memory, and kill the
                 # process. Later ones run while the checkpoint is written.
                 self.save(wait=self.step >= self.end or agenda.stops or not self._has_evaluated)
                 self._evaluate(record, is_saved=True)
-        elif agenda.saves:
-            self.save()
-        elif agenda.evaluates:
+        else:
             self._evaluate(record, is_saved=False)
-        self._has_evaluated |= agenda.evaluates
+        self._has_evaluated = True
         agenda.tasks()
 
     def _stops_without_batch(self) -> bool:
@@ -289,13 +169,6 @@ class Loop(Steps):
         self._read_pending(0)
         self.save(wait=True)
         return count() == 1 and self.stop.reached(self.step)
-
-    def save(self, wait: bool = False) -> None:
-        """Starts to save the current state, and can `wait` until it is on the disk."""
-        with self._phase("saving"):
-            self.checkpoints.save(self.step, self.state)
-            if wait:
-                self.checkpoints.wait()
 
     def _evaluate(self, record: Record, is_saved: bool) -> None:
         try:
@@ -327,38 +200,17 @@ class Loop(Steps):
         with kept(record, self.folder):
             self.save(wait=True)
 
-    def _what_is_kept(self) -> str:
-        if (latest := self.checkpoints.latest()) is None:
-            return "no checkpoint was saved before it"
-        return f"the last good checkpoint is {latest}"
-
-    @contextmanager
-    def paused(self, phase: str) -> Iterator[None]:
-        """Names other work than steps, which does not count for the speed."""
-        with self._logger.paused(), self._phase(phase):
-            yield
-
-    @contextmanager
-    def _phase(self, name: str) -> Iterator[None]:
-        report_phase(name)
-        self.progress.enter(name)
-        yield
-        report_phase("training")
-        self.progress.enter("training")
-
     def _diverged(self, step: int, metric: str, values: dict[str, float]) -> Diverged:
         """Returns an error that names step, layer, examples, the last checkpoint and the fix."""
         indexes = np.concatenate([*map(self.training.batches.indexes, self.batches_of(step))])
-        folder = self.folder.path
-        report, content = folder / "not_finite.json", {"step": step, "examples": indexes.tolist()}
+        report = self.folder.path / NOT_FINITE
+        content = {"step": step, "examples": indexes.tolist()}
         found: dict[str, Any] = {}
         try:
             with self._phase("diagnosing"):
                 self.on_divergence(step, found)
         finally:
-            if is_first() and not self.folder.loss():
-                with errors_as_warnings(f"{report} was not written"):
-                    write_atomically(report, json.dumps(content | found | values) + "\n")
+            self._report_divergence(content | found | values)
         finding = f"{found['finding']}; " if found else ""
         examples = ", ".join(map(str, indexes[:8])) + (", ..." if len(indexes) > 8 else "")
         return Diverged(
@@ -367,65 +219,6 @@ class Loop(Steps):
             "the learning rate or look at the examples, then continue with "
             f"`research resume {self.folder.place}`"
         )
-
-
-def _as_floats(metrics: dict[str, Any]) -> dict[str, float]:
-    """Returns the metrics on the host, in the order of their names."""
-    if jax.default_backend() != "cpu":  # a CPU has nothing to copy, and small steps notice the call
-        metrics = jax.device_get(metrics)
-    return {name: float(np.asarray(metrics[name])) for name in sorted(metrics)}
-
-
-def first_not_finite(values: dict[str, float]) -> str | None:
-    """Returns the name of the first of `FINITE_METRICS` in `values` that is not finite."""
-    return next((name for name in FINITE_METRICS if not math.isfinite(values.get(name, 0))), None)
-
-
-class MetricsLogger:
-    """Adds time and speed to the metrics of logged steps, and passes them to the trackers."""
-
-    def __init__(
-        self,
-        trackers: list[Tracker],
-        unit: str,
-        per_step: int | Piecewise[int],
-        start: int,
-        seconds: float,
-    ):
-        """`per_step` is the number of tokens or examples in a step. The run has already had `start`
-        steps, which took `seconds`."""
-        self._trackers = trackers
-        self._unit, self._per_step = unit, Piecewise.of(per_step)
-        self._step = start
-        self._seconds_before = seconds
-        self._began = self._mark = time.perf_counter()
-        self._pauses = 0.0
-
-    def measure(self, step: int, values: dict[str, float]) -> Record:
-        """Returns the record of `step`: its metrics, the run's total seconds, and the speed since
-        the last record, without evaluations."""
-        now = time.perf_counter()
-        busy = max(now - self._mark - self._pauses, 1e-9)
-        rate = (self._per_step.before(step) - self._per_step.before(self._step)) / busy
-        self._step, self._mark, self._pauses = step, now, 0.0
-        seconds = self._seconds_before + now - self._began
-        return {
-            "step": step,
-            **values,
-            "seconds": round(seconds, 4),
-            f"{self._unit}_per_second": rate,
-        }
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Excludes the time spent in this context from the speed."""
-        began = time.perf_counter()
-        yield
-        self._pauses += time.perf_counter() - began
-
-    def write(self, record: Record) -> None:
-        for tracker in self._trackers:
-            tracker.log(record)
 
 
 def log_layers(loop: Steps, records: Sequence[Record], probe: Probe | None = None) -> None:
@@ -449,7 +242,7 @@ def log_layers(loop: Steps, records: Sequence[Record], probe: Probe | None = Non
 
     def add(step: int, values: dict[str, float]) -> None:
         if step in measured:  # a skipped batch has no finite gradient
-            found = log.metrics(measured.pop(step)) | _as_floats(costly.pop(step))
+            found = log.metrics(measured.pop(step)) | as_floats(costly.pop(step))
             values |= {k: v for k, v in found.items() if math.isfinite(v)}
 
     loop.on_batch.append(before)

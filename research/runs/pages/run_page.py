@@ -205,16 +205,18 @@ class RunPage:
         self,
         folder: RunFolder,
         records: list[Record],
-        experiment: Experiment,
+        experiment: Experiment | None = None,
         training: Training | None = None,
     ):
-        """`records` are those that the run has logged before it was resumed."""
+        """`records` are those that the run has logged before it was resumed. A user's own loop has
+        no `experiment`."""
         self._undrawn: Training | None = None
         self._folder, self._curves = folder, Curves(records)
-        self._steps, self._next = experiment.run.steps, 0.0
+        self._steps = experiment.run.steps if experiment else folder.read("config")["run"]["steps"]
+        self._next = 0.0
         self._options: list[dict[str, str]] = []
         with errors_as_warnings("the page of this run was not written"):
-            self._options = _options(experiment)
+            self._options = _options(experiment) if experiment else []
         self._write("running")
         self._undrawn = training  # pictures take a second, for which no first step should wait
 

@@ -41,7 +41,8 @@ from research.models.specification import Specification
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import HloProgram, parse
 from research.parallel.spmd.compilation import compile_program
-from research.runs.loop.loop import Agenda, Loop
+from research.runs.loop.loop import Loop
+from research.runs.loop.recorder import Agenda
 from research.runs.plots.inspection import InspectionView
 from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.saved_experiment import own_source, saved_experiment

@@ -1,4 +1,4 @@
-"""The state with which a run starts: from the hosts' memory, a checkpoint, or new parameters."""
+"""The state with which a run starts: new parameters, or a snapshot in the hosts' memory."""
 
 import contextlib
 import gc
@@ -13,17 +13,18 @@ from typing import Any
 import jax
 
 from research.algorithms.own_loss import TreeModel
+from research.base import Tree
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import count, gather_from_processes, index, on_process_0
 from research.hosts.launcher.supervision import send_report
 from research.optimizers import Adam, AdamW
+from research.parallel.layer_stacks.rows import LayerOrder
 from research.parallel.spmd.compilation import compile_on_all_processes
 from research.runs.preparation.initial_weights import initial_weights
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage import snapshots as host_memory
-from research.runs.storage.checkpoints import Checkpoints
 from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import Line, RunFolder, Segment
 from research.runs.storage.remote_runs import address_in
@@ -31,36 +32,6 @@ from research.runs.storage.snapshot_files import snapshot_folder
 
 HIGH_RATE = 3e-4
 """Learning rate of Adam above which a pretrained model usually gets worse."""
-
-
-def initial_state(
-    run_setup: RunSetup,
-    folder: RunFolder,
-    checkpoints: Checkpoints,
-    restoring: bool,
-    identity: str,
-) -> tuple[Any, int]:
-    """Returns the state and its step: from a snapshot, a checkpoint, or newly initialized.
-
-    Raises UserError if the run had checkpoints, and they are gone.
-    """
-    if not restoring:
-        return new_state(run_setup, with_step=True), 0
-    restored = _from_snapshot(run_setup, folder, checkpoints.latest(), identity)
-    if restored is None and checkpoints.latest() is not None:
-        functions = run_setup.training.functions
-        abstract, single = functions.abstract_state, functions.single
-        first, state = checkpoints.restore(abstract, warn, model=lambda: single.descriptions)
-        log(f"restored step {first}")
-        send_report(restored=first, source="checkpoint")
-        restored = state, first
-    if restored is None:
-        folder.check_restart()
-        log("there is no complete checkpoint: starting again at step 0")
-        restored = new_state(run_setup), 0
-    run_setup.read_base()
-    on_process_0(lambda: remove_abandoned(folder))  # `check_restart` has needed them
-    return restored
 
 
 def new_state(run_setup: RunSetup, with_step: bool = False) -> Any:
@@ -117,8 +88,8 @@ def shared_segments(run: RunFolder) -> list[Segment]:
     return [Segment(*segment) for segment in on_process_0(run.segments)]
 
 
-def _from_snapshot(
-    run_setup: RunSetup, run: RunFolder, latest: int | None, identity: str
+def from_snapshot(
+    run: RunFolder, latest: int | None, identity: str, abstract: Tree, order: LayerOrder
 ) -> tuple[Any, int] | None:
     """Returns the state and the step of the newest snapshot in the memory of the hosts.
 
@@ -144,8 +115,6 @@ def _from_snapshot(
     state: Any = None
     failure = ""
     try:
-        functions = run_setup.training.functions
-        abstract, order = functions.abstract_state, functions.single.order
         state = host_memory.restore(folder, identity, step, abstract, order, line)
     except (OSError, ValueError, StopIteration) as error:
         failure = f"process {index()}: {str(error) or 'it is incomplete'}"

@@ -563,7 +563,7 @@ def test_a_run_that_ended_before_its_first_copy_continues(tmp_path, monkeypatch,
     words = f"train {config} --run.directory {RUN} --resume --run.steps 2 --run.log-every 1".split()
     words += ["--run.compilation-cache", "False"]
     with monkeypatch.context() as patches, pytest.raises(Killed):
-        patches.setattr(run_to_end, "initial_state", kill)
+        patches.setattr(run_to_end, "new_state", kill)
         main(words)
     assert Store(RUN).read("config.json") is None
     assert main(words) == 0

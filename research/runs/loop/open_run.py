@@ -1,0 +1,352 @@
+"""The life of a run in its locked folder: it restores, logs, saves, stops and closes.
+
+`train` and a user's own loop have the same one. They differ only in who takes the steps:
+
+    with life_of_run(folder, config, stop, kind) as run:
+        run.restore(...)
+        run.start_uploads()
+        with run.taking_steps(...):
+            run.record_step(metrics)      after each step
+
+A run ends in this order: it saves, uploads the newest checkpoint first and its outcome last, says
+so, and then calls the program's signal handlers. Until then, only a second Ctrl-C interrupts it.
+"""
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Self, TypeVar
+
+from research.base import Tree
+from research.base.formats import Json
+from research.base.piecewise import Piecewise
+from research.base.run_config import RunConfig
+from research.errors import (
+    BudgetReached,
+    Diverged,
+    Interrupted,
+    Preempted,
+    RunError,
+    UserError,
+    in_one_line,
+)
+from research.hosts.group.log import errors_as_warnings, is_notebook, log, spinner, warn
+from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
+from research.hosts.group.stopping import StopRequest
+from research.hosts.launcher.supervision import (
+    GROWTH,
+    dump_stacks_to,
+    on_stop_request,
+    report_phase,
+    send_report,
+)
+from research.parallel.layer_stacks.rows import LayerOrder
+from research.runs.loop.progress import ProgressReport
+from research.runs.loop.recorder import Agenda, Hooks, MetricsLogger, Recorder
+from research.runs.pages.notebook import LiveReport
+from research.runs.pages.run_page import RunPage
+from research.runs.preparation.initial_state import from_snapshot, remove_abandoned, shared_segments
+from research.runs.preparation.prepare import check_disk_space
+from research.runs.results.load import run_at
+from research.runs.storage.checkpoints import Checkpoints
+from research.runs.storage.folder import OUTCOME, Outcome, RunFolder, write_atomically
+from research.runs.storage.kept_steps import Criterion
+from research.runs.storage.metrics import Medium, Record, Tracker
+from research.runs.storage.remote_checkpoints import copied
+from research.runs.storage.remote_runs import address_in, share
+from research.runs.storage.snapshots import stream_position
+from research.runs.storage.translation import Descriptions
+
+NOT_FINITE = "not_finite.json"
+
+
+class OpenRun(Recorder):
+    """A run in its folder, for any state. The last state is always saved."""
+
+    unit = "steps"
+    """What the speed counts."""
+    order: LayerOrder = ()
+    """The order of the layers in the state's stacks."""
+    criterion: Criterion | None = None
+    """The metric that chooses the best step."""
+
+    on_start: Hooks[[Self]]  # the first step is about to begin
+    on_end: Hooks[[Self]]  # the loop has ended or stopped
+    on_saved: Hooks[[Self]]  # the last checkpoint is complete
+    on_finish: Hooks[[Self]]  # old checkpoints are deleted
+
+    def __init__(
+        self,
+        config: RunConfig,
+        folder: RunFolder,
+        checkpoints: Checkpoints,
+        stop: StopRequest,
+        identity: str = "",
+        resources: ExitStack | None = None,
+    ):
+        """`resources` are closed when the run ends, also after an error."""
+        super().__init__(config)
+        self.folder, self.checkpoints, self.stop = folder, checkpoints, stop
+        self.identity = identity
+        self.planned_steps = config.steps
+        self.resources = resources or ExitStack()
+        self.uploads = ExitStack()
+        self.address_lacks: Callable[[int], bool] = lambda step: False
+        self.records: list[Record] = []  # those from before a resume, on process 0
+        self.on_start, self.on_end = Hooks(), Hooks()
+        self.on_saved, self.on_finish = Hooks(), Hooks()
+        self.on_snapshot: Hooks[[]] = Hooks()  # the state is about to be copied into host memory
+        self.on_media: Hooks[int, str, Medium] = Hooks()  # an evaluation has an image or a text
+        self.on_record.append(lambda _: folder.check_owned())
+        self.on_media.append(lambda *_: folder.check_owned())
+
+    # Restoring ----------------------------------------------------------------------------------
+
+    def restore(
+        self,
+        abstract: Tree,
+        new_state: Callable[[], Tree],
+        restoring: bool,
+        model: Descriptions = dict,
+    ) -> None:
+        """Sets `state` and `step`: from a snapshot, from a checkpoint, or else with `new_state`.
+
+        Raises UserError if the run had checkpoints, and they are gone.
+        """
+        (folder := self.folder).check_owned()
+        address = address_in(folder.path)
+        if not restoring or (self.checkpoints.latest() or 0) < self.end:  # or it saves nothing
+            check_disk_space(folder.path, abstract, count() if address else 1, restoring)
+        self.checkpoints.segments = shared_segments(folder)
+        send_report(folder=str(folder.path.absolute()), identity=self.identity, address=address)
+        dump_stacks_to(folder.stacks)
+        report_phase("restoring")
+        with spinner("restoring" if restoring else "initializing"):
+            stored = self._newest_state(abstract, model) if restoring else None
+            self._continue_from(*(stored or (new_state(), 0)))
+        if not restoring:
+            return
+        on_process_0(lambda: remove_abandoned(folder))  # `check_restart` has needed them
+        if self.step >= self.end and self.step > (self.checkpoints.latest() or 0):
+            self.checkpoints.save(self.step, self.state)  # a snapshot: the last save has failed
+            self.checkpoints.wait()
+
+    def _newest_state(self, abstract: Tree, model: Descriptions) -> tuple[Tree, int] | None:
+        latest = self.checkpoints.latest()
+        if snapshot := from_snapshot(self.folder, latest, self.identity, abstract, self.order):
+            return snapshot
+        if latest is None:
+            self.folder.check_restart()
+            log("there is no complete checkpoint: starting again at step 0")
+            return None
+        step, state = self.checkpoints.restore(abstract, warn, model=model)
+        log(f"restored step {step}")
+        send_report(restored=step, source="checkpoint")
+        return state, step
+
+    def _continue_from(self, state: Tree, step: int) -> None:
+        self.state, self.step = state, step
+
+    def saved_position(self) -> str:
+        """Returns the restored step's position in its data, if any. All processes call it."""
+        path = self.folder.path
+        in_memory = on_process_0(lambda: stream_position(self.identity, path, self.step))
+        return self.checkpoints.saved_position(self.step) or in_memory
+
+    def start_uploads(self) -> None:
+        """Copies the run to its address from now on. Call it after `restore`, so that a run that
+        cannot be restored changes nothing there."""
+        config = self.config
+        copy = copied(self.folder, config.keep_every, config.keep_checkpoints, self.criterion)
+        self.address_lacks = self.uploads.enter_context(copy)
+
+    # Training -----------------------------------------------------------------------------------
+
+    @contextmanager
+    def taking_steps(self, was_finished: bool) -> Iterator[None]:
+        """Opens the logs. After the steps, completes the last checkpoint and stores the outcome."""
+        self.checkpoints.segments = shared_segments(self.folder)
+        with _storing_outcome(self, was_finished):
+            self.progress = self.new_progress()
+            self.track(self.progress)
+            self.on_start(self)
+            self.progress.show_earlier(self.records)
+            report_phase("training")
+            yield
+            report_phase("ending")
+            self.folder.check_owned()
+            self.on_end(self)
+            self.progress.enter("saving")
+            self.checkpoints.wait()
+            self.on_saved(self)
+            self.checkpoints.remove_old()
+            self.on_finish(self)
+
+    def start_logging(
+        self, per_step: int | Piecewise[int], unlogged: Record | None = None
+    ) -> MetricsLogger:
+        """Shows the progress, and returns a logger that continues the run's seconds."""
+        self.resources.enter_context(self.progress)
+        newest = unlogged or (self.records[-1] if self.records else {"seconds": 0.0})
+        return MetricsLogger([], self.unit, per_step, self.step, newest["seconds"])
+
+    def track(self, tracker: Tracker) -> None:
+        """Gives each record to `tracker`, and closes it at the end."""
+        self.on_record.append(tracker.log)
+        self.resources.callback(tracker.close)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the last step is taken and evaluated."""
+        return self.step >= self.config.steps and not self.lacks_evaluation
+
+    def _agenda(self) -> Agenda:
+        stops = self.stop.reached(self.step)
+        periods = self.config.checkpoint_every, self.config.keep_every or 0
+        saves = stops or any(map(self.is_due, periods))
+        return Agenda(evaluates=False, saves=saves, stops=stops, tasks=Hooks())
+
+    def _carry_out(self, agenda: Agenda, record: Record) -> None:
+        if agenda.saves:
+            self.save()
+        agenda.tasks()
+
+    def save(self, wait: bool = False) -> None:
+        """Starts to save the current state, and can `wait` until it is on the disk."""
+        with self._phase("saving"):
+            self.checkpoints.save(self.step, self.state)
+            if wait:
+                self.checkpoints.wait()
+
+    def _what_is_kept(self) -> str:
+        if (latest := self.checkpoints.latest()) is None:
+            return "no checkpoint was saved before it"
+        return f"the last good checkpoint is {latest}"
+
+    @contextmanager
+    def paused(self, phase: str) -> Iterator[None]:
+        """Names other work than steps, which does not count for the speed."""
+        with self._logger.paused(), self._phase(phase):
+            yield
+
+    @contextmanager
+    def _phase(self, name: str) -> Iterator[None]:
+        report_phase(name)
+        self.progress.enter(name)
+        yield
+        report_phase("training")
+        self.progress.enter("training")
+
+    def _report_divergence(self, content: Json) -> None:
+        report = self.folder.path / NOT_FINITE
+        if is_first() and not self.folder.loss():
+            with errors_as_warnings(f"{report} was not written"):
+                write_atomically(report, json.dumps(content) + "\n")
+
+    # What the user sees -------------------------------------------------------------------------
+
+    def new_progress(self) -> ProgressReport:
+        """Returns what shows the steps to the user."""
+        shown = self.step, self.config.steps, self.unit
+        is_live = is_notebook() and is_first()
+        return LiveReport(*shown) if is_live else ProgressReport(*shown, quiet=not is_first())
+
+    def new_page(self) -> RunPage:
+        """Returns the tracker that writes the run's page."""
+        return RunPage(self.folder, self.records)
+
+    def settings(self) -> Json:
+        """Returns the run's settings, in the form of `config.json`."""
+        return self.folder.read("config")
+
+    def resume_command(self) -> str:
+        """Returns the command that continues this run."""
+        raise NotImplementedError
+
+    def resume_call(self) -> str:
+        """Returns what continues this run in Python."""
+        raise NotImplementedError
+
+
+Kind = TypeVar("Kind", bound=OpenRun)
+
+
+@contextmanager
+def life_of_run(
+    folder: RunFolder,
+    config: RunConfig,
+    stop: StopRequest,
+    kind: Callable[[RunFolder, Checkpoints, StopRequest, str, ExitStack], Kind],
+) -> Iterator[Kind]:
+    """Yields the run of a locked folder, and closes it. Raises Preempted if it was stopped."""
+    with ExitStack() as copying, ExitStack() as resources:
+        on_stop_request(stop.ask)
+        resources.callback(on_stop_request, None)
+        checkpoints, identity = open_checkpoints(folder, config, resources)
+        run = kind(folder, checkpoints, stop, identity, resources)
+        copying.enter_context(run.uploads)
+        yield run
+        resources.close()  # the logs are complete before they are uploaded
+        report_phase("ending")
+        if is_stopped := not run.is_finished and not stop.is_end:
+            with errors_as_warnings("the end of this run was not copied"):
+                copying.close()  # a scheduler must still learn that the run was stopped
+    _report_end(run, is_stopped, run.address_lacks(run.step))
+
+
+def open_checkpoints(
+    folder: RunFolder, config: RunConfig, resources: ExitStack
+) -> tuple[Checkpoints, str]:
+    """Returns the checkpoints and the identifier of a run. All processes call it."""
+    identity = broadcast_from_process_0("identity", folder.identity() if is_first() else "")
+    if address_in(folder.path):
+        share(folder.path)
+    kept = config.keep_checkpoints, config.keep_every
+    checkpoints = Checkpoints(folder.checkpoints, *kept, identity, config.compress_checkpoints)
+    checkpoints.continue_run(folder)
+    resources.callback(checkpoints.close)
+    return checkpoints, identity
+
+
+@contextmanager
+def _storing_outcome(run: OpenRun, was_finished: bool) -> Iterator[None]:
+    """Stores how the run ends. A finished run that can take no further step stays finished."""
+    state, text, start = "stopped", None, run.step
+    if is_first() and not was_finished:
+        (run.folder.path / OUTCOME).unlink(missing_ok=True)
+    try:
+        yield
+        state = "ended" if run.stop.is_end else "stopped"
+        state = "finished" if run.is_finished else state
+    except (BudgetReached, Diverged) as error:
+        state = "diverged" if isinstance(error, Diverged) else "stopped"
+        raise
+    except Exception as error:
+        state = "failed"
+        text = str(error) if isinstance(error, UserError | RunError) else in_one_line(error)
+        raise
+    finally:
+        if is_first() and not (was_finished and run.step == start):
+            with suppress(OSError, RunError):  # the checkpoint explains errors of the disk
+                run.folder.check_owned()
+                Outcome(state, run.step, run.planned_steps, text).write(run.folder.path)
+
+
+def _report_end(run: OpenRun, is_stopped: bool, lacks_upload: bool) -> None:
+    """Tells the user and a launcher where the run has ended. Raises Preempted after a stop."""
+    reason, position = run.stop.signal_name or "stopped", f"step {run.step} of {run.config.steps}"
+    if not run.is_finished and reason != GROWTH:
+        command = run.resume_command()
+        if lacks_upload:
+            log(
+                f"{reason}: {position} is not uploaded; continue on the same hosts with `{command}`"
+            )
+        else:
+            log(f"{reason}: saved at {position}; continue with `{command}`")
+    if lacks_upload and is_first():
+        send_report(lacks_upload=True)
+    report_phase("stopped" if is_stopped else "finished", at=run.step, reason=reason)
+    if is_stopped:
+        advice = f"continue it with {run.resume_call()}"
+        kind = Interrupted if reason == "SIGINT" else Preempted
+        raise kind(f"{reason} stopped this run at {position}: {advice}", run_at(run.folder.path))

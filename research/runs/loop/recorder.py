@@ -1,0 +1,228 @@
+"""Reads, checks and logs the metrics of steps, no matter who takes these steps.
+
+The device always has work: the metrics of a step are read while later steps run. Before a save, the
+metrics of all steps so far are read. So no checkpoint follows a step whose loss or norms were not
+finite.
+"""
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Generic, ParamSpec
+
+import jax
+import numpy as np
+
+from research.base.piecewise import Piecewise
+from research.base.run_config import RunConfig
+from research.errors import Diverged, RunError
+from research.hosts.group import failures
+from research.hosts.group.processes import count
+from research.hosts.launcher.supervision import report_step
+from research.hosts.system.network import widen_send_buffers
+from research.runs.loop.progress import ProgressReport
+from research.runs.storage.metrics import Record, Tracker
+
+IN_FLIGHT = 2
+"""Number of steps that run before the loop reads their metrics. More steps hide more work of the
+host, but delay the reaction to an error."""
+
+FINITE_METRICS = ("loss", "gradient_norm", "parameter_norm")
+"""Metrics that must be finite before a state is saved. The error names the first one that is not:
+a loss that is not finite also makes the norms infinite."""
+
+COUNTED = ("replicas_dropped", "clients_dropped", "examples_dropped", "members_frozen")
+"""Metrics that count excluded models, clients or examples. A warning is printed when one grows."""
+
+State = Any
+P = ParamSpec("P")
+
+
+class Hooks(list[Callable[P, object]], Generic[P]):
+    """The functions that are called at one event, in order."""
+
+    def __call__(self, *arguments: P.args, **keywords: P.kwargs) -> None:
+        for hook in self:
+            hook(*arguments, **keywords)
+
+
+@dataclass
+class Agenda:
+    """The work of the loop after a step."""
+
+    evaluates: bool
+    saves: bool
+    stops: bool
+    tasks: Hooks[[]]
+    """Other work with the state. It comes last, when all metrics so far are known to be finite."""
+
+
+class Recorder:
+    """Follows `state` from `step` to `end`, checks the metrics, and calls its hooks on the way."""
+
+    in_flight = IN_FLIGHT
+
+    def __init__(self, config: RunConfig):
+        self.config = config
+        self.state: State = None
+        self.step, self.end = 0, config.steps
+        self.progress = ProgressReport(0, self.end, "", quiet=True)
+        self.on_batch: Hooks[Any] = Hooks()
+        """The next step has its batch, and the state is still the old one."""
+        self.on_step: Hooks[Agenda] = Hooks()
+        """A step is dispatched. Hooks can change its agenda."""
+        self.on_metrics: Hooks[int, dict[str, float]] = Hooks()
+        """The metrics of a step have arrived, up to `IN_FLIGHT` steps later. Hooks can change
+        them."""
+        self.on_record: Hooks[Record] = Hooks()
+        """A step is logged."""
+        self.lacks_evaluation = False
+        """Whether a signal has ended the evaluation of this step. No step may follow it."""
+        self._counts: dict[str, float] = {}
+
+    def _start_recording(self, logger: "MetricsLogger") -> None:
+        self._logger, self._start = logger, self.step
+        self._counts = self._counts if self.step else dict.fromkeys(COUNTED, 0.0)
+        self._pending: deque[tuple[int, Any]] = deque()
+
+    def record_step(self, metrics: dict[str, Any]) -> bool:
+        """Does all that is due after the current step, and returns whether it was the last one."""
+        self._pending.append((self.step, metrics))
+        failures.check()
+        self.on_step(agenda := self._agenda())
+        uses_state = agenda.evaluates or agenda.saves or agenda.tasks
+        record = self._read_pending(0 if uses_state else self.in_flight, agenda.evaluates)
+        self._carry_out(agenda, record)
+        return agenda.stops or self.lacks_evaluation or self.step >= self.end
+
+    def batches_of(self, step: int) -> Sequence[int]:
+        """Returns the numbers of the batches that have led to `step`. A push can have several."""
+        return [step - 1]
+
+    def is_due(self, every: int) -> bool:
+        """Returns whether the current step is the last one, or a multiple of `every` (0: never)."""
+        return self.step >= self.end or (every > 0 and self._has_passed(self.step, every))
+
+    def _before(self, step: int) -> int:
+        return step - len(self.batches_of(step))
+
+    def _has_passed(self, step: int, every: int) -> bool:
+        return step // every > self._before(step) // every
+
+    def _is_logged(self, step: int) -> bool:
+        return self._before(step) == 0 or self._has_passed(step, self.config.log_every)
+
+    def _read_pending(self, left: int, evaluates: bool = False) -> Record:
+        """Logs all but `left` steps. If it `evaluates`, it returns the newest record instead."""
+        while len(self._pending) > left:
+            step, metrics = self._pending.popleft()
+            if evaluates and step == self.step:
+                return self._read(step, metrics, is_evaluated=True)
+            if record := self._read(step, metrics, is_evaluated=False):
+                self.on_record(record)
+        return {}
+
+    def _read(self, step: int, metrics: Any, is_evaluated: bool) -> Record:
+        """Waits for the metrics of `step`, and checks them. Returns its record, if it is logged."""
+        values = as_floats(metrics)
+        if (reason := self._stop_reason(values)) is not None:
+            raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
+        self.on_metrics(step, values)
+        if metric := first_not_finite(values):
+            raise self._diverged(step, metric, values)
+        for name in COUNTED:
+            if (number := values.get(name, 0)) > self._counts.get(name, number):
+                self.warn(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
+            self._counts[name] = number
+        self.progress.advance(step)
+        report_step(step)
+        is_logged = is_evaluated or self._is_logged(step)
+        if count() > 1 and (is_logged or self._before(step) == self._start):
+            widen_send_buffers()
+        if not is_logged:
+            return {}
+        return self._logger.measure(step, values | self._step_times(step))
+
+    def warn(self, text: str) -> None:
+        """Prints a warning above the live bar."""
+        self.progress.line(f"warning: {text}")
+
+    def _agenda(self) -> Agenda:
+        return Agenda(False, False, False, Hooks())
+
+    def _carry_out(self, agenda: Agenda, record: Record) -> None:
+        agenda.tasks()
+
+    def _stop_reason(self, values: dict[str, float]) -> str | None:
+        return None
+
+    def _step_times(self, step: int) -> dict[str, float]:
+        return {}
+
+    def _what_is_kept(self) -> str:
+        raise NotImplementedError
+
+    def _diverged(self, step: int, metric: str, values: dict[str, float]) -> Diverged:
+        raise NotImplementedError
+
+
+def as_floats(metrics: dict[str, Any]) -> dict[str, float]:
+    """Returns the metrics on the host, in the order of their names."""
+    if jax.default_backend() != "cpu":  # a CPU has nothing to copy, and small steps notice the call
+        metrics = jax.device_get(metrics)
+    return {name: float(np.asarray(metrics[name])) for name in sorted(metrics)}
+
+
+def first_not_finite(values: dict[str, float]) -> str | None:
+    """Returns the name of the first of `FINITE_METRICS` in `values` that is not finite."""
+    return next((name for name in FINITE_METRICS if not math.isfinite(values.get(name, 0))), None)
+
+
+class MetricsLogger:
+    """Adds time and speed to the metrics of logged steps, and passes them to the trackers."""
+
+    def __init__(
+        self,
+        trackers: list[Tracker],
+        unit: str,
+        per_step: int | Piecewise[int],
+        start: int,
+        seconds: float,
+    ):
+        """`per_step` is the number of tokens or examples in a step. The run has already had `start`
+        steps, which took `seconds`."""
+        self._trackers = trackers
+        self._unit, self._per_step = unit, Piecewise.of(per_step)
+        self._step = start
+        self._seconds_before = seconds
+        self._began = self._mark = time.perf_counter()
+        self._pauses = 0.0
+
+    def measure(self, step: int, values: dict[str, float]) -> Record:
+        """Returns the record of `step`: its metrics, the run's total seconds, and the speed since
+        the last record, without evaluations."""
+        now = time.perf_counter()
+        busy = max(now - self._mark - self._pauses, 1e-9)
+        rate = (self._per_step.before(step) - self._per_step.before(self._step)) / busy
+        self._step, self._mark, self._pauses = step, now, 0.0
+        seconds = self._seconds_before + now - self._began
+        return {
+            "step": step,
+            **values,
+            "seconds": round(seconds, 4),
+            f"{self._unit}_per_second": rate,
+        }
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Excludes the time spent in this context from the speed."""
+        began = time.perf_counter()
+        yield
+        self._pauses += time.perf_counter() - began
+
+    def write(self, record: Record) -> None:
+        for tracker in self._trackers:
+            tracker.log(record)
