@@ -20,6 +20,7 @@ PRINTED = {
     "elastic": r"median recovery ([\d.]+) s",
     "gpt2_gpu": r"([\d.]+) GFLOPs per token",
     "own_loss": r"ratio ([\d.]+)",
+    "own_loop": r"median ratio ([\d.]+)",
     "slow_worker": r"one slow: ([\d.]+) gradients/s",
 }
 """Benchmarks without a result file, and a figure that each one prints."""

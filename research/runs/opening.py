@@ -2,13 +2,14 @@
 
 `train`, a `Stepper`, Ray and elastic launches all come through `opened`. So they refuse the same
 mistakes, and leave the same files. A branch copies a step of its parent into a new folder, and
-resumes the copy (see `branches`).
+resumes the copy (see `branches`). A user's own loop has no experiment, and takes the same locks
+through `opened_for_loop`.
 """
 
 import contextlib
 import os
-import secrets
 import shlex
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
@@ -26,7 +27,7 @@ from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
 from research.data import DataConfig
 from research.data.streams import Stream
-from research.errors import UserError
+from research.errors import HoldsRun, UserError
 from research.experiment import Experiment
 from research.hosts.group.consistency import check_hosts, check_same_run
 from research.hosts.group.log import log, spinner, warn
@@ -87,6 +88,7 @@ from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, follow, forget, runs_in
 from research.runs.storage.folder import (
     BRANCHING,
+    OWN_LOOP,
     RunFolder,
     Segment,
     complete_steps,
@@ -101,6 +103,7 @@ from research.runs.storage.remote_runs import (
     check_new,
     claim_address,
     fetch_checkpoint,
+    has_begun,
     is_mirror,
     on_other_disks,
     read_file,
@@ -239,10 +242,7 @@ class Opening:
             record_kernels(setup.kernels, folder)
             origin.write(folder.path)
             (consumed or Consumed.planned(setup.experiment, setup)).write(folder)
-            remember_address(folder.path, place)
-            # A supervisor must know the folder before config.json exists, to resume the run later.
-            path, address = str(folder.path.absolute()), address_in(folder.path)
-            send_report(folder=path, identity=folder.identity(), address=address)
+            _announce(folder, place)
             remember_config(folder, setup.experiment, self.config)
             # config.json comes last, because it makes the folder a run. All settings are resolved.
             save_experiment(setup.experiment, folder, self.given)
@@ -265,7 +265,7 @@ class Opening:
             if self.has_same_evaluation and not Evaluated.read(self.folder):  # up to 0.9
                 first_evaluated = 0
             start = {
-                "segment": Segment(secrets.token_hex(8), step)._asdict(),
+                "segment": Segment.new(step)._asdict(),
                 "evaluated": Evaluated(first_evaluated, self.evaluated)._asdict(),
             }
             self.folder.add_environment(self._environment(experiment) | start)
@@ -303,6 +303,70 @@ def opened(
     to share it. Nothing else here opens JAX's devices: a launcher must not hold them.
     """
     return _new(request, check) if isinstance(request, New) else _continued(request, check)
+
+
+class LoopOpening(NamedTuple):
+    """The locked folder of a user's own loop."""
+
+    folder: RunFolder
+    settings: formats.Json
+    """The arguments of `open_run` that are fields of `RunConfig`."""
+    is_new: bool
+
+    def record_new(self) -> None:
+        """Makes the folder a run. All processes call it."""
+        folder, place = self.folder, self.settings["directory"]
+        if is_first():
+            repository = record_repository(folder, [Path(sys.argv[0]).parent, Path()])
+            folder.write("environment", self._environment() | {"repository": repository})
+            _announce(folder, place)
+            folder.write("config", self._config())
+        barrier("run folder")
+        if is_address(place):
+            share(folder.path, place)
+
+    def record_start(self, step: int) -> None:
+        """Records that the run continues after `step`. Process 0 calls it after the restore."""
+        if self.is_new:
+            return
+        folder = self.folder
+        folder.add_environment(self._environment() | {"segment": Segment.new(step)._asdict()})
+        folder.end_history(step)
+        if (saved := folder.read("config")) != self._config():
+            folder.keep_config(saved, step)
+            folder.write("config", self._config())
+
+    def _config(self) -> formats.Json:
+        return {"type": OWN_LOOP, "run": self.settings}
+
+    def _environment(self) -> formats.Json:
+        return formats.RUN.numbered(environment(seed=None))
+
+
+@contextlib.contextmanager
+def opened_for_loop(settings: formats.Json) -> Iterator[LoopOpening]:
+    """Locks the folder of a user's own loop, which is new unless it holds a run."""
+    place = settings["directory"]
+    print_summary(run_folder=working_folder(place))
+    with contextlib.ExitStack() as lock:
+        folder = None
+        if not on_process_0(lambda: has_begun(place)):
+            with contextlib.suppress(HoldsRun):  # the same job was submitted twice
+                folder = lock.enter_context(_created(place))
+        is_new = folder is not None
+        if folder is None:
+            folder = _newest_folder(place)
+            if not folder.is_of_own_loop:
+                raise UserError(
+                    f"{place} holds a run of `train`: continue it with `research resume "
+                    f"{folder.place}`, or give `open_run` another directory"
+                )
+            restore_threads(folder)
+            lock.enter_context(_locked(folder, address_in(folder.path)))
+        check_hosts(None if is_address(place) else folder.path)
+        if not is_new:
+            gather_checkpoints(folder)
+        yield LoopOpening(folder, settings, is_new)
 
 
 # Checks -------------------------------------------------------------------------------------------
@@ -388,9 +452,18 @@ def _new(request: New, check: Callable[[Path | None], None]) -> Iterator[Opening
     if working_folder(of_first) != working_folder(directory) and is_address(of_first):
         raise UserError(f"only process 0 has --run.directory {of_first}: give it to every host")
     directory = directory if is_address(of_first) else of_first
-    folder = RunFolder(working_folder(directory))
     given = in_directory(request.experiment, directory)
-    print_summary(run_folder=folder.path)
+    print_summary(run_folder=working_folder(directory))
+    with _created(directory) as folder:
+        choose_dispatch(given.run.initialize_from)
+        check(None if is_address(directory) else folder.path)
+        yield Opening(folder, given, config=request.config)
+
+
+@contextlib.contextmanager
+def _created(directory: str) -> Iterator[RunFolder]:
+    """Creates and locks the folder of a new run. Removes it if an error comes before its config."""
+    folder = RunFolder(working_folder(directory))
 
     def create() -> None:
         check_new(directory)
@@ -400,22 +473,32 @@ def _new(request: New, check: Callable[[Path | None], None]) -> Iterator[Opening
     on_process_0(create)
     with _locked(folder, directory, is_new=True):
         try:
-            choose_dispatch(given.run.initialize_from)
-            check(None if is_address(directory) else folder.path)
-            yield Opening(folder, given, config=request.config)
+            yield folder
         except BaseException:
             if is_first() and not (folder.path / "config.json").exists():
                 folder.remove_if_unused()
             raise
 
 
-@contextlib.contextmanager
-def stored(path: Path | str) -> Iterator[RunFolder]:
-    """Yields the newest folder of a run, and imports its own code."""
+def _announce(folder: RunFolder, place: str) -> None:
+    """Records where a new run is. A supervisor must know that before config.json exists."""
+    remember_address(folder.path, place)
+    path, address = str(folder.path.absolute()), address_in(folder.path)
+    send_report(folder=path, identity=folder.identity(), address=address)
+
+
+def _newest_folder(path: Path | str) -> RunFolder:
     folder = RunFolder.existing(path)
     address = address_in(folder.path)
     if address and on_process_0(lambda: is_mirror(folder.path)):  # its metrics are not the newest
         folder = RunFolder.existing(address)
+    return folder
+
+
+@contextlib.contextmanager
+def stored(path: Path | str) -> Iterator[RunFolder]:
+    """Yields the newest folder of a run, and imports its own code."""
+    folder = _newest_folder(path)
     if isinstance(run := folder.read("config").get("run"), dict):  # or it is refused later
         choose_dispatch(run.get("initialize_from"))
     restore_threads(folder)

@@ -18,13 +18,20 @@ from research.runs.preparation.pretrained import chosen_checkpoint
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.load import Run, chosen_step, forget, run_at
 from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import OUTCOME, complete_steps
+from research.runs.storage.folder import LAUNCH_FINISHED, OUTCOME, complete_steps
 from research.runs.storage.guarantee import is_private
 from research.runs.storage.kept_steps import Step
 from research.runs.storage.metrics import MEDIA, remove_records_after
 from research.runs.storage.remote_checkpoints import rewind_address
 
-ENDINGS = (OUTCOME, "not_finite.json", "evaluation.json", "tasks.json", "sample.txt")
+ENDINGS = (
+    OUTCOME,
+    LAUNCH_FINISHED,
+    "not_finite.json",
+    "evaluation.json",
+    "tasks.json",
+    "sample.txt",
+)
 
 
 def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
@@ -63,11 +70,16 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
     if count() > 1:
         raise UserError("`research rewind` needs a single process: start it without a launcher")
     with stored(path) as folder, folder.locked():
-        saved = saved_experiment(folder)
+        saved = None if folder.is_of_own_loop else saved_experiment(folder)
+        if skip_batches and saved is None:
+            raise UserError(
+                f"{folder.place} is the run of your own loop, which reads its batches itself: "
+                "leave out --skip-batches, and skip them in the loop"
+            )
         last = chosen_checkpoint(folder, normalized(int, chosen_step(path, step)))
         if is_private(folder.path):
             raise UserError(f"the ε of {folder.place} counts all its steps: use `research branch`")
-        if skip_batches and not saved.algorithm.shares_data:
+        if skip_batches and saved and not saved.algorithm.shares_data:
             raise UserError(NO_FIXED_ORDER)
         if not is_intact(folder.checkpoints / str(last)):
             raise UserError(f"checkpoint {last} of {folder.place} is damaged: choose another step")
@@ -76,8 +88,7 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
                 f"checkpoint {last} of {folder.place} is of another line, because {reason}: choose "
                 "another step"
             )
-        consumed = Consumed.read(folder, saved)
-        consumed = consumed._replace(skips=[skip for skip in consumed.skips if skip[0] < last])
+        consumed = Consumed.read(folder, saved) if saved else None
         # The hosts may still have snapshots of later steps. These are now of another run.
         now = f"{datetime.now():%Y%m%dT%H%M%S-%f}"
         write_atomically(folder.path / ".identity", f"{folder.identity().partition('+')[0]}+{now}")
@@ -96,7 +107,9 @@ def rewind(path: Path | str, step: Step = None, skip_batches: int = 0) -> Run:
         sync(folder.checkpoints)
         remove_records_after(folder.metrics, last)
         folder.end_history(last)
-        consumed.skipping(last, skip_batches).write(folder)
+        if consumed is not None:
+            earlier = [skip for skip in consumed.skips if skip[0] < last]
+            consumed._replace(skips=earlier).skipping(last, skip_batches).write(folder)
         rewind_address(folder, last, aside, ENDINGS)
     if isinstance(path, Run):
         forget(path)

@@ -15,7 +15,7 @@ import research
 from research.tools.cli.help import documentation
 
 FIRST_NAMES = {
-    "Runs": "train resume evaluate load Run Stepper",
+    "Runs": "train resume evaluate load Run Stepper open_run",
     "Results": "sweep compare_runs run_table harness_model",
     "Experiments": "Experiment MeshConfig checks.check_experiment",
     "Sharding": "plan inspect comparison.goodput",

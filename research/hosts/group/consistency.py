@@ -6,8 +6,9 @@ import os
 import platform
 import secrets
 import time
+import zlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -76,6 +77,24 @@ def check_same_run(**settings: object) -> None:
                 "process 0: give all the same settings, or set RESEARCH_PROCESSES=1 if each "
                 "process of a script trains runs of its own"
             )
+
+
+def first_difference(arrays: Mapping[str, object]) -> str | None:
+    """Returns a phrase about the first of some local arrays that differs between the processes.
+
+    All processes call it. They exchange only checksums.
+    """
+    if count() == 1:
+        return None
+    import numpy as np
+
+    sums = {name: zlib.crc32(np.asarray(array).tobytes()) for name, array in arrays.items()}
+    first, *others = map(json.loads, gather_from_processes("checksums", json.dumps(sums)))
+    for process, other in enumerate(others, 1):
+        for name in first:
+            if other.get(name) != first[name]:
+                return f"{name} has other values in process {process} than in process 0"
+    return None
 
 
 def versions() -> dict[str, str]:

@@ -17,6 +17,9 @@ from research.hosts.launcher.supervision import GROWTH, dumps_stacks
 BY_CALLBACK = "callback "
 """Beginning of the reason for a stop that the user's own function asks for."""
 
+BY_BREAK = "the loop has ended early"
+"""Reason for the end of a run whose user has left their own loop."""
+
 AGREEMENT_SECONDS = 60
 """Time that the processes have to agree on the step at which they stop."""
 
@@ -105,7 +108,7 @@ class StopRequest:
     @property
     def is_end(self) -> bool:
         """Whether the run has reached its aim, so that nothing should start it again."""
-        return (self.signal_name or "").startswith(BY_CALLBACK)
+        return (self.signal_name or "").startswith((BY_CALLBACK, BY_BREAK))
 
     def ask(self, reason: str) -> None:
         """Requests a stop without a signal, for example at a time limit. Returns immediately."""

@@ -5,10 +5,14 @@ from contextlib import AbstractContextManager
 from functools import partial
 
 import jax
+import numpy as np
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, use_abstract_mesh
 
 from research.base import Tree
 from research.errors import UserError
+from research.hosts.group.consistency import first_difference
+from research.hosts.group.log import warn_once
+from research.hosts.group.processes import count
 from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.parallel.weight_rules.axis_names import USUAL_NAMES
@@ -89,6 +93,43 @@ def clash_with_context(mesh: Mesh) -> str | None:
         f"your `jax.set_mesh` has {cause}, so JAX cannot compute with the results of `shard` "
         "there: leave that call out, or use `jax.set_mesh(sharded.mesh)`"
     )
+
+
+class LocalArguments:
+    """Warns if the processes pass different local arrays to a step. JAX takes these for copies of
+    one array, so each device would read its rows from another batch."""
+
+    def __init__(self, mesh: Mesh):
+        processes = {device.process_index for device in mesh.devices.flat}
+        self._has_all_processes = len(processes) == count() > 1
+        self._calls = 0
+
+    def check(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> None:
+        """Compares the calls 1, 2, 4, 8 and so on, because the processes wait for each other."""
+        if not self._has_all_processes or is_traced((arguments, named)):
+            return
+        self._calls += 1
+        if self._calls.bit_count() > 1:
+            return
+        local = {
+            f"argument {name}{jax.tree_util.keystr(path)}": leaf
+            for name, argument in (*enumerate(arguments), *named.items())
+            for path, leaf in jax.tree.leaves_with_path(argument)
+            if _is_local_batch(leaf)
+        }
+        if difference := first_difference(local):
+            warn_once(
+                f"{difference}, but the step takes it for one array, and drops the rows of other "
+                "devices: give all processes the same seed, or join their rows with "
+                "`jax.make_array_from_process_local_data(sharded.batch_sharding, rows)`"
+            )
+
+
+def _is_local_batch(leaf: Tree) -> bool:
+    if isinstance(leaf, jax.Array):
+        is_key = jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+        return leaf.is_fully_addressable and not is_key
+    return isinstance(leaf, np.ndarray)
 
 
 def mesh_of_step(mesh: Mesh) -> AbstractMesh:

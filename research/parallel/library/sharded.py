@@ -28,6 +28,7 @@ from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_layers import frozen_layers
 from research.parallel.library.frozen_weights import Leaf, Weights, find_weights, leaves_of
 from research.parallel.library.meshes import (
+    LocalArguments,
     clash_with_context,
     mesh_context,
     mesh_of_step,
@@ -413,6 +414,7 @@ class Sharded:
         if function is None:
             return partial(self.jit, **options)
         program = self._program(self._with_sharded_results(function), options)
+        local_arguments = LocalArguments(self.mesh)
 
         def on_mesh(method: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:
             call = self._loss.hide_static(arguments), self._loss.hide_static(named)
@@ -425,6 +427,7 @@ class Sharded:
             # A loop that only prints the results, and passes them back, works under any mesh.
             if clash := clash_with_context(self.mesh):
                 warn_once(clash)
+            local_arguments.check(arguments, named)
             return restore_static(on_mesh(program, *arguments, **named))
 
         step.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]

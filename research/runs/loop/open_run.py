@@ -95,6 +95,7 @@ class OpenRun(Recorder):
         self.records: list[Record] = []  # those from before a resume, on process 0
         self.on_start, self.on_end = Hooks(), Hooks()
         self.on_saved, self.on_finish = Hooks(), Hooks()
+        self.on_reading: Hooks[[]] = Hooks()  # a stored state is about to take its memory
         self.on_snapshot: Hooks[[]] = Hooks()  # the state is about to be copied into host memory
         self.on_media: Hooks[int, str, Medium] = Hooks()  # an evaluation has an image or a text
         self.on_record.append(lambda _: folder.check_owned())
@@ -122,8 +123,10 @@ class OpenRun(Recorder):
         dump_stacks_to(folder.stacks)
         report_phase("restoring")
         with spinner("restoring" if restoring else "initializing"):
-            stored = self._newest_state(abstract, model) if restoring else None
-            self._continue_from(*(stored or (new_state(), 0)))
+            if restoring and (stored := self._newest_state(abstract, model)):
+                self._continue_from(*stored)
+            else:
+                self.state = new_state()
         if not restoring:
             return
         on_process_0(lambda: remove_abandoned(folder))  # `check_restart` has needed them
@@ -133,12 +136,16 @@ class OpenRun(Recorder):
 
     def _newest_state(self, abstract: Tree, model: Descriptions) -> tuple[Tree, int] | None:
         latest = self.checkpoints.latest()
-        if snapshot := from_snapshot(self.folder, latest, self.identity, abstract, self.order):
+        snapshot = from_snapshot(
+            self.folder, latest, self.identity, abstract, self.order, self.on_reading
+        )
+        if snapshot is not None:
             return snapshot
         if latest is None:
             self.folder.check_restart()
             log("there is no complete checkpoint: starting again at step 0")
             return None
+        self.on_reading()
         step, state = self.checkpoints.restore(abstract, warn, model=model)
         log(f"restored step {step}")
         send_report(restored=step, source="checkpoint")

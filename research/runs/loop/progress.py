@@ -101,7 +101,7 @@ class ProgressReport:
         if validation or step - self._last_line >= (self._steps - self._start) / LINES:
             self._last_line = step
             # The bar has the speed and the time left. Without them, the line fits 80 columns.
-            self.line(f"{position}  loss {_loss(loss)}{validation}".rstrip())
+            self.line(f"{position}  {self._loss_text(loss)}{validation}".rstrip())
 
     def line(self, text: str) -> None:
         """Prints a line above the live bar, or to the log."""
@@ -123,7 +123,14 @@ class ProgressReport:
     def _figures(self, loss: float | None, rate: float) -> str:
         """Returns the loss and the speed, always with the same width."""
         speed = f"{rate:,.0f}" if rate < 999_999.5 else f"{rate / 1e6:,.1f} M"
-        return f"loss {_loss(loss)} {speed:>7} {self._unit}/s"
+        if self._unit == "steps" and rate < 100:
+            speed = f"{rate:.2f}"
+        return f"{self._loss_text(loss)} {speed:>7} {self._unit}/s"
+
+    def _loss_text(self, loss: float | None) -> str:
+        if loss is None and self._unit == "steps":  # a user's own loop need not log one
+            return ""
+        return f"loss {_loss(loss)}"
 
 
 def _loss(value: float | None) -> str:

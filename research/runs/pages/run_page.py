@@ -133,6 +133,7 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> dict[str
     origin = Origin.read(path)
     has_page = origin.run and os.path.isfile(f"{origin.run}/index.html")
     link = has_page and os.path.relpath(f"{origin.run}/index.html", path)
+    unit = read_json(path / "data.json").get("unit", "examples")
     return {
         "name": path.resolve().name,
         "index": link_to_index(path),
@@ -141,7 +142,7 @@ def page_content(folder: RunFolder, curves: Curves, state: str = "") -> dict[str
         "written": time.time(),
         "step": step,
         "steps": steps,
-        "unit": read_json(path / "data.json").get("unit", "examples"),
+        "unit": "steps" if folder.is_of_own_loop else unit,
         "best": evaluation_at("best", folder, columns),
         "last": {**curves.last, **votes},
         "columns": page_columns(columns) if curves.last else {},

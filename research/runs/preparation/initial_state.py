@@ -6,6 +6,7 @@ import os
 import platform
 import shutil
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -89,7 +90,12 @@ def shared_segments(run: RunFolder) -> list[Segment]:
 
 
 def from_snapshot(
-    run: RunFolder, latest: int | None, identity: str, abstract: Tree, order: LayerOrder
+    run: RunFolder,
+    latest: int | None,
+    identity: str,
+    abstract: Tree,
+    order: LayerOrder,
+    before_reading: Callable[[], None],
 ) -> tuple[Any, int] | None:
     """Returns the state and the step of the newest snapshot in the memory of the hosts.
 
@@ -112,6 +118,7 @@ def from_snapshot(
         log(f"the snapshot of step {offered} is not used, because {reason}")
     if (reason and step == offered) or step <= (latest or 0):
         return None
+    before_reading()
     state: Any = None
     failure = ""
     try:

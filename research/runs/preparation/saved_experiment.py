@@ -86,6 +86,7 @@ def saved_experiment(
     cannot be restored, or if it needs code that other users can change. If it `checks_notebook`,
     it also refuses a notebook's definitions that have changed since the training.
     """
+    folder.check_experiment()
     content = config_at(folder, step)
     named = content.pop("callbacks", None)
     with own_source(folder):

@@ -1,6 +1,6 @@
 """The run folder: the files that describe a run, and those from which it can be resumed.
 
-config.json        the resolved experiment
+config.json        the resolved experiment, or the arguments of `open_run`
 history.json       the settings of earlier checkpoints, if a resume has changed them
 parent.json        the run and the step from which this run starts, if it has a parent
 identity.json      the digest of the user's code, and the settings as they were given
@@ -66,6 +66,9 @@ STOPPING = " (stopping)"
 
 BRANCHING = ".branching.json"
 """File of a branch that still has its parent's settings. It lists what the folder had before."""
+
+OWN_LOOP = "OwnLoop"
+"""The `type` in the config.json of a user's own loop, which has only the section `run`."""
 
 NUMBERED = {
     "data": formats.DATA,
@@ -185,6 +188,10 @@ class Segment(NamedTuple):
     after: int
     """Step of the state that it continues. It abandons the later steps of earlier segments."""
 
+    @classmethod
+    def new(cls, after: int) -> "Segment":
+        return cls(secrets.token_hex(8), after)
+
 
 class Line(NamedTuple):
     """The present line of a run. A stored state counts only if it lies on this line.
@@ -260,6 +267,19 @@ class RunFolder:
             if "exchange" in self.read_as_stored("config"):
                 return 1
         return formats.UNNUMBERED
+
+    @property
+    def is_of_own_loop(self) -> bool:
+        """Whether `open_run` has begun this run."""
+        return read_json(self.path / "config.json").get("type") == OWN_LOOP
+
+    def check_experiment(self) -> None:
+        """Raises UserError if the run has no experiment, because a user's loop has trained it."""
+        if self.is_of_own_loop:
+            raise UserError(
+                f"{self.place} is the run of your own loop, and does not describe its model and "
+                "data: start its script again to continue it, or to get its state from `restore_or`"
+            )
 
     def create(self) -> None:
         """Creates the folder. Raises UserError if it holds a run already or cannot be created."""
@@ -515,6 +535,8 @@ class RunFolder:
     def read_as_stored(self, name: str) -> dict[str, Any]:
         """Returns the content of `<name>.json`. Raises UserError if it is missing or damaged."""
         if not (path := self.path / f"{name}.json").exists():
+            if name != "environment":  # a user's own loop has only that and its config
+                self.check_experiment()
             raise UserError(f"{path} is missing: the run folder is incomplete, so {RESTORE}")
         return read_json(path)
 
@@ -550,6 +572,9 @@ def read_text(path: Path) -> str:
 
 
 OUTCOME = "outcome.json"
+
+LAUNCH_FINISHED = ".launch-finished"
+"""File that tells the late hosts of an elastic launch that its run has finished."""
 
 
 class Outcome(NamedTuple):

@@ -217,7 +217,7 @@ def versions() -> dict[str, str]:
     return found
 
 
-def environment(seed: int) -> dict[str, Any]:
+def environment(seed: int | None) -> dict[str, Any]:
     """Returns versions, devices, commit, command and seed, which are needed to repeat a run."""
     import jax
 

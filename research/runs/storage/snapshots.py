@@ -105,7 +105,7 @@ class Snapshots:
 
     def _planned(self, state: Tree) -> "_Plan":
         self._position = self.position() if self.position else ""
-        if self._plan is None:
+        if self._plan is None or self._plan.shardings != _shardings(state):
             report_slow_work(1)
             self._plan = _Plan(state, self._hosts)
         return self._plan
@@ -302,10 +302,11 @@ def restore(
 
 
 class _Plan:
-    """The arrays that each process writes. The plan holds for all snapshots of a generation."""
+    """The arrays that each process writes. A user's own step may change their shardings."""
 
     def __init__(self, state: Tree, hosts: tuple[str, ...]):
         leaves = jax.tree.leaves(state)
+        self.shardings = _shardings(state)
         boxes_held: list[list[list[Box]]] = [[] for _ in hosts]  # by process and leaf
         for leaf in leaves:
             boxes: list[set[Box]] = [set() for _ in hosts]
@@ -340,6 +341,10 @@ class _Plan:
                 continue
             held = {_box(shard.index, leaf.shape): shard.data for shard in leaf.addressable_shards}
             yield from (held[box] for box in boxes)
+
+
+def _shardings(state: Tree) -> list[jax.sharding.Sharding | None]:
+    return [getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(state)]
 
 
 class _Reader:
@@ -391,9 +396,10 @@ class _Reader:
 
 
 def _boxes_by_process(leaf: Any) -> Iterator[tuple[int, Box]]:
-    """Yields which process holds which box of an array. Only a single process has NumPy arrays."""
+    """Yields which process holds which box of an array. Each has all of a NumPy array."""
     if isinstance(leaf, np.ndarray):
-        yield 0, tuple((0, size) for size in leaf.shape)
+        for process in range(processes.count()):
+            yield process, tuple((0, size) for size in leaf.shape)
         return
     for device, index in leaf.sharding.devices_indices_map(leaf.shape).items():
         yield device.process_index, _box(index, leaf.shape)

@@ -1,0 +1,358 @@
+"""`research.open_run`: the run folder of `train`, for a loop that the user writes.
+
+The lock comes from `opening`, and all else from `OpenRun`. This file only turns their order inside
+out: the user's loop calls the run, where `train` lets the run call an algorithm.
+"""
+
+import gc
+import os
+import shlex
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from copy import copy
+from functools import cache, partial
+from pathlib import Path
+from typing import TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.typing import ArrayLike
+
+from research.base import Tree
+from research.base.configuration import check, field_types, normalized
+from research.base.paths import expand_home
+from research.base.run_config import RunConfig
+from research.base.spelling import spelled_as_arguments
+from research.errors import Diverged, Interrupted, Preempted, UserError, is_interactive
+from research.hosts.group.consistency import check_same_run
+from research.hosts.group.log import log, warn
+from research.hosts.group.processes import join_for_run, on_process_0
+from research.hosts.group.stopping import BY_BREAK, StopRequest
+from research.runs.loop.hooks import attach_folder_features
+from research.runs.loop.open_run import OpenRun, life_of_run
+from research.runs.loop.own_position import OwnPosition
+from research.runs.loop.own_tree import NUMBERS, Array, OwnTree
+from research.runs.loop.run_to_end import pass_on_signal
+from research.runs.opening import LoopOpening, opened_for_loop
+from research.runs.storage.checkpoints import OtherState
+
+State = TypeVar("State")
+
+TAKEN_NAMES = ("step", "seconds", "steps_per_second")
+"""Metrics that the run logs itself."""
+
+
+@contextmanager
+def open_run(
+    directory: str | os.PathLike[str],
+    steps: int,
+    data: object = None,
+    *,
+    log_every: int = RunConfig.log_every,
+    checkpoint_every: int = RunConfig.checkpoint_every,
+    checkpoint_minutes: float | None = RunConfig.checkpoint_minutes,
+    keep_checkpoints: int = RunConfig.keep_checkpoints,
+    keep_every: int | None = None,
+    tensorboard: bool = True,
+    wandb_project: str | None = None,
+) -> Iterator["OwnRun"]:
+    """Gives your own training loop a run folder, from which it continues after any interruption.
+
+    Args:
+        directory: the folder, or an address such as s3://BUCKET/run. A run that is there continues.
+        steps: number of steps of the whole run.
+        data: what knows the position in your data: an iterator of grain, a random generator of
+            NumPy, or any object with `state_dict` and `load_state_dict` (None: the step decides).
+        log_every: number of steps from one logged step to the next.
+        checkpoint_every: number of steps between checkpoints (0: by time, and at the end).
+        checkpoint_minutes: maximum time between two checkpoints (None: only by steps).
+        keep_checkpoints: number of the newest checkpoints that are kept.
+        keep_every: number of steps between checkpoints that are never deleted (None: none).
+        tensorboard: whether the folder also gets TensorBoard events.
+        wandb_project: Weights & Biases project that also receives the metrics (None: none).
+
+    Returns:
+        A context that locks the folder, and yields an `OwnRun`.
+
+    Raises:
+        UserError: the folder is in use, or holds another state or a run of `train`.
+        RunError: a checkpoint cannot be written, or the metric `loss` is not finite.
+        Preempted: a signal has stopped the run, and its state is saved. In a script, this is also
+            a SystemExit, with the status of the `research` command.
+
+    Example:
+        >>> import research
+        >>> for steps in (2, 3):  # the second time, the run takes one more step
+        ...     with research.open_run("runs/halves", steps) as run:
+        ...         weight = run.restore_or(lambda: 8.0)
+        ...         for number in run:
+        ...             weight /= 2
+        ...             run.record(weight, loss=weight**2)
+        >>> weight
+        1.0
+    """
+    if not isinstance(directory, str | os.PathLike) or not os.fspath(directory):
+        raise UserError(f"`directory` is {directory!r:.60}, but must be a path such as runs/mine")
+    given = {
+        "directory": expand_home(os.fspath(directory)),
+        "steps": steps,
+        "log_every": log_every,
+        "checkpoint_every": checkpoint_every,
+        "checkpoint_minutes": checkpoint_minutes,
+        "keep_checkpoints": keep_checkpoints,
+        "keep_every": keep_every,
+        "tensorboard": tensorboard,
+        "wandb_project": wandb_project,
+    }
+    types = field_types(RunConfig)
+    settings = {name: normalized(types[name], value) for name, value in given.items()}
+    with spelled_as_arguments():
+        check(RunConfig(**settings), "open_run")
+    position = None if data is None else OwnPosition(data)
+    join_for_run()
+    check_same_run(**settings)
+    with opened_for_loop(settings) as opening, ExitStack() as life:
+        yield OwnRun(opening, position, life)
+
+
+class OwnRun:
+    """The run of your own loop, as `open_run` yields it. All processes make the same calls."""
+
+    def __init__(self, opening: LoopOpening, position: OwnPosition | None, life: ExitStack):
+        self._opening, self._position, self._life = opening, position, life
+        self._restored: _OwnLoop | None = None
+        self.path: Path = opening.folder.path
+        """The run folder. For an address, it is this host's copy."""
+
+    def restore_or(self, create: Callable[[], State]) -> State:
+        """Returns the newest intact state of the run, or else `create()`. Also moves the `data`.
+
+        The state can be any pytree. `create` is always called, because its result has today's
+        shardings. That result is freed before a checkpoint is read.
+
+        Raises UserError with the first path at which a checkpoint has another structure.
+        """
+        if self._restored is not None:
+            raise UserError("a run has one state: call `restore_or` once, and return a tuple")
+        is_model = not isinstance(create, partial) and not jax.tree_util.all_leaves([create])
+        if is_model or not callable(create):
+            raise UserError(
+                f"`restore_or` got a {type(create).__name__}, but needs a function that creates "
+                "the state: write `run.restore_or(lambda: ...)`"
+            )
+        self._restored = self._life.enter_context(_running(self._opening, self._position, create))
+        return self._restored.user_state()
+
+    @property
+    def step(self) -> int:
+        """Number of recorded steps, including those before a resume."""
+        return self._loop.step
+
+    def __iter__(self) -> Iterator[int]:
+        """Yields the numbers of the remaining steps, counted from 0, and then closes the run.
+
+        Raises Preempted after a signal, so that the code after the loop sees only a finished run.
+        """
+        loop = self._loop
+        while not loop.is_over:
+            loop.is_in_step = True
+            yield loop.step
+            if loop.is_in_step:
+                raise UserError(
+                    f"step {loop.step + 1} was not recorded: call `run.record(state)` at the end "
+                    "of every step, also before a `continue`"
+                )
+        self._life.close()
+
+    def record(self, state: Tree, /, **metrics: ArrayLike) -> None:
+        """Ends a step: logs its scalar `metrics` and saves `state`, when these are due.
+
+        It waits for the device only before a save, and the next step may donate `state`. A step
+        is also logged if it has a metric that the step before lacks, such as `validation_loss`.
+        """
+        if not self._loop.is_in_step:
+            raise UserError("`record` ends a step: call it once in each turn of `for _ in run`")
+        self._loop.end_step(state, metrics)
+
+    @property
+    def _loop(self) -> "_OwnLoop":
+        if self._restored is None:
+            raise UserError("this run has no state yet: call `run.restore_or(...)` before the loop")
+        return self._restored
+
+
+class _Exit(Preempted, SystemExit):
+    """A stop that ends a script as it ends the `research` command, without a traceback."""
+
+
+@contextmanager
+def _running(
+    opening: LoopOpening, position: OwnPosition | None, create: Callable[[], Tree]
+) -> Iterator["_OwnLoop"]:
+    """Yields a restored run, and closes it. It is `run_to_end.running` without an algorithm."""
+    folder, config = opening.folder, RunConfig(**opening.settings)
+    # A second call of `create` would advance the user's random generators.
+    first_state = cache(create)
+    tree = OwnTree(first_state())
+    if opening.is_new:
+        opening.record_new()
+    try:
+        with (
+            StopRequest(folder.announce_end) as stop,
+            life_of_run(folder, config, stop, partial(_OwnLoop, config)) as loop,
+        ):
+            attach_folder_features(loop)
+            # Flax leaves cycles that hold weights.
+            loop.on_reading += [first_state.cache_clear, gc.collect]
+            loop.restore_tree(tree, position, first_state, restoring=not opening.is_new)
+            first_state.cache_clear()
+            loop.start_uploads()
+            if loop.is_over:
+                log(f"this run is finished at step {loop.step}: to train longer, raise `steps`")
+                yield loop
+            else:
+                on_process_0(lambda: opening.record_start(loop.step))
+                with loop.taking_steps(was_finished=False):
+                    loop.begin()
+                    yield loop
+                    loop.leave()
+        pass_on_signal(stop, folder)
+    except Preempted as stopped:
+        if isinstance(stopped, Interrupted) or is_interactive():
+            raise
+        ending = _Exit(str(stopped), stopped.run)
+        ending.code = Preempted.STATUS if Preempted.is_enabled() else 0
+        raise ending from None
+
+
+class _OwnLoop(OpenRun):
+    """An open run whose steps the user takes. Its `state` has the arrays of the user's tree."""
+
+    is_in_step = False
+    """Whether the user's loop has begun a step, and not recorded it."""
+    is_over = False
+
+    @property
+    def state(self) -> dict[str, Array]:
+        return self._tree.arrays(self.user_state())
+
+    @state.setter
+    def state(self, state: Tree) -> None:
+        # NNX changes a tree in place, but its leaves stay those of the recorded step.
+        self._leaves, self._structure = jax.tree.flatten(state)
+
+    def user_state(self) -> Tree:
+        """Returns the user's tree, as it was last recorded."""
+        return jax.tree.unflatten(self._structure, self._leaves)
+
+    def restore_tree(
+        self,
+        tree: OwnTree,
+        position: OwnPosition | None,
+        first_state: Callable[[], Tree],
+        restoring: bool,
+    ) -> None:
+        """Restores the state and the position, or else takes the `first_state`."""
+        self._tree, self._position = tree, position
+        self.checkpoints.position = position.text if position else None
+        try:
+            self.restore(tree.abstract, first_state, restoring)
+        except OtherState as error:
+            cause = error.cause.replace("this config", "this state")
+            raise UserError(
+                f"{cause}: create the state with which the run began, or choose another directory"
+            ) from None
+        self.is_over = self.step >= self.end
+
+    def _continue_from(self, state: Tree, step: int) -> None:
+        self.step = step
+        self.state = self._tree.restored(state)
+        saved = self.saved_position()
+        if saved and self._position:
+            self._position.restore(saved)
+        elif saved:
+            warn(f"step {step} has a position in its data, which is ignored without `data`")
+        elif self._position:
+            warn(f"step {step} was saved without `data`, so these start at their beginning")
+
+    def begin(self) -> None:
+        """Starts the clock and the progress line."""
+        self._start_recording(self.start_logging(per_step=1))
+        self._names: set[str] = set()  # of the last step's metrics
+        self._rare_steps: set[int] = set()  # that have further metrics
+        self._failure: BaseException | None = None
+
+    def end_step(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
+        """Takes the results of the user's step."""
+        _check_metrics(metrics)
+        if self._failure is not None:
+            raise self._failure
+        if self.step == self._start:  # what no save accepts must show now, not in half an hour
+            self._tree.arrays(state)
+            if self._position:
+                self._position.text()
+        self.state = state
+        self.step += 1
+        self.is_in_step = False
+        if metrics.keys() - self._names:
+            self._rare_steps.add(self.step)
+        self._names = {*metrics}
+        # Metrics are read later. By then, a step may have overwritten those that the state holds.
+        in_state = {*map(id, self._leaves)}
+        metrics = {name: copy(x) if id(x) in in_state else x for name, x in metrics.items()}
+        try:
+            self.is_over = self.record_step(metrics)
+        except BaseException as error:  # the user's loop may catch it, but nothing is saved now
+            self._failure = error
+            raise
+
+    def leave(self) -> None:
+        """Saves the last recorded step of a loop that has ended early, as for early stopping."""
+        if self._failure is not None:
+            raise self._failure
+        if self.is_over:
+            return
+        self._rare_steps.add(self.step)
+        self._read_pending(0)
+        if self.is_in_step and any(map(_may_have_changed, self._leaves)):
+            raise UserError(
+                f"the loop has ended within step {self.step + 1}, which may have overwritten the "
+                f"recorded state, so {self._what_is_kept()}: put `break` after `run.record`"
+            )
+        if self.is_in_step and self._position:
+            warn(f"step {self.step + 1} was not recorded, so a resume skips any batch that it took")
+        self.save()
+        self.stop.signal_name = BY_BREAK
+
+    def _is_logged(self, step: int) -> bool:
+        return step >= self.end or step in self._rare_steps or super()._is_logged(step)
+
+    def _diverged(self, step: int, metric: str, values: dict[str, float]) -> Diverged:
+        self._report_divergence({"step": step, **values})
+        return Diverged(
+            f"{metric} is {values[metric]} at step {step}, and {self._what_is_kept()}: lower the "
+            "learning rate or look at that batch, then start the script again"
+        )
+
+    def resume_command(self) -> str:
+        return "open_run" if is_interactive() else shlex.join(["python", *sys.argv])
+
+    def resume_call(self) -> str:
+        return f"research.open_run({self.folder.place!r}, ...)"
+
+
+def _may_have_changed(leaf: Tree) -> bool:
+    return isinstance(leaf, np.ndarray) or (isinstance(leaf, jax.Array) and leaf.is_deleted())
+
+
+def _check_metrics(metrics: dict[str, ArrayLike]) -> None:
+    for name, value in metrics.items():
+        if name in TAKEN_NAMES:
+            raise UserError(f"the run logs `{name}` itself: give your metric another name")
+        if isinstance(value, jax.core.Tracer):
+            raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
+        if not isinstance(value, NUMBERS) or np.ndim(value) or jnp.iscomplexobj(value):
+            kind = f"an array {np.shape(value)}" if isinstance(value, Array) else f"{value!r:.40}"
+            raise UserError(f"the metric `{name}` is {kind}: give one real number, such as a mean")

@@ -1,0 +1,212 @@
+"""`open_run`: any state and any position come back, and a mistake leaves the folder whole."""
+
+import contextlib
+import signal
+import weakref
+from functools import partial
+
+import grain
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+import research
+from research.errors import Diverged, Preempted, UserError
+from research.runs.loop.own_position import OwnPosition
+from research.runs.storage.checkpoints import StoredArrays
+from research.runs.storage.folder import LAUNCH_FINISHED, complete_steps
+
+open_run = partial(research.open_run, tensorboard=False)
+
+
+def train(folder, steps, create=lambda: {"w": np.zeros(2)}, step=lambda state: state, **options):
+    with open_run(folder, steps, **options) as run:
+        state = run.restore_or(create)
+        for number in run:
+            state = step(state)
+            run.record(state, loss=number, **({"validation_loss": 0.5} if number == 2 else {}))
+    return state
+
+
+def saved(folder):
+    return complete_steps(folder / "checkpoints")
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory):
+    train(folder := tmp_path_factory.mktemp("own") / "run", 12, tensorboard=True)
+    return folder
+
+
+def test_every_kind_of_leaf_comes_back_on_todays_mesh_without_a_second_copy(tmp_path, monkeypatch):
+    created = []
+
+    def create(value, devices):
+        mesh = jax.sharding.Mesh(jax.devices()[:devices], "x")
+        rows = np.arange(value, value + 8).astype(jnp.bfloat16)
+        state = {
+            "a/~/b": jax.device_put(rows, jax.NamedSharding(mesh, jax.P("x"))),
+            "free": nnx.List([nnx.Param(jnp.asarray(rows))]),
+            "weak": jnp.asarray(value / 2),
+            "key": jax.random.key(value),
+            "host": (value * 2**40, value / 3, value > 0, np.float32(value), np.full(2, value / 3)),
+            "static": (len, "text", None, np.zeros(0)),
+        }
+        created.append(weakref.ref(state["a/~/b"]))
+        return state
+
+    def read(*arguments, read=StoredArrays.read):
+        assert created[-1]() is None
+        return read(*arguments)
+
+    train(tmp_path, 1, partial(create, 0, devices=2), lambda _: create(5, devices=2))
+    monkeypatch.setattr(StoredArrays, "read", read)
+    found, expected = train(tmp_path, 1, partial(create, 0, devices=4)), create(5, devices=4)
+    assert jax.tree.structure(found) == jax.tree.structure(expected)
+    for leaf, like in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
+        assert type(leaf) is type(like) and repr(leaf) == repr(like)
+        if isinstance(like, jax.Array):
+            assert (leaf.sharding, leaf.committed) == (like.sharding, like.committed)
+
+
+def test_a_step_may_donate_a_state_that_is_saved_or_logged(tmp_path):
+    step = jax.jit(lambda x: x + 1, donate_argnums=0)
+    for steps in (5, 6):
+        with open_run(tmp_path, steps, log_every=1, checkpoint_every=3) as run:
+            count = run.restore_or(lambda: 0)
+            for _ in run:
+                run.record(count := step(count), loss=count)
+    assert research.step_table([tmp_path])["loss"].tolist() == [1, 2, 3, 4, 5, 6]
+
+
+class Stateful:
+    def __init__(self, state=None):
+        self.state = state
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state = state
+
+
+def test_a_position_keeps_its_types():
+    arrays = [np.eye(2, dtype="uint8"), jax.random.key(3)]
+    state = {0: (b"\xff", None), "tuple": arrays, "large": 2**100}
+    OwnPosition(restored := Stateful()).restore(OwnPosition(Stateful(state)).text())
+    assert repr(restored.state) == repr(state)
+    with pytest.raises(UserError, match="each of 2 processes has saved its own position"):
+        OwnPosition(restored).restore("[1, 2]")
+
+
+def test_a_signal_saves_the_position_of_grain_and_ends_the_script(tmp_path, monkeypatch):
+    monkeypatch.setenv("RESEARCH_REQUEUE", "1")
+    batches, seen = iter(grain.MapDataset.range(9)), []
+
+    def step(state):
+        seen.append(next(batches))
+        if len(seen) == 2:
+            signal.raise_signal(signal.SIGTERM)
+        return state
+
+    with pytest.raises(Preempted) as stopped:
+        train(tmp_path, 4, step=step, data=batches)
+    assert isinstance(stopped.value, SystemExit) and stopped.value.code == 75
+    train(tmp_path, 4, step=step, data=(batches := iter(grain.MapDataset.range(9))))
+    assert seen == [0, 1, 2, 3]
+
+
+def test_a_run_saves_by_time_and_a_rewind_lets_its_launch_start_again(tmp_path):
+    train(tmp_path, 2, checkpoint_every=0, checkpoint_minutes=1e-9)
+    (tmp_path / LAUNCH_FINISHED).touch()
+    research.rewind(tmp_path, step=1)
+    assert saved(tmp_path) == [1] and not (tmp_path / LAUNCH_FINISHED).exists()
+
+
+def test_tables_plots_and_pages_read_the_folder(finished):
+    [row] = research.run_table(finished).to_dict("records")
+    assert (row["state"], row["loss"], row["validation_loss"]) == ("finished", 11, 0.5)
+    assert research.load(finished).metrics["step"].tolist() == [1, 3, 10, 12]
+    assert research.plot_runs(finished, "loss").axes[0].lines[0].get_ydata()[-1] == 11
+    assert "run · finished" in (finished / "index.html").read_text()
+    assert any(finished.glob("tensorboard/events.*"))
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["resume", "branch", "evaluate", "sample", "export --to unused", "rewind --skip-batches 1"],
+)
+def test_other_commands_say_what_they_lack(command, finished, mistake):
+    name, *options = command.split()
+    assert "is the run of your own loop" in mistake(name, finished, *options)
+
+
+@pytest.mark.parametrize(
+    ("state", "message"),
+    [
+        ({"w": np.zeros(3)}, r"state.w has shape \(2,\) in the checkpoint and has shape \(3,\)"),
+        ({"w": np.zeros(2), "b": 1.0}, "state.b is missing in the checkpoint"),
+        ({"w": Stateful()}, "state.w is a Stateful"),
+        (nnx.List([tied := nnx.Param(np.ones(1)), tied]), "is shared between layers"),
+        (None, "has no array"),
+    ],
+)
+def test_another_state_is_refused_and_the_folder_stays_whole(state, message, finished):
+    def files():
+        return {path: path.read_bytes() for path in finished.rglob("*") if path.is_file()}
+
+    before = files()
+    with pytest.raises(UserError, match=message):
+        train(finished, 20, lambda: state)
+    assert files() == before
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"step": lambda state: state | {"v": 1}}, "state.v is new"),
+        ({"create": lambda: 0, "step": lambda _: 0.5}, r"from int64\[\] to float64"),
+        ({"create": {"w": 1}}, "needs a function"),
+        ({"data": iter([])}, "cannot save its position"),
+        ({"data": Stateful({1})}, "has a set"),
+        ({"log_every": 0}, "^log_every must be"),
+    ],
+)
+def test_a_mistake_shows_by_the_first_step(options, message, tmp_path):
+    with pytest.raises(UserError, match=message):
+        train(tmp_path, 10**9, checkpoint_every=0, **options)
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        (lambda run: None, "step 1 was not recorded"),
+        (lambda run: [run.record(0), run.record(0)], "once in each turn"),
+        (lambda run: run.record(0, loss=np.ones(2)), "give one real number"),
+        (lambda run: run.record(0, step=1), "logs `step` itself"),
+        (lambda run: train(run.path, 9), "is in use by process"),
+    ],
+)
+def test_a_wrong_loop_is_told_so(body, message, tmp_path):
+    with pytest.raises(UserError, match=message), open_run(tmp_path, 9) as run:
+        run.restore_or(lambda: 0)
+        for _ in run:
+            body(run)
+    assert not saved(tmp_path)
+
+
+def test_a_caught_error_saves_neither_half_a_step_nor_a_diverged_one(tmp_path):
+    with pytest.raises(UserError, match="within step 1"), open_run(tmp_path, 9) as run:
+        state = run.restore_or(lambda: np.zeros(2))
+        for _ in run:
+            state[0] = 1
+            break
+    with pytest.raises(Diverged, match="loss is nan at step 1"), open_run(tmp_path, 9) as run:
+        state = run.restore_or(lambda: np.zeros(2))
+        with contextlib.suppress(Diverged):
+            for number in run:
+                run.record(state, loss=number or np.nan)
+    assert not saved(tmp_path)
+    assert research.run_table(tmp_path)["state"].tolist() == ["diverged"]
