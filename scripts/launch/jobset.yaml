@@ -46,11 +46,15 @@ spec:
                     - |
                       # Some storage drivers ignore fsGroupChangePolicy.
                       chmod -f g-rw "$RUN/privacy.key"
+                      command=( train "$CONFIG" --run.directory "$RUN" --resume )
+                      [[ -n $SCRIPT ]] && command=( python $SCRIPT )
+                      export RESEARCH_RUN=$RUN # a late pod sees there that a script has finished
                       exec research launch --processes 1 --elastic 2:4 --host "$HOSTNAME" \
-                        --rendezvous "$RENDEZVOUS" --give-up-seconds 1800 -- \
-                        train "$CONFIG" --run.directory "$RUN" --resume
+                        --rendezvous "$RENDEZVOUS" --give-up-seconds 1800 -- "${command[@]}"
                   env:
                     - {name: CONFIG, value: configs/gpt2_124m.py}
+                    # In place of CONFIG: a script and its arguments. It gives RUN to research.open_run.
+                    - {name: SCRIPT, value: ""}
                     - {name: RUN, value: /runs/research} # or s3://BUCKET/run, without the volume `runs`
                     # <jobset>-<replicated job>-<replica>-<index>.<jobset>
                     - {name: RENDEZVOUS, value: "research-hosts-0-0.research:7777"}

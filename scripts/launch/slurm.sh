@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A run that continues when nodes fail, and is queued again when its time is over:
 #   sbatch scripts/launch/slurm.sh configs/gpt2_124m.py --run.steps 20000
+#   sbatch scripts/launch/slurm.sh python train.py   # a script that calls research.open_run
 #SBATCH --job-name=research
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1
@@ -37,7 +38,9 @@ for word in "$@"; do
 done
 # A job that is queued again keeps its number, and therefore its run folder. Without a shared disk,
 # set RUN to an address such as s3://BUCKET/run.
-RUN=${RUN:-runs/slurm-$SLURM_JOB_ID}
+export RUN=${RUN:-runs/slurm-$SLURM_JOB_ID}
+# A script names its folder itself, and can read RUN for that.
+[[ ${1:-} == python ]] || set -- train "$@" --run.directory "$RUN" --resume
 
 # The nodes of this job prove to each other that they belong to it.
 RESEARCH_SECRET=$(openssl rand -hex 32)
@@ -66,7 +69,7 @@ exec research launch "$@"'
 # The launch waits for a lost first node longer than SLURM does, whose default is 300 s.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpu-bind=none bash -c "$task" task \
   --processes "$PROCESSES" --elastic "$MIN_PROCESSES:$MAX_PROCESSES" --status-file "$status_file" \
-  --give-up-seconds 900 -- train "$@" --run.directory "$RUN" --resume &
+  --give-up-seconds 900 -- "$@" &
 step=$!
 while kill -0 "$step" 2>/dev/null && [[ ! -s $status_file ]]; do sleep 0.5; done
 if [[ -s $status_file ]]; then

@@ -40,9 +40,12 @@ spec:
                     - bash
                     - -c
                     - |
+                      [[ -n $SCRIPT ]] && exec research python $SCRIPT
                       exec research train "$CONFIG" --run.directory "$RUN" --resume
                   env:
                     - {name: CONFIG, value: configs/gpt2_124m.py}
+                    # In place of CONFIG: a script and its arguments. It gives RUN to research.open_run.
+                    - {name: SCRIPT, value: ""}
                     - {name: RUN, value: "gs://BUCKET/runs/research-tpu"}
                     - {name: RESEARCH_REQUEUE, value: "1"}
                     - {name: JAX_PLATFORMS, value: "tpu,cpu"} # callbacks need the CPU

@@ -8,6 +8,7 @@ from research import run_table, step_table
 from tests.deployment.cluster import SLURM_PROGRAMS, Slurm
 from tests.deployment.machines import HEAD, ROOT, Machines, why_not
 from tests.deployment.paced_runs import OWN_MODEL, SHAKESPEARE, PacedRun
+from tests.laws import sharded_script
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]
 
@@ -95,6 +96,26 @@ def test_a_job_that_loses_its_first_node_is_requeued(slurm):
     slurm.machines.power_off("n1")
     assert run.trains_on("n2", "n3")["restored"] > 0
     finish(slurm, run, job)
+
+
+@pytest.mark.exhaustive
+def test_a_script_loses_a_node_is_requeued_and_continues(slurm):
+    run = PacedRun(slurm.machines)
+    template = ROOT / "scripts" / "launch" / "slurm.sh"
+    options = ["--parsable", "--nodes=2", "--output=job.log"]
+    script = ["python", sharded_script.__file__, run.folder, run.steps]
+    job = slurm.run("sbatch", *options, template, *script).strip()
+    run.trains_on("n1", "n2")
+    slurm.machines.power_off("n2")
+    slurm.run("scontrol", "update", "NodeName=n2", "State=DOWN", "Reason=test")
+    assert run.trains_on("n1")["source"] == "snapshot"
+    slurm.repair("n2")
+    slurm.run("scancel", "--signal=TERM", job)
+    slurm.machines.wait(lambda: slurm.job(job)["Restarts"] == "1")
+    run.hurry()
+    slurm.machines.wait(lambda: slurm.job(job)["JobState"] in ("COMPLETED", "FAILED"))
+    assert slurm.job(job)["JobState"] == "COMPLETED", slurm.machines.logs()
+    sharded_script.check_losses(run.folder, run.steps)
 
 
 @pytest.mark.parametrize("request_", ["--gpus-per-node=4", "--gpus-per-task=2"])

@@ -89,6 +89,17 @@ def test_a_template_keeps_the_given_directory(template, option, slurm, tmp_path)
     assert Path(slurm["LOG"]).read_text().endswith("--run.directory my run --resume\n")
 
 
+@pytest.mark.parametrize("name", ["slurm.sh", "jobset.yaml", "tpu.yaml"])
+def test_a_template_starts_a_script_with_its_own_arguments_only(name, slurm):
+    words = ["bash", LAUNCH / name, "python", "mine.py", "--rate", "3"]
+    if name.endswith(".yaml"):
+        manifest = pytest.importorskip("yaml").safe_load((LAUNCH / name).read_text())
+        pod = manifest["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]
+        words = pod["containers"][0]["command"]
+    subprocess.run(words, env=slurm | {"STATUS": "0", "SCRIPT": "mine.py --rate 3"}, check=True)
+    assert Path(slurm["LOG"]).read_text().rpartition(" -- ")[2] == "python mine.py --rate 3\n"
+
+
 def test_a_ray_job_starts_or_continues_its_run(slurm: dict[str, str]) -> None:
     """`ray job submit` runs the command after `--` in a shell on the head node. Here it runs in a
     local shell."""

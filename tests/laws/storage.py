@@ -39,6 +39,22 @@ experiment = research.Experiment(
     callbacks=(warn,),
 )
 """
+OWN_LOOP = """
+import os, signal, sys
+import jax
+import numpy as np
+import research
+
+data = np.random.default_rng(0)
+with research.open_run(sys.argv[1], 5, data, log_every=1, checkpoint_every=2) as run:
+    weights, total = run.restore_or(lambda: (jax.device_put(np.ones(2, "float32")), 0.0))
+    for number in run:
+        weights = jax.device_put(np.asarray(weights) + data.random(2, "float32"))
+        total += np.asarray(weights).sum()
+        if os.environ["IS_WARNED"] and number == 2:
+            signal.raise_signal(signal.SIGTERM)
+        run.record((weights, total), loss=total)
+"""
 LAST_STEP = 5
 ADDRESS = "s3://law/run"
 TRAIN = "train {config} --resume --trust --run.directory "
@@ -72,6 +88,7 @@ class Scenario(NamedTuple):
 STOPPED, UPLOADED = (TRAIN + "{disk}/run",), (TRAIN + ADDRESS,)
 SHARDED = "train {config} --mesh.data 1 --mesh.fsdp 2 --resume --trust --run.directory "
 """A command for two hosts, each of which has to save its own shards."""
+LOOP = "python {script} "
 
 SCENARIOS = {
     "train": Scenario(STOPPED[0], ("run",), is_warned=True),
@@ -95,6 +112,9 @@ SCENARIOS = {
     "sweep": Scenario("sweep {config} {disk}/sweep", ("sweep/run,seed-0", "sweep/run,seed-1")),
     "bucket": Scenario(UPLOADED[0], (ADDRESS,), is_warned=True),
     "bucket-resume": Scenario(UPLOADED[0], (ADDRESS,), UPLOADED),
+    "loop": Scenario(LOOP + "{disk}/run", ("run",), is_warned=True),
+    "loop-resume": Scenario(LOOP + "{disk}/run", ("run",), (LOOP + "{disk}/run",)),
+    "loop-bucket": Scenario(LOOP + ADDRESS, (ADDRESS,), (LOOP + ADDRESS,)),
     # No signal stops this command, because the step at which two hosts stop differs between runs.
     "hosts": Scenario(SHARDED + "{disk}/run", ("run",), has_two_hosts=True),
     "hosts-resume": Scenario(
@@ -102,6 +122,9 @@ SCENARIOS = {
     ),
     "hosts-bucket": Scenario(
         SHARDED + ADDRESS, (ADDRESS,), (SHARDED + ADDRESS,), has_two_hosts=True
+    ),
+    "hosts-loop-bucket": Scenario(
+        LOOP + ADDRESS, (ADDRESS,), (LOOP + ADDRESS,), has_two_hosts=True
     ),
 }
 
@@ -183,6 +206,8 @@ class Laboratory:
         self.bucket: Bucket | None = None
         self.config = scratch / "tiny.py"
         self.config.write_text(CONFIG)
+        self.script = scratch / "loop.py"
+        self.script.write_text(OWN_LOOP)
         self._environment = {"RESEARCH_CACHE": str(self.disk / "cache"), "GIT_DIR": str(scratch)}
 
     def use(self, kind: type[Machine | TwoHosts]) -> None:
@@ -211,7 +236,8 @@ class Laboratory:
         is_warned: bool = False,
         is_worker: bool = False,
     ) -> Ending:
-        words = [word.format(config=self.config, disk=self.disk) for word in command.split()]
+        paths = {"config": self.config, "script": self.script, "disk": self.disk}
+        words = [word.format(**paths) for word in command.split()]
         if self.bucket:
             self.bucket.watch(fault or Fault())
         environment = self._environment | {"IS_WARNED": "1" * is_warned}

@@ -50,6 +50,8 @@ class Layout:
     mesh: dict[str, int]
 
     def __str__(self) -> str:
+        if not self.mesh:
+            return "of the script"
         sizes = [f"{axis} {size}" for axis, size in self.mesh.items() if size > 1]
         return " × ".join(sizes) or "1 device"
 

@@ -263,6 +263,10 @@ class Lifecycle:
         current = self.generation
         assert current is not None
         current.killed = True
+        if reason.final and reason.status == 2 and current.watchdog.step() < 0:
+            has_trained = any(record.step for record in self.history.generations)
+            if self._run.avoids(current.layout, reason.text, has_trained):
+                reason = EndReason(reason.text)
         if reason.final:
             self.end_run(reason.status, f"error: {reason.text}")
             return

@@ -16,7 +16,7 @@ class Options:
     hosts."""
 
     command: list[str]
-    """`train CONFIG ...`, `resume RUN ...` or `branch RUN ...`."""
+    """`train CONFIG ...`, `resume RUN ...`, `branch RUN ...` or `python SCRIPT ...`."""
 
     processes: int
     """Number of processes on this host."""

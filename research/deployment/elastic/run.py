@@ -10,6 +10,7 @@ same command and the same stored settings.
 import contextlib
 import hashlib
 import json
+import os
 import threading
 import time
 from argparse import ArgumentParser
@@ -21,14 +22,15 @@ from research.data.files.download import Store
 from research.deployment.elastic.layout import (
     Layout,
     MeshRequirements,
+    count_processes,
     elastic_axis,
     largest_layout,
 )
 from research.deployment.elastic.messages import Requirements, RunLocation, Start, WorkerState
 from research.deployment.elastic.options import Options
 from research.errors import RunError, UserError
-from research.hosts.launcher.launch import resumed_folder
-from research.runs.storage.folder import BRANCHING, write_atomically
+from research.hosts.launcher.launch import SCRIPT, resumed_folder
+from research.runs.storage.folder import BRANCHING, LAUNCH_FINISHED, write_atomically
 from research.runs.storage.remote_runs import read_file
 
 
@@ -40,6 +42,8 @@ class Run:
         self.location: RunLocation | None = None
         """Where the run is, once this is known."""
         self._requirements: Requirements | None = None
+        self._is_script = options.command[0] == SCRIPT
+        self._refusals: dict[int, str] = {}  # of a script, by the number of processes
 
     def set_requirements(self, requirements: Requirements) -> bool:
         """Records what a worker's config requires. Returns whether the config belongs to this run.
@@ -80,6 +84,8 @@ class Run:
     def fit(self, available: int) -> Layout:
         """Returns the largest layout for the `available` number of processes. Raises UserError if
         there is none."""
+        if self._is_script:
+            return self._fit_script(available)
         found = self._requirements
         assert found is not None
         requirements = MeshRequirements(
@@ -91,6 +97,26 @@ class Run:
         )
         options = self._options
         return largest_layout(requirements, available, options.min_processes, options.max_processes)
+
+    def _fit_script(self, available: int) -> Layout:
+        most = min(available, self._options.max_processes)
+        for processes in range(most, self._options.min_processes - 1, -1):
+            if processes not in self._refusals:
+                return Layout(processes, {})
+        raise UserError(f"the script refuses {count_processes(most)}: {self._refusals.get(most)}")
+
+    def avoids(self, layout: Layout, mistake: str, has_trained: bool) -> bool:
+        """Returns whether another layout may avoid a `mistake` that came before the first step.
+
+        Only a script knows its batch and its mesh, so a launch learns by trial which numbers of
+        processes fit. It does not use this `layout` again.
+        """
+        is_complete = layout.processes == self._options.max_processes
+        is_last_choice = layout.processes == self._options.min_processes and not has_trained
+        if not self._is_script or is_complete or is_last_choice:
+            return False
+        self._refusals[layout.processes] = mistake
+        return True
 
     def why_it_cannot_shrink(self, layout: Layout) -> str | None:
         """Returns a sentence if `--elastic` allows fewer processes than `layout`, but the run does
@@ -105,6 +131,8 @@ class Run:
     def mesh(self, layout: Layout) -> dict[str, int] | None:
         """Returns the mesh of a generation. Its elastic axis has the size -1, because the run
         stores this mesh, and the same axis has to be elastic in its next launch."""
+        if self._is_script:
+            return None
         assert self._requirements is not None
         return layout.mesh | {elastic_axis(self._requirements.mesh): -1}
 
@@ -119,6 +147,8 @@ class Run:
 
     def resume_hint(self) -> str:
         """Returns the advice for users who want to continue the run."""
+        if self._is_script:
+            return "continue with the same command"
         size = f"{self._options.min_processes}:{self._options.max_processes}"
         folder = self.folder or "RUN"
         return f"continue with `research launch --elastic {size} ... -- resume {folder}`"
@@ -136,7 +166,7 @@ def generation_command(
         mesh: the size of every mesh axis (None: the run's own).
     """
     sizes = [word for axis, n in (mesh or {}).items() for word in (f"--mesh.{axis}", str(n))]
-    if folder is None:
+    if folder is None or command[0] == SCRIPT:
         return [*command, *sizes]
     if command[0] == "resume" or (command[0] == "branch" and has_config):
         fork = ArgumentParser(add_help=False, allow_abbrev=False)
@@ -197,27 +227,32 @@ class StoreQueue:
             self._last.join(STORE_SECONDS)
 
 
-MARK = ".launch-finished"
-
 LOOK_SECONDS = 5.0
 """Time between two looks for the mark at an address."""
 
 
+def _marked_folder(command: list[str]) -> Path | None:
+    """Returns the folder of the mark. That of a script is known only if RESEARCH_RUN names it."""
+    if command[0] == SCRIPT and (place := os.environ.get("RESEARCH_RUN")):
+        return Path(place)
+    return resumed_folder(command)
+
+
 def mark_finished(command: list[str]) -> None:
     """Records that `command` has finished its run, if it is one that can be repeated."""
-    if (folder := resumed_folder(command)) is not None and command[0] == "train":
+    if (folder := _marked_folder(command)) is not None and command[0] in ("train", SCRIPT):
         with contextlib.suppress(OSError, UserError, RunError):
             if is_address(folder):
-                Store(folder).write(MARK, _digest(folder, command).encode())
+                Store(folder).write(LAUNCH_FINISHED, _digest(folder, command).encode())
             else:
-                write_atomically(folder / MARK, _digest(folder, command))
+                write_atomically(folder / LAUNCH_FINISHED, _digest(folder, command))
 
 
 def has_finished(command: list[str]) -> bool:
     """Returns whether a launch of `command` has finished its run."""
-    if (folder := resumed_folder(command)) is not None:
+    if (folder := _marked_folder(command)) is not None:
         with contextlib.suppress(OSError, UserError, RunError):
-            mark = _read(folder, MARK)
+            mark = _read(folder, LAUNCH_FINISHED)
             return bool(mark) and mark == _digest(folder, command).encode()
     return False
 
@@ -232,7 +267,7 @@ class FinishWatch:
     def is_finished(self) -> bool:
         """Returns the last answer, and asks again."""
         if self._queue.is_idle() and time.monotonic() >= self._next_look:
-            folder = resumed_folder(self._command)
+            folder = _marked_folder(self._command)
             self._next_look = time.monotonic() + LOOK_SECONDS * is_address(folder)
             self._queue.submit(folder, self._look)
         return self._is_finished
@@ -246,4 +281,7 @@ def _read(place: Path, name: str) -> bytes:
 
 
 def _digest(folder: Path, command: list[str]) -> str:
-    return hashlib.sha256(ascii(command).encode() + _read(folder, "config.json")).hexdigest()
+    content = ascii(command).encode() + _read(folder, "config.json")
+    if command[0] == SCRIPT:
+        content += Path(command[1]).read_bytes()
+    return hashlib.sha256(content).hexdigest()

@@ -11,10 +11,11 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import Any
+from pathlib import Path
 
 import jax
 
+from research.base.formats import Json
 from research.errors import RunError
 from research.experiment import Experiment
 from research.hosts.launcher import supervision
@@ -31,13 +32,10 @@ PROBE_SECONDS = 600.0
 """Time for `LIST_DEVICES`. The first generation waits for every host, so a hang must end."""
 
 
-def wait_for_assignment(
-    experiment: Callable[[], Experiment], devices: int | None, sees_run: bool = False
-) -> list[str]:
+def wait_for_assignment(requirements: Callable[[], Json], sees_run: bool = False) -> list[str]:
     """Reports the requirements of the run to the supervisor, and waits. Returns the command to run.
 
-    `devices` is the number of devices of this process, if the command sets it. `sees_run` says
-    whether this host finds the run that the command continues.
+    `sees_run` says whether this host finds the run that the command continues.
     """
     original_environment = dict(os.environ)
     orders = supervision.take_pipes()
@@ -46,7 +44,7 @@ def wait_for_assignment(
     os.environ.setdefault(outages.VARIABLE, str(outages.JOB_SECONDS))
     import research.runs.train  # noqa: F401 - imported now, because it takes seconds
 
-    known = os.environ.pop(KNOWN, None) or json.dumps(_requirements(experiment(), devices))
+    known = os.environ.pop(KNOWN, None) or json.dumps(requirements())
     if has_backend() and KNOWN not in original_environment:
         # The config has made an array, and a backend that runs cannot connect to other processes.
         os.execve(sys.executable, sys.orig_argv, original_environment | {KNOWN: known})
@@ -61,9 +59,15 @@ def wait_for_assignment(
     return assignment["arguments"]
 
 
-def _requirements(experiment: Experiment, devices: int | None) -> dict[str, Any]:
+def script_requirements(script: Path) -> Json:
+    """Returns the requirements of a user's script. It builds its mesh itself, so it has no axes."""
+    digest = hashlib.sha256(script.read_bytes()).hexdigest()[:16]
+    return requirements_of(Experiment(), None) | {"mesh": {}, "digest": digest}
+
+
+def requirements_of(experiment: Experiment, devices: int | None) -> Json:
     """Returns what the controller needs to know about the run, such as the settings that limit its
-    mesh (see `layout`) and a digest of all settings."""
+    mesh (see `layout`) and a digest of all settings. The command may set the `devices`."""
     content = json.dumps(experiment.to_json(), sort_keys=True)
     content = re.sub(r"object-[0-9a-f]{32}", "object", content)  # a random name of data in memory
     kinds = ["cpu"] * devices if devices else _device_kinds()

@@ -22,7 +22,7 @@ from research.deployment.elastic.options import Options, parse_address
 from research.errors import UserError
 from research.hosts.group.locks import Lock, try_lock, wait_for_lock
 from research.hosts.group.log import errors_as_warnings, warn
-from research.hosts.launcher.launch import check_command, resumed_folder
+from research.hosts.launcher.launch import SCRIPT, check_command, resumed_folder
 from research.hosts.launcher.program import module_command
 from research.hosts.launcher.signals import handled
 from research.hosts.system.accelerators import process_environments
@@ -94,7 +94,7 @@ def launch_elastic(
         UserError: the options contradict each other.
     """
     check_command(options.command)
-    if options.command[0] not in ("train", "resume", "branch"):
+    if options.command[0] not in ("train", "resume", "branch", SCRIPT):
         raise UserError(
             f"only training can be elastic: leave out --elastic, or on several hosts start "
             f"`research {options.command[0]}` with srun, mpirun or RESEARCH_COORDINATOR"

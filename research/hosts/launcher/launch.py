@@ -38,13 +38,16 @@ from research.hosts.system.accelerators import process_environments
 from research.hosts.system.cpu import heap_environment
 from research.hosts.system.network import PrivateSocket
 
-COMMANDS = ("train", "resume", "branch", "evaluate", "sample", "export", "doctor")
+SCRIPT = "python"
+"""The command that runs a user's script, with the interpreter of the launcher."""
+
+COMMANDS = ("train", "resume", "branch", "evaluate", "sample", "export", "doctor", SCRIPT)
 """Commands that can run in several processes."""
 
 
 def check_command(command: list[str]) -> None:
     """Raises UserError if `command` cannot run in several processes."""
-    known = f"{', '.join(COMMANDS[:-1])} or {COMMANDS[-1]}"
+    known = f"{', '.join(COMMANDS[:-1])} or `{SCRIPT} SCRIPT`"
     if not command:
         raise UserError(
             f"there is no command to launch: add {known} after --, "
@@ -52,6 +55,11 @@ def check_command(command: list[str]) -> None:
         )
     if command[0] not in COMMANDS:
         raise UserError(f"cannot launch {command[0]!r} in several processes: use {known}")
+    if command[0] == SCRIPT and not (command[1:] and os.path.isfile(command[1])):
+        raise UserError(
+            f"`{shlex.join(command[:2])}` names no file: give the path of your script, as in "
+            "`-- python train.py`"
+        )
 
 
 def resumed_folder(command: list[str]) -> Path | None:
@@ -136,7 +144,7 @@ def launch(
     signals = ExitStack()
     signals.enter_context(handled(lambda number: events.put(("signal", number))))
     lifeline, launcher_end = os.pipe()
-    run = _Run(events, grace, Watchdog(hang_seconds, 0.0))
+    run = _Run(events, grace, Watchdog(hang_seconds, 0.0), command[:1] == [SCRIPT])
     try:
         for index in range(processes):
             environment = devices[index] | heap_environment(processes)
@@ -163,7 +171,8 @@ def launch(
 class _Run:
     """The processes of a launch."""
 
-    def __init__(self, events: Events, grace: float, watchdog: Watchdog):
+    def __init__(self, events: Events, grace: float, watchdog: Watchdog, is_script: bool = False):
+        self._is_script = is_script
         self.children: list[_Process] = []
         self._events, self._grace, self._watchdog = events, grace, watchdog
         self._ended: list[_Process] = []  # in order of time
@@ -275,6 +284,8 @@ class _Run:
 
     def _how_to_resume(self) -> str:
         place = self._reported("address") or self._reported("folder")
+        if place and self._is_script:
+            return "; continue with the same command"
         return f"; continue with `research resume {shlex.quote(place)}`" if place else ""
 
     def _write_stacks(self) -> None:

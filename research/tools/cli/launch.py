@@ -10,7 +10,7 @@ from typing import Annotated
 from research.base.configuration import NonNegativeFloat, PositiveInt, Range
 from research.base.paths import expand_home
 from research.errors import UserError
-from research.hosts.launcher.launch import COMMANDS, resumed_folder
+from research.hosts.launcher.launch import COMMANDS, SCRIPT, resumed_folder
 from research.hosts.launcher.watchdog import (
     HANG_SECONDS,
     HEARTBEAT_SECONDS,
@@ -108,7 +108,7 @@ def launch(command: str, parser: Parser, rest: list[str]) -> int:
             "the number of processes is missing: use --processes 4, or --engine ray for workers "
             "with a parameter server"
         )
-    if (len(words) == 1 and words != ["doctor"]) or words[1:2] == [""]:
+    if (len(words) == 1 and words[0] not in ("doctor", SCRIPT)) or words[1:2] == [""]:
         raise UserError(f"add a config or a run folder after `{words[0]}`")
     # The controller of an elastic launch and all processes read the variable.
     os.environ[HEARTBEAT_VARIABLE] = str(options.heartbeat_seconds or heartbeat_seconds())

@@ -20,6 +20,7 @@ from research.base.configuration import nearest
 from research.base.plain_text import printable
 from research.errors import INTERRUPTED, Preempted, RunError, UserError
 from research.hosts.group import failures
+from research.hosts.launcher.launch import SCRIPT
 from research.hosts.launcher.output import tolerant_output
 from research.hosts.launcher.supervision import is_elastic, next_command
 from research.hosts.system.outages import status_of
@@ -34,6 +35,7 @@ from research.tools.cli.options import Parser
 from research.tools.cli.preflight import check, plan
 from research.tools.cli.prepare import data, new, tokenize
 from research.tools.cli.runs import board, clean, plot, runs
+from research.tools.cli.script import run_script
 from research.tools.cli.train import rewind, stand_by, train
 
 STAND_BY = "stand-by"
@@ -127,7 +129,7 @@ def _run(arguments: list[str]) -> int:
         print(_version())
         return 0
     command, *rest = arguments
-    if command not in COMMANDS and command != STAND_BY:
+    if command not in COMMANDS and command not in (STAND_BY, SCRIPT):
         raise UserError(f"there is no command `{command}`: {nearest(command, list(COMMANDS))}")
     argument, text = COMMANDS.get(command, ("", ""))
     words = ["[options]", argument] if argument.startswith("--") else [argument, "[options]"]
@@ -160,6 +162,7 @@ def _run(arguments: list[str]) -> int:
         "plot": plot,
         "board": board,
         "clean": clean,
+        SCRIPT: run_script,
         STAND_BY: _stand_by,
     }
     before, Trust.is_given = Trust.is_given, "--trust" in rest

@@ -9,6 +9,7 @@ import os
 from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import astuple
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,7 +18,7 @@ from research.base.paths import is_address, with_absolute_paths
 from research.errors import HoldsRun, UserError
 from research.hosts.group import processes
 from research.hosts.group.log import log, spinner, warn
-from research.hosts.launcher.launch import resumed_folder
+from research.hosts.launcher.launch import SCRIPT, resumed_folder
 from research.hosts.launcher.supervision import report_phase
 from research.hosts.launcher.watchdog import LOADING
 from research.runs.storage.setting_changes import is_applied_again
@@ -100,12 +101,18 @@ def stand_by(parser: Parser, words: list[str]) -> list[str]:
 
     Returns the command that the supervisor assigns to it (see research.deployment.elastic).
     """
-    from research.deployment.elastic.standby import wait_for_assignment
+    from research.deployment.elastic.standby import (
+        requirements_of,
+        script_requirements,
+        wait_for_assignment,
+    )
     from research.experiment import Experiment
     from research.runs.preparation.saved_experiment import needs_trust, saved_experiment
     from research.runs.storage.folder import RunFolder
 
     command, target = words[0], Path(words[1])
+    if command == SCRIPT:
+        return wait_for_assignment(partial(script_requirements, target))
     options, fields = read_options(parser, words)
     devices, trust = options.cpu_devices, options.trust
     folder = target if command == "branch" else resumed_folder(words)
@@ -130,7 +137,7 @@ def stand_by(parser: Parser, words: list[str]) -> list[str]:
         return found
 
     sees_run = folder is not None and not is_address(folder) and _holds_run(folder)
-    return wait_for_assignment(trusted_experiment, devices, sees_run)
+    return wait_for_assignment(lambda: requirements_of(trusted_experiment(), devices), sees_run)
 
 
 def read_options(parser: Parser, words: list[str]) -> tuple[Namespace, list[str]]:
