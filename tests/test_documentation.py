@@ -170,6 +170,7 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         "research.runs.plots.inspection.print_inspection": lambda inspection: None,
         "research.runs.plots.planning.print_planning": lambda planning, top: None,
         "research.hosts.launcher.launch.launch": stubs.launch,
+        "research.tools.cli.main.run_script": lambda *_: stubs.look() or 0,
         "research.deployment.elastic.launch_elastic": stubs.launch_elastic,
         "research.data.corpus.tokenize_files": stubs.tokenize,
         "research.tools.cli.prepare.write_config": stubs.look,
