@@ -170,7 +170,7 @@ class OpenRun(Recorder):
     # Training -----------------------------------------------------------------------------------
 
     @contextmanager
-    def taking_steps(self, was_finished: bool) -> Iterator[None]:
+    def taking_steps(self: Self, was_finished: bool) -> Iterator[None]:
         """Opens the logs. After the steps, completes the last checkpoint and stores the outcome."""
         self.checkpoints.segments = shared_segments(self.folder)
         with _storing_outcome(self, was_finished):

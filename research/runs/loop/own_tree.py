@@ -165,9 +165,10 @@ def _described(leaf: Tree) -> _Leaf:
         kind = type(leaf)
         return _Leaf(on_host, lambda stored: kind(stored[()]))
     if is_key(leaf):
-        numbers, dtype = _described(array), leaf.dtype
+        numbers = _described(array)
+        impl = jax.random.key_impl(leaf)
         return numbers._replace(
-            revive=lambda stored: jax.random.wrap_key_data(numbers.revive(stored), dtype=dtype)
+            revive=lambda stored: jax.random.wrap_key_data(numbers.revive(stored), impl=impl)
         )
     if leaf.weak_type and not leaf.shape:  # a strong float32 would widen the bfloat16 it meets
         return _Leaf(on_host, lambda stored: jnp.asarray(stored.item()))
