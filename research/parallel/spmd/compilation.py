@@ -97,8 +97,7 @@ def enable_compilation_cache(folder: Path) -> None:
     _folders.add(str(folder))
     is_ours = jax.config.values["jax_compilation_cache_dir"] in (None, *_folders)
     if _needs_equal_fingerprints() or (is_ours and not _is_safe(folder)):
-        jax.config.update("jax_compilation_cache_dir", None)
-        compilation_cache.reset_cache()
+        _disable_cache()
         return
     if is_ours:
         jax.config.update("jax_compilation_cache_dir", str(folder))
@@ -107,6 +106,18 @@ def enable_compilation_cache(folder: Path) -> None:
         jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
     if count() > 1 and jax.default_backend() == "cpu":
         hash_devices_with(_hash_devices)
+
+
+def keep_fingerprints_equal() -> None:
+    """Lets CPU processes run a user's programs together. A cached one would deadlock them."""
+    if _needs_equal_fingerprints():
+        _disable_cache()
+        omit_source_locations()
+
+
+def _disable_cache() -> None:
+    jax.config.update("jax_compilation_cache_dir", None)
+    compilation_cache.reset_cache()
 
 
 def _needs_equal_fingerprints() -> bool:
