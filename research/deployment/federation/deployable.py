@@ -21,7 +21,7 @@ from research.algorithms.federated.engine.base import FederatedAlgorithm
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.round import FederatedState
 from research.base.configuration import option_name
-from research.data import Natural, TableConfig
+from research.data import Natural
 from research.data.dataset import OF_SITES
 from research.data.federated.one_site import OwnFiles, Texts, site_specification
 from research.data.readers.read import read_table
@@ -48,9 +48,6 @@ from research.runs.preparation.pretrained import find_start
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
 from research.runs.storage.folder import RunFolder
-
-REWRITES_OF_TABLES = 2
-"""Newest `--compute.rewrite-version` that a site of release 3a5eaf52 accepts."""
 
 
 def deployable(experiment: Experiment, sites: int) -> Experiment:
@@ -125,11 +122,6 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
         data = data.of_client("")  # every site has its own file
     if isinstance(data, TableFile):
         _check_table(data)
-    if isinstance(data, TableFile | TableConfig):
-        version = min(experiment.compute.rewrite_version, REWRITES_OF_TABLES)
-        experiment = replace(
-            experiment, compute=replace(experiment.compute, rewrite_version=version)
-        )
     is_shared = isinstance(data, TableFile) and data.scaling == "all"
     if getattr(privacy if privacy and is_shared else algorithm, "private_preparation", False):
         data = with_split_by_record(data)
