@@ -40,6 +40,8 @@ def exported(root):
             module = module.removesuffix(".__init__")
             names |= {(module, name) for name in importlib.import_module(module).__all__}
     for file in (file for pattern in EXAMPLES for file in root.glob(pattern)):
+        if file.name == "compiler.md":  # shows internals, which no release promises
+            continue
         text = file.read_text()
         if file.suffix == ".ipynb":
             text = "\n".join("".join(cell["source"]) for cell in json.loads(text)["cells"])
