@@ -14,7 +14,6 @@ from research.base.configuration import divisors
 from research.cost.hardware import Hardware, calibrated
 from research.cost.inspect_program import Choices, Inspection
 from research.cost.planner.time import PlannedTime
-from research.parallel.compiling.origins import without_layer_numbers
 from research.parallel.layer_stacks.remat import REPEATS_MLP
 from research.parallel.spmd.compilation import AMPERE
 
@@ -37,12 +36,6 @@ class Limit(NamedTuple):
 
     name: str
     seconds: float
-
-
-def has_repeated_blocks(inspection: Inspection) -> bool:
-    """Returns whether some parameters differ only in the number of their layer."""
-    kinds = {(without_layer_numbers(each.name), each.shape) for each in inspection.placed}
-    return len(kinds) < len(inspection.placed)
 
 
 def parts_of_time(inspection: Inspection) -> PlannedTime:
@@ -123,7 +116,7 @@ class _Rules:
             count = next((n for n in more if savings[n] >= missing), more[-1])
             reason = "activations shrink with the microbatch"
             yield Change({"optimizer.microbatches": count}, reason, bytes=savings[count])
-        if self.choices.has_blocks and self.choices.remat != "full":
+        if self.choices.may_recompute and self.choices.remat != "full":
             saved = min(sum(each.bytes for each in self.inspection.saved), self.memory.activations)
             reason = "the layers save their results for the backward pass"
             # The blocks' inputs and the results of one block remain.

@@ -248,7 +248,7 @@ class Choices:
     microbatches: int
     zero: int
     remat: str | None
-    has_blocks: bool  # whether `remat` can be set
+    may_recompute: bool  # whether `remat` can be set
     may_narrow: bool  # whether `dtype` can be set, and is not yet
     has_own_scan: bool = False  # whether the blocks run in a scan without `remat` too
     gathers_16_bits: bool = False  # whether ZeRO-2 would send the weights in bfloat16

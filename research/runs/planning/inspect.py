@@ -18,11 +18,9 @@ import jax
 
 from research.algorithms import Synchronous, Training
 from research.base.configuration import is_shipped, short_repr
-from research.cost.advice import has_repeated_blocks
 from research.cost.hardware import Hardware, hardware_of, peak_flops
 from research.cost.inspect_program import (
     Choices,
-    Inspection,
     Load,
     formula_flops,
     inspect,
@@ -128,24 +126,23 @@ def inspect_on(
             passes = inferred(run)
             warnings += (*unsplit_weights(run), *doubts_about_modes(step.single))
     found: Any = {"warnings": warnings, "derived": run.derived, "passes": passes}
-    found["choices"] = _choices(experiment, step, inspection)
+    found["choices"] = _choices(experiment, step)
     found["settings"] = setting_texts(experiment)
     return InspectionView(**vars(inspection) | found)
 
 
-def _choices(experiment: Experiment, step: Step, inspection: Inspection) -> Choices:
+def _choices(experiment: Experiment, step: Step) -> Choices:
     """Returns the settings of `experiment` that a suggestion may change."""
     if is_shipped(type(model := experiment.model)):
         section = "model"
         remat = getattr(model, "remat", None)
-        has_blocks = remat is not None
+        may_recompute = remat is not None
         may_narrow = getattr(model, "dtype", None) == "float32"
         has_own_scan = True
     else:
         section = "compute"
         remat = experiment.compute.remat
-        is_stacked = experiment.compute.runs_blocks or inspection.pipeline is not None
-        has_blocks = is_stacked or has_repeated_blocks(inspection)
+        may_recompute = True
         may_narrow = experiment.compute.dtype is None
         has_own_scan = experiment.compute.scan or not step.single.stack.members
     is_synchronous = isinstance(experiment.algorithm, Synchronous)
@@ -155,7 +152,7 @@ def _choices(experiment: Experiment, step: Step, inspection: Inspection) -> Choi
         microbatches=step.microbatches,
         zero=step.single.zero,
         remat=remat,
-        has_blocks=has_blocks,
+        may_recompute=may_recompute,
         may_narrow=may_narrow,
         has_own_scan=has_own_scan,
         gathers_16_bits=step.itemsize == 2,

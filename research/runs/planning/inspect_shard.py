@@ -11,7 +11,6 @@ import jax
 
 from research.base import Tree
 from research.communication.message import Expected
-from research.cost.advice import has_repeated_blocks
 from research.cost.expected_communication import traffic
 from research.cost.hardware import GPUS
 from research.cost.inspect_program import Choices, read_step, slow_types
@@ -116,7 +115,7 @@ def _inspect(
         microbatches=settings.microbatches,
         zero=settings.zero,
         remat=sharded._remat,
-        has_blocks=passes.layers is not None or has_repeated_blocks(inspection),
+        may_recompute=True,
         may_narrow=settings.dtype is None,
         has_own_scan=passes.layers is not None and not passes.layers.stack.members,
     )
