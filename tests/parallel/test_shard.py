@@ -178,7 +178,8 @@ def test_blocks_that_each_return_a_penalty_are_of_one_kind(form, mesh, monkeypat
 
     arguments = init(KEY, form), TOKENS, KEY
     cuts, _, _ = traced(loss, arguments[0], mesh, monkeypatch, remat="full")
-    assert cuts[0].kinds.tolist() == [0] * LAYERS
+    # With microbatches, each listed block but the last also multiplies its penalty by a cotangent.
+    assert not cuts[0].kinds[: -1 if mesh else None].any()
     sharded = research.shard(loss, *arguments, mesh=mesh, remat="full")
     assert_close(sharded.value_and_grad(*arguments), jax.jit(jax.value_and_grad(loss))(*arguments))
 

@@ -113,6 +113,8 @@ class ShardedLoss:
 
         def of_batch(weights: list[jax.Array], part: Batch, others: Others) -> tuple[Tree, Tree]:
             loss, aux = self.loss(weights, part["examples"], others)
+            # A scan would give a metric a cotangent of 0, and its derivative may be infinite.
+            aux = jax.lax.stop_gradient(aux)
             return loss, (loss, aux)  # the one term, and the report
 
         num_rows = len(jax.tree.leaves(arguments.batch)[0])
