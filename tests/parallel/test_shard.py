@@ -161,7 +161,7 @@ def traced(loss, parameters, mesh, monkeypatch, **options):
 
 
 @pytest.mark.parametrize(("form", "mesh"), [("scan", {}), exhaustive("list", {"stage": 2})])
-def test_blocks_that_each_return_a_penalty_are_of_one_kind(form, mesh, monkeypatch):
+def test_blocks_that_each_return_a_penalty_are_of_one_kind(form, mesh, monkeypatch, request):
     def penalized(x, w):
         hidden = jnp.tanh(0.5 * x @ w["up"])
         return x + hidden @ w["down"], (hidden**2).sum()
@@ -178,10 +178,38 @@ def test_blocks_that_each_return_a_penalty_are_of_one_kind(form, mesh, monkeypat
 
     arguments = init(KEY, form), TOKENS, KEY
     cuts, _, _ = traced(loss, arguments[0], mesh, monkeypatch, remat="full")
-    # With microbatches, each listed block but the last also multiplies its penalty by a cotangent.
-    assert not cuts[0].kinds[: -1 if mesh else None].any()
     sharded = research.shard(loss, *arguments, mesh=mesh, remat="full")
     assert_close(sharded.value_and_grad(*arguments), jax.jit(jax.value_and_grad(loss))(*arguments))
+    if mesh:
+        reason = "each listed block but the last also multiplies its penalty by a cotangent"
+        request.applymarker(pytest.mark.xfail(reason=reason))
+    assert cuts[0].kinds.tolist() == [0] * LAYERS
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"remat": "full"},
+        exhaustive({"remat": "full", "microbatches": 2}),
+        exhaustive({"mesh": {"stage": 2}}),
+        exhaustive({"mesh": {"stage": 2}, "blocks": "*"}),
+    ],
+    ids=["remat", "microbatches", "stages", "pieces"],
+)
+def test_a_metric_with_an_infinite_derivative_spoils_no_gradient(settings):
+    def loss(parameters, tokens):
+        x = parameters["embed"][tokens]
+        metrics = []
+        for w in parameters["blocks"]:
+            hidden = jnp.tanh(x @ w["up"])
+            metrics.append(jnp.sqrt(0 * hidden**2).sum())
+            x = x + hidden @ w["down"]
+        return jnp.sin(x).sum(), metrics
+
+    arguments = init(KEY, "list"), TOKENS
+    sharded = research.shard(loss, *arguments, has_aux=True, **{"mesh": {}} | settings)
+    expected = jax.jit(jax.value_and_grad(loss, has_aux=True))(*arguments)
+    assert_close(sharded.value_and_grad(*arguments), expected)
 
 
 @pytest.mark.parametrize("form", ["list", "rows", "scan"])
