@@ -80,7 +80,7 @@ def _with_remat_inside(equation: JaxprEqn, program: FlatProgram, remat: Remat) -
     if equation.primitive.name != "scan" or not _stands_alone(equation, program):
         return equation
     body = equation.params["jaxpr"]
-    in_checkpoints = sum(work_of(each) for each in body.eqns if each.primitive.name == "remat2")
+    in_checkpoints = sum(work_of(each) for each in body.eqns if _repeats_matmuls(each))
     if in_checkpoints == sum(map(work_of, body.eqns)):
         return equation
     is_data = [operand in program.of_data for operand in equation.invars]
@@ -103,7 +103,15 @@ def _stands_alone(equation: JaxprEqn, program: FlatProgram) -> bool:
     if not (work_of(equation) and reads(equation, program.of_weights)):
         return False
     inner = (each for body in jaxprs_in_params(equation.params) for each in equations_of(body))
-    return any(each.primitive.name in ("scan", "remat2") for each in (equation, *inner))
+    return any(
+        each.primitive.name == "scan" or _repeats_matmuls(each) for each in (equation, *inner)
+    )
+
+
+def _repeats_matmuls(equation: JaxprEqn) -> bool:
+    """Returns whether this is a checkpoint, unless it saves all matmuls, as that of LoRA does."""
+    saves_matmuls = equation.params.get("policy") is jax.checkpoint_policies.dots_saveable
+    return equation.primitive.name == "remat2" and not saves_matmuls
 
 
 # Where to cut -------------------------------------------------------------------------------------

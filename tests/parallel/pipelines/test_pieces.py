@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import nnx
 from jax.experimental import io_callback
 
 import research
@@ -159,6 +160,21 @@ def test_remat_saves_only_the_narrow_values_between_blocks():
     widths = [2, 64, 3, 64, 4, 64, 5, 64, 1]
     weights = [normal(a, b) for a, b in pairwise(widths)]
     assert saved_values(partial(recomputed, energy), weights, jnp.ones((7, 2))) == 7 * 14
+
+
+def test_remat_reaches_layers_with_adapters():
+    def adapted():
+        rngs = nnx.Rngs(0)
+        layers = [nnx.Linear(a, b, rngs=rngs) for a, b in pairwise([2, 64, 3, 64, 4, 64, 1])]
+        module = nnx.Sequential(*layers)
+        research.LoRA(rank=1).adapt(module, rngs)
+        return module
+
+    def loss(weights, x):
+        return nnx.merge(graph, weights)(x).sum()
+
+    graph, weights = nnx.split(nnx.eval_shape(adapted))
+    assert saved_values(partial(recomputed, loss), weights, jnp.ones((7, 2))) < 7 * 64
 
 
 def test_remat_saves_one_input_for_each_iteration_of_a_scan():
