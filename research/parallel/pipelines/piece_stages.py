@@ -18,7 +18,7 @@ from jax.tree_util import KeyPath
 
 from research.base import Tree
 from research.parallel.jaxprs.rewriting import connected, shape_of
-from research.parallel.jaxprs.side_effects import pure_program
+from research.parallel.jaxprs.side_effects import pure_program, with_effects
 from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.pipelines import executor
@@ -123,8 +123,6 @@ class _Pieces:
     """The pieces of a function, for the microbatches of one device."""
 
     def __init__(self, model: Uncut, trained: _Spread, frozen: _Spread, context: StageContext):
-        self._remat = _remat_on_stage(model.remat, context.schedule)
-
         # Trace the function, and name its inputs and outputs.
         arguments = *zeros(model.weights), context.microbatch(0), context.buffers
         traced, shapes = pure_program(model.function, *arguments)
@@ -133,6 +131,7 @@ class _Pieces:
         traced = with_scanned_stacks(traced, [*parameters, *fixed])
         program = FlatProgram(traced.jaxpr, batch, [*parameters, *fixed], traced.consts, buffers)
         self._program = program
+        self._remat = _remat_on_stage(model.remat, context.schedule, program)
         self._results = jax.tree.unflatten(jax.tree.structure(shapes), program.outputs)
         (terms, _), new_buffers = self._results
 
@@ -261,8 +260,9 @@ def _items(piece: Piece, weights: list[Var]) -> dict[Var, Item]:
     }
 
 
-def _remat_on_stage(name: str | None, schedule: Schedule) -> Remat | None:
-    if name == "none":
+def _remat_on_stage(name: str | None, schedule: Schedule, program: FlatProgram) -> Remat | None:
+    has_prints = any(with_effects(program.bound))  # a checkpoint would repeat them
+    if name == "none" or (name is None and has_prints):
         return None
     if name is None:  # copying a norm's result into a slot and back takes longer than computing it
         return Remat(REMAT_POLICIES["dots"], copies=None)

@@ -242,3 +242,17 @@ def test_remat_calls_a_callback_once():
     jax.jit(jax.grad(partial(recomputed, loss)))(*CALLS[forces])
     jax.effects_barrier()
     assert len(calls) == 1
+
+
+def test_pieces_without_remat_print_each_microbatch_once():
+    def loss(weights, x):
+        x = jnp.tanh(x @ weights[0])
+        jax.debug.callback(calls.append, x)
+        return energy(weights[1:], x)
+
+    calls = []
+    call = [normal(4, 8), normal(8, 4)], normal(2, 4)
+    sharded = research.shard(loss, *call, mesh={"stage": 2}, microbatches=2)
+    jax.block_until_ready(sharded.value_and_grad(*call))
+    jax.effects_barrier()
+    assert len(calls) == 2
