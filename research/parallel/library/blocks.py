@@ -124,7 +124,8 @@ def _staging(settings: Settings, rows: int) -> Staging:
     schedule = config.build(settings.stages, settings.microbatches)
     parts = settings.microbatches * settings.mesh.shape["data"] * settings.stages
     own_examples = 1 if rows % parts else 1 / settings.stages
-    return Staging(schedule, own_examples, may_differ=settings.mesh.shape["context"] == 1)
+    may_differ = settings.mesh.shape["context"] == 1 and settings.pipeline.skip_idle is not False
+    return Staging(schedule, own_examples, may_differ=may_differ)
 
 
 def _trees(weights: Weights) -> list[_Tree]:

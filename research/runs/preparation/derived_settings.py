@@ -113,6 +113,8 @@ def _for_stages(
     schedule = config.build(mesh.shape["stage"], experiment.optimizer.microbatches)
     is_separable = isinstance(loss, Loss) and not loss.needs_whole_batch
     staging = staging_of(trace, schedule, mesh, experiment.data.batch, is_separable)
+    if experiment.pipeline.skip_idle is False:  # pieces never run in lockstep
+        staging = staging._replace(may_differ=False)
     work = trace.work()
     lists = large_lists(module, work.paths)
     best = work.best_for_stages(lists, staging) if lists else None

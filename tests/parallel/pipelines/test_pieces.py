@@ -222,6 +222,14 @@ def test_an_unchecked_step_keeps_its_list_of_equal_blocks(capsys):
     assert "divide only 5 equal blocks" in capsys.readouterr().err
 
 
+def test_a_stated_lockstep_keeps_the_list_of_equal_blocks():
+    weights, tokens, _ = CALLS[translation]
+    call = partial(translation, reverse=False), weights, tokens, stack(12, 32)
+    shard = partial(research.shard, *call, mesh={"stage": 2}, has_aux=True)
+    assert shard().pieces()
+    assert not shard(skip_idle=False).pieces()
+
+
 def test_remat_takes_blocks_that_fit_no_scan():
     def loss(weights, x):
         return through(weights, x)[0].mean() + (weights["up"] ** 2).sum()
