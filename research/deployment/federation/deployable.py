@@ -106,6 +106,7 @@ def deployable(experiment: Experiment, sites: int) -> Experiment:
         "--on-evaluation": experiment.on_evaluation,
         "--run.tasks": experiment.run.tasks,
         "--after-step": experiment.after_step,
+        "--compute.memory-gb": experiment.compute.memory_gb,
     }.items():
         if value:
             raise UserError(f"{option} does not work across owners: leave it out")

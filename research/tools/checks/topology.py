@@ -20,6 +20,7 @@ from research.hosts.group.log import log, warn_once
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.parallel.spmd.compilation import compile_program
 from research.runs.planning.inspect import LESS_MEMORY, data_for_shapes
+from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.setup import RunSetup
 
 
@@ -41,7 +42,8 @@ def check_topology(experiment: Experiment, topology: str) -> list[str]:
     problems = []
     with compiling_for(topology) as devices:
         mesh = experiment.mesh.build(devices)
-        run = RunSetup(experiment, mesh, data_for_shapes(experiment))
+        shapes = data_for_shapes(experiment)
+        run = setup_within_budget(experiment, lambda chosen: RunSetup(chosen, mesh, shapes))
         for program in _programs(run):
             log(f"{program.name} compiles for {topology} ...")
             with jax.set_mesh(mesh):

@@ -26,6 +26,7 @@ from research.runs.preparation.setup import RunSetup
 from research.tools.cli.main import main
 from research.tools.cli.options import override
 from tests.absent_gpus import on_absent_gpu
+from tests.own_models.axes import VOCABULARY, Built, experiment_of
 
 pytestmark = pytest.mark.skipif(
     find_spec("jax_plugins") is None, reason="needs a compiler: make setup EXTRA=cuda13"
@@ -276,3 +277,10 @@ def main_status(words):
         return main(words)
     except SystemExit as end:
         return end.code
+
+
+@pytest.mark.exhaustive
+def test_the_check_applies_a_budget_of_memory():
+    model = Built(lambda rngs: nnx.Embed(VOCABULARY, VOCABULARY, rngs=rngs))
+    with pytest.raises(UserError, match="needs at least"):
+        check_topology(experiment_of(model).replace({"compute.memory_gb": 1e-9}), "h100:1")
