@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import jax
 import numpy as np
-from jax.extend.core import JaxprEqn, Var, jaxpr_as_fun, jaxprs_in_params
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Var, jaxpr_as_fun, jaxprs_in_params
 
 from research.base import Tree
 from research.hosts.system import jax_internals
@@ -76,7 +76,9 @@ def with_remat(function: Callable[[], Tree], data: Tree, remat: Remat) -> Tree:
 
 
 def _with_remat_inside(equation: JaxprEqn, program: FlatProgram, remat: Remat) -> JaxprEqn:
-    """Returns a scan over layers with checkpoints in its body, unless it has its own."""
+    """Returns a scan or a branch of layers with checkpoints in its body, unless it has its own."""
+    if equation.primitive.name == "cond" and _stands_alone(equation, program):
+        return _with_remat_in_branches(equation, program, remat)
     if equation.primitive.name != "scan" or not _stands_alone(equation, program):
         return equation
     body = equation.params["jaxpr"]
@@ -95,13 +97,30 @@ def _with_remat_inside(equation: JaxprEqn, program: FlatProgram, remat: Remat) -
     return equation.replace(params={**equation.params, "jaxpr": new_body})
 
 
+def _with_remat_in_branches(cond: JaxprEqn, program: FlatProgram, remat: Remat) -> JaxprEqn:
+    """Objectives that take turns have their whole network in the branches of one `cond`."""
+    _index, *operands = cond.invars
+    is_data = [operand in program.of_data for operand in operands]
+
+    def branch(body: ClosedJaxpr, *inputs: jax.Array) -> Tree:
+        run = partial(jaxpr_as_fun(body), *inputs)
+        return with_remat(run, [*compress(inputs, is_data)], remat._replace(ends_loss=False))
+
+    with jax_internals.context_of(cond):
+        bodies = cond.params["branches"]
+        branches = tuple(jax.make_jaxpr(partial(branch, body))(*body.in_avals) for body in bodies)
+    return cond.replace(params={**cond.params, "branches": branches})
+
+
 def _stands_alone(equation: JaxprEqn, program: FlatProgram) -> bool:
     """Returns whether an equation must stay outside of checkpoints: a callback that runs once, or
-    layers with a loop or a checkpoint of their own, which would else run three times."""
+    layers with a loop, branches or a checkpoint of their own, which would else run three times."""
     if any(effect.primitive.name not in PRINTS for effect in with_effects([equation])):
         return True
     if not (work_of(equation) and reads(equation, program.of_weights)):
         return False
+    if equation.primitive.name == "cond":
+        return True
     inner = (each for body in jaxprs_in_params(equation.params) for each in equations_of(body))
     return any(
         each.primitive.name == "scan" or _repeats_matmuls(each) for each in (equation, *inner)

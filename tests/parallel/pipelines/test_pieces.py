@@ -162,6 +162,22 @@ def test_remat_saves_only_the_narrow_values_between_blocks():
     assert saved_values(partial(recomputed, energy), weights, jnp.ones((7, 2))) == 7 * 14
 
 
+def test_remat_cuts_the_branches_of_a_condition():
+    scales = normal(2)
+    scaled = jax.jit(lambda weights, x: energy(weights, x * scales))
+
+    def loss(weights, x):
+        return jax.lax.cond(x.sum() > 0, scaled, lambda _, x: x.sum(), weights, x)
+
+    def whole(weights, x):
+        remat = Remat(REMAT_POLICIES["full"], ends_loss=True)
+        return with_remat(partial(loss, weights, x), x, remat)
+
+    call = [normal(a, b) for a, b in pairwise([2, 64, 3, 64, 1])], jnp.ones((7, 2))
+    assert saved_values(whole, *call) < 7 * 64
+    assert_close(jax.jit(jax.grad(whole))(*call), jax.jit(jax.grad(loss))(*call))
+
+
 def test_remat_reaches_layers_with_adapters():
     def adapted():
         rngs = nnx.Rngs(0)
