@@ -20,8 +20,23 @@ MAX_NAME = 44
 def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
     """Draws the unequal pieces of a pipeline: their first weights, FLOPs, weights and messages.
 
-    The figures are those of `sharded.pieces()`. They are estimates for the traced batch. The figure
-    is written to `path` (.svg, .png, .pdf), if given. Raises UserError if there are no pieces.
+    The figures are those of `sharded.pieces()`. They are estimates for the traced batch.
+
+    Args:
+        sharded: a result of `research.shard` with stages.
+        path: a file for the figure (.svg, .png, .pdf).
+
+    Raises:
+        UserError: if there are no pieces.
+
+    Example:
+        >>> import jax.numpy as jnp
+        >>> import research
+        >>> def loss(weights, x):
+        ...     return (jnp.tanh(x @ weights[0]) @ weights[1]).mean()
+        >>> weights = [jnp.ones((4, 8)), jnp.ones((8, 4))]
+        >>> sharded = research.shard(loss, weights, jnp.ones((8, 4)), mesh={"stage": 2})
+        >>> figure = research.plots.pieces(sharded)
     """
     from matplotlib.ticker import PercentFormatter
 
