@@ -35,7 +35,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
-from jax.sharding import AbstractMesh, Mesh
+from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from research.base import Tree
 from research.parallel.kernels.choices import has_fault, run_alone
@@ -303,10 +303,11 @@ class ExchangeTrial:
     LOCAL_EXPERTS = 2
 
     def trace(self) -> None:
-        jax.eval_shape(self.program(AbstractMesh((2,), (AXIS,))), *self.inputs(2))
+        mesh = AbstractMesh((2,), (AXIS,), (AxisType.Auto,))
+        jax.eval_shape(self.program(mesh), *self.inputs(2))
 
     def difference(self) -> float:
-        mesh = Mesh(np.array(jax.local_devices()), (AXIS,))
+        mesh = Mesh(np.array(jax.local_devices()), (AXIS,), (AxisType.Auto,))
         counts, *arrays = self.inputs(mesh.size)
         results = run_alone(self.program(mesh), counts, *arrays)
         rows, scales, of_outputs = (array.astype(np.float32) for array in arrays)

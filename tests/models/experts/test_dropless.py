@@ -15,6 +15,7 @@ from research.models.experts import dropless
 from research.parallel.kernels import choices, expert_exchange, grouped_matmul
 from research.parallel.kernels.custom_kernels import difference
 from research.parallel.spmd.mesh import MeshConfig
+from tests.absent_gpus import on_absent_gpu
 
 CONFIG = TransformerConfig(
     width=32, hidden=40, experts=8, activation="swiglu", initial_deviation=0.2, expert_kernel="xla"
@@ -75,6 +76,11 @@ def use_the_form_for_accelerators(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "platform", lambda: "gpu")
     monkeypatch.setattr(jax.lax, "ragged_all_to_all", ragged_all_to_all)
     assert not choices.has_fault(expert_exchange.ExchangeTrial())
+
+
+def test_absent_gpus_pass_the_trial_of_the_exchange() -> None:
+    with on_absent_gpu("h100"):
+        assert not choices.has_fault(expert_exchange.ExchangeTrial())
 
 
 def test_an_exchange_with_nan_gradients_gives_way_to_the_padded_one(
