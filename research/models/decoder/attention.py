@@ -85,7 +85,7 @@ def choose_kernel(
     parts = num_parts("sequence")
     layers = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
     scores = Scores(
-        count=scores_on_device(call) // parts,
+        size=scores_on_device(call) // parts,
         layers=None if config.attention == "xla" else layers,
         is_long=call.queries > LONGEST_WHOLE,
     )

@@ -53,8 +53,8 @@ class Obstacle(NamedTuple):
 class Scores(NamedTuple):
     """The scores that a device would store, and its room for them."""
 
-    count: int
-    """Those of one layer, for the device's own examples, heads and queries."""
+    size: int
+    """Their number in one layer, for the device's own examples, heads and queries."""
     layers: int | None
     """Number of layers whose scores are in memory together (None: only the length decides)."""
     is_long: bool
@@ -68,11 +68,11 @@ class Scores(NamedTuple):
         A long sequence needs memory that is known to be spare. A short one may take as much as a
         kernel's workspace. So an uncertain estimate neither fills a device nor slows a step.
         """
-        is_unknown = max_workspace() == math.inf or jax.export.is_symbolic_dim(self.count)
+        is_unknown = max_workspace() == math.inf or jax.export.is_symbolic_dim(self.size)
         if is_unknown or self.layers is None:
             return not self.is_long
         limit = self.spare_bytes if self.is_long else max_workspace()
-        return BYTES_PER_SCORE * self.count * self.layers <= limit
+        return BYTES_PER_SCORE * self.size * self.layers <= limit
 
 
 class Facts(NamedTuple):
@@ -191,7 +191,7 @@ def _refusal(facts: Facts) -> Obstacle | None:
 
 
 def _has_room_for_bias(call: Call, scores: Scores) -> bool:
-    workspace = 2 * scores.count  # on all GPUs, for one layer at a time
+    workspace = 2 * scores.size  # on all GPUs, for one layer at a time
     if min(call.queries, call.keys) <= LONGEST_WHOLE:
         return workspace <= max_workspace()
     # Blocks would compute their own rows of the bias, but cuDNN reads and saves all of it.

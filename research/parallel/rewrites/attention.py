@@ -442,7 +442,7 @@ def _misfit(
     if masking.absorbed < LARGEST_SCORE:
         # A bound of the scores is not worth memory too. A mask is like the scores of one head.
         heads = max(_call(match).heads // num_parts("heads"), 1)
-        if not scores._replace(count=scores.count // heads).fit():
+        if not scores._replace(size=scores.size // heads).fit():
             return Obstacle("has no room for the whole mask")
     return None
 
