@@ -88,6 +88,12 @@ def test_the_library_computes_the_whole_batch_or_names_the_line_that_mixes_it(se
         assert verdict != "wrong", f"{program}: {detail}"
 
 
+@pytest.mark.exhaustive
+def test_a_metric_with_an_infinite_derivative_spoils_no_gradient_of_the_library():
+    verdict, detail = judge_library(Program.parse("unet+sown+logged+detached+integers remat sgd 4"))
+    assert verdict == "right", detail
+
+
 def test_the_law_catches_a_dummy_pass_that_adds_its_gradient(monkeypatch):
     add = executor._Stage._added
 

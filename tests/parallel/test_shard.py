@@ -186,32 +186,6 @@ def test_blocks_that_each_return_a_penalty_are_of_one_kind(form, mesh, monkeypat
     assert cuts[0].kinds.tolist() == [0] * LAYERS
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"remat": "full"},
-        exhaustive({"remat": "full", "microbatches": 2}),
-        exhaustive({"mesh": {"stage": 2}}),
-        exhaustive({"mesh": {"stage": 2}, "blocks": "*"}),
-    ],
-    ids=["remat", "microbatches", "stages", "pieces"],
-)
-def test_a_metric_with_an_infinite_derivative_spoils_no_gradient(settings):
-    def loss(parameters, tokens):
-        x = parameters["embed"][tokens]
-        metrics = []
-        for w in parameters["blocks"]:
-            hidden = jnp.tanh(x @ w["up"])
-            metrics.append(jnp.sqrt(0 * hidden**2).sum())
-            x = x + hidden @ w["down"]
-        return jnp.sin(x).sum(), metrics
-
-    arguments = init(KEY, "list"), TOKENS
-    sharded = research.shard(loss, *arguments, has_aux=True, **{"mesh": {}} | settings)
-    expected = jax.jit(jax.value_and_grad(loss, has_aux=True))(*arguments)
-    assert_close(sharded.value_and_grad(*arguments), expected)
-
-
 @pytest.mark.parametrize("form", ["list", "rows", "scan"])
 def test_blocks_without_markers_are_of_one_kind_and_send_one_array(form, monkeypatch):
     loss, parameters = partial(language_model, form=form), on_one_device(form)[0]
