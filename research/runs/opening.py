@@ -655,7 +655,7 @@ def _locked(folder: RunFolder, place: str | None = None, is_new: bool = False) -
 def as_repeated(
     given: Experiment, prepare: Callable[..., RunSetup], saved: Experiment
 ) -> Experiment:
-    """Returns the `saved` experiment with the length, logging and mesh of the `given` one.
+    """Returns the `saved` experiment with the length, logs, mesh and budget of the `given` one.
 
     Raises UserError if their other settings differ, now and at all earlier steps of the run.
     """
@@ -663,6 +663,9 @@ def as_repeated(
     steps = [entry["before"] - 1 for entry in folder.earlier_configs()]
     versions = [saved, *(saved_experiment(folder, step, callbacks=False) for step in steps)]
 
+    budget = given.compute.memory_gb
+    if budget is not None:  # the run has stored the remat of a budget, maybe for another mesh
+        given = given.replace({"compute.memory_gb": None, "compute.remat": saved.compute.remat})
     if all(_differences(with_absolute_paths(given), stored) for stored in versions):
         # A run stores what the open settings have meant, such as the noise for a budget.
         earliest = versions[min(1, len(steps))]
@@ -679,7 +682,8 @@ def as_repeated(
     kept = {name: getattr(saved.run, name) for name in ("directory", *fixed)}
     lost = {name: getattr(given.data, name) for name in lost_fields(saved)}
     run = replace(given.run, **kept)
-    return saved.replace(run=run, mesh=given.mesh, callbacks=given.callbacks, data=lost)
+    repeated = saved.replace(run=run, mesh=given.mesh, callbacks=given.callbacks, data=lost)
+    return repeated.replace({"compute.memory_gb": budget})
 
 
 def _differences(given: Experiment, stored: Experiment) -> list[str]:

@@ -51,3 +51,15 @@ def test_a_run_stores_the_remat_of_its_budget():
     chosen = research.prepare(experiment.replace({"compute.memory_gb": budget})).experiment
     assert chosen.compute.remat is not None
     assert research.inspect(chosen).memory.total <= 1e9 * budget
+
+
+@pytest.mark.exhaustive
+def test_a_repeated_script_chooses_its_remat_again(tmp_path):
+    model = Built(lambda rngs: Network((512,) * 12, nnx.List, rngs))
+    experiment = experiment_of(model, mesh=research.MeshConfig(data=1), optimizer=research.SGD())
+    whole = research.inspect(experiment).memory.total / 1e9
+    for steps, share in (1, 2.0), (2, 0.6):
+        budgeted = experiment.replace({"compute.memory_gb": share * whole})
+        run = research.train(budgeted, steps=steps, directory=str(tmp_path), if_exists="resume")
+        assert run.metrics["step"].max() == steps
+        assert (run.experiment.compute.remat is None) == (share > 1)

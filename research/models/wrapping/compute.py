@@ -63,7 +63,8 @@ class ComputeConfig:
 
     memory_gb: PositiveFloat | None = field(default=None, kw_only=True)
     """Memory of a step on each device, in GB. The run replaces this budget by the --compute.remat
-    that recomputes least within it, and compiles up to six programs for that."""
+    that recomputes least within it, and compiles up to six programs for that. It overrides a stated
+    or stored remat, so give it again when you resume on another mesh."""
 
     dtype: Literal["bfloat16", "float8"] | None = None
     """Type in which the layers compute (mixed precision). Parameters, long sums and the model's
