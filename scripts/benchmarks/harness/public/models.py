@@ -27,5 +27,10 @@ def _lot(model: str) -> bytes:
     return hashlib.sha256(f"{SEED} {model}".encode()).digest()
 
 
-HELD_OUT = sorted(sorted(MODELS, key=_lot)[: len(MODELS) // 3])
+def held_out(models: list[str]) -> list[str]:
+    """Returns a random third of the `models`."""
+    return sorted(sorted(models, key=_lot)[: len(models) // 3])
+
+
+HELD_OUT = held_out(MODELS)
 DEVELOPMENT = [model for model in MODELS if model not in HELD_OUT]
