@@ -18,7 +18,7 @@ import multiprocessing
 import sys
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
@@ -37,6 +37,8 @@ RESULT = results.RESULTS / "public_models.json"
 PAGE = REPOSITORY / "docs" / "public_models.md"
 ON_CPU = ["transformers/llama", "keras_hub/gemma", "tunix/llama3"]
 QUICK = ["transformers/gpt2", "tunix/llama3"]
+
+Measure = Callable[[str], dict[str, Tree]]
 
 
 def select(words: list[str]) -> list[str]:
@@ -60,16 +62,18 @@ def start_worker(collections: set[str]) -> None:
     warnings.simplefilter("ignore")  # the collections warn of their own deprecations
 
 
-def measure_one(measure: str, model: str) -> dict[str, Tree]:
+def measure_one(measure: Measure, model: str) -> dict[str, Tree]:
     """Returns the result of a `measure`. An error is a result too, and counts as a miss."""
     try:
-        return MEASURES[measure](model)
+        return measure(model)
     except Exception as error:
         first_line = str(error).strip().partition("\n")[0]
         return {"error": f"{type(error).__name__}: {first_line[:300]}"}
 
 
-def measure_all(tasks: list[tuple[str, str]]) -> Iterator[tuple[str, str, dict[str, Tree]]]:
+def measure_all(
+    tasks: list[tuple[str, str]], measures: dict[str, Measure] = MEASURES
+) -> Iterator[tuple[str, str, dict[str, Tree]]]:
     """Yields each measure and model with its result. A worker runs them, since XLA may abort."""
     collections = {model.partition("/")[0] for _, model in tasks}
     for collection in collections:
@@ -80,10 +84,14 @@ def measure_all(tasks: list[tuple[str, str]]) -> Iterator[tuple[str, str, dict[s
         with ProcessPoolExecutor(1, context, start_worker, (collections,)) as worker:
             try:
                 while remaining:
-                    task = remaining.pop(0)
-                    yield *task, worker.submit(measure_one, *task).result()
+                    measure, model = remaining.pop(0)
+                    yield (
+                        measure,
+                        model,
+                        worker.submit(measure_one, measures[measure], model).result(),
+                    )
             except BrokenProcessPool:
-                yield *task, {"error": "the process ended"}
+                yield measure, model, {"error": "the process ended"}
 
 
 def load(path: Path) -> dict[str, Tree]:

@@ -25,3 +25,5 @@ MODELS = {
 """Each model, with its realistic size."""
 HELD_OUT = held_out(list(MODELS))
 DEVELOPMENT = [model for model in MODELS if model not in HELD_OUT]
+BY_HAND = ["transformers/resnet", "diffusers/vae", "pdequinox/unet", "pdequinox/fno"]
+"""The models whose remat is compared with `jax.checkpoint` around each block."""

@@ -11,6 +11,8 @@ from pathlib import Path
 from harness import REPOSITORY
 from research.errors import UserError
 
+_HAIKU = "dm-haiku==0.0.17 jmp==0.0.4 jraph==0.0.6.dev0 tabulate==0.10.0"
+_EQUINOX = "equinox==0.13.8 jaxtyping==0.3.11 wadler-lindig==0.1.8"
 PINS = {
     "transformers": "transformers==4.57.6 huggingface-hub==0.36.2 tokenizers==0.22.2",
     "keras_hub": "keras-hub==0.32.0 keras==3.15.1 h5py==3.16.0 namex==0.1.0 optree==0.20.0",
@@ -18,6 +20,13 @@ PINS = {
     "penzai": "penzai==0.2.5 ordered-set==4.1.0",
     "equimo": "equimo==2.7.0 equinox==0.13.8 banax==0.1.5 einops==0.8.2 jaxtyping==0.3.11 "
     "loguru==0.8.0 lz4==4.4.5 wadler-lindig==0.1.8",
+    "diffusers": "diffusers==0.35.2 huggingface-hub==0.36.2",
+    "haiku": f"{_HAIKU} egnn-jax==0.3 alphafold-colabfold==2.3.13 ml-collections==1.1.0",
+    "graphcast": "git+https://github.com/google-deepmind/graphcast"
+    f"@7077d40a36db6541e3ed72ccaed1c0d202fa6014 {_HAIKU} chex==0.1.92 toolz==1.2.0",
+    "pdequinox": f"pdequinox==0.1.2 {_EQUINOX}",
+    "force_fields": f"nequix==0.4.5 jax-md==0.2.29 e3nn-jax==0.21.0 {_EQUINOX} {_HAIKU} "
+    "einops==0.8.2 ml-collections==1.1.0",
 }
 """Each collection, and then what its models import beyond our own dependencies."""
 

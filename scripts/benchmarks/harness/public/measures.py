@@ -5,7 +5,7 @@ import io
 import re
 import statistics
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import jax
 import numpy as np
@@ -50,11 +50,9 @@ def right_with_kernels(model: str) -> dict[str, Tree]:
 
 def _compared(model: str, sizes: Sizes, mesh: dict[str, int]) -> dict[str, Tree]:
     problem = problem_of(model, sizes)
-    parameters = _random_parameters(problem.init)
-    printed = io.StringIO()
-    warn_once.cache_clear()  # an earlier model may have got the same warning
+    parameters = random_parameters(jax.eval_shape(problem.init))
     try:
-        with contextlib.redirect_stderr(printed), _compiling_fast():
+        with printed_warnings() as warnings, compiling_fast():
             sharded = research.shard(problem.loss, parameters, problem.batch, mesh=mesh)
             placed = sharded.place(parameters)
             is_decided = sharded.check(placed, problem.batch)
@@ -70,8 +68,6 @@ def _compared(model: str, sizes: Sizes, mesh: dict[str, int]) -> dict[str, Tree]
         raise ValueError("rounding could hide a wrong gradient, so the agreement shows nothing")
     # A loss that cannot be divided runs as a whole, which is right but is no pipeline.
     verdict = "no pipeline" if "stage" in mesh and not has_pipeline(step.jaxpr) else "right"
-    lines = _without_folders(printed.getvalue()).splitlines()
-    warnings = [line for line in lines if line.startswith("warning")]
     replaced = sorted({note.text for note in sharded.notes if note.is_replaced})
     return {"verdict": verdict, "warnings": warnings, "replaced": replaced}
 
@@ -82,7 +78,19 @@ def _without_folders(text: str) -> str:
 
 
 @contextlib.contextmanager
-def _compiling_fast() -> Iterator[None]:
+def printed_warnings() -> Iterator[list[str]]:
+    """Yields a list, which gets the warnings when the block ends."""
+    printed = io.StringIO()
+    warnings: list[str] = []
+    warn_once.cache_clear()  # an earlier model may have got the same warning
+    with contextlib.redirect_stderr(printed):
+        yield warnings
+    lines = _without_folders(printed.getvalue()).splitlines()
+    warnings += [line for line in lines if line.startswith("warning")]
+
+
+@contextlib.contextmanager
+def compiling_fast() -> Iterator[None]:
     """Switches off XLA's optimizations for CPUs. Its partitioner works as usual."""
     before = jax.config.read("jax_disable_most_optimizations")
     jax.config.update("jax_disable_most_optimizations", True)
@@ -131,7 +139,7 @@ def fsdp(model: str) -> dict[str, Tree]:
 def cpu(model: str) -> dict[str, Tree]:
     """Times the loss and its gradients for a long sequence on the CPU, in turns with plain JAX."""
     problem = problem_of(model, LONG)
-    arguments = _random_parameters(problem.init), problem.batch
+    arguments = random_parameters(jax.eval_shape(problem.init)), problem.batch
     mesh = Mesh(np.array(jax.devices()[:1]), ("data",))
     sharded = research.shard(problem.loss, *arguments, mesh=mesh)
     steps = {
@@ -160,7 +168,7 @@ def _allocated(step: jax.stages.Compiled) -> int:
     return memory.argument_size_in_bytes + memory.output_size_in_bytes + memory.temp_size_in_bytes
 
 
-def _random_parameters(init: Callable[[], Tree]) -> Tree:
+def random_parameters(shapes: Tree) -> Tree:
     """Returns parameters of which none is zero, since a zero would hide the gradients before it.
 
     NumPy draws them, since compiling a model's initializers takes as long as a measure.
@@ -171,7 +179,7 @@ def _random_parameters(init: Callable[[], Tree]) -> Tree:
         deviation = 0.5 if shape.ndim < 2 else max(shape.shape) ** -0.5
         return np.asarray(random.normal(0, deviation, shape.shape), shape.dtype)
 
-    return jax.tree.map(draw, jax.eval_shape(init))
+    return jax.tree.map(draw, shapes)
 
 
 MEASURES = {

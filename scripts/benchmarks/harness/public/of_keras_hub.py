@@ -72,12 +72,10 @@ def problem(name: str, sizes: Sizes) -> Problem:
 
     keras.utils.clear_session(free_memory=False)  # the names of layers count from 0 again
     keras.utils.set_random_seed(0)
-    with _without_allocation():
+    with without_allocation():
         backbone = kind.backbone_cls(**_arguments(name, sizes, length))
         task = kind(backbone=backbone, preprocessor=None, compile=False, **options)
-    paths = [variable.path for variable in task.trainable_variables]
-    if len(set(paths)) < len(paths):  # some layers leave their own name out of the paths
-        paths = [f"{path}#{paths[:index].count(path)}" for index, path in enumerate(paths)]
+    paths = paths_of(task)
     batch = _batch(task, sizes, length)
     cross_entropy = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
 
@@ -90,7 +88,7 @@ def problem(name: str, sizes: Sizes) -> Problem:
     def loss(parameters: Tree, batch: Tree) -> jax.Array:
         inputs = batch["images"] if "images" in batch else {key: batch[key] for key in task.input}
         weights = [parameters[path] for path in paths]
-        with _without_allocation():  # or the call would initialize all variables with tracers
+        with without_allocation():  # or the call would initialize all variables with tracers
             logits, _, further = task.stateless_call(weights, constants, inputs, return_losses=True)
         return cross_entropy(batch["labels"], logits, batch.get("weights")) + sum(further)
 
@@ -98,7 +96,15 @@ def problem(name: str, sizes: Sizes) -> Problem:
     return Problem(loss, init, batch, length, attentions, predictions)
 
 
-def _without_allocation() -> keras.StatelessScope:
+def paths_of(model: keras.Model) -> list[str]:
+    """Returns a different path for each trainable variable."""
+    paths = [variable.path for variable in model.trainable_variables]
+    if len(set(paths)) < len(paths):  # some layers leave their own name out of the paths
+        paths = [f"{path}#{paths[:index].count(path)}" for index, path in enumerate(paths)]
+    return paths
+
+
+def without_allocation() -> keras.StatelessScope:
     """Returns a scope whose variables store nothing. Reading one calls its initializer."""
     return keras.StatelessScope(initialize_variables=False)
 

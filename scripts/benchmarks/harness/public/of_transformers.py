@@ -167,6 +167,13 @@ def _classifier(name: str, sizes: Sizes) -> Problem:
     return Problem(loss, _initializer(model), batch, sizes.patches**2, sizes.layers)
 
 
+def contrastive_loss(logits: jax.Array) -> jax.Array:
+    """Returns the loss of CLIP for `logits` [texts, images]."""
+    by_text = jnp.diag(jax.nn.log_softmax(logits, axis=1))
+    by_image = jnp.diag(jax.nn.log_softmax(logits, axis=0))
+    return -(by_text + by_image).mean() / 2
+
+
 def _clip(sizes: Sizes) -> Problem:
     length = sizes.patches**2
     config = transformers.CLIPConfig(
@@ -184,10 +191,7 @@ def _clip(sizes: Sizes) -> Problem:
     }
 
     def loss(parameters: Tree, batch: Tree) -> jax.Array:
-        logits = model(**batch, params=parameters).logits_per_text
-        by_text = jnp.diag(jax.nn.log_softmax(logits, axis=1))
-        by_image = jnp.diag(jax.nn.log_softmax(logits, axis=0))
-        return -(by_text + by_image).mean() / 2
+        return contrastive_loss(model(**batch, params=parameters).logits_per_text)
 
     return Problem(loss, _initializer(model), batch, length, 2 * sizes.layers)
 
