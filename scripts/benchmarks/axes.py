@@ -3,7 +3,8 @@
     python scripts/benchmarks/axes.py [--cases mlp-stage] [--schedules 1f1b] [--rounds 5] [--quick]
 
 The models have 8 blocks of width 256: residual MLPs on 1,024 vectors, or a GPT on 8 sequences of
-128 tokens. Pipelines have 4 microbatches. Our side is the whole command, and PyTorch's a bare loop.
+128 tokens. The U-Net has 16 convolutions, and 16 images of 32² pixels. PyTorch's is cut by hand.
+Pipelines have 4 microbatches. Our side is the whole command, and PyTorch's a bare loop.
 Each process has one CPU. All sides start from the same weights and batch, and their losses must
 agree to 1e-3 at steps 1 and 3. Then they train in turns. A speed is the time of PyTorch's fastest
 method, divided by the time of a side in the same round. Each case has its own result file, which
@@ -30,7 +31,8 @@ THEIRS = {
     "data": ["DDP"],
     "tensor": ["DTensor"],
 }
-CASES = ["mlp-stage", "gpt-stage", "mlp-data", "mlp-tensor"]
+FOR_UNET = ["1F1B", "Interleaved1F1B"]
+CASES = ["mlp-stage", "gpt-stage", "unet-stage", "mlp-data", "mlp-tensor"]
 
 
 def call(ranks: list[workers.Worker], function: str, **arguments: Any) -> list[Any]:
@@ -51,10 +53,11 @@ def compare(model: str, ours: dict[str, str], theirs: list[str], rounds: int) ->
     paths = os.pathsep.join(map(str, (BENCHMARKS, REPOSITORY)))
     os.environ.update(BENCHMARK_MODEL=model, PYTHONPATH=paths, GLOO_SOCKET_IFNAME="lo")
     cpus, turns, losses = workers.choose_cpus(2), {}, {}
+    config = "unet_config.py" if model == "unet" else "axes_config.py"
     with tempfile.TemporaryDirectory() as folder, ExitStack() as running:
         for name, text in ours.items():
             options = f"{text} --run.log-every {STEPS}".split()
-            command = Command(Path(folder, name), 2, options, cpus, config="axes_config.py")
+            command = Command(Path(folder, name), 2, options, cpus, config=config)
             running.callback(command.close)
             turns[name], losses[name] = partial(command.run, 1), command.losses
         ranks = []
@@ -90,6 +93,7 @@ def main() -> None:
     if options.quick:
         options.cases, options.schedules = options.cases[:1], options.schedules[:1]
         options.rounds = 1
+        os.environ["BENCHMARK_QUICK"] = "1"
     if options.output and len(options.cases) > 1:
         parser.error("--output holds one case: choose it with --cases")
     before = results.provenance(threads=2)
@@ -98,7 +102,7 @@ def main() -> None:
         ours, theirs = {axis: f"--mesh.{axis} 2"}, THEIRS[axis]
         if axis == "stage":
             ours = {name: f"{STAGES} {name}" for name in options.schedules}
-            theirs = options.peers or theirs
+            theirs = options.peers or (FOR_UNET if model == "unet" else theirs)
         sides = compare(model, ours, theirs, options.rounds)
         speed = "{median:.2f} ({quarter:.2f} to {three_quarters:.2f})"
         rows = [

@@ -12,6 +12,7 @@ from torch.distributed import pipelining
 from torch.distributed.tensor import parallel
 from torch.nn import functional
 
+from harness import unet_torch
 from harness.axes_arrays import CLASSES, HEADS, LAYERS, MICROBATCHES, WIDTH, batch, matrix
 from harness.workers import serve, timed
 
@@ -51,6 +52,8 @@ def loss_of(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
 
 def training(kind: str, method: str, rank: int) -> Callable[[], float]:
     """Returns a step, which returns this process's part of the loss."""
+    if kind == "unet":
+        return unet_torch.training(method, rank)
     x, y = map(torch.tensor, batch(kind))
     blocks = [Block(layer, kind == "gpt") for layer in range(LAYERS)]
     model = nn.Sequential(*blocks)

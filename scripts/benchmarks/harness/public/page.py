@@ -1,7 +1,7 @@
 """Writes the page of the public models from their results."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from string import Template
 
@@ -36,12 +36,12 @@ def page_of(stored: dict[str, Tree]) -> str:
         sections.append(f"### {title}\n\n{_rows(results, models, ['right', 'kernels', 'cost'])}")
     on_cpu = [model for model in MODELS if "cpu" in results.get(model, {})]
     return Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
-        totals=_table(totals(results)),
+        totals=markdown_table(totals(results)),
         models="\n\n".join(sections),
         cpu=_rows(results, on_cpu, ["cpu"]) if on_cpu else "This was not measured.",
         third=_rows(results, HELD_OUT, OF_A_THIRD),
-        failures=_failures(results),
-        commits=_commits(results),
+        failures=failures(results),
+        commits=commits(results),
         processor=stored["provenance"]["cpu"],
         jax=stored["provenance"]["versions"]["jax"],
     )
@@ -126,10 +126,11 @@ def _rows(results: Results, models: list[str], measures: list[str]) -> str:
         for measure in measures:
             row += _cells(measure, results.get(model, {}).get(measure))
         rows.append(row)
-    return _table(rows)
+    return markdown_table(rows)
 
 
-def _failures(results: Results) -> str:
+def failures(results: Results) -> str:
+    """Returns a list of the errors and refusals."""
     lines = [
         f"- `{model}`, {measure}: `` {' '.join(cause.split())} ``"
         for model, measures in results.items()
@@ -139,18 +140,19 @@ def _failures(results: Results) -> str:
     return "\n".join(lines) or "No measured model has failed."
 
 
-def _commits(results: Results) -> str:
+def commits(results: Results, measures: Iterable[str] = COLUMNS) -> str:
     """Returns a table of the commits at which each measure ran. A + marks uncommitted changes."""
     rows = [["measure", "commits"]]
-    for measure in COLUMNS:
+    for measure in measures:
         commits = {
             each[measure]["commit"] or "unknown" for each in results.values() if measure in each
         }
         short = [commit[:8] + ("+" if commit.endswith("+") else "") for commit in sorted(commits)]
         rows.append([f"`{measure}`", ", ".join(short) or NOT_MEASURED])
-    return _table(rows)
+    return markdown_table(rows)
 
 
-def _table(rows: list[list[str]]) -> str:
+def markdown_table(rows: list[list[str]]) -> str:
+    """Returns a table whose first row is its header."""
     lines = [f"| {' | '.join(row)} |" for row in rows]
     return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
