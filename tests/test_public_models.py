@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+import research
 from research.errors import UserError
 from tests.absent_gpus import on_absent_gpu
 
@@ -119,3 +120,51 @@ def test_kernels_are_read_from_the_program(imported, attention, head):
     assert kernels.stores_scores == (attention not in ("cudnn", "in a loop"))
     assert kernels.in_cudnn == (attention == "cudnn")
     assert kernels.stores_logits == (head != "in a loop")
+
+
+def test_a_right_model_counts_only_if_the_axes_divide_its_work(imported):
+    facts = [
+        {"busiest": 0.63},
+        {"busiest": 0.95},
+        {"blocks": "decoder.layers"},
+        {"busiest": 0.63, "warnings": ["warning: `tensor` splits only 3% of the weights"]},
+    ]
+    pairs = zip(imported("harness.public.models").DEVELOPMENT, facts, strict=False)
+    results = {model: {"right": {"verdict": "right"} | fact} for model, fact in pairs}
+    assert imported("harness.public.page").totals(results)[1][1].startswith("1 of 4")
+
+
+def test_the_page_of_the_architectures_is_that_of_their_results(imported):
+    stored = json.loads((BENCHMARKS / "results" / "architectures.json").read_text(encoding="utf-8"))
+    page = imported("harness.architectures.page").page_of(stored)
+    assert page == (ROOT / "docs" / "public_architectures.md").read_text(encoding="utf-8")
+
+
+def chain(weights, x):
+    for w in weights:
+        x = jnp.sin(x @ w)
+    return x.sum()
+
+
+@pytest.mark.parametrize(
+    ("options", "matmuls"),
+    [
+        ({"skip_idle": False}, [5 * 3, 5 * 3]),  # an idle tick beside 4 microbatches
+        ({"blocks": "*"}, [4 * 2, 4 * 3]),  # the batch gets no gradient
+    ],
+    ids=["lockstep", "pieces"],
+)
+def test_the_counter_follows_each_stage(imported, options, matmuls):
+    arguments = [jnp.eye(8)] * 2, jnp.ones((4, 8))
+    mesh = jax.sharding.Mesh(jax.devices()[:2], ("stage",))
+    sharded = research.shard(chain, *arguments, mesh=mesh, microbatches=4, **options)
+    step = jax.make_jaxpr(sharded.value_and_grad)(*arguments)
+    flops = imported("harness.public.counting").flops_by_stage(step, 2)
+    assert flops == [2 * 8 * 8 * count for count in matmuls]
+
+
+def test_the_counter_finds_the_saved_activations(imported):
+    x = jnp.ones((4, 8))
+    step = jax.make_jaxpr(jax.jit(jax.value_and_grad(chain)))([jnp.eye(8)] * 3, x)
+    # Two layers have saved a sine and a cosine, and the last product is live.
+    assert imported("harness.public.counting").saved_bytes(step, 1) == 5 * x.nbytes

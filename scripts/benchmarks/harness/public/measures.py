@@ -6,19 +6,23 @@ import re
 import statistics
 import time
 from collections.abc import Iterator
+from functools import partial
 
 import jax
 import numpy as np
 import optax
+from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 
 import research
+from harness.public.counting import flops_by_stage
 from harness.public.problem import LONG, REALISTIC, TINY, WITH_KERNELS, Sizes, problem_of, shapes_of
 from harness.public.programs import has_pipeline, kernels_of
 from research import Tree
 from research.cost.topology import compiling_for
 from research.errors import RunError, UserError
 from research.hosts.group.log import warn_once
+from research.parallel.library.sharded import Sharded
 
 THREE_AXES = {"fsdp": 2, "tensor": 2, "stage": 2}
 FSDP_DEVICES = 64
@@ -56,8 +60,7 @@ def _compared(model: str, sizes: Sizes, mesh: dict[str, int]) -> dict[str, Tree]
             sharded = research.shard(problem.loss, parameters, problem.batch, mesh=mesh)
             placed = sharded.place(parameters)
             is_decided = sharded.check(placed, problem.batch)
-            _, gradients = jax.device_get(sharded.value_and_grad(placed, problem.batch))
-            step = jax.make_jaxpr(sharded.value_and_grad)(placed, problem.batch)
+            gradients, step = _gradients_and_program(sharded, placed, problem.batch)
     except UserError as error:
         return {"verdict": "refused", "message": str(error)}
     except RunError as error:
@@ -69,7 +72,24 @@ def _compared(model: str, sizes: Sizes, mesh: dict[str, int]) -> dict[str, Tree]
     # A loss that cannot be divided runs as a whole, which is right but is no pipeline.
     verdict = "no pipeline" if "stage" in mesh and not has_pipeline(step.jaxpr) else "right"
     replaced = sorted({note.text for note in sharded.notes if note.is_replaced})
-    return {"verdict": verdict, "warnings": warnings, "replaced": replaced}
+    result = {"verdict": verdict, "warnings": warnings, "replaced": replaced}
+    if "stage" in mesh:
+        plain = jax.make_jaxpr(jax.value_and_grad(problem.loss))(parameters, problem.batch)
+        result["busiest"] = max(flops_by_stage(step, mesh["stage"])) / max(flops_by_stage(plain, 1))
+    return result
+
+
+def _gradients_and_program(sharded: Sharded, *arguments: Tree) -> tuple[Tree, ClosedJaxpr]:
+    """Runs a step. Only a trace inside of `sharded.jit` shows which passes the stages skip."""
+    programs = []
+
+    def step(*arguments: Tree) -> Tree:
+        inner = jax.jit(partial(sharded.value_and_grad))  # a new function, for a new trace
+        programs.append(inner.trace(*arguments).jaxpr)
+        return inner(*arguments)
+
+    _, gradients = jax.device_get(sharded.jit(step)(*arguments))
+    return gradients, programs[-1]
 
 
 def _without_folders(text: str) -> str:

@@ -21,6 +21,8 @@ COLUMNS = {
 OF_A_THIRD = ["fsdp", "right-with-kernels"]
 """The measures that only the held-out models get."""
 NOT_MEASURED = "not measured"
+BALANCED = 4 / 3 * 5 / 8
+"""The busier stage's largest share of the FLOPs. Equal blocks have 5 / 8, with 4 microbatches."""
 
 Results = dict[str, dict[str, Tree]]
 """For each model, the result of each measure."""
@@ -50,7 +52,7 @@ def page_of(stored: dict[str, Tree]) -> str:
 def totals(results: Results) -> list[list[str]]:
     """Returns a table with a header: how many of the measured models meet each aim."""
     aims: list[tuple[str, str, Callable[[Tree], bool]]] = [
-        ("right on three axes", "right", lambda result: result["verdict"] == "right"),
+        ("right on three axes", "right", _is_right_and_divided),
         ("attention stores no scores", "kernels", lambda result: not result["stores_scores"]),
         ("all attention runs in cuDNN", "kernels", _is_in_cudnn),
         ("a large head runs in chunks", "kernels", lambda result: not result["stores_logits"]),
@@ -80,6 +82,19 @@ def cells_as_text(measure: str, result: Tree) -> str:
     return f"{text} ({cause})" if cause else text
 
 
+def _is_right_and_divided(result: Tree) -> bool:
+    return result["verdict"] == "right" and not _undivided(result)
+
+
+def _undivided(result: Tree) -> str:
+    """Returns the reason why an axis does not divide the work, or an empty text."""
+    if result.get("blocks"):
+        return "only one list is on stages"
+    if any("splits only" in warning for warning in result.get("warnings", [])):
+        return "an axis splits few weights"
+    return "the stages repeat work" if result.get("busiest", 0) > BALANCED else ""
+
+
 def _is_in_cudnn(result: Tree) -> bool:
     return result["in_cudnn"] >= result["attentions"]
 
@@ -94,7 +109,9 @@ def _cells(measure: str, result: Tree | None) -> list[str]:
     if "error" in result:
         return ["fails"] * len(COLUMNS[measure])
     if measure == "right":
-        return [result["verdict"] + (" with `blocks=`" if result.get("blocks") else "")]
+        reason = _undivided(result)
+        cell = f"{result['verdict']}, but {reason}" if reason else result["verdict"]
+        return [f"{cell} ({result['busiest']:.2f})" if "busiest" in result else cell]
     if measure == "right-with-kernels":
         patterns = {re.split(" runs | computes ", note)[0] for note in result.get("replaced", ())}
         return [result["verdict"], "; ".join(sorted(patterns)) or "nothing"]
