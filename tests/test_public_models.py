@@ -164,7 +164,9 @@ def test_the_counter_follows_each_stage(imported, options, matmuls):
 
 
 def test_the_counter_finds_the_saved_activations(imported):
+    weights = [jnp.eye(8)] * 3
     x = jnp.ones((4, 8))
-    step = jax.make_jaxpr(jax.jit(jax.value_and_grad(chain)))([jnp.eye(8)] * 3, x)
+    mesh = jax.sharding.Mesh(jax.devices()[:1], ("data",))
+    step = jax.make_jaxpr(research.shard(chain, weights, x, mesh=mesh).value_and_grad)(weights, x)
     # Two layers have saved a sine and a cosine, and the last product is live.
     assert imported("harness.public.counting").saved_bytes(step, 1) == 5 * x.nbytes

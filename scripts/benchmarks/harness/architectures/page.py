@@ -1,5 +1,6 @@
 """Writes the page of the architectures from their results."""
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 from string import Template
@@ -66,7 +67,7 @@ def _models(results: Results) -> list[list[str]]:
     columns = {
         "microbatch": (["plain"], lambda plain: str(plain["rows"])),
         "FLOPs": (["plain", "stages"], _flops),
-        "weights": (["plain", "stages"], _weights),
+        "weights, stored and in use": (["plain", "stages"], _weights),
         "saved GB, plain → remat": (["plain", "remat"], _saved),
         "gradients": (["right"], "{0[verdict]} ({0[difference]:.0e})".format),
     }
@@ -83,7 +84,11 @@ def _flops(plain: Tree, stages: Tree) -> str:
 
 
 def _weights(plain: Tree, stages: Tree) -> str:
-    return f"{stages['weights'] / plain['weights']:.2f}" if stages["weights"] else "no pipeline"
+    if not stages["weights"]:
+        return "no pipeline"
+    stored = stages["weights"] / plain["weights"]
+    fullest = re.search(r"the fullest uses (\d+)%", " ".join(stages["summary"]))
+    return f"{stored:.2f}, {int(fullest[1]) / 100:.2f}" if fullest else f"{stored:.2f} (one list)"
 
 
 def _saved(plain: Tree, remat: Tree) -> str:

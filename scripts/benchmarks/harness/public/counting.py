@@ -42,7 +42,7 @@ def flops_by_stage(step: ClosedJaxpr, stages: int) -> list[float]:
 
 
 def weights_of_a_stage(step: ClosedJaxpr) -> int | None:
-    """Returns the number of gradients that a stage holds, with padding (None: no pipeline)."""
+    """Returns the number of weights whose gradients a stage returns (None: no pipeline)."""
     sizes = [
         sum(output.aval.size for output in equation.params["jaxpr"].outvars)
         for equation in equations_of(step)
@@ -64,9 +64,15 @@ def _saved_bytes(jaxpr: Jaxpr, loss: Sequence[Var], batch: set[Var]) -> int:
     forward = needed_for(jaxpr.eqns, loss)
     last = next(each for each in reversed(forward) if _flops_of(each) != 0)
     end = 1 + [*map(id, jaxpr.eqns)].index(id(last))
+    batch = set(batch)
     of_batch = set(batch)
     for equation in jaxpr.eqns[:end]:
-        if not of_batch.isdisjoint(_read_by([equation])):
+        call = equation.params.get("call_jaxpr")
+        if call and [*call.jaxpr.outvars] == [*call.jaxpr.invars]:  # weights pass it with the batch
+            same = dict(zip(equation.outvars, equation.invars, strict=True))
+            for known in batch, of_batch:
+                known |= {new for new, old in same.items() if isinstance(old, Var) and old in known}
+        elif not of_batch.isdisjoint(_read_by([equation])):
             of_batch.update(equation.outvars)
     if any(_flops_of(each) != 0 for each in jaxpr.eqns[end:]):
         saved = (of_batch - batch) & _read_by(jaxpr.eqns[end:])
