@@ -49,6 +49,8 @@ UNBALANCED_PIECES = 1.6
 """Factor over equal pieces from which it gets one. Lockstep costs equal blocks about 1.2."""
 PIECES_PAY = 0.85
 """Share of a list's work on the busiest stage below which pieces replace an unbalanced list."""
+MANY_WEIGHTS = 2**26
+"""Number of replicated weights from which their memory counts: 1 GB with gradients and Adam."""
 WORTH_A_SCAN = 0.25
 """Share of the FLOPs from which remat runs a list in a scan."""
 NEGLIGIBLE = 0.05
@@ -169,9 +171,28 @@ class Work:
         if not self.fit_on_stages(layers, staging):
             return False
         busiest = self.of_stages(layers, staging).max()
-        if busiest <= self._limit(layers, staging.schedule) or not staging.may_differ:
+        if not staging.may_differ:
+            return True
+        if self._pieces_hold_less(layers, staging.schedule):
+            return False
+        if busiest <= self._limit(layers, staging.schedule):
             return True
         return self._busiest_with_pieces(staging.schedule) > PIECES_PAY * busiest
+
+    def _pieces_hold_less(self, layers: Repeated, schedule: Schedule) -> bool:
+        """Returns whether balanced pieces leave a stage clearly fewer weights. With PaliGemma's
+        vision tower as the `layers`, all stages would share its language model, and store it."""
+        others = {*range(self._num_trained)} - layers.leaves
+        replicated = sum(self.shapes[number].size for number in others)
+        # Either way, a stage stores an equal share. With pieces, it also gets those that it runs.
+        equal = 1 / schedule.stages
+        with_list = equal + (1 - equal) * replicated / sum(array.size for array in self.shapes)
+        room = PIECES_PAY * with_list - equal
+        if replicated < MANY_WEIGHTS or room < equal:
+            return False
+        held = np.bincount(schedule.owners, [piece.weights for piece in self.pieces(schedule)])
+        is_balanced = self._busiest_with_pieces(schedule) <= self._limit(layers, schedule)
+        return is_balanced and held.max() < room
 
     def fit_on_stages(self, layers: Repeated, staging: Staging) -> bool:
         """Returns whether a pipeline can run these `layers` at all."""

@@ -140,6 +140,22 @@ def test_stages_divide_the_flops_and_the_stored_weights():
     assert all(w.addressable_data(0).size == w.size // 4 for w in sharded.place(weights))
 
 
+def test_no_stage_stores_a_whole_large_second_list():
+    def loss(weights, x):
+        return energy([*weights["tower"], weights["adapter"], *weights["decoder"]], x)
+
+    shaped = partial(jax.ShapeDtypeStruct, dtype="f4")
+    weights = {
+        "tower": [shaped((2048, 2048))] * 8,
+        "adapter": shaped((2048, 4096)),
+        "decoder": [shaped((4096, 4096))] * 8,
+    }
+    # In lockstep, the stages would compute least with the tower as their list.
+    options = {"mesh": {"stage": 4, "data": 2}, "microbatches": 16, "skip_idle": False}
+    sharded = research.shard(loss, weights, shaped((128, 2048)), **options)
+    assert not any(s.is_fully_replicated for s in sharded.shardings(weights)["decoder"])
+
+
 def test_a_program_that_cannot_be_balanced_is_told_its_share(capsys):
     research.shard(energy, [normal(8, 8)], normal(8, 8), mesh={"stage": 2})
     warning = capsys.readouterr().err
