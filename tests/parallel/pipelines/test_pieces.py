@@ -140,7 +140,7 @@ def test_stages_divide_the_flops_and_the_stored_weights():
     assert all(w.addressable_data(0).size == w.size // 4 for w in sharded.place(weights))
 
 
-def test_no_stage_stores_a_whole_large_second_list():
+def test_no_stage_stores_a_whole_large_second_list(monkeypatch):
     def loss(weights, x):
         return energy([*weights["tower"], weights["adapter"], *weights["decoder"]], x)
 
@@ -150,8 +150,10 @@ def test_no_stage_stores_a_whole_large_second_list():
         "adapter": shaped((2048, 4096)),
         "decoder": [shaped((4096, 4096))] * 8,
     }
-    # In lockstep, the stages would compute least with the tower as their list.
-    options = {"mesh": {"stage": 4, "data": 2}, "microbatches": 16, "skip_idle": False}
+    # GPUs run in lockstep, where the stages would compute least with the tower as their list.
+    on = research.PipelineConfig.on
+    monkeypatch.setattr(research.PipelineConfig, "on", lambda config, _: on(config, "gpu"))
+    options = {"mesh": {"stage": 4, "data": 2}, "microbatches": 16}
     sharded = research.shard(loss, weights, shaped((128, 2048)), **options)
     assert not any(s.is_fully_replicated for s in sharded.shardings(weights)["decoder"])
 
