@@ -43,9 +43,13 @@ def test_a_budget_that_cannot_be_met_names_one_that_can():
     within(float(re.search(r"at least (\S+) GB", str(error.value))[1]))
 
 
+def deep_network(rngs):
+    return Network((512,) * 12, nnx.List, rngs)
+
+
 @pytest.mark.exhaustive
 def test_a_run_stores_the_remat_of_its_budget():
-    model = Built(lambda rngs: Network((512,) * 12, nnx.List, rngs))
+    model = Built(deep_network)
     experiment = experiment_of(model, mesh=research.MeshConfig(data=1), optimizer=research.SGD())
     budget = 0.6 * research.inspect(experiment).memory.total / 1e9
     chosen = research.prepare(experiment.replace({"compute.memory_gb": budget})).experiment
@@ -55,7 +59,7 @@ def test_a_run_stores_the_remat_of_its_budget():
 
 @pytest.mark.exhaustive
 def test_a_repeated_script_chooses_its_remat_again(tmp_path):
-    model = Built(lambda rngs: Network((512,) * 12, nnx.List, rngs))
+    model = Built(deep_network)
     experiment = experiment_of(model, mesh=research.MeshConfig(data=1), optimizer=research.SGD())
     whole = research.inspect(experiment).memory.total / 1e9
     for steps, share in (1, 2.0), (2, 0.6):
