@@ -22,6 +22,8 @@ MODULES = (
     *("aggregation", "privacy", "secure_aggregation", "plots", "checks", "comparison", "errors"),
 )
 MANUAL = "README.md", "CONTRIBUTING.md", "docs/**/*.md", "notebooks/*.ipynb", "configs/**/*.py"
+RECIPES = "add_algorithm", "add_rewrite", "add_paper"
+ABOUT_INTERNALS = "CONTRIBUTING", "structure", "upgrading", *RECIPES
 
 
 def public_paths():
@@ -63,9 +65,8 @@ def test_the_manual_uses_only_public_names():
         text = file.read_text()
         if file.suffix == ".ipynb":
             text = "\n".join("".join(cell["source"]) for cell in json.loads(text)["cells"])
-        describes_internals = file.name in ("CONTRIBUTING.md", "structure.md", "upgrading.md")
-        paths = internal_paths(text, with_prose=not describes_internals)
-        if file.name == "CONTRIBUTING.md":  # its guide shows a new file of the package itself
+        paths = internal_paths(text, with_prose=file.stem not in ABOUT_INTERNALS)
+        if file.name == "add_rewrite.md":  # it shows a new file of the package itself
             tools = "research.parallel.rewrites", "research.parallel.jaxprs.rewriting"
             paths = {path for path in paths if not path.startswith(tools)}
         if file.name == "compiler.md":  # it calls single passes, and says that they are internal
@@ -132,7 +133,7 @@ SLOW_EXAMPLES = {
 def functions_of_the_guides() -> dict[str, object]:
     """Returns the public functions that the README or a guide calls, imports or names in full."""
     pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
-    text = "\n".join(page.read_text() for page in pages if page.name != "upgrading.md")
+    text = "\n".join(page.read_text() for page in pages if page.stem not in ("upgrading", *RECIPES))
     called = set(re.findall(r"(?<![\w.])(\w+)\(", text))
     named = set(re.findall(r"\bresearch\.[\w.]*\w", text))
     functions = {}

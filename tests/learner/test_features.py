@@ -195,7 +195,7 @@ def test_a_family_has_a_feature_or_refuses_it(family, feature):
 def test_the_documentation_has_this_table():
     rows = [f"| {family} | {feature} | {entry} |" for (family, feature), entry in REFUSED.items()]
     table = "\n".join(["| family | feature | available |", "|---|---|---|", *rows])
-    page = (Path(__file__).parents[2] / "docs/optimizers.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/combinations.md").read_text()
     assert table in page.strip().split("\n\n"), table
 
 

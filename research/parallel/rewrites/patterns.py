@@ -2,7 +2,7 @@
 
 A rewrite of a pattern is one function, `find(graph, equation)`, which gets every equation of every
 program. It returns None, or a `Replacement`. That calls `graph.replace`, or raises `NearMiss`. The
-user gets a note in both cases. CONTRIBUTING.md has an example.
+user gets a note in both cases. docs/add_rewrite.md has an example.
 """
 
 from collections import ChainMap, defaultdict

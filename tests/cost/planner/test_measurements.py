@@ -131,7 +131,7 @@ def test_the_constants_are_fitted_to_their_rows(
 
 
 def test_the_documentation_states_these_errors() -> None:
-    text = (Path(__file__).parents[3] / "docs" / "plan.md").read_text()
+    text = (Path(__file__).parents[3] / "docs" / "estimates.md").read_text()
     for group in ("fitted", "tpus", "compared", "unfused", "untuned"):
         errors = [error(row) for row in rows(group)]
         typical, largest = median(abs(x) for x in errors), max(errors, key=abs)
@@ -149,4 +149,4 @@ def test_the_documentation_states_the_error_of_the_program_megatron_on_the_runs_
         errors.append(plan.tokens_per_second / mesh.devices / measured(row, workload, mesh) - 1)
     typical, largest = median(map(abs, errors)), max(errors, key=abs)
     stated = f"xla` | {len(errors)} | {100 * typical:.0f} % | {100 * largest:+.0f} % |"
-    assert stated in (Path(__file__).parents[3] / "docs" / "plan.md").read_text()
+    assert stated in (Path(__file__).parents[3] / "docs" / "estimates.md").read_text()

@@ -67,7 +67,7 @@ def test_the_first_choice_fits_and_is_within_10_percent_of_the_best_program(word
 
 @pytest.mark.parametrize(("numbers", "name"), [(SEEN, "programs"), (UNSEEN, "held-out programs")])
 def test_the_documentation_states_the_largest_errors(numbers, name):
-    text = (compile_plans.ROOT / "docs" / "plan.md").read_text()
+    text = (compile_plans.ROOT / "docs" / "estimates.md").read_text()
     errors = [errors_of(number) for number in numbers]
     largest = (max((each[fact] for each in errors), key=abs) for fact in LIMITS)
     stated = re.search(rf"^\| (\d+) {name} \| (.*) \|$", text, re.M)
