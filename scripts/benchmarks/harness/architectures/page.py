@@ -6,7 +6,7 @@ from pathlib import Path
 from string import Template
 
 from harness.architectures.models import BY_HAND, DEVELOPMENT, HELD_OUT, MODELS
-from harness.public.page import NOT_MEASURED, Results, commits, failures, markdown_table
+from harness.public.page import NOT_MEASURED, Results, failures, markdown_table
 from research import Tree
 
 TEMPLATE = Path(__file__).with_name("page.txt")
@@ -22,7 +22,6 @@ def page_of(stored: dict[str, Tree]) -> str:
         models=markdown_table(_models(results)),
         by_hand=markdown_table(_by_hand(results)),
         failures=failures(results),
-        commits=commits(results, ["stages", "remat", "right", "compiled", "by_hand"]),
         jax=stored["provenance"]["versions"]["jax"],
     )
 

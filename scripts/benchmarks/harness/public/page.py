@@ -1,7 +1,7 @@
 """Writes the page of the public models from their results."""
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from string import Template
 
@@ -43,7 +43,6 @@ def page_of(stored: dict[str, Tree]) -> str:
         cpu=_rows(results, on_cpu, ["cpu"]) if on_cpu else "This was not measured.",
         third=_rows(results, HELD_OUT, OF_A_THIRD),
         failures=failures(results),
-        commits=commits(results),
         processor=stored["provenance"]["cpu"],
         jax=stored["provenance"]["versions"]["jax"],
     )
@@ -155,18 +154,6 @@ def failures(results: Results) -> str:
         if (cause := _cause(result))
     ]
     return "\n".join(lines) or "No measured model has failed."
-
-
-def commits(results: Results, measures: Iterable[str] = COLUMNS) -> str:
-    """Returns a table of the commits at which each measure ran. A + marks uncommitted changes."""
-    rows = [["measure", "commits"]]
-    for measure in measures:
-        commits = {
-            each[measure]["commit"] or "unknown" for each in results.values() if measure in each
-        }
-        short = [commit[:8] + ("+" if commit.endswith("+") else "") for commit in sorted(commits)]
-        rows.append([f"`{measure}`", ", ".join(short) or NOT_MEASURED])
-    return markdown_table(rows)
 
 
 def markdown_table(rows: list[list[str]]) -> str:
