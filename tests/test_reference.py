@@ -69,7 +69,8 @@ def test_every_public_name_has_an_example() -> None:
     page = (ROOT / "docs" / "python.md").read_text()
     examples = "\n".join(re.findall(r"```(?:python|py)?\n(.*?)```", page, re.DOTALL))
     for name in research.__all__:
-        is_type = name in ("Run", "Tree") or hasattr(getattr(research, name), "__metadata__")
+        is_annotation = hasattr(getattr(research, name), "__metadata__")
+        is_type = name in ("Run", "OwnRun", "Tree") or is_annotation
         assert f"`{name}`" in page if is_type else re.search(rf"\b{name}\(", examples), name
 
 
