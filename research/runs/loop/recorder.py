@@ -11,10 +11,11 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, ParamSpec
+from typing import Any, Generic, NamedTuple, ParamSpec
 
 import jax
 import numpy as np
+from jax.typing import ArrayLike
 
 from research.base.piecewise import Piecewise
 from research.base.run_config import RunConfig
@@ -60,6 +61,23 @@ class Agenda:
     """Other work with the state. It comes last, when all metrics so far are known to be finite."""
 
 
+class _Dispatched(NamedTuple):
+    """A step whose metrics are not read yet."""
+
+    step: int
+    metrics: dict[str, ArrayLike]
+    time: float
+
+    def end(self) -> float | None:
+        """Returns about when the step has ended, or None if it is still running.
+
+        If the host is the slower side, several steps are ready at once. The times at which they
+        are read then say nothing about their speed.
+        """
+        arrays = (value for value in self.metrics.values() if isinstance(value, jax.Array))
+        return self.time if all(array.is_ready() for array in arrays) else None
+
+
 class Recorder:
     """Follows `state` from `step` to `end`, checks the metrics, and calls its hooks on the way."""
 
@@ -86,11 +104,11 @@ class Recorder:
     def _start_recording(self, logger: "MetricsLogger") -> None:
         self._logger, self._start = logger, self.step
         self._counts = self._counts if self.step else dict.fromkeys(COUNTED, 0.0)
-        self._pending: deque[tuple[int, Any]] = deque()
+        self._pending: deque[_Dispatched] = deque()
 
     def record_step(self, metrics: dict[str, Any]) -> bool:
         """Does all that is due after the current step, and returns whether it was the last one."""
-        self._pending.append((self.step, metrics))
+        self._pending.append(_Dispatched(self.step, metrics, time.perf_counter()))
         failures.check()
         self.on_step(agenda := self._agenda())
         uses_state = agenda.evaluates or agenda.saves or agenda.tasks
@@ -118,16 +136,19 @@ class Recorder:
     def _read_pending(self, left: int, evaluates: bool = False) -> Record:
         """Logs all but `left` steps. If it `evaluates`, it returns the newest record instead."""
         while len(self._pending) > left:
-            step, metrics = self._pending.popleft()
-            if evaluates and step == self.step:
-                return self._read(step, metrics, is_evaluated=True)
-            if record := self._read(step, metrics, is_evaluated=False):
+            dispatched = self._pending.popleft()
+            if evaluates and dispatched.step == self.step:
+                return self._read(dispatched, is_evaluated=True)
+            if record := self._read(dispatched, is_evaluated=False):
                 self.on_record(record)
         return {}
 
-    def _read(self, step: int, metrics: Any, is_evaluated: bool) -> Record:
-        """Waits for the metrics of `step`, and checks them. Returns its record, if it is logged."""
-        values = as_floats(metrics)
+    def _read(self, dispatched: _Dispatched, is_evaluated: bool) -> Record:
+        """Waits for the metrics of a step, and checks them. Returns its record, if it is logged."""
+        step = dispatched.step
+        is_logged = is_evaluated or self._is_logged(step)
+        ended = dispatched.end() if is_logged else None
+        values = as_floats(dispatched.metrics)
         if (reason := self._stop_reason(values)) is not None:
             raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
         self.on_metrics(step, values)
@@ -139,12 +160,11 @@ class Recorder:
             self._counts[name] = number
         self.progress.advance(step)
         report_step(step)
-        is_logged = is_evaluated or self._is_logged(step)
         if count() > 1 and (is_logged or self._before(step) == self._start):
             widen_send_buffers()
         if not is_logged:
             return {}
-        return self._logger.measure(step, values | self._step_times(step))
+        return self._logger.measure(step, values | self._step_times(step), ended)
 
     def warn(self, text: str) -> None:
         """Prints a warning above the live bar."""
@@ -201,13 +221,15 @@ class MetricsLogger:
         self._began = self._mark = time.perf_counter()
         self._pauses = 0.0
 
-    def measure(self, step: int, values: dict[str, float]) -> Record:
+    def measure(self, step: int, values: dict[str, float], ended: float | None = None) -> Record:
         """Returns the record of `step`: its metrics, the run's total seconds, and the speed since
-        the last record, without evaluations."""
+        the last record, without evaluations. The step may have `ended` before now."""
         now = time.perf_counter()
-        busy = max(now - self._mark - self._pauses, 1e-9)
+        if ended is None or ended <= self._mark + self._pauses:
+            ended = now
+        busy = max(ended - self._mark - self._pauses, 1e-9)
         rate = (self._per_step.before(step) - self._per_step.before(self._step)) / busy
-        self._step, self._mark, self._pauses = step, now, 0.0
+        self._step, self._mark, self._pauses = step, ended, 0.0
         seconds = self._seconds_before + now - self._began
         return {
             "step": step,
