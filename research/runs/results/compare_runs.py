@@ -114,7 +114,7 @@ class RunGroup:
         """Name of the data set. Losses on different data cannot be compared."""
         settings = self.settings
         names = (settings.get(f"data.{key}") for key in ("name", "source", "path"))
-        name = next(filter(None, names), settings.get("data.sources") or settings.get("data"))
+        name = next(filter(None, names), settings.get("data.sources") or settings.get("data", ""))
         return ", ".join(shown_path(str(n)) for n in name) if type(name) is list else str(name)
 
     def __repr__(self) -> str:

@@ -27,6 +27,7 @@ from research.runs.results.compare_runs import (
     full_name,
     read_groups,
 )
+from research.runs.storage.folder import RunFolder
 from research.runs.storage.table import SEED, Place, Runs, StoredRun
 
 if TYPE_CHECKING:
@@ -165,6 +166,8 @@ def _parents(groups: list[RunGroup], read: Callable[[StoredRun], Any]) -> list[R
 def _variant(group: RunGroup) -> str:
     """Returns the label of a group, or the name of its variant without the values of a sweep."""
     path = group.runs[0]["path"]
+    if RunFolder(path).is_of_own_loop:  # its stored settings do not say what sets it apart
+        return group.name
     words = [re.escape(n.rpartition(".")[-1].replace("_", "-")) for n in (*group.settings, SEED)]
     value = rf"(^|,)([\w-]+\.)*({'|'.join(words)})-[\d.][^,]*"
     name = re.sub(value, "", path.name) if "," in path.name or (path / ".claim").exists() else ""
