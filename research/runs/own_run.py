@@ -34,10 +34,10 @@ from research.parallel.spmd.compilation import keep_fingerprints_equal
 from research.runs.loop.hooks import attach_folder_features
 from research.runs.loop.open_run import OpenRun, life_of_run
 from research.runs.loop.own_position import OwnPosition
-from research.runs.loop.own_tree import NUMBERS, Array, OwnTree
 from research.runs.loop.run_to_end import pass_on_signal
 from research.runs.opening import LoopOpening, opened_for_loop
 from research.runs.storage.checkpoints import OtherState
+from research.runs.storage.own_tree import NUMBERS, Array, OwnTree
 
 State = TypeVar("State")
 

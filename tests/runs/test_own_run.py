@@ -4,6 +4,7 @@ import contextlib
 import signal
 import weakref
 from functools import partial
+from types import SimpleNamespace
 
 import grain
 import jax
@@ -14,9 +15,11 @@ from flax import nnx
 
 import research
 from research.errors import Diverged, Preempted, UserError
+from research.runs.loop import recorder
 from research.runs.loop.own_position import OwnPosition
 from research.runs.storage.checkpoints import StoredArrays
 from research.runs.storage.folder import LAUNCH_FINISHED, complete_steps
+from research.tools.cli.main import main
 
 open_run = partial(research.open_run, tensorboard=False)
 
@@ -210,3 +213,42 @@ def test_a_caught_error_saves_neither_half_a_step_nor_a_diverged_one(tmp_path):
                 run.record(state, loss=number or np.nan)
     assert not saved(tmp_path)
     assert research.run_table(tmp_path)["state"].tolist() == ["diverged"]
+
+
+def test_a_part_of_any_kept_step_is_read_and_the_folder_stays_as_it_is(tmp_path):
+    def files():
+        return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+
+    def create():
+        return {"w": jnp.zeros(2)}, np.zeros(3)
+
+    train(tmp_path, 4, create, partial(jax.tree.map, lambda x: x + 1), keep_every=1)
+    before = files()
+    weights, _ = research.load(tmp_path, step=1).restore((jax.eval_shape(create)[0], None))
+    assert weights["w"].tolist() == [1, 1]
+    assert research.load(tmp_path).restore(create())[1].tolist() == [4, 4, 4]
+    with pytest.raises(UserError, match=r"state\.w is missing in the checkpoint"):
+        research.load(tmp_path).restore(weights)
+    assert research.load(tmp_path, step="best").restore(create())[1].tolist() == [3, 3, 3]
+    assert files() == before
+
+
+def test_steps_that_are_read_together_keep_their_own_speed(tmp_path, monkeypatch):
+    clock = SimpleNamespace(now=0.0, perf_counter=lambda: clock.now)
+    monkeypatch.setattr(recorder, "time", clock)
+
+    def step(state):
+        clock.now += 0.25
+        return state
+
+    train(tmp_path, 6, step=step, log_every=1, checkpoint_every=4)
+    assert research.load(tmp_path).metrics["steps_per_second"].tolist() == [4] * 6
+
+
+def test_tables_and_plots_name_the_runs_by_their_folders(tmp_path, capsys):
+    train(tmp_path / "short", 3)
+    train(tmp_path / "long", 4)
+    _, labels = research.plot_runs(tmp_path, "loss").axes[0].get_legend_handles_labels()
+    assert sorted(labels) == ["long", "short"]
+    assert main(["runs", str(tmp_path)]) == 0
+    assert "None" not in capsys.readouterr().out

@@ -30,6 +30,7 @@ from jax.sharding import Mesh
 
 from research.algorithms import Functions
 from research.algorithms.own_loss import TreeModule, Trees
+from research.base import Tree
 from research.base.plain_text import csv_cell, listed, printable
 from research.data.new_records import Chunk, NewRecords
 from research.data.readers.table import ReadOptions
@@ -57,6 +58,7 @@ from research.runs.results.figures import plot_runs
 from research.runs.storage.checkpoints import Step, fetch_chosen
 from research.runs.storage.folder import RunFolder, read_json
 from research.runs.storage.metrics import Record, read
+from research.runs.storage.own_tree import read_own_state
 
 if TYPE_CHECKING:
     import pandas
@@ -344,6 +346,14 @@ class Run(PosixPath):
         Raises UserError for an ensemble, whose members are in `model.modules`.
         """
         return self.model.module
+
+    def restore(self, like: Tree) -> Tree:
+        """Returns the state that a loop with `open_run` has recorded at the chosen step.
+
+        `like` is such a state, or its shapes, with the shardings that you want. Parts that are
+        None are not read. Raises UserError for another structure, or for a run of `train`.
+        """
+        return read_own_state(self._folder, self._step, like)
 
     def activations(self, inputs: Any, layers: str | Iterable[str] | None = None) -> Arrays:
         """Returns the outputs of layers for encoded `inputs` or a batch, in evaluation mode.

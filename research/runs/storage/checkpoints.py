@@ -291,6 +291,7 @@ class Checkpoints:
         only: int | None = None,
         model: Descriptions = dict,
         needed: Collection[str] | None = None,
+        is_part: bool = False,
     ) -> tuple[int, Tree]:
         """Returns step and state of the newest readable checkpoint, with the shapes and shardings
         of `abstract`.
@@ -298,7 +299,7 @@ class Checkpoints:
         Skips checkpoints that are damaged or of another line, and gives `report` one line about
         each. A run with an address also tries the checkpoints there. With `only`, no other step is
         tried. With the `model`, layers may be stacked otherwise. Arrays that are not `needed` may
-        be None.
+        be None. If `abstract` `is_part` of the state, the checkpoint may have further arrays.
 
         Raises UserError if there is no checkpoint, or if it belongs to another run or model. Raises
         RunError for any other failure, because that checkpoint may be intact.
@@ -322,7 +323,7 @@ class Checkpoints:
                 if not self._is_on_line(step, report, is_chosen=only is not None):
                     self._skipped[step] = Skip.ABANDONED
                     continue
-                state = self._read(step, abstract, report, model, needed)
+                state = self._read(step, abstract, report, model, needed, is_part)
             except (UserError, RunError):
                 raise
             except Exception as error:  # damaged files raise many kinds of errors in Orbax
@@ -383,6 +384,7 @@ class Checkpoints:
         report: Callable[[str], None],
         model: Descriptions,
         needed: Collection[str] | None,
+        is_part: bool,
     ) -> Tree:
         """Returns the state of `step`. Raises UserError if its arrays differ from `abstract`."""
         stored = StoredArrays(self.folder / str(step) / digests.COVERED)
@@ -400,7 +402,9 @@ class Checkpoints:
                 self._check_digests(step, report, dict.fromkeys(shapes) | wanted)
             return stored.read(wanted)
 
-        translation = Translation(Weights(shapes, read, stored.orders), abstract, model)
+        asked = by_path(abstract)
+        offered = {name: shapes[name] for name in shapes if name in asked or not is_part}
+        translation = Translation(Weights(offered, read, stored.orders), abstract, model)
         misfits = [name for name in translation.misfits if name not in translation.regrouped]
         if misfits:
             name = next((name for name in misfits if name.startswith("parameters.")), misfits[0])
@@ -411,7 +415,7 @@ class Checkpoints:
                 f"the checkpoint and {expected} in this config: resume with the config that "
                 "started the run"
             )
-        wanted = {n: x for n, x in by_path(abstract).items() if needed is None or n in needed}
+        wanted = {n: x for n, x in asked.items() if needed is None or n in needed}
         new = {
             name: jnp.zeros(like.shape, like.dtype, device=like.sharding)
             for name, like in wanted.items()

@@ -278,7 +278,8 @@ class RunFolder:
         if self.is_of_own_loop:
             raise UserError(
                 f"{self.place} is the run of your own loop, and does not describe its model and "
-                "data: start its script again to continue it, or to get its state from `restore_or`"
+                "data: start its script again to continue it, or read its state with "
+                "`research.load(RUN).restore(like)`"
             )
 
     def create(self) -> None:

@@ -9,6 +9,7 @@ A restored leaf is of the kind that the user's function has created:
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from typing import NamedTuple
 
@@ -20,8 +21,12 @@ from flax import nnx
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.consistency import first_difference
+from research.hosts.group.log import warn
 from research.hosts.group.processes import count, to_host
 from research.parallel.library.trees import names_of
+from research.runs.storage.checkpoints import Checkpoints, OtherState, Step, fetch_chosen
+from research.runs.storage.folder import RunFolder
+from research.runs.storage.remote_runs import fetch_checkpoint
 from research.runs.storage.translation import is_key
 
 Array = jax.Array | np.ndarray
@@ -108,6 +113,32 @@ class OwnTree:
         if array.shape != like.shape or not np.can_cast(array.dtype, like.dtype):
             return f"has changed from {like.dtype}{[*like.shape]} to {array.dtype}{[*array.shape]}"
         return None
+
+
+def read_own_state(folder: RunFolder, step: Step, like: Tree) -> Tree:
+    """Returns the leaves of `like` from a checkpoint. It takes no lock, and changes no file."""
+    if not folder.is_of_own_loop:
+        raise UserError(f"{folder.place} is a run of `train`: use its `model` or its `module`")
+
+    def as_array(leaf: Tree) -> Tree:
+        is_shape = isinstance(leaf, jax.ShapeDtypeStruct)
+        return jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding) if is_shape else leaf
+
+    tree = OwnTree(jax.tree.map(as_array, like))
+    only = None
+    if step is None:
+        fetch_checkpoint(folder.path)
+    else:
+        only = fetch_chosen(folder, step, "validation_loss")
+    with closing(Checkpoints(folder.checkpoints, identity=folder.known_identity())) as checkpoints:
+        try:
+            _, arrays = checkpoints.restore(tree.abstract, warn, only, is_part=True)
+        except OtherState as error:
+            cause = error.cause.replace("this config", "this state")
+            raise UserError(
+                f"{cause}: give the tree of `record`, with None for the parts that you do not need"
+            ) from None
+    return tree.restored(arrays)
 
 
 def _by_name(state: Tree) -> dict[str, Tree]:
