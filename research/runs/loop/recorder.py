@@ -68,14 +68,9 @@ class _Dispatched(NamedTuple):
     metrics: dict[str, ArrayLike]
     time: float
 
-    def end(self) -> float | None:
-        """Returns about when the step has ended, or None if it is still running.
-
-        If the host is the slower side, several steps are ready at once. The times at which they
-        are read then say nothing about their speed.
-        """
-        arrays = (value for value in self.metrics.values() if isinstance(value, jax.Array))
-        return self.time if all(array.is_ready() for array in arrays) else None
+    def is_ready(self) -> bool:
+        """Returns whether the devices have finished the step."""
+        return all(x.is_ready() for x in self.metrics.values() if isinstance(x, jax.Array))
 
 
 class Recorder:
@@ -105,6 +100,7 @@ class Recorder:
         self._logger, self._start = logger, self.step
         self._counts = self._counts if self.step else dict.fromkeys(COUNTED, 0.0)
         self._pending: deque[_Dispatched] = deque()
+        self._waited_until = -math.inf
 
     def record_step(self, metrics: dict[str, Any]) -> bool:
         """Does all that is due after the current step, and returns whether it was the last one."""
@@ -146,9 +142,10 @@ class Recorder:
     def _read(self, dispatched: _Dispatched, is_evaluated: bool) -> Record:
         """Waits for the metrics of a step, and checks them. Returns its record, if it is logged."""
         step = dispatched.step
-        is_logged = is_evaluated or self._is_logged(step)
-        ended = dispatched.end() if is_logged else None
+        has_to_wait = not dispatched.is_ready()
         values = as_floats(dispatched.metrics)
+        if has_to_wait:
+            self._waited_until = time.perf_counter()
         if (reason := self._stop_reason(values)) is not None:
             raise RunError(f"step {step}: {reason}; {self._what_is_kept()}")
         self.on_metrics(step, values)
@@ -160,10 +157,14 @@ class Recorder:
             self._counts[name] = number
         self.progress.advance(step)
         report_step(step)
+        is_logged = is_evaluated or self._is_logged(step)
         if count() > 1 and (is_logged or self._before(step) == self._start):
             widen_send_buffers()
         if not is_logged:
             return {}
+        # A host that never waits is the slower side, and may find several steps ready at once.
+        # Only the times of their dispatch then tell their speed.
+        ended = dispatched.time if dispatched.time > self._waited_until else None
         return self._logger.measure(step, values | self._step_times(step), ended)
 
     def warn(self, text: str) -> None:
