@@ -192,7 +192,7 @@ class Work:
             return False
         held = np.bincount(schedule.owners, [piece.weights for piece in self.pieces(schedule)])
         is_balanced = self._busiest_with_pieces(schedule) <= self._limit(layers, schedule)
-        return is_balanced and held.max() < room
+        return bool(is_balanced and held.max() < room)
 
     def fit_on_stages(self, layers: Repeated, staging: Staging) -> bool:
         """Returns whether a pipeline can run these `layers` at all."""

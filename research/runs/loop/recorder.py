@@ -70,7 +70,8 @@ class _Dispatched(NamedTuple):
 
     def is_ready(self) -> bool:
         """Returns whether the devices have finished the step."""
-        return all(x.is_ready() for x in self.metrics.values() if isinstance(x, jax.Array))
+        arrays = (value for value in self.metrics.values() if isinstance(value, jax.Array))
+        return all(array.is_ready() for array in arrays)  # type: ignore[attr-defined]
 
 
 class Recorder:
