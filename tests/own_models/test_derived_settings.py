@@ -225,9 +225,9 @@ def test_a_run_chooses_its_list_by_the_busiest_stage_and_warns_of_another():
 def test_a_repeated_call_keeps_the_stored_list_on_a_mesh_that_would_choose_another(tmp_path):
     experiment = experiment_of(TwoListsConfig(), optimizer=research.SGD(microbatches=4))
     options = {"steps": 0, "directory": tmp_path / "run", "if_exists": "resume"}
-    research.train(experiment, mesh={"data": 1, "stage": 4}, **options)  # the encoder is too short
+    research.train(experiment, mesh={"data": 1, "stage": 4}, **options)  # chooses pieces
     run = research.train(experiment, mesh={"data": 1, "stage": 2}, **options)
-    assert research.load(run).experiment.pipeline.blocks == "decoder"
+    assert research.load(run).experiment.pipeline.blocks == "*"
 
 
 @pytest.mark.exhaustive
