@@ -342,7 +342,7 @@ class TreeLoss:
     function: Callable[..., Tree]
     """The user's loss."""
     arguments: tuple[str, ...]
-    """What each of its further arguments gets, such as `rng=key`."""
+    """The role of each further argument of the loss, such as `rng=key`."""
     has_aux: bool
     """Whether it also returns metrics."""
     form: str | None
@@ -405,7 +405,8 @@ def _store_state(module: TreeModule, state: Tree) -> None:
     before = {leaf.name: leaf for leaf in leaves_of(hide_static(module.tree_of("state")))}
     after = {leaf.name: leaf for leaf in leaves_of(hide_static(state))}
     for name in before | after:
-        old, new = ([*jnp.shape(x[name].value)] if name in x else "absent" for x in (before, after))
+        old = list(jnp.shape(before[name].value)) if name in before else "absent"
+        new = list(jnp.shape(after[name].value)) if name in after else "absent"
         if old != new:
             raise UserError(
                 f"`{name or 'the array'}` of the state is {old} before the loss, but {new} after "

@@ -483,7 +483,8 @@ def _created(directory: str) -> Iterator[RunFolder]:
 def _announce(folder: RunFolder, place: str) -> None:
     """Records where a new run is. A supervisor must know that before config.json exists."""
     remember_address(folder.path, place)
-    path, address = str(folder.path.absolute()), address_in(folder.path)
+    path = str(folder.path.absolute())
+    address = address_in(folder.path)
     send_report(folder=path, identity=folder.identity(), address=address)
 
 

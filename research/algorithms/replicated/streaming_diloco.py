@@ -303,7 +303,8 @@ class Fragments:
 
     def _owners(self, tree: Tree) -> dict[str, int | None]:
         """Returns the fragment of each array, or None if its layers are split between fragments."""
-        leaves, count = dict(leaves_by_name(self.shapes or tree)), self.count
+        leaves = dict(leaves_by_name(self.shapes or tree))
+        count = self.count
         if count == 1:
             return dict.fromkeys(leaves, 0)
         described = {name: self.describe(name) for name in leaves}

@@ -56,9 +56,9 @@ class Differentiated(NamedTuple):
 
     result: Tree
     through_parts: Tree
-    """In the form in which `AddUp` returns it."""
+    """The gradient of the parts, in the form in which `AddUp` returns it."""
     direct: Tree
-    """Of the code after the parts, such as weight decay, in the form of the weights."""
+    """The gradient of the code after the parts, such as weight decay, shaped like the weights."""
 
 
 class PlannedLoss:

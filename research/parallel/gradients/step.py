@@ -197,7 +197,7 @@ class SummedFunction:
     closed_over: Tree = ()
     """Further frozen weights that the function reads, such as DPO's reference model."""
     remat: str | None = None
-    """What a function without `layers` saves for its backward pass."""
+    """The remat policy of a function without `layers`."""
 
     def __call__(self, parameters: Tree, buffers: Tree, batch: Batch) -> Tree:
         """Returns the result of the `function` for one microbatch, without pipeline stages."""

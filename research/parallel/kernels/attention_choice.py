@@ -45,9 +45,9 @@ class Obstacle(NamedTuple):
     """A reason against a fused kernel."""
 
     reason: str
-    """It continues the kernel's name."""
+    """The words that follow the kernel's name in a message."""
     remedy: str = ""
-    """It continues "use", for our transformer."""
+    """The words that follow "use" in the advice for our transformer."""
 
 
 class Scores(NamedTuple):

@@ -153,7 +153,7 @@ class _Pieces:
             buffers=dict(zip(buffers, jax.tree.leaves(new_buffers), strict=True)),
         )
         self.packings = [self._packing(weights, context) for weights in self._spread]
-        """Those of the trained and of the frozen weights."""
+        """The packings of the trained and of the frozen weights."""
 
         # Give each value that crosses a cut a slot.
         crossing = [*(program.live_at(piece.equations.start) for piece in self._pieces), []]

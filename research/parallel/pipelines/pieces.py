@@ -52,7 +52,7 @@ class Piece(NamedTuple):
     weights: dict[Var, Portion]
     """The values that it takes from the weights, in the order of their use."""
     work: float
-    """Its multiplications, forward and backward."""
+    """The piece's multiplications, forward and backward."""
 
 
 def num_passes(equation: JaxprEqn, varying: set[Var]) -> int:

@@ -34,7 +34,7 @@ NUM_LIMITS = 32
 
 
 class Remat(NamedTuple):
-    """What a function saves for its backward pass, and where it is called."""
+    """A function's remat policy, and the place where that function is called."""
 
     policy: Policy
     copies: int | None = 1

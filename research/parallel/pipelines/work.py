@@ -76,9 +76,9 @@ class PieceShare(NamedTuple):
     first_weight: str
     """The path of the first weight that it reads."""
     flops: float
-    """Its share of the FLOPs of a step."""
+    """The piece's share of the FLOPs of a step."""
     weights: float
-    """Its share of the bytes of all weights."""
+    """The piece's share of the bytes of all weights."""
     sent_bytes: int
     """The size of the values that it passes on, for the traced batch."""
 

@@ -43,7 +43,7 @@ class _Matmuls(NamedTuple):
 
     all: Counter[_Matmul]
     saved: Counter[_Matmul]
-    """Those outside of a `jax.checkpoint`."""
+    """The matmuls outside of a `jax.checkpoint`."""
     recomputed: Counter[_Matmul]
     """The most that one `jax.checkpoint` has."""
 

@@ -264,7 +264,7 @@ class WithWideGradient(NamedTuple):
 
     array: jax.Array
     wide: jax.Array
-    """It gets the gradient. Nothing reads its values."""
+    """The array that receives the gradient. Nothing reads its values."""
 
 
 def in_one_pass(

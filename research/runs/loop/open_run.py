@@ -64,7 +64,7 @@ class OpenRun(Recorder):
     """A run in its folder, for any state. The last state is always saved."""
 
     unit = "steps"
-    """What the speed counts."""
+    """The unit of the logged speed."""
     order: LayerOrder = ()
     """The order of the layers in the state's stacks."""
     criterion: Criterion | None = None
@@ -93,8 +93,10 @@ class OpenRun(Recorder):
         self.uploads = ExitStack()
         self.address_lacks: Callable[[int], bool] = lambda step: False
         self.records: list[Record] = []  # those from before a resume, on process 0
-        self.on_start, self.on_end = Hooks(), Hooks()
-        self.on_saved, self.on_finish = Hooks(), Hooks()
+        self.on_start = Hooks()
+        self.on_end = Hooks()
+        self.on_saved = Hooks()
+        self.on_finish = Hooks()
         self.on_reading: Hooks[[]] = Hooks()  # a stored state is about to take its memory
         self.on_snapshot: Hooks[[]] = Hooks()  # the state is about to be copied into host memory
         self.on_media: Hooks[int, str, Medium] = Hooks()  # an evaluation has an image or a text

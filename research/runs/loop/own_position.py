@@ -32,7 +32,8 @@ class OwnPosition:
             return
         for getter, setter in METHODS:
             if hasattr(data, getter) and hasattr(data, setter):
-                self._get, self._set = getattr(data, getter), getattr(data, setter)
+                self._get = getattr(data, getter)
+                self._set = getattr(data, setter)
                 return
         raise UserError(
             f"`data` is a {type(data).__name__}, which cannot save its position: give an iterator "

@@ -211,7 +211,9 @@ def _shared_name(groups: Sequence[RunGroup]) -> str:
     if len({*names}) == 1 and names[0]:
         return names[0]
     # A sweep separates its settings by commas, and a value means nothing without its name.
-    separator, pattern = (",", ",") if "," in names[0] else ("-", "[-_/ ]")
+    is_sweep = "," in names[0]
+    separator = "," if is_sweep else "-"
+    pattern = "," if is_sweep else "[-_/ ]"
     first, *others = (re.split(pattern, name) for name in names)
     shared = separator.join(part for part in first if all(part in other for other in others))
     return shared or (groups[0].name if len(groups) == 1 else "")

@@ -109,7 +109,8 @@ class OwnTree:
             return f"has become a {type(leaf).__name__}"
         if isinstance(leaf, jax.Array) and leaf.is_deleted():
             return "was donated to a step, and is deleted"
-        array, like = _numbers(leaf), self._stored[name].like
+        array = _numbers(leaf)
+        like = self._stored[name].like
         if array.shape != like.shape or not np.can_cast(array.dtype, like.dtype):
             return f"has changed from {like.dtype}{[*like.shape]} to {array.dtype}{[*array.shape]}"
         return None

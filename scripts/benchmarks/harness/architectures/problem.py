@@ -18,7 +18,7 @@ class Input(NamedTuple):
 
     shape: tuple[int, ...]
     limit: int | None = None
-    """Its entries are integers below this number (None: floats)."""
+    """The array's entries are integers below this number (None: floats)."""
 
     def shape_for(self, rows: int) -> jax.ShapeDtypeStruct:
         """Returns the shape of this array in a batch."""
