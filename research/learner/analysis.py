@@ -23,7 +23,7 @@ from research.errors import UserError
 from research.learner.objectives import row_sums, totals_of
 from research.learner.rewrites import rewritten
 from research.learner.state import Batch
-from research.learner.traits import Traits, rate_of, traits_of, types_in_use
+from research.learner.traits import Traits, rate_of, traits_of
 from research.losses import Loss, Objective
 from research.losses.objective import ROWS
 from research.models.specification import Specification
@@ -34,6 +34,7 @@ from research.models.wrapping.pipeline_stages import user_class
 from research.models.wrapping.tracing import Trace, outputs_of, trace_of
 from research.optimizers.matrix_parameters import scanned_dimensions
 from research.parallel.dimensions.row_keys import Draw, RowKeys, find_draws
+from research.parallel.jaxprs.conversions import types_in_use
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.microbatches.mixing import Mixing, find_mixing
 
@@ -127,7 +128,8 @@ class Analysis:
                 nnx.state(module, nnx.Param),
             )
 
-        return types_in_use(self.traced(step, ROWS))
+        trace = self.traced(step, ROWS)
+        return types_in_use(trace.program.jaxpr, trace.inputs.parameters)
 
     def _mixing(self, train: bool) -> Mixing | None:
         module = self.structure.shapes()

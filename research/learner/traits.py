@@ -1,14 +1,13 @@
 """Facts about a model and an optimizer, read from their traced programs. Nothing is computed."""
 
 import math
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 from flax import linen, nnx
-from jax.extend.core import Jaxpr, Literal, Var
+from jax.extend.core import Jaxpr, Literal
 from jax.tree_util import KeyPath
 
 from research.base import Tree
@@ -21,8 +20,6 @@ from research.models.wrapping.effects import (
 )
 from research.models.wrapping.tracing import Trace
 from research.parallel.dimensions.rules import shape
-from research.parallel.jaxprs.bodies import bodies_of
-from research.parallel.jaxprs.primitives import CALLS, RESHAPES, SLICES
 from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 
 
@@ -121,73 +118,6 @@ def _is_handed_on(jaxpr: Jaxpr, argument: int) -> bool:
         equation.primitive.name in ARITHMETIC and is_float(equation.outvars[0])
         for equation in equations_of(needed)
     )
-
-
-MOVES = {
-    *RESHAPES,
-    *SLICES,
-    *("gather", "concatenate", "stack", "copy", "name", "stop_gradient"),
-    *("sharding_constraint", "reshard", "optimization_barrier"),
-}
-"""Primitives whose results are values of their operands."""
-FOLLOWED = *CALLS, "scan", "cond"
-"""Primitives whose bodies show all uses. A custom derivative or the test of a `while` has more."""
-Uses = list[set[jnp.dtype | None]]
-"""For each parameter, the types to which it is converted. None stands for any other use."""
-
-
-def types_in_use(trace: Trace) -> Tree:
-    """Returns the type in which a traced call computes with each parameter.
-
-    It has 16 bits if every use converts the parameter to this type first, as in mixed precision.
-    Rounding such a parameter beforehand changes nothing. Others have their own type.
-    """
-    jaxpr, _ = pruned(trace.program.jaxpr, instantiate=True)
-    leaves, structure = jax.tree.flatten(trace.inputs.parameters)
-    uses: Uses = [set() for _ in leaves]
-    results = _follow(jaxpr, [{number} for number in range(len(leaves))], uses)
-    _add_use(None, results, uses)  # the caller may use a result in any way
-
-    def type_of(leaf: jax.ShapeDtypeStruct, types: set[jnp.dtype | None]) -> jnp.dtype | None:
-        narrow = next(iter(types)) if len(types) == 1 else None
-        return narrow if narrow in (jnp.bfloat16, jnp.float16) else leaf.dtype
-
-    return jax.tree.unflatten(structure, map(type_of, leaves, uses))
-
-
-def _add_use(dtype: jnp.dtype | None, values: Sequence[set[int]], uses: Uses) -> None:
-    """Records a use of all parameters that are among the `values`."""
-    for number in set().union(*values):
-        uses[number].add(dtype)
-
-
-def _follow(jaxpr: Jaxpr, arguments: list[set[int]], uses: Uses) -> list[set[int]]:
-    """Returns the numbers of the parameters whose values each result has, given those of the first
-    `arguments`. Adds each parameter's conversions to its `uses`, and None for any other use."""
-    known = dict(zip(jaxpr.invars, arguments, strict=False))
-
-    def read(variables: Sequence[Var | Literal]) -> list[set[int]]:
-        return [set() if isinstance(v, Literal) else known.get(v, set()) for v in variables]
-
-    for equation in jaxpr.eqns:
-        name = equation.primitive.name
-        options = equation.params
-        operands = read(equation.invars)
-        numbers: set[int] = set().union(*operands)
-        if name in MOVES:
-            known.update(dict.fromkeys(equation.outvars, numbers))
-        elif numbers and (bodies := bodies_of(equation, FOLLOWED)):
-            for body in bodies:
-                results = _follow(body.jaxpr, body.inputs(operands), uses)
-                for variable, result in zip(equation.outvars, results, strict=True):
-                    known[variable] = known.get(variable, set()) | result
-                if name == "scan":
-                    _add_use(None, results, uses)  # the next iteration may use them in any way
-        elif name == "convert_element_type":
-            _add_use(options["new_dtype"], operands, uses)
-        else:
-            _add_use(None, operands, uses)
-    return read(jaxpr.outvars)
 
 
 def never_updated(optimizer: optax.GradientTransformation, state: TrainState) -> Tree:

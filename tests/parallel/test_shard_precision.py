@@ -8,6 +8,7 @@ import pytest
 
 import research
 from research.errors import RunError
+from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.jaxprs.widening import Widening
 from research.parallel.library.sharded_loss import ShardedLoss
 
@@ -126,3 +127,40 @@ def test_an_example_in_bfloat16_does_not_round_parameters_in_float32(options):
     _, gradients = sharded.value_and_grad(sharded.place([first, second]), x)
     # float32 rounds these sums by 1e-6, and bfloat16 by 1e-2.
     np.testing.assert_allclose(gradients[0], np.outer(x.sum(0), second.sum(1)), atol=1e-4)
+
+
+@pytest.mark.parametrize("options", [{"zero": 1}, {"zero": 2, "remat": True}])
+def test_zero_gathers_with_16_bits_only_what_this_call_rounds(options):
+    def loss(weights, x, precision=None):
+        for w in weights:
+            x = jnp.tanh(jnp.dot(x, w, precision=precision))
+        return x.sum()
+
+    *weights, x = normal(3, 8, 8)
+    sharded = research.shard(loss, weights, x, mesh={"fsdp": 2}, dtype="bfloat16", **options)
+    assert not sharded.shardings(weights)[0].is_fully_replicated
+
+    def sent_dtypes(**named):
+        step = jax.make_jaxpr(lambda: sharded.value_and_grad(weights, jnp.tanh(x), **named))()
+        barriers = (
+            e for e in equations_of(step.jaxpr) if e.primitive.name == "optimization_barrier"
+        )
+        return next(({atom.aval.dtype.name for atom in each.invars} for each in barriers), set())
+
+    assert sent_dtypes() == {"bfloat16"}
+    assert "bfloat16" not in sent_dtypes(precision="highest")
+
+
+def test_stacks_that_stay_rounded_have_the_gradients_of_plain_jax():
+    def loss(weights, x):
+        for w in weights:
+            x = jnp.tanh(x @ w.astype(jnp.bfloat16).astype(jnp.float32))
+        return x.sum()
+
+    *weights, x = normal(3, 8, 8)
+    options = {"mesh": {"fsdp": 2}, "zero": 1, "microbatches": 2, "remat": True}
+    _, found = research.shard(loss, weights, x, **options).value_and_grad(weights, x)
+    expected = np.array(jax.jit(jax.grad(loss))(weights, x))
+    assert found[0].dtype == jnp.float32
+    # Each of the 4 parts of the batch rounds its gradient to 8 bits, and plain JAX their sum.
+    np.testing.assert_allclose(found, expected, atol=5 * 2**-8 * abs(expected).max())

@@ -47,6 +47,7 @@ from research.parallel.gradients.accumulation import (
 from research.parallel.jaxprs.rewriting import Note, Rewrite, call_rewritten, with_rewrites
 from research.parallel.jaxprs.side_effects import manual_callbacks
 from research.parallel.kernels.embedding_lookup import whole_tables
+from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.layer_stacks.stacks import join_at, split_at
 from research.parallel.pipelines.cutting import NoLayers
@@ -59,7 +60,7 @@ from research.parallel.rewrites.grouped_convolutions import aligned_groups
 from research.parallel.rewrites.local_examples import with_local_examples
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.user_cudnn import local_attention
-from research.parallel.spmd.fsdp import gather_once, whole_on_stages, whole_parameters
+from research.parallel.spmd.fsdp import gather_once, in_dtypes, whole_on_stages, whole_parameters
 from research.parallel.spmd.layout import from_microbatches, into_microbatches, is_split
 from research.parallel.spmd.mesh import platform
 
@@ -103,6 +104,8 @@ class Division:
     sees only its own examples, so the model must not mix examples."""
     keeps_sent_dtypes: bool = False
     """Whether the model accepts its parameters in the dtypes in which they were sent."""
+    scanned: Path | None = None
+    """The path of the stacks that keep those dtypes, since a scan converts one layer at a time."""
     in_bucket: bool = False
     """Whether devices along `data` join their small gradients in one message (`bucketed_sum`).
     Each device then computes its gradient alone, as with `by_device`. So the front end sets this
@@ -122,7 +125,13 @@ class Division:
         """Returns the `parameters` as a pass needs them. In stage 3, each layer gathers its own."""
         if self.zero == 3:
             return parameters
-        return gather_once(parameters, self.stored, self.sent, self.keeps_sent_dtypes)
+        whole = gather_once(parameters, self.stored, self.sent, keeps_dtypes=True)
+        if self.keeps_sent_dtypes:
+            return whole
+        wide = in_dtypes(whole, self.stored)
+        if (path := self.scanned) is None:
+            return wide
+        return join_at(split_at(whole, path).layers, split_at(wide, path).shared, path)
 
 
 def summed_gradient(
@@ -215,6 +224,8 @@ class SummedFunction:
         text = f"the blocks of `{self.layers.name}` fit no scan, so remat cuts them into pieces"
         add_notes(self.notes, [Note(text, "their calls", is_replaced=False)])
         listed = self.layers.stack.listed
+        if self.layers.are_rounded:
+            parameters = in_dtypes(parameters, self.shards.trained)
         return replace(self, layers=None, frozen=listed(self.frozen))(
             listed(parameters), buffers, batch
         )

@@ -7,7 +7,7 @@ from typing import NoReturn
 import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, jaxprs_in_params
-from jax.sharding import Mesh, NamedSharding, use_abstract_mesh
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, use_abstract_mesh
 from jax.stages import Traced
 
 from research.base import Tree
@@ -45,13 +45,13 @@ from research.parallel.library.sharded_loss import (
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
 from research.parallel.library.undivided_work import warning_of_undivided_work
-from research.parallel.library.user_loss import Others, UserLoss, user_constraints
+from research.parallel.library.user_loss import Arguments, Others, UserLoss, user_constraints
 from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
 from research.parallel.pipelines.work import Estimate, PieceShare
-from research.parallel.rewrites.order import agree_on_kernels
+from research.parallel.rewrites.order import agree_on_kernels, types_of_weights
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import (
@@ -110,7 +110,8 @@ class Sharded:
         placement = Placement(weights, blocks, settings)
         shardings = placement.shardings()
         self._derived_rules = placement.derived
-        self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero)
+        rounded = _rounded_weights(loss, example, settings) if settings.zero == 1 else []
+        self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero, rounded)
         self._warn_of_replicated_weights()
         if any(self.mesh.shape[axis] > 1 for axis in LAYOUT["batch"].mesh_axes):
             warning = warning_of_undivided_work(jaxpr, len(weights.trained), rows)
@@ -498,6 +499,13 @@ class Sharded:
         if verdict.doubt:
             warn(f"`check` cannot decide on {describe(self.mesh)}, because {verdict.doubt}{mixing}")
         return verdict.doubt is None
+
+
+def _rounded_weights(loss: UserLoss, example: Arguments, settings: Settings) -> list[int]:
+    """Returns the numbers of the weights that the `loss` reads only with fewer bits."""
+    with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(settings.mesh.abstract_mesh):
+        types = types_of_weights(settings.rewrites, loss, *example)
+    return [number for number, each in enumerate(example.weights) if each.dtype != types[number]]
 
 
 def _stages(blocks: FoundBlocks, settings: Settings) -> Stages | None:

@@ -5,6 +5,7 @@ Both state the work of a part as an `OfPart`. `_summed_function` prepares that f
 `_sum` runs it over the batch.
 """
 
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -31,6 +32,7 @@ from research.parallel.gradients.step import (
     summed_gradient,
 )
 from research.parallel.jaxprs.rewriting import Note
+from research.parallel.layer_stacks.paths import Path, keys_of
 from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.library.frozen_layers import FrozenLayers
 from research.parallel.library.trees import LAYERS, Nesting, abstract_value
@@ -41,7 +43,7 @@ from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewrites.order import RewriteSettings
+from research.parallel.rewrites.order import RewriteSettings, types_of_weights
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import num_parts
 
@@ -92,6 +94,32 @@ class ShardedLoss:
         """
         batch = jax.tree.map(sharded_as_batch, batch)
         arguments = Arguments(placed_like(weights, self.stored), batch, others)
+        divided = replace(self, division=self._division_for(arguments))
+        return divided._run(arguments, backward)
+
+    def _division_for(self, arguments: Arguments) -> Division:
+        """Returns the division for the dtypes of a call, which may differ from the example's.
+
+        Stages 1 and 2 of ZeRO gather a weight with 16 bits if the loss would round it anyway.
+        """
+        shapes = jax.tree.map(abstract_value, arguments)
+        own = jax.eval_shape(self.nesting.stacked, shapes.weights)
+        division = self.division.in_dtypes_of(own)
+        if division.zero == 3:
+            return division
+        in_use = defaultdict[Path, set[jnp.dtype]](set)
+        types = types_of_weights(self.rewrites, self.loss, *shapes)
+        for path, dtype in zip(self.nesting.paths, types, strict=True):
+            in_use[self.nesting.stack.stored_path(path)].add(dtype)
+
+        def sent(path: Path, shard: Tree, stored: Tree) -> jax.ShapeDtypeStruct:
+            dtype, *of_other_layers = in_use[keys_of(path)]
+            is_gathered = "fsdp" in stored.sharding.spec
+            return shard.update(dtype=dtype) if is_gathered and not of_other_layers else shard
+
+        return replace(division, sent=jax.tree.map_with_path(sent, division.sent, division.stored))
+
+    def _run(self, arguments: Arguments, backward: bool) -> Outcome:
         if self.division.microbatches == 1:
             return self._at_once(arguments, backward)
         request = self._request(arguments)
@@ -193,12 +221,16 @@ class ShardedLoss:
         add up their own gradients before one all-reduce, and stages share the work of the LM head.
         """
         parameters = placed_like(self.nesting.stacked(weights), self.division.stored)
-        division = replace(self.division.in_dtypes_of(parameters), by_device=is_separable)
+        division = replace(self.division, by_device=is_separable)
         on_stages = None
         if self.stages is not None:
             on_stages = partial(
                 model.on_stages, self.stages, by_device=is_separable, backward=backward
             )
+        elif model.layers is not None and division.zero < 3 and is_separable:
+            # Gradients leave a device only as float32 sums, so a pass needs no wide stacks.
+            model = replace(model, layers=replace(model.layers, are_rounded=True))
+            division = replace(division, scanned=LAYERS)
         if not backward:
             return Outcome(summed_forward(model, on_stages, division, parameters, batch), [])
 

@@ -35,6 +35,7 @@ class TreeShardings:
         shardings: list[NamedSharding],
         mesh: Mesh,
         zero: int,
+        rounded: list[int],
     ):
         self._loss = loss
         self._zero = zero
@@ -44,10 +45,13 @@ class TreeShardings:
         shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]
         shards = abstract(shapes, shardings)
         stored = without_fsdp(shards) if zero == 1 else shards
+        for number in rounded:
+            stored[number] = shards[number]
         self.shards: list[jax.ShapeDtypeStruct] = shards[: len(weights.trained)]
         """The shapes and shardings of the gradients, and of an optimizer's moments."""
         self.stored: list[jax.ShapeDtypeStruct] = stored[: len(weights.trained)]
-        """Those of the trained weights. In stage 1 of ZeRO, they are replicated over `fsdp`."""
+        """Those of the trained weights. In stage 1 of ZeRO, they are replicated over `fsdp`, except
+        for the `rounded` ones, which a step gathers with 16 bits."""
         keys = [(leaf.path, leaf.shape) for leaf in leaves]
         self._shard_at = dict(zip(keys, self.shards, strict=False))
         # Of two weights with the same path and shape, the first one counts.

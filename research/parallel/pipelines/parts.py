@@ -43,7 +43,7 @@ from research.parallel.pipelines.pipeline import (
     at,
     map_rows,
 )
-from research.parallel.spmd.fsdp import gather_arrays
+from research.parallel.spmd.fsdp import gather_arrays, in_dtypes
 from research.parallel.spmd.layout import is_split, num_parts
 from research.parallel.spmd.mesh import platform
 
@@ -69,6 +69,8 @@ class ModelLayers:
     """The function after its scan over the layers, for some of the tokens, if it is known."""
     recomputes_rest: bool = True
     """Whether the work outside of the layers gets their remat too."""
+    are_rounded: bool = False
+    """Whether their trained weights may arrive with the 16 bits in which ZeRO has gathered them."""
 
 
 @dataclass(frozen=True)
@@ -82,6 +84,14 @@ class Layered:
     layers: ModelLayers
     stored: Tree
     """The shapes and shardings of the stacks (None: the layers gather their own weights)."""
+
+    def widened(self, layer: tuple[Tree, Tree]) -> tuple[Tree, Tree]:
+        """Returns the trained and frozen weights of a `layer` in the dtypes of the function."""
+        if self.stored is None or not self.layers.are_rounded:
+            return layer
+        trained, frozen = layer
+        shards, _ = self.stored
+        return in_dtypes(trained, shards), frozen
 
     def cut(self, layer: Tree, others: tuple[Tree, Batch, Tree]) -> Cut:
         """Returns the function, cut at layers with the arrays of `layer`."""
@@ -104,7 +114,7 @@ def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple
     """Returns the result of the function, with its terms added up. The `layers` [count, ...] run in
     a scan. The shared parameters among the `others` are `stored` with these shardings."""
     shared, batch, buffers = others
-    parts = model.cut(at(layers, 0), others)
+    parts = model.cut(model.widened(at(layers, 0)), others)
     _, shared_dtypes = parts.types_in_use()
     shared, _ = gather_arrays(shared, stored, shared_dtypes, ())
     scan = model.layers.scan
@@ -175,7 +185,7 @@ def _run_layers(
 
     def layer(x: Tree, row: tuple[Tree, jax.Array], frozen: Tree) -> tuple[Tree, Tree]:
         parameters, position = row
-        weights = (parameters, frozen)
+        weights = model.widened((parameters, frozen))
         if model.stored is not None:
             layer_dtypes, _ = parts.types_in_use()
             weights, x = gather_arrays(weights, model.stored, layer_dtypes, x)

@@ -9,6 +9,7 @@ from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 
 from research.base import Tree
 from research.parallel.compiling.checked_programs import Compilation
+from research.parallel.jaxprs.conversions import types_in_use
 from research.parallel.jaxprs.rewriting import Note, Rewrite, with_rewrites
 from research.parallel.rewrites.attention import AttentionOptions, find_attention
 from research.parallel.rewrites.embeddings import sharded_embeddings
@@ -125,6 +126,17 @@ def rewrites_for(settings: RewriteSettings, notes: list[Note]) -> list[Rewrite]:
     """Returns the chosen rewrites in their order. They append to `notes`."""
     built = (build(settings, notes) for build in REWRITES)
     return [rewrite for rewrite in built if rewrite is not None]
+
+
+def types_of_weights(settings: RewriteSettings, loss: Callable[..., Tree], *shapes: Tree) -> Tree:
+    """Returns the `types_in_use` of `loss(weights, ...)` in the precision of these `settings`."""
+    precision = settings._replace(attention=False, experts=False, max_logits=None)
+
+    def forward(weights: Tree, *others: Tree) -> Tree:
+        call = partial(loss, weights, *others)
+        return with_rewrites(call, weights, rewrites_for(precision, []), [])()
+
+    return types_in_use(jax.make_jaxpr(forward)(*shapes).jaxpr, shapes[0])
 
 
 def agree_on_kernels(

@@ -136,9 +136,12 @@ def gather_once(parameters: Tree, stored: Tree, shards: Tree, keeps_dtypes: bool
 
     sent = jax.tree.map(converted, parameters, shards)
     whole = jax.tree.map(gathered, sent, stored, without_fsdp(shards))
-    if keeps_dtypes:
-        return whole
-    return jax.tree.map(lambda array, before: array.astype(before.dtype), whole, stored)
+    return whole if keeps_dtypes else in_dtypes(whole, stored)
+
+
+def in_dtypes(arrays: Tree, like: Tree) -> Tree:
+    """Returns the `arrays` with the dtypes of a tree `like` them, which may be abstract."""
+    return jax.tree.map(lambda array, other: array.astype(other.dtype), arrays, like)
 
 
 def gather_again_in_backward(function: Callable[..., Tree]) -> Callable[..., Tree]:
