@@ -158,3 +158,10 @@ def test_layers_that_mix_examples_do_what_their_warning_says(blocks):
     drawn = random_losses.Loss("x", "(z**2).mean()", "z", blocks, {"mesh": {}, "microbatches": 4})
     verdict, detail = random_losses.judge(drawn)
     assert verdict == "warned", detail
+
+
+def test_a_maximum_after_layers_that_mix_examples_has_its_gradient():
+    options = {"mesh": {}, "microbatches": 4}
+    drawn = random_losses.Loss("x", "z[:, 0].max()", "z", ("batch_norm",), options)
+    verdict, detail = random_losses.judge(drawn)
+    assert verdict == "warned", detail

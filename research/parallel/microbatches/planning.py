@@ -113,9 +113,16 @@ def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
         results = []
     upstream = needed_for(traced.equations, results)
     network = {*results, *(v for equation in upstream for v in variables(equation.invars))}
-    phases = Phases(traced, exact.phases.proof.options)
-    plan = Alone(phases, twin, network, everywhere=request.mixes_alone).plan()
-    return _Attempt(phases, plan) if plan else None
+
+    def attempt(options: Options) -> _Attempt | None:
+        phases = Phases(traced, options)
+        plan = Alone(phases, twin, network, everywhere=request.mixes_alone).plan()
+        # The exact attempt has left all that follows these layers whole, so it met no maximum.
+        if plan and options.allows_extremes and _differentiates_extreme(plan):
+            return attempt(replace(options, allows_extremes=False))
+        return _Attempt(phases, plan) if plan else None
+
+    return attempt(exact.phases.proof.options)
 
 
 def _runs_network_in_parts(attempt: _Attempt, request: Request) -> bool:
