@@ -61,7 +61,12 @@ from research.parallel.rewrites.local_examples import with_local_examples
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.user_cudnn import local_attention
 from research.parallel.spmd.fsdp import gather_once, in_dtypes, whole_on_stages, whole_parameters
-from research.parallel.spmd.layout import from_microbatches, into_microbatches, is_split
+from research.parallel.spmd.layout import (
+    from_microbatches,
+    into_microbatches,
+    is_huge_table,
+    is_split,
+)
 from research.parallel.spmd.mesh import platform
 
 
@@ -334,9 +339,14 @@ class SummedFunction:
             return self.function(Weights(trained, frozen), batch, buffers)
 
         def rewritten(of_layers: Tree, others: tuple[Tree, Batch, Tree]) -> Tree:
-            shared, _, _ = others
+            shared, batch, _ = others
             weights = of_layers, shared, shared_frozen
-            return self._rewritten(partial(as_written, of_layers, *others), weights)
+            call = partial(as_written, of_layers, *others)
+            # The scan gathers all weights but huge tables, whose rows must go to their examples.
+            has_table = any(is_huge_table(each.shape) for each in jax.tree.leaves(shared))
+            return self._rewritten(
+                call, weights, batch if has_table and is_split("embed") else None
+            )
 
         stored = None if layers.gather_own_weights else self._shards_of_layers(layers)
         return Layered(rewritten, layers, stored)

@@ -30,6 +30,7 @@ from research.parallel.kernels.embedding_lookup import is_in_own_module
 from research.parallel.spmd.layout import (
     axes_of_dimension,
     constrain_only,
+    is_huge_table,
     is_split,
     num_parts,
     partition_spec,
@@ -73,7 +74,7 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
         places = wanted_in(body, nesting[:-1])
         [result] = equation.outvars
         operands = splits_of(equation.invars, places)
-        if result not in places or not _should_gather_weights(equation, operands):
+        if result not in places or not _should_stay(equation, operands):
             return None
 
         def constrained(*arrays: jax.Array) -> jax.Array:
@@ -156,13 +157,15 @@ def _with_noise(program: Jaxpr, places: Places, count: int) -> Places:
     return places
 
 
-def _should_gather_weights(equation: JaxprEqn, operands: Splits) -> bool:
-    """Returns whether one operand has no examples, and is smaller than those of all devices. For a
-    few rows of a huge table, XLA may rightly send the rows."""
+def _should_stay(equation: JaxprEqn, operands: Splits) -> bool:
+    """Returns whether the examples should stay, because the other operand is smaller than those of
+    all devices. For a few rows of a large matrix, XLA may rightly send the rows."""
     whole = [atom for atom, split in zip(equation.invars, operands, strict=True) if split is None]
     if len(whole) != 1 or not is_float(whole[0]):
         return False
     [weights] = whole
+    if equation.primitive.name == "gather" and is_huge_table(shape(weights)):
+        return shape(weights)[1] % num_parts("embed") == 0  # an all-to-all then brings the rows
     if len(shape(weights)) > 2 and is_split("expert"):
         return False  # experts stay, and receive their tokens
     activations = (atom for atom in (*equation.invars, *equation.outvars) if atom is not weights)

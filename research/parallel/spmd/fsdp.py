@@ -34,6 +34,7 @@ from research.parallel.spmd.layout import (
     Axes,
     axes_of_dimension,
     constrain,
+    is_huge_table,
     is_split,
     path_text,
     sharding_of_array,
@@ -225,7 +226,7 @@ def gather_arrays(
 
     def gather(array: jax.Array, like: jax.ShapeDtypeStruct, dtype: DTypeLike) -> jax.Array:
         spec = tuple(sharding_of_array(like).spec)[like.ndim - array.ndim :]
-        if "fsdp" not in spec:
+        if "fsdp" not in spec or (is_huge_table(array.shape) and not are_whole()):
             return array
         axes = tuple("embed" if entry == "fsdp" else entry for entry in spec)
         sent = array if are_whole() else jax.lax.optimization_barrier(array.astype(dtype))

@@ -332,12 +332,20 @@ def _is_depthwise(path: ArrayPath, shape: Sequence[int]) -> bool:
     return path[-1] == "kernel" and len(shape) > 2 and shape[-2] == 1 and max(shape[:-1]) < 32
 
 
+def is_huge_table(shape: Sequence[int]) -> bool:
+    """Returns whether a matrix has twice the rows of Gemma's vocabulary, as a recommender's items
+    do. A device reads so few of them that it should not gather the table."""
+    return len(shape) == 2 and shape[0] >= 2**19
+
+
 def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh) -> Axes:
     """Returns `names` with `embed` for the largest dimension that has no name and divides."""
     sizes = [
         size if name is None and size % mesh.shape["fsdp"] == 0 else 0
         for name, size in zip(names, shape, strict=True)
     ]
+    if is_huge_table(shape) and sizes[1]:
+        sizes[0] = 0  # devices then exchange their features of the rows that they look up
     largest = sizes.index(max(sizes)) if any(sizes) else None
     return tuple("embed" if number == largest else name for number, name in enumerate(names))
 
