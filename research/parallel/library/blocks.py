@@ -109,6 +109,9 @@ def find_blocks(
                     layers = joined
                     break
     is_suited = work.suits_stages(layers, staging) if staging else work.suits_remat(layers)
+    devices = settings.mesh.size
+    if devices == settings.mesh.shape["data"] and work.is_costly_to_stack(layers, devices):
+        is_suited = False  # on other meshes, a device copies only its shards
     if name is None and not is_suited and (staging or settings.remat != "none"):
         if staging and work.fit_on_stages(layers, staging):
             return in_pieces._replace(staging=staging._replace(may_differ=False), fallback=layers)

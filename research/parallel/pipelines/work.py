@@ -53,6 +53,9 @@ MANY_WEIGHTS = 2**26
 """Number of replicated weights from which their memory counts: 1 GB with gradients and Adam."""
 WORTH_A_SCAN = 0.25
 """Share of the FLOPs from which remat runs a list in a scan."""
+LARGE_STACK = 2**24
+FEW_USES = 1024
+"""Multiplications by each weight at which copying it takes an H100 half as long as they do."""
 NEGLIGIBLE = 0.05
 """Share of the FLOPs that the parts around such a scan may repeat."""
 
@@ -357,6 +360,14 @@ class Work:
         repeated = sum(self._passes(part).forward for part in parts) - total
         is_large = self._passes(parts.inside).forward >= WORTH_A_SCAN * total
         return is_large and repeated <= NEGLIGIBLE * total and self._run_in_order(layers)
+
+    def is_costly_to_stack(self, layers: Repeated, devices: int) -> bool:
+        """Returns whether a stacked copy of the `layers` would cost each of these `devices` a good
+        part of their work. A Fourier operator uses most weights only once for each example."""
+        weights = size_of(self.shapes, layers)
+        if layers.is_stacked or weights < LARGE_STACK:
+            return False
+        return self._passes(self._parts(layers).inside).forward < FEW_USES * weights * devices
 
     def with_remat(self, layers: Repeated | None) -> Estimate:
         """Describes what remat covers. It leaves out the logits, which may be chunked."""

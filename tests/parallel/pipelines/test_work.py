@@ -114,3 +114,11 @@ def test_remat_tells_the_share_of_the_activations_in_its_blocks():
     # A layer saves the inputs of its matmul and its tanh: the stem for 32 tokens, others for one.
     # The last tanh of the decoder counts as the loss.
     assert estimate(sharded, "memory") == 7 / (15 + 64)
+
+
+@pytest.mark.parametrize(("rows", "has_scan"), [(8, False), (4096, True)])
+def test_remat_stacks_no_copy_of_large_weights_that_do_little_work(rows, has_scan):
+    weights = [jax.ShapeDtypeStruct((4096, 4096), "float32")] * 4
+    x = jax.ShapeDtypeStruct((rows, 4096), "float32")
+    sharded = research.shard(lambda *a: looped(*a).sum(), weights, x, mesh={"data": 1}, remat=True)
+    assert ("blocks: 4" in repr(sharded)) == has_scan
