@@ -166,7 +166,7 @@ def loss_is_a_sum(trial: Trial) -> Iterator[str]:
             f"the second value of {loss.name} is the same for 8 and 16 examples: return the number "
             "of targets in the batch"
         )
-    elif loss.compares_examples and (pair := _broadcast(outputs, batch)):
+    elif loss.compares_examples and (pair := _broadcast(loss, outputs, batch)):
         yield (
             f"{loss.name} gets outputs {pair[0]} and targets {pair[1]}, and their difference "
             "has a value for each pair of examples: write outputs[:, 0]"
@@ -174,14 +174,20 @@ def loss_is_a_sum(trial: Trial) -> Iterator[str]:
     elif loss.compares_examples and not loss.takes_weights:
         yield (
             f"{loss.name} compares the examples of a batch, so short batches repeat some of them: "
-            "add a third parameter, which is 0 for examples that only fill up a batch"
+            "add a third parameter `weights`, which is 0 for examples that only fill up a batch"
         )
 
 
-def _broadcast(outputs: Any, batch: Any) -> tuple[tuple[int, ...], tuple[int, ...]] | None:
-    """Returns the shapes of outputs [examples, 1] and targets [examples], or None for others."""
+def _broadcast(
+    loss: FunctionLoss, outputs: Any, batch: Any
+) -> tuple[tuple[int, ...], tuple[int, ...]] | None:
+    """Returns the shapes of outputs [examples, 1] and targets [examples], if `loss` pairs them."""
     targets = batch.get("targets")
     if not (hasattr(outputs, "shape") and hasattr(targets, "shape")):
         return None
-    is_broadcast = targets.ndim == 1 and outputs.shape == (*targets.shape, 1)
-    return (outputs.shape, targets.shape) if is_broadcast else None
+    if targets.ndim != 1 or outputs.shape != (*targets.shape, 1):
+        return None
+    # If each output meets all targets, their order does not matter.
+    orders = (batch | {"targets": each} for each in (targets, np.roll(targets, 1)))
+    first, second = (loss.totals(outputs, each).loss for each in orders)
+    return (outputs.shape, targets.shape) if np.isclose(first, second) else None

@@ -64,6 +64,19 @@ class Reference:
         *means, _ = jax.tree.map(lambda x: np.conj(x) / (summed[-1] or 1), summed)
         return *means, unflatten_mapping(flat | largest)
 
+    def first_losses(self) -> tuple[float, float]:
+        """Returns the first loss of the whole batch, and that of the run's microbatches."""
+        model = self.model
+        first = model.init()
+        arrays = first.parameters, first.buffers
+        whole = self.means(*arrays, parts=1)[1]
+        if not model.sees_whole_batch:
+            return whole, self.means(*arrays, model.microbatches)[1]
+        # Only the run knows which layers see a microbatch alone.
+        _, sums, _ = model.jit(model.gradients)(*arrays, self._batches[0], model.key(0))
+        total = sums.totals.loss + sum(sums.extras.penalties.values())
+        return whole, float(total / (sums.totals.targets or 1))
+
     def _total(self, trained: Any, flat: Any, frozen: Any, step: Any, batch: Any, rows: Any) -> Any:
         model, count = self.model, self.setup.batch_size
         keys = jax.vmap(partial(jax.random.fold_in, model.key(step)))(np.arange(count))

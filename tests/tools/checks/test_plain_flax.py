@@ -145,10 +145,20 @@ def test_updates_that_rounding_decides_are_not_called_equal(capfd):
 def test_a_balance_loss_that_microbatches_change_is_found_unless_it_is_stated():
     assert not list(MICROBATCHES(Trial(EXPERIMENT)))
     balanced = EXPERIMENT.replace(model=Model(layers=1, network=Balanced), loss=with_balance)
-    [problem] = MICROBATCHES(trial := Trial(balanced))
+    [problem] = MICROBATCHES(trial := Trial(balanced.replace(loss_by_microbatch=True)))
     assert problem.startswith("2 microbatches change the loss from")
     assert not list(CHECKS["examples are independent in evaluation"](trial))
     assert not list(MICROBATCHES(Trial(balanced.replace(independent_examples=False))))
+
+
+def spread(outputs, batch):
+    return outputs.std(axis=0).sum() * len(outputs), len(outputs), {}
+
+
+def test_a_loss_that_sees_the_whole_batch_is_compared_with_the_whole_batch(capfd):
+    trial = Trial(EXPERIMENT.replace(model=Model(layers=1), loss=spread))
+    assert not [*MICROBATCHES(trial), *UPDATES(trial)]
+    assert "equal without stages" in capfd.readouterr().out
 
 
 def test_the_small_batch_divides_into_the_microbatches():
