@@ -16,6 +16,7 @@ from research.cost.inspect_program import Choices, Inspection
 from research.cost.planner.time import PlannedTime
 from research.parallel.layer_stacks.remat import REPEATS_MLP
 from research.parallel.spmd.compilation import AMPERE
+from research.parallel.spmd.layout import is_huge_table
 
 SMALLEST_GAIN = 0.05
 """Share of a step's time below which a gain is within the error of its estimate."""
@@ -147,6 +148,14 @@ class _Rules:
         waiting = self.causes.waiting
         return sum(seconds for axes, seconds in waiting.items() if axis in axes.split(" × "))
 
+    def _waiting_for_statistics(self) -> float:
+        """Returns the part of the wait for `fsdp` that no stage of ZeRO saves: each microbatch
+        all-reduces its sums over examples, such as a covariance."""
+        rows = [row for row in self.inspection.messages if "fsdp" in row["axes"]]
+        sums = (row for row in rows if row["collective"] == "all-reduce" and not row["parameter"])
+        sent = sum(row["sent"] for row in sums if row["calls"] >= self.choices.microbatches)
+        return self._waiting("fsdp") * sent / max(sum(row["sent"] for row in rows), 1)
+
     def _bfloat16(self) -> Iterator[Change]:
         has_cores = self.gpu.cuda is None or self.gpu.cuda.capability >= AMPERE
         if self.choices.may_narrow and has_cores and self.causes.float32_matmuls:
@@ -228,15 +237,23 @@ class _Rules:
             yield Change(
                 {"sharding.zero": 2},
                 "ZeRO-3 all-gathers the weights for every microbatch",
-                self._waiting("fsdp") - cost,
+                self._waiting("fsdp") - self._waiting_for_statistics() - cost,
                 -2 * whole,
             )
 
     def _per_microbatch(self) -> float:
         """Returns the seconds that a microbatch takes whatever its size: two passes read the
         weights, and their gradients are written and added. ZeRO-3 also sends them."""
-        sending = self._waiting("fsdp") / self.choices.microbatches if self.choices.zero == 3 else 0
-        return self._moving(5 * self.memory.gradients * self.mesh["fsdp"]) + sending
+        count = self.choices.microbatches
+        sending = (
+            self._waiting("fsdp") if self.choices.zero == 3 else self._waiting_for_statistics()
+        )
+        weights = self.memory.gradients * self.mesh["fsdp"]
+        tables = sum(each.bytes for each in self.inspection.placed if is_huge_table(each.shape))
+        if self.choices.zero == 3:
+            weights -= tables * (self.mesh["fsdp"] - 1)  # they are never gathered
+        assert self.inspection.time is not None
+        return min(self._moving(5 * weights) + sending / count, self.inspection.time.total / count)
 
     def _fewer_microbatches(self) -> Iterator[Change]:
         count = self.choices.microbatches
