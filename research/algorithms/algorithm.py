@@ -32,7 +32,7 @@ from flax import nnx
 from jax.sharding import NamedSharding, PartitionSpec
 
 from research.base import Tree
-from research.base.configuration import multiples_near
+from research.base.configuration import is_shipped, multiples_near
 from research.base.piecewise import Piecewise
 from research.communication.message import Expected
 from research.data import (
@@ -254,6 +254,16 @@ class Functions:
             self.init: (partial(jax.jit, out_shardings=shardings), self._initial),
             self.step: (partial(self.jit, donate_argnums=0, out_shardings=results), step),
         }
+
+    def _stop_donating(self) -> bool:
+        """Lets `step` leave its argument intact. Returns False for a step of an engine's own."""
+        if self.step not in self._definitions:
+            return False
+        donating, step = self._definitions.pop(self.step)
+        jit = partial(donating, donate_argnums=())
+        self.step = jit(step)
+        self._definitions[self.step] = jit, step
+        return True
 
     def shared(self, program: Any, *arguments: Any) -> Any:
         """Returns `init` or `step`, lowered to a program that runs with other seeds and learning
@@ -544,6 +554,13 @@ class Training:
 
         return step
 
+    def _keeping_states(self) -> Callable[[State, Batch], tuple[State, StepMetrics]]:
+        """Returns a step that leaves its state intact. It copies that only if it must."""
+        is_ours = is_shipped(type(self)) and is_shipped(type(self.functions))
+        if is_ours and not self._programs and self.functions._stop_donating():
+            return lambda state, batch: self.compile()(state, batch)
+        return lambda state, batch: self.compile()(jax.tree.map(_copy, state), batch)
+
     def program_text(self, step: int = 0) -> str:
         """Returns the text of the compiled program of a `step` (optimized HLO)."""
         return self._programs[self.layouts.at(step).count].as_text()
@@ -645,6 +662,12 @@ class Training:
             return self._compiled[key](state, batch)
 
         return compiled
+
+
+def _copy(leaf: jax.Array | np.ndarray) -> jax.Array | np.ndarray:
+    if isinstance(leaf, jax.Array):
+        return jax.device_put(leaf, leaf.sharding, may_alias=False)
+    return np.copy(leaf)
 
 
 MIN_SCALED_ON_CPU = 2**18

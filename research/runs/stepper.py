@@ -1,7 +1,7 @@
 """Training by hand: `Stepper` takes the steps of any algorithm one at a time.
 
-It has the checks, the batches, the initial state and the loop of `train`, so its losses. It gives
-the step a copy of the state, so earlier states stay usable, and a failed step loses nothing.
+It has the checks, the batches, the initial state and the loop of `train`, so its losses. Its step
+overwrites no state, so earlier states stay usable, and a failed step loses nothing.
 """
 
 import atexit
@@ -34,7 +34,7 @@ from research.optimizers.groups import name_of
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
-from research.runs.loop.loop import Steps, is_recorded, log_layers
+from research.runs.loop.loop import StepFunction, Steps, is_recorded, log_layers
 from research.runs.loop.open_run import open_checkpoints
 from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
 from research.runs.loop.recorder import MetricsLogger, first_not_finite
@@ -88,10 +88,10 @@ class _ByHand(Steps):
 
     in_flight = 0
 
-    def __init__(self, setup: RunSetup, probe: Probe, records: list[Record]):
+    def __init__(self, setup: RunSetup, step: StepFunction, probe: Probe, records: list[Record]):
         super().__init__(setup.training, setup.experiment.run)
         self._probe, self._skips = probe, setup.experiment.optimizer.skip_non_finite
-        self.step_function = functools.partial(_after, setup)
+        self.step_function = step
         self.on_metrics.append(self._skip)
         self.on_record.append(lambda record: self._record.update(record))
         if self.config.log_layers:
@@ -171,6 +171,7 @@ class Stepper:
         self.experiment = self._setup.experiment
         """All settings."""
         self._training, self._probe = self._setup.training, Probe(self._setup.training.functions)
+        self._after = self._training._keeping_states()
         self._seconds = self._records[-1]["seconds"] if self._records else 0.0
         self._feed: Iterator[dict[str, Any]] | None = None
         self._next: dict[str, Any] | None = None  # the batch that the feed has already given
@@ -332,7 +333,7 @@ class Stepper:
             raise BudgetReached(
                 f"the privacy budget is planned for {self._end} steps: save the run"
             )
-        loop = self._loop or _ByHand(self._setup, self._probe, self._records)
+        loop = self._loop or _ByHand(self._setup, self._after, self._probe, self._records)
         with jax.set_mesh(self._setup.mesh):
             training.compile()
             batch = batch or self._batch()
@@ -427,9 +428,7 @@ class Stepper:
         with self._looking() as probe:
             log, batch = LayerLog(probe), self._batch(batch)
             before = log.before(self._state, batch)
-            table = norms_in(
-                log.metrics(log.after(_after(self._setup, self._state, batch)[0], before))
-            )
+            table = norms_in(log.metrics(log.after(self._after(self._state, batch)[0], before)))
         if not table["update"].any():
             warn(f"step {self._step + 1} changes no parameter, as with a learning rate of 0")
         return table
@@ -553,17 +552,6 @@ class Stepper:
         )
         position = f"step {self._step} of {self.experiment.run.steps}"
         return f"<Stepper of {model} with {algorithm} at {position}{loss}>"
-
-
-def _after(setup: RunSetup, state: Any, batch: dict[str, Any]) -> tuple[Any, Any]:
-    """Returns the next state and the metrics. The compiled step overwrites its argument."""
-    return setup.training.compile()(jax.tree.map(_copy, state), batch)
-
-
-def _copy(leaf: Any) -> Any:
-    if isinstance(leaf, jax.Array):
-        return jax.device_put(leaf, leaf.sharding, may_alias=False)
-    return np.copy(leaf)
 
 
 def _like(expected: Any, given: Any, name: str) -> Any:

@@ -101,11 +101,13 @@ def main() -> None:
     clock = time.process_time if options.cpu_time else time.perf_counter
     seconds: dict[str, list[float]] = {name: [] for name in sides}
     for number in range(options.rounds):
-        for name in sorted(sides, reverse=number % 2 == 1):
+        for times in seconds.values():
+            times.append(0.0)
+        # Single steps alternate, since a shared machine changes its speed within a period.
+        for name in sorted(sides, reverse=number % 2 == 1) * PERIOD:
             began = clock()
-            for _ in range(PERIOD):
-                sides[name](x)
-            seconds[name].append((clock() - began) / PERIOD)
+            sides[name](x)
+            seconds[name][-1] += (clock() - began) / PERIOD
     for name, times in seconds.items():
         print(f"{name}: {1e3 * statistics.median(times):.1f} ms a step")
     low, median, high = np.percentile(np.divide(*seconds.values()), [25, 50, 75])
