@@ -262,9 +262,9 @@ class _OwnLoop(OpenRun):
         try:
             self.restore(tree.abstract, first_state, restoring)
         except OtherState as error:
-            cause = error.cause.replace("this config", "this state")
             raise UserError(
-                f"{cause}: create the state with which the run began, or choose another directory"
+                f"{error.cause_for_a_state}: create the state with which the run began, or choose "
+                "another directory"
             ) from None
         self.is_over = self.step >= self.end
 

@@ -104,6 +104,11 @@ class OtherState(UserError):
         """The message without its fix."""
         return str(self).rpartition(": ")[0]
 
+    @property
+    def cause_for_a_state(self) -> str:
+        """The `cause` for a user's own loop, which has no config."""
+        return self.cause.replace("this config", "this state")
+
 
 class Skip(Enum):
     """The reason why a restore has left a checkpoint out. Only a damaged checkpoint is deleted."""
@@ -115,6 +120,39 @@ class Skip(Enum):
 
 FILES_ARE_WRITTEN = "async_write_complete"
 """Part of the name of Orbax's barrier after all processes have written their files."""
+
+
+class _Flush(threading.Thread):
+    """Makes a checkpoint durable after its save. Orbax adds metadata and the name after the
+    digests, and calls nothing of ours afterwards."""
+
+    def __init__(self, checkpoint: Path, is_saving: Callable[[], bool]):
+        super().__init__(name="flush", daemon=True)
+        self._checkpoint = checkpoint
+        self._is_saving = is_saving
+        self._is_awaited = threading.Event()
+        self._error: Exception | None = None
+        self.start()
+
+    def run(self) -> None:
+        while not self._is_awaited.wait(0.05) and self._is_saving():
+            pass
+        if not is_first():
+            return
+        try:
+            metadata = disk_errors.matching(self._checkpoint, "_*")
+            for path in (*metadata, self._checkpoint, *self._checkpoint.parents[:2]):
+                with contextlib.suppress(FileNotFoundError):  # a callback may have moved it
+                    sync(path)
+        except Exception as error:
+            self._error = error
+
+    def finish(self) -> None:
+        """Waits for the flush of a save that has ended, and raises its error."""
+        self._is_awaited.set()
+        self.join()
+        if self._error is not None:
+            raise self._error
 
 
 class Checkpoints:
@@ -146,7 +184,7 @@ class Checkpoints:
         self.segments: Sequence[Segment] | None = None
         """The segments of the run so far (None: its checkpoints name none)."""
         self._run = RunFolder(folder.parent)
-        self._is_durable = True
+        self._flush: _Flush | None = None  # of the last save, until `wait` has seen its end
         self._retention = Retention(keep, keep_every)
         self._address = address_in(folder.parent)
         with disk_errors.failed_stats(folder):
@@ -242,7 +280,7 @@ class Checkpoints:
                     f"step {step} was not saved, because {self.folder} has the later step "
                     f"{self.latest()}: continue with `research resume {self._run.place}`"
                 )
-            self._is_durable = False
+            self._flush = _Flush(self.folder / str(step), self._manager.is_saving_in_progress)
 
     def _remove_skipped(self, step: int, cause: Skip) -> None:
         """Deletes a checkpoint that fails its digests. A link or any other one is only renamed."""
@@ -263,19 +301,16 @@ class Checkpoints:
     def wait(self) -> None:
         """Waits until the last save is complete. Raises RunError on all processes if one of them
         could not write."""
-        was_durable, self._is_durable = self._is_durable, True
+        flush = self._flush
+        self._flush = None
         with self._explained():
             failures.wait_for(self._manager.wait_until_finished)
-            if not was_durable and is_first():  # Orbax adds metadata and the name after the digests
-                checkpoint = self.folder / str(self._saving)
-                metadata = disk_errors.matching(checkpoint, "_*")
-                for path in (*metadata, checkpoint, self.folder, self.folder.parent):
-                    with contextlib.suppress(FileNotFoundError):  # a callback may have moved it
-                        sync(path)
+            if flush is not None:
+                flush.finish()
 
     def check(self) -> None:
         """Raises RunError if the last save has failed. Does not wait for one that continues."""
-        if not self._is_durable and not self._manager.is_saving_in_progress():
+        if self._flush is not None and not self._flush.is_alive():
             self.wait()
 
     def close(self) -> None:

@@ -79,8 +79,10 @@ class OwnTree:
 
         Raises UserError with the first path at which a restored state would differ from `state`.
         """
-        leaves = _by_name(state)
-        for name in (*self._names, *leaves):
+        flat, structure = jax.tree.flatten(state)
+        is_alike = structure == self._structure  # naming the leaves would prolong each save
+        leaves = dict(zip(self._names, flat, strict=True)) if is_alike else _by_name(state)
+        for name in dict.fromkeys((*self._names, *leaves)):
             if problem := self._change_of(name, leaves):
                 raise UserError(
                     f"{name} {problem}: give `record` a state like that of `restore_or`, or a "
@@ -135,9 +137,9 @@ def read_own_state(folder: RunFolder, step: Step, like: Tree) -> Tree:
         try:
             _, arrays = checkpoints.restore(tree.abstract, warn, only, is_part=True)
         except OtherState as error:
-            cause = error.cause.replace("this config", "this state")
             raise UserError(
-                f"{cause}: give the tree of `record`, with None for the parts that you do not need"
+                f"{error.cause_for_a_state}: give the tree of `record`, with None for the parts "
+                "that you do not need"
             ) from None
     return tree.restored(arrays)
 
