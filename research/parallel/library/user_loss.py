@@ -130,6 +130,8 @@ class UserLoss:
             fix = "return a pair, such as `loss, (a, b)`, and use has_aux=True"
         elif is_pair != self.has_aux:
             fix = f"use has_aux={is_pair}"
+        elif is_pair and _is_float_scalar(result[1]):
+            fix = "return the loss first, as a mean or a sum of floats"
         else:
             fix = "return a mean or a sum of floats"
         shapes = jax.tree.map(lambda x: f"{jnp.result_type(x)}{[*jnp.shape(x)]}", result)

@@ -367,6 +367,8 @@ class Probe:
             last = name
         gradients = self.norms(self.gradient(model, batch)[0])
         if layer := self._first_bad(gradients, names[::-1]):
+            if not seen:  # a plain function shows no outputs
+                return Finding(layer, f"the gradient of {layer} is not finite")
             return Finding(
                 layer,
                 "the outputs of all layers are finite, and the first gradient of the backward "

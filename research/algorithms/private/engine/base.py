@@ -396,6 +396,11 @@ def check_separable(single: Learner) -> None:
             f"the loss {single.loss.name} compares the examples of a batch, so that clipping does "
             "not bound the effect of a single example: use another --loss"
         )
+    if single.has_batch_statistics and single.has_own_objective:
+        raise UserError(
+            "the loss changes a state, such as BatchNorm's statistics, which would reveal its "
+            "examples without noise: keep that state constant, or use GroupNorm"
+        )
     if single.has_batch_statistics:
         raise UserError(MIXED_EXAMPLES)
     if (mixing := single.analysis.mixing(True)) and mixing.is_certain:
