@@ -100,7 +100,8 @@ def check_module(learner: Learner) -> None:
 
 def _warn_of_statistics(learner: Learner) -> None:
     is_open = learner.analysis.independent_examples is None and learner.loss.may_compare_examples
-    if is_open and learner.microbatches > 1 and learner.has_batch_statistics:
+    is_divided = learner.microbatches > 1 and not learner.sees_whole_batch
+    if is_open and is_divided and learner.has_batch_statistics:
         warn_once(
             f"the model updates statistics in each microbatch, so {learner.loss.name} also gets "
             "one microbatch at a time, although it may compare examples: state "

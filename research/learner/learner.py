@@ -217,6 +217,9 @@ class Learner(PlacedModel):
                 division=division,
                 parameters=parameters,
                 buffers=buffers,
+                changes=self.traits.changes
+                if self.has_batch_statistics
+                else nothing_changes(buffers),
                 batch=batch | {"keys": keys},
             )
             total, (sums, buffers) = step.gradient(self.loss)
@@ -250,7 +253,7 @@ class Learner(PlacedModel):
         is_settled = self.analysis.independent_examples is not None or self.loss_by_microbatch
         if self.microbatches == 1 or is_settled or not self.loss.may_compare_examples:
             return False
-        return not self.has_batch_statistics
+        return not self.structure.overwritten(self.abstract_model.buffers)  # as float8's scales are
 
     def _division(self, rows: int) -> Division:
         """Returns how microbatches and devices divide a batch with this number of `rows`."""

@@ -16,7 +16,7 @@ from research.base import Tree
 from research.errors import located
 from research.learner.analysis import Analysis
 from research.learner.gradient_average import without_gradients, zeros_if_fixed
-from research.learner.model_parts import nothing_changes, with_cut_blocks
+from research.learner.model_parts import only_changed, with_changed, with_cut_blocks
 from research.learner.objectives import Turns, totals_of
 from research.learner.placed_model import PlacedModel
 from research.learner.state import Batch, Gradient, Sums
@@ -44,7 +44,7 @@ from research.parallel.library.trees import abstract_value
 from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.parts import total_of
-from research.parallel.pipelines.pipeline import empty_sums
+from research.parallel.pipelines.pipeline import empty_sums, on_current_mesh
 from research.parallel.pipelines.stages import Stages
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import num_parts
@@ -52,7 +52,7 @@ from research.parallel.spmd.layout import num_parts
 
 @dataclass(frozen=True)
 class WholeBatch:
-    """One step of a model whose passes change no buffers."""
+    """One step. It changes the buffers once, as `research.shard` does the state of a loss."""
 
     placed: PlacedModel
     analysis: Analysis
@@ -62,6 +62,8 @@ class WholeBatch:
     division: Division
     parameters: Tree
     buffers: Tree
+    changes: Tree
+    """Whether the forward pass changes each buffer."""
     batch: Batch
 
     def gradient(self, loss: Objective) -> Gradient:
@@ -127,17 +129,24 @@ class WholeBatch:
         return found[0]
 
     def _model(self, objective: Objective, cuts: bool) -> SummedFunction:
+        """Returns a function that reports its new buffers, so that the proof follows them too."""
         placed = self.placed
-        changes = nothing_changes(self.buffers)
-        return with_cut_blocks(
+        model = with_cut_blocks(
             placed.structure,
             objective,
             placed.shards,
             self.buffers,
-            changes,
+            self.changes,
             train=True,
             cuts=cuts,
         )
+
+        def function(weights: Weights, batch: Batch, no_buffers: Tree) -> Tree:
+            before = jax.tree.map(on_current_mesh, only_changed(self.buffers, self.changes))
+            (terms, sums), after = model.function(weights, batch, before)
+            return (terms, (sums, jax.lax.stop_gradient(after))), no_buffers
+
+        return replace(model, function=function)
 
     def _listed(self, stored: Weights) -> Weights:
         return Weights(*(self.placed.in_order(tree, spreads=False) for tree in stored))
@@ -145,7 +154,8 @@ class WholeBatch:
     def _as_gradient(self, report: Tree, gradients: Tree) -> Gradient:
         if gradients is not None:
             gradients = zeros_if_fixed(gradients, self.fixed)
-        return gradients, (Sums(*report), self.buffers)
+        sums, changed = report
+        return gradients, (Sums(*sums), with_changed(self.buffers, self.changes, changed))
 
     def _add_up(
         self,

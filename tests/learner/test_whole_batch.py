@@ -69,6 +69,57 @@ def test_microbatches_change_no_loss(model, loss, settings, capsys):
     assert "microbatch" not in capsys.readouterr().err
 
 
+class Normalized(nnx.Module):
+    def __init__(self, rngs):
+        self.embed = nnx.Embed(256, 8, rngs=rngs)
+        self.layers = nnx.List(
+            nnx.Sequential(nnx.BatchNorm(8, momentum=0.0, rngs=rngs), nnx.Linear(8, 8, rngs=rngs))
+            for _ in range(2)
+        )
+
+    def __call__(self, tokens):
+        x = self.embed(tokens)
+        for layer in self.layers:
+            x = jnp.tanh(layer(x))
+        return x
+
+
+def largest(outputs, batch, weights=1):
+    return jax.lax.top_k(weights * outputs[:, 0, 0], 5)[0].sum(), 5, {}
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"mesh.data": 2},
+        exhaustive({"mesh.stage": 2}),
+        exhaustive({"mesh.stage": 2, "pipeline.blocks": "*"}),
+        exhaustive({"mesh.fsdp": 2, "compute.remat": "full"}),
+    ],
+)
+def test_batch_norm_sees_a_microbatch_and_the_loss_after_it_the_whole_batch(settings):
+    optimizer = research.SGD(learning_rate=1.0, schedule="constant", clip=None, microbatches=2)
+    mesh = research.MeshConfig(data=1)
+    experiment = experiment_of(Built(Normalized), optimizer=optimizer, mesh=mesh, loss=largest)
+    stepper = research.Stepper(experiment.replace(settings | {"optimizer.warmup_steps": 0}))
+    module = jax.device_get(stepper.module)
+    module.train()
+    tokens = token_batch()["inputs"]
+    table = module.embed.embedding[...]
+
+    def plain(module):
+        return largest(jnp.concatenate([module(tokens[0::2]), module(tokens[1::2])]), {})[0] / 5
+
+    loss, gradient = nnx.jit(nnx.value_and_grad(plain))(module)
+    assert stepper.step(token_batch())["loss"] == pytest.approx(float(loss), rel=1e-5)
+    after = stepper.module
+    change = table - after.embed.embedding[...]
+    np.testing.assert_allclose(change, gradient.embed.embedding[...], atol=1e-5)
+    statistics = after.layers[0].layers[0]
+    np.testing.assert_allclose(statistics.mean[...], table[tokens].mean((0, 1)), atol=1e-6)
+    np.testing.assert_allclose(statistics.var[...], table[tokens].var((0, 1)), atol=1e-6)
+
+
 def test_a_stored_run_keeps_its_loss_with_a_warning(capsys):
     mesh = research.MeshConfig(data=1)
     stored = research.Experiment(loss=research.Contrastive()).to_json()

@@ -210,6 +210,8 @@ def _compare_updates(reference: Reference, setup: RunSetup) -> _Updates:
     whole = _compare_in_parts(reference, learner, steps, parts=1)
     if whole.problem is None:
         return whole
+    if learner.has_batch_statistics:
+        raise UserError("its layers have the statistics of a microbatch, and its loss all examples")
     # Layers that mix examples see one microbatch, which `microbatches_change_nothing` reports.
     in_parts = _compare_in_parts(reference, learner, steps, learner.microbatches)
     return whole if in_parts.problem else in_parts
