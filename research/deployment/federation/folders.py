@@ -306,13 +306,13 @@ def _write_experiment(
         if place is not None:
             with jax.set_mesh(training.setup.mesh):
                 write_start(folder.path, place, training.functions)
-    _omit_later_settings(folder)
+    _omit_later_settings(folder, training.functions.single.sees_whole_batch)
 
 
-def _omit_later_settings(folder: RunFolder) -> None:
+def _omit_later_settings(folder: RunFolder, sees_whole_batch: bool) -> None:
     """Removes the settings without an effect that sites of the last release do not know."""
     config = folder.read("config")
-    if config["loss"] is None or config["optimizer"].get("microbatches", 1) == 1:
+    if config["loss"] is None or not sees_whole_batch:
         del config["loss_by_microbatch"]
     for part, name in LATER_SETTINGS:
         if config[part].get(name) is None:
