@@ -124,6 +124,7 @@ FIGURES = {
     "axes_mlp_data": of_axis("DDP", "data"),
     "axes_mlp_tensor": of_axis("DTensor", "tensor"),
     "axes_mlp_stage": of_stages("ZBVZeroBubble"),
+    "axes_unet_stage": of_axis("1F1B", "1f1b"),
     "axes_gpt_stage": of_stages("InterleavedZeroBubble"),
     "nanogpt_cpu_1_threads": [beside("eager"), beside("eager, memory kept")],
     "nanogpt_cpu_2_threads": [

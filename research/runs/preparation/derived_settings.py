@@ -15,6 +15,7 @@ from jax.sharding import Mesh
 from research.base.configuration import is_shipped
 from research.errors import UserError, located
 from research.experiment import ComputeConfig, Experiment
+from research.hosts.group.log import warn_once
 from research.learner.findings import staging_of
 from research.learner.objectives import totals_of
 from research.learner.state import Batch
@@ -55,6 +56,11 @@ def with_derived_settings(
     has_rules = sharding.rules or sharding.axes
     may_derive_rules = not has_rules and unnamed_axes([], mesh)
     is_staged = mesh.shape["stage"] > 1
+    if pipeline.blocks == ANYWHERE and experiment.compute.scan:
+        warn_once(
+            "--compute.scan has no effect with --pipeline.blocks '*', which a run may have derived "
+            "and stored: name a list of blocks there"
+        )
     lacks_blocks = pipeline.blocks is None and (is_staged or experiment.compute.runs_blocks)
     if is_shipped(type(experiment.model)) or not (may_derive_rules or lacks_blocks):
         return experiment, ""
