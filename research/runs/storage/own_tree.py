@@ -80,7 +80,8 @@ class OwnTree:
         Raises UserError with the first path at which a restored state would differ from `state`.
         """
         flat, structure = jax.tree.flatten(state)
-        is_alike = structure == self._structure  # naming the leaves would prolong each save
+        # Naming the leaves would prolong each save.
+        is_alike = structure == self._structure  # type: ignore[operator]
         leaves = dict(zip(self._names, flat, strict=True)) if is_alike else _by_name(state)
         for name in dict.fromkeys((*self._names, *leaves)):
             if problem := self._change_of(name, leaves):
