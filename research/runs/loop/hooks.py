@@ -81,6 +81,8 @@ class ActiveRun(Loop):
         config = setup.experiment.run
         super().__init__(setup.training, config, folder, checkpoints, stop, identity, resources)
         self.setup, self.unit = setup, setup.data.unit
+        if not self.training.has_examples:  # a round at sites has ended when its step returns
+            self.in_flight = 0
         self.order = self.training.functions.single.order
         self.consumed: Consumed  # known when the state is restored
         self.unlogged: Record | None = None  # of the restored step, if it lacks its evaluation

@@ -111,8 +111,6 @@ class Loop(Steps, OpenRun):
     ):
         OpenRun.__init__(self, config, folder, checkpoints, stop, identity, resources)
         self.training = training
-        if not training.has_examples:  # a round at sites has ended when its step returns
-            self.in_flight = 0
         self._has_evaluated = False
         self.on_results: Hooks[dict[str, float], bool] = Hooks()
         """An evaluation is computed. Hooks can add results, and learn whether its step is saved."""
