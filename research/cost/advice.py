@@ -245,13 +245,13 @@ class _Rules:
         """Returns the seconds that a microbatch takes whatever its size: two passes read the
         weights, and their gradients are written and added. ZeRO-3 also sends them."""
         count = self.choices.microbatches
-        sending = (
-            self._waiting("fsdp") if self.choices.zero == 3 else self._waiting_for_statistics()
-        )
         weights = self.memory.gradients * self.mesh["fsdp"]
-        tables = sum(each.bytes for each in self.inspection.placed if is_huge_table(each.shape))
         if self.choices.zero == 3:
+            sending = self._waiting("fsdp")
+            tables = sum(each.bytes for each in self.inspection.placed if is_huge_table(each.shape))
             weights -= tables * (self.mesh["fsdp"] - 1)  # they are never gathered
+        else:
+            sending = self._waiting_for_statistics()
         assert self.inspection.time is not None
         return min(self._moving(5 * weights) + sending / count, self.inspection.time.total / count)
 

@@ -15,7 +15,6 @@ Stages 1 and 2 of ZeRO are a placement around any way to compute a gradient, in 
 """
 
 import operator
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
@@ -77,7 +76,6 @@ from research.parallel.gradients.step import (
     summed_report,
 )
 from research.parallel.jaxprs.rewriting import Note
-from research.parallel.layer_stacks.paths import Path
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.fsdp import gather_once, placed_like
 from research.parallel.spmd.layout import constrain
@@ -567,24 +565,13 @@ class Learner(PlacedModel):
                 lambda path, shard: shard.dtype if path[-1].key == "router" else narrow, self.shards
             )
         else:
-            types = self._stored_types(self.analysis.types_in_use())
+            in_use = nnx.traversals.flatten_mapping(self.analysis.types_in_use())
+            types = self.stack.common_dtypes(in_use, self.shards)
 
         def sent(shard: Tree, dtype: jnp.dtype) -> jax.ShapeDtypeStruct:
             return shard.update(dtype=dtype) if "fsdp" in shard.sharding.spec else shard
 
         return jax.tree.map(sent, self.shards, types)
-
-    def _stored_types(self, of_module: Tree) -> Tree:
-        """Returns for each array of `shards` the type that all its layers have, or its own."""
-        of_layers = defaultdict[Path, set[jnp.dtype]](set)
-        for path, dtype in nnx.traversals.flatten_mapping(of_module).items():
-            of_layers[self.stack.stored_path(path)].add(dtype)
-
-        def common(path: Path, shard: jax.ShapeDtypeStruct) -> jnp.dtype:
-            types = of_layers[tuple(key.key for key in path)]
-            return types.pop() if len(types) == 1 else shard.dtype
-
-        return jax.tree.map_with_path(common, self.shards)
 
     @property
     def _takes_narrow_weights(self) -> bool:

@@ -12,6 +12,7 @@ Blocks that differ in a repeating group, such as dense and expert layers in turn
 The stack then has `layers/0_of_2/kernel` for even blocks, and `layers/1_of_2/kernel` for odd ones.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle
@@ -21,7 +22,7 @@ import jax
 import jax.numpy as jnp
 
 from research.base import Tree
-from research.parallel.layer_stacks.paths import FlatTree, Path, Rows, StackedLists, nested
+from research.parallel.layer_stacks.paths import FlatTree, Path, Rows, StackedLists, keys_of, nested
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.parallel.spmd.layout import sharding_of_array
 
@@ -115,6 +116,18 @@ class Stack:
         for member, block in zip(self.members, blocks, strict=False):
             tree = join_at(block, tree, member)
         return tree
+
+    def common_dtypes(self, listed: Mapping[Path, jnp.dtype], stored: Tree) -> Tree:
+        """Returns for each `stored` array the dtype of all its `listed` layers, or else its own."""
+        of_layers = defaultdict[Path, set[jnp.dtype]](set)
+        for path, dtype in listed.items():
+            of_layers[self.stored_path(path)].add(dtype)
+
+        def common(path: Path, array: jax.ShapeDtypeStruct) -> jnp.dtype:
+            dtypes = of_layers[keys_of(path)]
+            return dtypes.pop() if len(dtypes) == 1 else array.dtype
+
+        return jax.tree.map_with_path(common, stored)
 
     def stored_path(self, path: Path) -> Path:
         """Returns the path at which the stacked tree has the listed tree's array at `path`."""

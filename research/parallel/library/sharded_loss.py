@@ -5,7 +5,6 @@ Both state the work of a part as an `OfPart`. `_summed_function` prepares that f
 `_sum` runs it over the batch.
 """
 
-from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -32,7 +31,6 @@ from research.parallel.gradients.step import (
     summed_gradient,
 )
 from research.parallel.jaxprs.rewriting import Note
-from research.parallel.layer_stacks.paths import Path, keys_of
 from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.library.frozen_layers import FrozenLayers
 from research.parallel.library.trees import LAYERS, Nesting, abstract_value
@@ -107,17 +105,14 @@ class ShardedLoss:
         division = self.division.in_dtypes_of(own)
         if division.zero == 3:
             return division
-        in_use = defaultdict[Path, set[jnp.dtype]](set)
-        types = types_of_weights(self.rewrites, self.loss, *shapes)
-        for path, dtype in zip(self.nesting.paths, types, strict=True):
-            in_use[self.nesting.stack.stored_path(path)].add(dtype)
+        in_use = types_of_weights(self.rewrites, self.loss, *shapes)
+        by_path = dict(zip(self.nesting.paths, in_use, strict=True))
+        dtypes = self.nesting.stack.common_dtypes(by_path, division.sent)
 
-        def sent(path: Path, shard: Tree, stored: Tree) -> jax.ShapeDtypeStruct:
-            dtype, *of_other_layers = in_use[keys_of(path)]
-            is_gathered = "fsdp" in stored.sharding.spec
-            return shard.update(dtype=dtype) if is_gathered and not of_other_layers else shard
+        def sent(shard: Tree, stored: Tree, dtype: jnp.dtype) -> jax.ShapeDtypeStruct:
+            return shard.update(dtype=dtype) if "fsdp" in stored.sharding.spec else shard
 
-        return replace(division, sent=jax.tree.map_with_path(sent, division.sent, division.stored))
+        return replace(division, sent=jax.tree.map(sent, division.sent, division.stored, dtypes))
 
     def _run(self, arguments: Arguments, backward: bool) -> Outcome:
         if self.division.microbatches == 1:
