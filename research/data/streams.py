@@ -308,7 +308,7 @@ class _Pass:
         if position.get("state") is not None and self._set is not None:
             self._set(position["state"])
             self.count, skipped = skipped - position["since"], position["since"]
-        deque(islice(self, skipped), maxlen=0)
+        self._stream.skip(self, skipped)
 
     def close(self) -> None:
         """Ends the threads and processes of the iterator."""
@@ -369,6 +369,7 @@ class _SteadyPass:
 
     def __init__(self, stream: "Stream", *which: int, start: Mapping[str, Any] | None = None):
         self._open, self._known = partial(_Pass, stream, *which), dict(start or {"count": 0})
+        self._stream = stream
         self._is_iterator = isinstance(stream.value, _Long) and stream.value.first is not None
         self._pass: _Pass | None = None
         self._error: Exception | None = None
@@ -413,7 +414,7 @@ class _SteadyPass:
         try:
             if self._pass is None:
                 self._pass = self._open_at_known()
-                deque(islice(self._pass, self.count - self._known["count"]), maxlen=0)
+                self._stream.skip(self._pass, self.count - self._known["count"])
                 if self._error is not None:
                     if self._pass.count < self.count:  # the function gave the same iterator
                         raise self._error
@@ -449,6 +450,8 @@ class Stream:
         """Why training cannot leave out all held-out examples, and the fix (empty: it can)."""
         self.nominal_sizes = [0, 0]
         """Numbers of validation and test examples, had the first examples no copies."""
+        self.is_stopping: Callable[[], bool] | None = None
+        """Returns whether the run that reads this stream is about to stop."""
 
     def __len__(self) -> NoReturn:
         raise UserError(NO_SIZE)
@@ -459,6 +462,12 @@ class Stream:
     @property
     def targets(self) -> NoReturn:
         raise UserError(NO_SIZE)
+
+    def skip(self, examples: Iterator[object], number: int) -> None:
+        """Reads past a `number` of examples. That can take hours, so a stop raises RunError."""
+        for _ in islice(examples, number):
+            if self.is_stopping is not None and self.is_stopping():
+                raise RunError("the run stops before the stream has reached its position")
 
     def opened(self, part: int, parts: int) -> Any:
         """Returns an iterable with one of `parts` parts."""
@@ -601,8 +610,10 @@ class _Reader:
 
     def read(self, size: int, rows: Sequence[int]) -> _Batch | None:
         """Returns some `rows` of the next `size` examples, or None at the end."""
-        skipped, self.skipped = max(self.skipped, 0), 0
-        stream, taken = self._stream, [*islice(self._examples, skipped, skipped + size)]
+        stream = self._stream
+        stream.skip(self._examples, max(self.skipped, 0))
+        self.skipped = 0
+        taken = [*islice(self._examples, size)]
         if (len(taken) < size and not stream.is_padded) or self._pass is None:
             self.left_over += len(taken)
             return None

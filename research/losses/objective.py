@@ -30,6 +30,7 @@ from flax.errors import InvalidRngError, TraceContextError
 
 from research.errors import UserError, in_one_line, place_of_error
 from research.hosts.group.log import warn_once
+from research.hosts.group.stopping import stop_point
 from research.losses.loss import Batch, Objective, Totals, checked_totals, scaled
 from research.models.decoder.mixture import Mixture
 from research.models.model import CALL, Extras, Model
@@ -83,6 +84,10 @@ class Context:
         """Random streams with any name, as in `context.rngs.noise()`. Each call gives a new key."""
         key = self.keys[0] if self.key is None else self.key
         return nnx.Rngs(jax.random.fold_in(key, 2**31 - 2))
+
+    def stop_point(self) -> None:
+        """Lets a stop signal end `on_evaluation` here. All processes must call it equally often."""
+        stop_point()
 
 
 ObjectiveFunction = Callable[..., tuple[Any, Any, dict[str, Any]]]

@@ -435,3 +435,27 @@ def test_two_hosts_save_at_the_error_of_one_and_pad_the_shorter_part(tmp_path, r
     assert (run / "checkpoints/3").exists()  # the second host has read 12 examples
     research(*two, "resume", run)
     assert len(losses(run)) == 15  # the first host has 60
+
+
+SLOW_REPLAY = """if parts == 2 and "SLOW_REPLAY" in os.environ:
+            if i == 1:
+                os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(1)
+            if i >= 24:
+                print("the replay goes on", file=sys.stderr, flush=True)
+        yield"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.distributed
+def test_a_signal_to_one_host_ends_the_replay_of_both(tmp_path, research, losses):
+    config = tmp_path / "parts.py"
+    config.write_text("import os, signal, sys, time" + CONFIG.replace("yield", SLOW_REPLAY))
+    two = "launch", "--processes", 2, "--"
+    run = tmp_path / "run"
+    research(*two, "train", config, "--run.directory", run, "--run.steps", 6)
+    stopped = research(*two, "resume", run, "--run.steps", 8, SLOW_REPLAY="1")
+    assert "SIGTERM: saved at step 6 of 8" in stopped.stdout
+    assert "the replay goes on" not in stopped.stdout + stopped.stderr
+    research(*two, "resume", run)
+    assert len(losses(run)) == 8

@@ -18,7 +18,7 @@ from research.base.configuration import option_name
 from research.data.arrays import refuse_stream
 from research.deployment.actors.programs import ServerProcess, WorkerProcess
 from research.deployment.actors.ray_engine import Engine, Options, import_ray
-from research.deployment.actors.server_run import SentOpening
+from research.deployment.actors.server_run import STOP_FILE, SentOpening
 from research.errors import Preempted, RunError, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
@@ -28,6 +28,7 @@ from research.runs.branches import Fork
 from research.runs.loop.progress import ProgressReport
 from research.runs.opening import Continued, New, Opening, opened
 from research.runs.preparation.summary import print_next
+from research.runs.storage.folder import write_atomically
 
 
 def parameter_server(experiment: Experiment) -> ParameterServerAlgorithm:
@@ -105,7 +106,16 @@ def _run(opening: Opening, options: Options, devices: int | None) -> None:
     if sentence := unused_gpus(worker_platform, None if platform else "add --worker-gpus 1"):
         warn(sentence)
     steps = experiment.run.steps
+    stop_file = opening.folder.path / STOP_FILE
+    stop_file.unlink(missing_ok=True)  # of a launcher that was killed
+
+    def announce_stop() -> None:
+        opening.folder.announce_end()
+        with contextlib.suppress(OSError):  # then the server stops after its evaluation
+            write_atomically(stop_file, str(stop.signal_name))
+
     with contextlib.ExitStack() as stack:
+        stack.callback(stop_file.unlink, missing_ok=True)
         display = _Display(steps, stack)
         engine = Engine(
             options,
@@ -118,7 +128,7 @@ def _run(opening: Opening, options: Options, devices: int | None) -> None:
         )
         stack.callback(engine.close)
         # This comes after the start of Ray, which handles SIGTERM itself.
-        stop = stack.enter_context(StopRequest(opening.folder.announce_end))
+        stop = stack.enter_context(StopRequest(announce_stop))
         status = engine.run(display.show, lambda: stop.signal_name)
         display.show(status)
         if status["error"] is not None:

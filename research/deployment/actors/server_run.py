@@ -4,6 +4,7 @@ config.json, metrics.jsonl, checkpoints/ ...   as in any other run
 server/<step>.json                             the server's state at the checkpoint of this step
 server/starts                                  number of times that the server was started
 pushes.jsonl                                   all pushes that were applied, in order
+.stop                                          the signal that the launcher has received, if any
 """
 
 import json
@@ -44,6 +45,8 @@ from research.runs.storage.metrics import (
 from research.runs.storage.remote_runs import read_file
 from research.runs.storage.table import BYTES
 
+STOP_FILE = ".stop"
+
 
 class SentOpening:
     """An opened run for the server's process, which Ray starts in another folder."""
@@ -75,6 +78,19 @@ class _SentProgress(ProgressReport):
     """Leaves the display of records to the launcher."""
 
     def log(self, record: Record) -> None: ...
+
+
+class _SentStop(StopRequest):
+    """Finds the launcher's signal in a file: the server reads no message while it evaluates."""
+
+    def __init__(self, folder: RunFolder):
+        super().__init__()
+        self._file = folder.path / STOP_FILE
+
+    def reason_after(self, step: int) -> str | None:
+        if reason := read_file(self._file):
+            self.ask(reason.decode())
+        return super().reason_after(step)
 
 
 class _ServerLoop(ActiveRun):
@@ -197,9 +213,10 @@ class ServerRun:
         """Shapes and shardings of the arrays in a message."""
         self.mesh, self.ended, self._life = setup.mesh, False, ExitStack()
         with jax.set_mesh(self.mesh):
-            self._steps = self._life.enter_context(running(setup, opening, StopRequest(), new_loop))
+            stop = _SentStop(opening.folder)
+            self._steps = self._life.enter_context(running(setup, opening, stop, new_loop))
             self._first_step = self.loop.step
-            if self.loop.step >= self.loop.end:
+            if self.loop.step >= self.loop.end or self.loop.lacks_evaluation:
                 self.stop()
 
     @property
@@ -208,14 +225,14 @@ class ServerRun:
 
     def status(self) -> dict[str, Any]:
         """Returns the progress of the run, for the launcher that displays it."""
-        if self._first_step >= self.loop.end:
+        if self._first_step >= self.loop.end and not self.loop.lacks_evaluation:
             return {}
         server = self.server
         return {
             "epoch": server.epoch,
             "step": server.step,
             "first_step": self._first_step,
-            "is_stopped": server.step < self.loop.end and not self.loop.stop.is_end,
+            "is_stopped": not self.loop.is_finished and not self.loop.stop.is_end,
             "unit": self.loop.setup.data.unit,
             "connected": sorted(server.connected),
             "pushes": server.pushes,
@@ -225,7 +242,7 @@ class ServerRun:
 
     def _on_applied(self, push: AppliedPush) -> None:
         self.loop.push, self.ended = push, True
-        with self._life:  # closes the run after an error, and after its last step
+        with suppress(Preempted), self._life:  # closes the run after an error or its last step
             if not next(self._steps):
                 self._life, self.ended = self._life.pop_all(), False
 

@@ -123,12 +123,23 @@ class StopRequest:
         """
         return self._reason_at(_Point(step)) is not None
 
+    def is_agreed(self) -> bool:
+        """Returns whether the processes have agreed to stop. Any thread may ask, at any time."""
+        if self._agreement is None:
+            return self._reason is not None
+        self._agreement.propose(self._reason)
+        return self._agreement.reason is not None
+
+    def reason_after(self, step: int) -> str | None:
+        """Returns why all processes stop at this point of their work after `step`, or None."""
+        return self._reason_at(_Point(step, next(self._batches)))
+
     @contextlib.contextmanager
     def interrupting(self, step: int) -> Iterator[None]:
         """Lets a signal end the work after `step` at its next `stop_point`."""
 
         def check() -> None:
-            reason = self._reason_at(_Point(step, next(self._batches)))
+            reason = self.reason_after(step)
             # Nothing kills a run after these two requests, so its phase can finish.
             if reason is not None and not reason.startswith((BY_CALLBACK, GROWTH)):
                 raise PhaseStopped
@@ -180,10 +191,13 @@ class _Agreement:
         self.thread = threading.Thread(target=self._wait, name="stop request", daemon=True)
         self.thread.start()
 
-    def reason_at(self, point: _Point, reason: str | None) -> str | None:
+    def propose(self, reason: str | None) -> None:
         if reason is not None and not self.published:
             self._publish(reason)
             self.thread.join(AGREEMENT_SECONDS)  # otherwise this process would pass the step
+
+    def reason_at(self, point: _Point, reason: str | None) -> str | None:
+        self.propose(reason)
         with self.lock:
             if self.failure is not None:
                 raise RuntimeError(

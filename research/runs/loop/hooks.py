@@ -543,6 +543,7 @@ def _follow_stream(run: ActiveRun) -> None:
     if saved := run.saved_position():
         batches.restore(saved, run.step)
     run.checkpoints.position = batches.position
+    batches.source.is_stopping = run.stop.is_agreed
 
     def stop_at_end(agenda: Agenda) -> None:
         if batches.end:

@@ -162,13 +162,14 @@ class Loop(Steps, OpenRun):
 
     def _stops_without_batch(self) -> bool:
         """Saves after an error of the data, if all processes have it. Returns whether the run was
-        stopping anyway: a signal may have killed the workers of a user's loader."""
-        is_shared = count() == 1 or getattr(self.training.batches, "has_failed", False)
-        if self.step == self._start or not is_shared:
+        stopping anyway: a signal ends a stream's replay, and may kill the workers of a loader."""
+        if count() > 1 and not getattr(self.training.batches, "has_failed", False):
             return False
-        self._read_pending(0)
-        self.save(wait=True)
-        return count() == 1 and self.stop.reached(self.step)
+        is_stopping = self.stop.reason_after(self.step) is not None
+        if is_stopping or self.step > self._start:
+            self._read_pending(0)
+            self.save(wait=True)
+        return is_stopping
 
     def _evaluate(self, record: Record, is_saved: bool) -> None:
         try:

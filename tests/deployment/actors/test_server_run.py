@@ -1,13 +1,15 @@
 """The server treats its folder like any run. It runs in this process, to save the start of Ray."""
 
 import shutil
+import signal
 
 import pytest
 
 from research import SGD, ArraysConfig, train
+from research.algorithms.algorithm import Training
 from research.deployment.actors import run as launcher
 from research.deployment.actors.ray_engine import Options
-from research.errors import RunError, UserError
+from research.errors import Preempted, RunError, UserError
 from research.runs.storage.folder import RunFolder, complete_steps
 from tests.runs.test_history import X, Y, experiment_in, files_of
 
@@ -88,3 +90,25 @@ def test_a_refused_change_is_not_stored(folder, settings):
     with pytest.raises(UserError, match="another model|low or high"):
         resume(folder, **settings)
     assert {file.name: file.read_text() for file in folder.path.glob("*.json")} == before
+
+
+def test_a_signal_to_the_launcher_ends_an_evaluation_of_the_server(folder, monkeypatch, metrics):
+    """Signals end an evaluation and its repetition, in the middle of the run and at its end."""
+
+    def evaluate(training, state, *arguments, evaluate=Training.evaluate):
+        if state.step == step:
+            signal.raise_signal(signal.SIGTERM)
+        return evaluate(training, state, *arguments)
+
+    def evaluated():
+        return [record["step"] for record in metrics(folder.path) if "validation_loss" in record]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Training, "evaluate", evaluate)
+        for step in (6, 6, 10, 10):
+            with pytest.raises(Preempted, match=f"stopped at step {step} of 10"):
+                resume(folder)
+            assert complete_steps(folder.checkpoints)[-1] == step
+            assert evaluated()[-1] == step - 2
+    resume(folder)
+    assert evaluated() == [2, 4, 6, 8, 10]

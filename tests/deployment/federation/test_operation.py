@@ -4,6 +4,7 @@ import datetime
 import os
 import shutil
 import signal
+import threading
 import time
 
 import numpy as np
@@ -252,3 +253,24 @@ def test_a_federation_starts_from_a_run_and_from_a_federation(tables, tmp_path):
     digest = later.folder("north").experiment_digest
     shutil.copy(federation.places["north"] / "start.safetensors", later.places["north"])
     assert later.folder("north").experiment_digest != digest
+
+
+def test_a_signal_does_not_wait_for_the_evaluation_of_a_site(tables, tmp_path, metrics):
+    federation = Federation(tables, tmp_path / "new", experiment_of(tables, steps=1), NAMES[:2])
+    has_stopped = threading.Event()
+
+    def evaluate_slowly(question):
+        if question.kind == "evaluate" and not has_stopped.is_set():
+            os.kill(os.getpid(), signal.SIGTERM)
+            has_stopped.wait(20)
+
+    federation.start("east", evaluate_slowly)
+    federation.start("north")
+    federation.serve()
+    has_stopped.set()
+    assert metrics(federation.places["server"] / "run") == []
+    federation.serve(absent_seconds=30)
+    federation.wait()
+    [record] = metrics(federation.places["server"] / "run")
+    assert "validation_loss" in record and "validation_clients_absent" not in record
+    federation.check_one_model("east", "north")

@@ -1,6 +1,8 @@
 """A crash or a signal in an evaluation loses neither the steps before it nor their record."""
 
+import os
 import signal
+import threading
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -10,6 +12,7 @@ import pytest
 import research
 from research.algorithms.algorithm import Training
 from research.errors import Preempted
+from research.hosts.group.stopping import StopRequest
 from research.runs.storage.folder import Outcome, complete_steps
 from research.runs.train import resume
 from tests.releases.stored import unpack, use_one_device, with_run
@@ -85,3 +88,48 @@ def test_a_run_that_ends_with_its_stream_finishes_after_a_signal(countdown, tmp_
         research.train(SMALL, directory=tmp_path, data=data)
     assert resume(tmp_path, data=data).metrics["step"].tolist() == [1, 2]
     assert Outcome.read(tmp_path) == Outcome("finished", 2, 4)
+
+
+def sample(model, context):
+    for batch in range(3):
+        context.stop_point()
+        print(f"sampling batch {batch}")
+        if os.environ.pop("SIGNAL_WHILE_SAMPLING", None):
+            signal.raise_signal(signal.SIGTERM)
+    return {"batches": 3}
+
+
+def test_a_signal_ends_a_function_at_its_stop_point(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("SIGNAL_WHILE_SAMPLING", "1")
+    with pytest.raises(Preempted, match="stopped this run at step 2"):
+        research.train(SMALL, directory=tmp_path, on_evaluation=sample)
+    assert capsys.readouterr().out.count("sampling batch") == 1
+    assert resume(tmp_path, data=SMALL.data).metrics["validation_batches"][1] == 3
+
+
+def test_a_signal_ends_the_reading_up_to_the_position_of_a_stream(tmp_path):
+    requests, read = [], []
+
+    def examples():
+        is_replay = requests and threading.current_thread() is not threading.main_thread()
+        for index, example in enumerate(zip(X, Y, strict=True)):
+            if is_replay:
+                read.append(index)
+                requests[0].ask("SIGTERM")
+            yield example
+
+    def enter(stop, enter=StopRequest.__enter__):
+        requests.append(stop)
+        return enter(stop)
+
+    experiment = SMALL.replace(data=replace(SMALL.data, train=examples))
+    run = research.train(experiment, directory=tmp_path / "run")
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Preempted, match="at step 4 of 6"):
+        patch.setattr(StopRequest, "__enter__", enter)
+        resume(run, data=experiment.data, steps=6)
+    assert read == [0]
+    requests.clear()
+    expected = research.train(experiment, directory=tmp_path / "undisturbed", steps=6).metrics
+    np.testing.assert_array_equal(
+        resume(run, data=experiment.data).metrics["loss"], expected["loss"]
+    )

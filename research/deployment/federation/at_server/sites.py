@@ -26,6 +26,7 @@ from research.deployment.federation.messages import (
     decode,
     header_of,
 )
+from research.hosts.group.stopping import stop_point
 
 TICK_SECONDS = 0.5
 """Longest time for which a thread waits without looking at the clock."""
@@ -176,6 +177,7 @@ class Sites:
                 is_late = time.monotonic() >= deadline or all(map(self._is_absent, self._open))
                 if self._error or (is_late and len(self._answers) >= needed):
                     break
+                stop_point()  # ends an evaluation, but no round
                 self._changed.wait(TICK_SECONDS)
             self._check_end()
             late = [self.names[site] for site in sorted(self._open)]
