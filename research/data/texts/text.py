@@ -387,10 +387,11 @@ class TextConfig:
         train_text = text[:train_end]
         tokenizer = self._tokenizer("".join(texts.values()), train_text)
         notes: list[str] = []
+        is_clean = self.source == CLEAN_STDLIB
 
         def windows(split: str, part: str, stride: int) -> TokenWindows:
             tokens = _encode(tokenizer, given.get(split, part))
-            if self.source == CLEAN_STDLIB and split != "training":
+            if is_clean and split != "training":
                 total = len(tokens)
                 tokens = without_trained_passages(tokens, train.tokens, self.context)
                 notes.append(
@@ -415,7 +416,7 @@ class TextConfig:
         if test_fraction or "test" in given:
             test = windows("test", text[validation_end:], stride=self.context)
         data = self._dataset(texts, found, tokenizer, train, validation, test)
-        return replace(data, notes=(*data.notes, *notes))
+        return replace(data, notes=(*data.notes, *notes), is_decontaminated=is_clean)
 
     def private_settings(self, has_clients: bool) -> dict[str, Any]:
         """Returns the settings that a private run changes, with or without clients."""

@@ -110,7 +110,7 @@ def prepare(
                 "to all labels if -1 is a class"
             )
     warn_about_choices(given, experiment)
-    if not run_setup.needs_secret:  # ε would not cover this count
+    if not loaded.is_decontaminated and not run_setup.needs_secret:  # ε would not cover this count
         for sentence in held_out_in_training(loaded):
             warn_once(sentence)
     return run_setup
