@@ -182,7 +182,7 @@ def test_a_huge_table_sends_only_the_rows_of_a_device(remat):
             x = jnp.tanh(x @ matrix)
         return x.mean()
 
-    weights = {"table": floats(2**20, 64), "blocks": [floats(64, 64)] * 2}
+    weights = {"table": floats(2**16, 64), "blocks": [floats(64, 64)] * 2}
     items = jax.ShapeDtypeStruct((8 * 64, 65), "int32")
     sharded = research.shard(loss, weights, items, mesh={"fsdp": 8}, remat=remat)
     found = research.inspect(sharded.jit(sharded.value_and_grad), weights, items)

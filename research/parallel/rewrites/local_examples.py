@@ -164,8 +164,9 @@ def _should_stay(equation: JaxprEqn, operands: Splits) -> bool:
     if len(whole) != 1 or not is_float(whole[0]):
         return False
     [weights] = whole
-    if equation.primitive.name == "gather" and is_huge_table(shape(weights)):
-        return shape(weights)[1] % num_parts("embed") == 0  # an all-to-all then brings the rows
+    is_lookup = equation.primitive.name == "gather" and is_huge_table(shape(weights))
+    if is_lookup and shape(weights)[1] % num_parts("embed") == 0:
+        return True  # an all-to-all then brings the rows
     if len(shape(weights)) > 2 and is_split("expert"):
         return False  # experts stay, and receive their tokens
     activations = (atom for atom in (*equation.invars, *equation.outvars) if atom is not weights)

@@ -226,7 +226,8 @@ def gather_arrays(
 
     def gather(array: jax.Array, like: jax.ShapeDtypeStruct, dtype: DTypeLike) -> jax.Array:
         spec = tuple(sharding_of_array(like).spec)[like.ndim - array.ndim :]
-        if "fsdp" not in spec or (is_huge_table(array.shape) and not are_whole()):
+        # A stack of layers has more dimensions than a table, so its matrices are gathered.
+        if "fsdp" not in spec or (is_huge_table(like.shape) and not are_whole()):
             return array
         axes = tuple("embed" if entry == "fsdp" else entry for entry in spec)
         sent = array if are_whole() else jax.lax.optimization_barrier(array.astype(dtype))

@@ -333,9 +333,9 @@ def _is_depthwise(path: ArrayPath, shape: Sequence[int]) -> bool:
 
 
 def is_huge_table(shape: Sequence[int]) -> bool:
-    """Returns whether a matrix has twice the rows of Gemma's vocabulary, as a recommender's items
-    do. A device reads so few of them that it should not gather the table."""
-    return len(shape) == 2 and shape[0] >= 2**19
+    """Returns whether a matrix is as tall as the embedding of a large vocabulary, or of a
+    recommender's items. A device looks up so few rows that it should not gather the table."""
+    return len(shape) == 2 and shape[0] >= max(2**16, 6 * shape[1])
 
 
 def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh) -> Axes:
