@@ -16,13 +16,14 @@ COLLECTED = pytest.StashKey[list]()
 
 
 @cache
-def _compiled(pattern):
-    return re.compile("tests/" + re.escape(pattern).replace(r"\*", ".*") + r"($|/|::|\[)")
+def _compiled(*patterns):
+    alternatives = "|".join(map(re.escape, patterns)).replace(r"\*", ".*")
+    return re.compile(rf"tests/(?:{alternatives})($|/|::|\[)")
 
 
 def matches(test, patterns):
     """Returns whether a pattern names this test, or its function, file or folder."""
-    return any(_compiled(pattern).match(test) for pattern in patterns)
+    return _compiled(*patterns).match(test) is not None
 
 
 def read_cases(file):
