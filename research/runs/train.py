@@ -20,15 +20,14 @@ from research.experiment import Change, Experiment
 from research.hosts.group.processes import join_for_run, on_process_0
 from research.hosts.group.stopping import StopRequest
 from research.runs.branches import Fork
+from research.runs.if_exists import as_repeated, set_aside
 from research.runs.loop.run_to_end import pass_on_signal, running
 from research.runs.opening import (
     Continued,
     New,
-    as_repeated,
     check_same_experiment,
     in_directory,
     opened,
-    set_aside,
 )
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.setup import RunSetup
