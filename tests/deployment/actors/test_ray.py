@@ -255,3 +255,30 @@ def test_a_new_cluster_has_a_token_that_is_in_no_file(tmp_path: Path) -> None:
     environment["HOME"] = str(tmp_path)
     subprocess.run([sys.executable, "-c", NEW_CLUSTER], env=environment, check=True)
     assert not (tmp_path / ".ray/auth_token").exists()
+
+
+ENDLESS_EVALUATION = """
+import pathlib, time
+
+def wait(model, context):
+    pathlib.Path({marker!r}).touch()
+    while True:
+        context.stop_point()
+        time.sleep(0.1)
+
+experiment = experiment.replace(on_evaluation=wait, evaluate_every=5, workers=1)
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.distributed
+def test_a_signal_reaches_a_server_that_evaluates(small, tmp_path, research, until):
+    marker = tmp_path / "evaluates"
+    folder = tmp_path / "run"
+    small.write_text(CONFIG + ENDLESS_EVALUATION.format(marker=str(marker)))
+    words = "launch", "--engine", "ray", "--", "train", small, "--run.directory", folder
+    launcher = research.start(*words, RESEARCH_REQUEUE="1")
+    until(marker.exists, launcher)
+    launcher.terminate()
+    assert "SIGTERM: saved at step 5 of 600" in research.end(launcher, status=75).stdout
+    assert (folder / "checkpoints/5").exists()
