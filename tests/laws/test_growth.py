@@ -189,3 +189,26 @@ def test_a_huge_table_sends_only_the_rows_of_a_device(remat):
     own_rows = 64 * 65 * 64 * 4
     # The rows arrive, and their gradients leave. Numbers of items and matrices add less.
     assert sum(row["sent"] for row in found.messages) < 3 * own_rows
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("axis", ["data", "tensor", "stage"])
+@pytest.mark.parametrize("remat", [False, True])
+def test_a_huge_table_that_is_also_the_head_has_the_gradients_of_one_device(axis, remat):
+    def loss(w, items):
+        x = w["table"][items[:, :-1]]
+        for matrix in w["blocks"]:
+            x = jnp.tanh(x @ matrix)
+        logits = x @ w["table"].T
+        return optax.softmax_cross_entropy_with_integer_labels(logits, items[:, 1:]).mean()
+
+    random = np.random.default_rng(0)
+    blocks = random.standard_normal((2, 8, 8), "float32") / 3
+    weights = {"table": random.standard_normal((2**17, 8), "float32"), "blocks": [*blocks]}
+    items = random.integers(2**17, size=(16, 3))
+    mesh = {"fsdp": 4, axis: 2}
+    sharded = research.shard(loss, weights, items, mesh=mesh, remat=remat, microbatches=2)
+    found = sharded.jit(sharded.value_and_grad)(sharded.place(weights), items)
+    expected = jax.jit(jax.value_and_grad(loss))(weights, items)
+    for actual, right in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
+        np.testing.assert_allclose(actual, right, rtol=1e-4, atol=1e-5)

@@ -226,8 +226,7 @@ def gather_arrays(
 
     def gather(array: jax.Array, like: jax.ShapeDtypeStruct, dtype: DTypeLike) -> jax.Array:
         spec = tuple(sharding_of_array(like).spec)[like.ndim - array.ndim :]
-        # A stack of layers has more dimensions than a table, so its matrices are gathered.
-        if "fsdp" not in spec or (is_huge_table(like.shape) and not are_whole()):
+        if "fsdp" not in spec or (_sends_rows(like) and not are_whole()):
             return array
         axes = tuple("embed" if entry == "fsdp" else entry for entry in spec)
         sent = array if are_whole() else jax.lax.optimization_barrier(array.astype(dtype))
@@ -236,6 +235,14 @@ def gather_arrays(
     leaves, structure = jax.tree.flatten(arrays)
     gathered = map(gather, leaves, jax.tree.leaves(stored), types)
     return jax.tree.unflatten(structure, gathered), x
+
+
+def _sends_rows(stored: jax.ShapeDtypeStruct) -> bool:
+    """Returns whether a table is huge even in the rows that a device has, as with `tensor`."""
+    if stored.ndim != 2:
+        return False
+    rows = sharding_of_array(stored).shard_shape(stored.shape)[0]
+    return is_huge_table((rows, stored.shape[1]))
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(1,))
