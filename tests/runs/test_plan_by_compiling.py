@@ -66,11 +66,11 @@ def plan(experiment, devices=1, memory=80e9, **options):
 
 
 @needs_compiler
-def test_the_largest_list_is_scanned_and_a_stated_remat_stays(capsys):
+def test_neither_of_two_lists_is_named_and_a_stated_remat_stays(capsys):
     experiment = BASE.replace(model=Config(2, 3), compute={"remat": "full"})
     print_planning(planning := plan(experiment, 2, num_compiled=1), 10)
     chosen = override(experiment, planning.plans[0].options.split(), "research train")
-    assert (chosen.pipeline.blocks, chosen.mesh.data) == ("second", 2)
+    assert (chosen.pipeline.blocks, chosen.mesh.data) == (None, 2)  # a name would leave one out
     assert (chosen.compute.remat, chosen.compute.dtype) == ("full", "bfloat16")
     report, progress = capsys.readouterr()
     assert "changes the numbers" in report and "1 of at most 1" in progress

@@ -552,7 +552,7 @@ def test_a_run_that_has_lost_its_checkpoints_keeps_its_metrics(
 
 
 def test_a_run_that_ended_before_its_first_copy_continues(tmp_path, monkeypatch, losses):
-    def kill(*_):
+    def kill(*_, **__):
         raise Killed
 
     use_one_device(monkeypatch)
