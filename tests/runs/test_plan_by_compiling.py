@@ -146,7 +146,7 @@ STATED = {"compute.dtype": "bfloat16", "compute.remat": "none"}  # so that the s
 @pytest.mark.parametrize(
     ("stages", "settings", "expected"),
     [
-        (1, {"model": Config(is_wide=True)}, [3, 1, 2]),
+        (1, {"model": Config(is_wide=True)}, [3, 3, 1, 2]),  # the second one has remat
         (1, {"sharding.zero": 3, **STATED}, [3]),
         pytest.param(2, STATED, [3, 1], marks=pytest.mark.exhaustive),  # in bfloat16, 2 equals 1
     ],
@@ -163,6 +163,7 @@ def test_the_stages_of_zero_are_compiled_unless_one_is_stated(stages, settings, 
     search = OneMesh(experiment, GPUS["h100"], f"h100:{2 * stages}", 8)
     best = search.run(2 * stages, 12)[0]
     assert [each.zero for each in search.compiled] == expected
+    assert len({(each.zero, each.remat) for each in search.compiled}) == len(expected)
     assert (best.zero < 3) == (1 in expected)  # ZeRO-3 gathers for each microbatch
     assert override(experiment, best.options.split(), "research train").sharding.zero == best.zero
 
