@@ -96,7 +96,6 @@ class _SentStop(StopRequest):
 class _ServerLoop(ActiveRun):
     """The loop of the server. Its batches are pushes that the server has applied already."""
 
-    in_flight = 0
     server: ParameterServer
     push: AppliedPush
     bytes_sent: int
