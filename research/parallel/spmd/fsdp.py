@@ -238,7 +238,7 @@ def gather_arrays(
 
 
 def _sends_rows(stored: jax.ShapeDtypeStruct) -> bool:
-    """Returns whether a table is huge even in the rows that a device has, as with `tensor`."""
+    """Returns whether a table is still huge after an axis such as `tensor` splits its rows."""
     if stored.ndim != 2:
         return False
     rows = sharding_of_array(stored).shard_shape(stored.shape)[0]
