@@ -323,10 +323,14 @@ class _Timeline:
 
     def _bandwidth(self, message: Collective) -> float:
         """Returns the bytes per second with which a device sends a message."""
-        devices = np.arange(np.prod([*self.mesh.values()])).reshape([*self.mesh.values()])
-        group = devices[tuple(slice(None) if axis in message.axes else 0 for axis in self.mesh)]
-        neighbors = int(np.sum(group < self.hardware.devices_per_host))
+        group = np.array(message.group) if message.group else self._devices_along(message.axes)
+        hosts = group // self.hardware.devices_per_host
+        neighbors = int(np.sum(hosts == hosts.min()))
         return self.hardware.across_hosts(group.size, neighbors, "all-to-all" in message.kind)
+
+    def _devices_along(self, axes: tuple[str, ...]) -> np.ndarray:
+        devices = np.arange(np.prod([*self.mesh.values()])).reshape([*self.mesh.values()])
+        return devices[tuple(slice(None) if axis in axes else 0 for axis in self.mesh)]
 
     def _wait(self, seconds: float, times: int, axes: str) -> float:
         waited = max(seconds, 0.0)

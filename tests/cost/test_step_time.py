@@ -81,6 +81,14 @@ def test_messages_between_hosts_share_the_adapters_of_a_host() -> None:
     assert exposed.communication == pytest.approx(SHORTEST + BYTES / 8 / H200.network)
 
 
+def test_a_collective_in_a_part_of_an_axis_uses_the_links_of_that_part() -> None:
+    inside = program(MULTIPLY, GATHER, FINISH, ADD)
+    crossing = inside.replace("{{0,1,2,3,4,5,6,7}}", "{{0,8}}")
+    for text, seconds in (inside, BYTES * 7 / 8 / H200.link), (crossing, BYTES / 8 / H200.network):
+        time = at_best(parse(text), {"expert": 16})
+        assert time.communication == pytest.approx(SHORTEST + seconds)
+
+
 def test_a_slice_that_is_updated_in_place_is_all_that_is_written() -> None:
     update = f"ROOT %z = {MATRIX} fusion(%x, %row, %i), kind=kLoop, calls=%write_row"
     [kernel] = at_best(parse(program(update)), {"data": 1}).kernels

@@ -59,6 +59,7 @@ class Collective:
     frames: tuple[int, ...] = ()  # the stack frames that have traced it, and its readers
     computation: str = ""  # the names of its place in the program
     instruction: str = ""
+    group: tuple[int, ...] = ()  # the devices of its first group; a permute has none
 
     @property
     def total(self) -> float:
@@ -162,6 +163,7 @@ def collectives_of(
             tuple(int(each.attribute("stack_frame_id") or 0) for each in (instruction, *users)),
             visit.computation.name,
             instruction.name,
+            () if is_permute else tuple(groups[0].tolist()),
         )
 
 
