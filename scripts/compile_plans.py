@@ -1,7 +1,7 @@
 """Compiles steps on all mesh axes for GPUs, and stores their facts to test the planner with.
 
     python scripts/compile_plans.py            compiles the programs that the file lacks
-    python scripts/compile_plans.py --again    compiles all: 15 minutes on one CPU core
+    python scripts/compile_plans.py --again    compiles all: 45 minutes on one CPU core
 
 It needs the extra `cuda13`, but no GPU. Run it again when the programs or the rates change.
 """
@@ -146,6 +146,12 @@ HELD_OUT = [
         "--data.context 32768 --data.batch 16",
         "b200:64",
         mesh(2, "full", fsdp=8, context=2, tensor=4),
+    ),
+    (
+        "mixtral_8x7b --model.layers 8 --model.hidden 4096 --model.experts 32 "
+        "--data.context 4096 --data.batch 64",
+        "h100:32",
+        mesh(expert=32),
     ),
 ]
 """Programs of other models, chosen before they were planned or compiled. They measure the planner's

@@ -2,7 +2,7 @@
 
 It compiles nothing. `research inspect` makes the same estimate from the compiled program.
 
-The numbers of passes over each array were counted in programs that XLA compiled for GPUs.
+The numbers of passes over each array were counted in programs that JAX 0.12 compiled for GPUs.
 `tests/cost/planner/test_programs.py` compares the sums with such programs.
 
 The messages of activations in a layer come from `research.cost.expected_communication`. XLA hides
@@ -14,7 +14,7 @@ import operator
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from research.communication.message import Expected
 from research.cost.expected_communication import LayerRuns
@@ -34,7 +34,7 @@ class Scores(NamedTuple):
     backward_bytes: int
 
 
-SCORES = {"whole": Scores(4, 28, 36), "blocks": Scores(5, 18, 55), "ring": Scores(5, 21, 38)}
+SCORES = {"whole": Scores(4, 20, 25), "blocks": Scores(5, 14, 44), "ring": Scores(5, 20, 36)}
 
 
 @dataclass(frozen=True)
@@ -167,7 +167,8 @@ def _weights(step: OwnStep, forward: int) -> float:
     """Returns the bytes that convert a layer's weights, and store and add up their gradients."""
     is_sharded = step.gathers_layers
     if step.is_frozen:
-        size = (forward + 1) * (step.workload.frozen_bytes + 2)
+        is_copied = is_sharded or step.workload.frozen_bytes != 2
+        size = (forward + 1) * (step.workload.frozen_bytes + 2) if is_copied else 0
     else:
         size = (forward + 1) * (14 if is_sharded else 6) + (18 if is_sharded else 10)
         size += 12 * step.accumulates + 8 * (step.mesh.stage > 1)
@@ -215,10 +216,15 @@ class Messages:
     calls: float
     exposed: float = 1.0  # share of their time that no kernel hides
     to_all: bool = False  # whether they are all-to-alls
+    route: Literal["axis", "inside_host", "between_hosts"] = "axis"
 
     def seconds(self, step: OwnStep, hardware: Hardware, rates: Rates) -> float:
         """Returns the time for which they travel."""
-        bandwidth = rates.network * step.mesh.bandwidth(self.axis, hardware, self.to_all)
+        if self.route == "axis":
+            peak = step.mesh.bandwidth(self.axis, hardware, self.to_all)
+        else:
+            peak = hardware.link if self.route == "inside_host" else hardware.network
+        bandwidth = rates.network * peak
         return self.sent / bandwidth + self.calls * rates.hop * getattr(step.mesh, self.axis)
 
 
@@ -260,7 +266,8 @@ def messages_of_run(step: OwnStep) -> Iterator[Messages]:
         rows = runs.split_tokens(activation, step.is_checkpoint)
     yield from _timed(rows, PIECES if step.pieces > 1 else OTHERS, step.pieces)
     size = step.choices * activation
-    yield from _timed(runs.experts(size, step.further * size, model.capacity_factor is not None))
+    rows = runs.experts(size, step.further * size, model.capacity_factor is not None)
+    yield from _by_host(step, rows) if step.further and step.expert_hosts > 1 else _timed(rows)
     if method := step.context_method:  # an all-to-all needs a head for each device
         keys = max(step.keys, mesh.context * model.size_of_head * (method == "all_to_all"))
         rows = runs.context(method, 2 * step.tokens * step.queries, 2 * step.tokens * keys, 2)
@@ -271,6 +278,17 @@ def _timed(rows: Iterator[Expected], exposed: float = 1.0, pieces: int = 1) -> I
     """Yields the messages of `rows`, each of which is sent in `pieces`."""
     for row in (row for row in rows if row.wire):
         yield Messages(row.axes[0], row.wire, row.calls * pieces, exposed, "to-all" in row.kind)
+
+
+def _by_host(step: OwnStep, rows: Iterator[Expected]) -> Iterator[Messages]:
+    """Yields the two parts of ragged all-to-alls across hosts. XLA sends all rows of a device to
+    each other host, and exchanges them there."""
+    devices, hosts = step.mesh.expert, step.expert_hosts
+    for row in rows:
+        payload = row.wire / wire_share(row.kind, devices)
+        inside = payload * wire_share(row.kind, devices // hosts)
+        yield Messages("expert", payload * (hosts - 1), 0, OTHERS, route="between_hosts")
+        yield Messages("expert", inside, row.calls, route="inside_host")
 
 
 def messages_of_ends(step: OwnStep) -> Iterator[Messages]:

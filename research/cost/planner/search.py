@@ -172,6 +172,7 @@ def _step(setting: Setting, mesh: Division, remat: Saved) -> OwnStep:
         setting.has_grouped(mesh.tensor),
         setting.optimizer_bytes,
         setting.zero_of(mesh),
+        mesh.hosts("expert", setting.hardware),
     )
 
 

@@ -214,9 +214,18 @@ class Division:
         if hardware.torus:
             share = math.log(getattr(self, axis), max(self.devices, 2))
             return hardware.link * max(share, 1 / hardware.torus)
+        return hardware.across_hosts(getattr(self, axis), self._neighbors(axis, hardware), to_all)
+
+    def hosts(self, axis: str, hardware: Hardware) -> int:
+        """Returns the number of hosts along `axis`. A torus counts as one."""
+        if hardware.torus:
+            return 1
+        return math.ceil(self.mesh[axis] / self._neighbors(axis, hardware))
+
+    def _neighbors(self, axis: str, hardware: Hardware) -> int:
+        """Returns how many devices along `axis` fit into a host."""
         stride = math.prod(getattr(self, later) for later in ORDER[ORDER.index(axis) + 1 :])
-        neighbors = max(hardware.devices_per_host // stride, 1)
-        return hardware.across_hosts(getattr(self, axis), neighbors, to_all)
+        return max(hardware.devices_per_host // stride, 1)
 
 
 Saved = Literal["none", "dots_without_batch", "narrow_dots", "attention_output", "full"]
@@ -244,6 +253,8 @@ class OwnStep:
     optimizer_bytes: int = 8
     zero: int = 3
     """Stage of ZeRO; 3 without the axis `fsdp`."""
+    expert_hosts: int = 1
+    """Number of hosts along the axis `expert`."""
 
     @property
     def model(self) -> TransformerConfig:
