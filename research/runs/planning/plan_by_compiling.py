@@ -223,6 +223,9 @@ class CompilingSearch:
         for remat in ("dots_without_batch", "full") if "none" in form.values() else ():
             if not self._fitting():
                 lighter, plan = plan, self._compile(mesh, self._with_remat(form, remat)) or plan
+        if self._ignores_remat(mesh):
+            plan = self._known(mesh, form)
+            lighter = None
         while plan and not self._fitting():
             plan = self._compile(self._smaller(plan), self._with_remat(form, plan.remat))
         if plan and plan.remat == "full" and "none" in form.values():
@@ -233,6 +236,16 @@ class CompilingSearch:
         if lighter and self._fitting():  # microbatches may be faster than the last degree of remat
             self._compile(self._smaller(lighter), self._with_remat(form, lighter.remat))
         return True
+
+    def _ignores_remat(self, mesh: Division) -> bool:
+        """Returns whether full remat has changed neither time nor memory of a step on `mesh`."""
+        plans = [plan for plan in self.compiled if plan.division.mesh == mesh.mesh]
+        without = {(plan.time.total, plan.memory.total) for plan in plans if plan.remat == "none"}
+        return any(
+            (plan.time.total, plan.memory.total) in without
+            for plan in plans
+            if plan.remat == "full"
+        )
 
     def _try_without_scans(self) -> bool:
         """Compiles each plan without remat also without its scan, if it may then be the best.
@@ -260,7 +273,7 @@ class CompilingSearch:
         """Gives a `plan` without remat the scan of `form` and remat, for as long as that pays.
         Recomputing an activation can be cheaper than storing and reading it."""
         has_choice = any(name.endswith(".remat") for name in form)
-        if plan.remat != "none" or not has_choice:
+        if plan.remat != "none" or not has_choice or self._ignores_remat(plan.division):
             return
         for level in "dots_without_batch", "full":
             scan = self._with_remat(_without_precision(form), level)
