@@ -127,7 +127,7 @@ def test_dropout_batch_norm_adam_bfloat16_and_noisy_algorithms_are_not_blamed(la
     assert not [*UPDATES(trial), *MICROBATCHES(trial)]
     printed = capfd.readouterr().out
     assert "equal without stages (data 2)" in printed and "equal in mixed precision" in printed
-    assert printed.count("not compared with stages") == (2 if layers == 1 else 0)
+    assert printed.count("equal with stages") == 2 and "not compared" not in printed
     assert "2 microbatches change the loss" in printed
 
 
