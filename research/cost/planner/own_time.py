@@ -2,7 +2,8 @@
 
 It compiles nothing. `research inspect` makes the same estimate from the compiled program.
 
-The numbers of passes over each array were counted in programs that JAX 0.12 compiled for GPUs.
+The numbers of passes over each array were counted in programs that XLA compiled for GPUs.
+Those of unfused attention and of frozen weights are fitted to the totals of JAX 0.12.
 `tests/cost/planner/test_programs.py` compares the sums with such programs.
 
 The messages of activations in a layer come from `research.cost.expected_communication`. XLA hides
