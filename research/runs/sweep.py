@@ -366,6 +366,8 @@ def train_sweep(
 
     def is_done(path: Path) -> bool:
         state, outcome = state_at(path), read_json(path / OUTCOME)
+        if state == "finished" and outcome.get("error"):  # which came after its last checkpoint
+            state = "failed"
         is_new = outcome.get("attempt") == attempt or outcome.get("attempt") != earlier[path.name]
         was_ended = state == "stopped" and Outcome.read(path).state == "ended"
         has_ended = was_ended or (state == "failed" and is_new)

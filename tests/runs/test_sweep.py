@@ -13,7 +13,7 @@ from research.errors import UserError
 from research.experiment import CSVConfig, Experiment, ImagesConfig, LinearConfig, RunConfig
 from research.runs.results.compare_runs import compare_runs
 from research.runs.storage.table import run_table
-from research.runs.sweep import combinations, record_settings, sweep
+from research.runs.sweep import Job, combinations, record_settings, sweep, train_sweep
 from research.tools.cli.main import main
 
 
@@ -154,6 +154,20 @@ def test_a_failed_run_is_tried_again_and_one_that_a_callback_has_ended_is_not(
     monkeypatch.delenv("SLURM_ARRAY_JOB_ID")
     assert [group.state for group in sweep(variants, "runs")] == ["finished", "stopped 50 %"]
     assert "restored step" in capsys.readouterr().out
+
+
+def test_an_error_after_the_last_checkpoint_fails_only_that_attempt(tmp_path, monkeypatch):
+    def fail(*arguments):
+        raise OSError("the cable is loose")
+
+    jobs = [Job("a", BASE)]
+    with monkeypatch.context() as patch:
+        patch.setattr("research.runs.loop.run_to_end.print_result", fail)
+        assert train_sweep(tmp_path, jobs) == 1
+    logged = (tmp_path / "a/metrics.jsonl").read_text()
+    assert train_sweep(tmp_path, jobs) == 0
+    assert (tmp_path / "a/metrics.jsonl").read_text() == logged
+    assert run_table(tmp_path)["state"].tolist() == ["finished"]
 
 
 def test_the_error_of_a_schedulers_handler_ends_the_sweep(tmp_path):
