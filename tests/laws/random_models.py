@@ -157,6 +157,11 @@ def change(variable, function):
         variable.value = function(variable.value)
 
 
+def spread(x):
+    """Mixes examples, as StyleGAN's critic does."""
+    return x / (0.1 + x.std(0))
+
+
 def experts(self, h):
     has, weights = self.has, self.experts[...]
     gates = jax.nn.softmax(self.router(h))
@@ -351,7 +356,7 @@ def run_network(self, tokens, noise):
     x = x / (1 + carry["count"][..., None]) if "integers" in has else x
     x = x / (1 + carry["hash"][..., None] % 3) if "hash" in has else x
     x = jnp.where(carry["halted"][..., None], x, x / 2) if "booleans" in has else x
-    x = x / (0.1 + x.std(0)) if "spread" in has else x  # mixes examples, as StyleGAN's critic
+    x = spread(x) if "spread" in has else x
     is_sown = "sown" in has and isinstance(self, nnx.Module)
     sown = jax.tree.leaves(nnx.pop(self, nnx.Intermediate)) if is_sown else ()
     balance = [(jax.nn.softmax(x).mean((0, 1)) ** 2).sum()] if "balance" in has else []
