@@ -6,7 +6,6 @@ import jax.numpy as jnp
 import pytest
 
 from research.parallel.pipelines import executor
-from research.parallel.spmd.compilation import optimizations
 from tests.laws import random_losses
 from tests.laws.random_models import PATTERNS
 from tests.laws.random_programs import Program, draw, judge, judge_library, smallest
@@ -120,10 +119,7 @@ def test_a_fault_is_shrunk_to_the_words_that_it_needs():
 def test_random_losses_are_exact_in_microbatches_and_few_get_a_warning(seed, count):
     verdicts = collections.Counter()
     for drawn in (random_losses.draw(seed, number) for number in range(count)):
-        # Without its optimizations, XLA may round `z - z.mean(0)` in two ways. No entry then equals
-        # their minimum, whose gradient becomes NaN, also in plain JAX.
-        with optimizations(True):
-            verdict, detail = random_losses.judge(drawn)
+        verdict, detail = random_losses.judge_cheaply(drawn, "shard")
         assert verdict in ("right", "warned", "undecided", "refused"), f"{drawn}: {detail}"
         verdicts[verdict] += 1
     # The law allows 5 % of all draws. Among 50, chance adds up to three more.
