@@ -89,6 +89,7 @@ class WholeBatch:
             microbatches=self.division.microbatches,
             devices=num_parts("batch"),
             blocks=_numbers_of_blocks(model, weights.trained),
+            needs_whole_twin=False,  # on a mesh, our own layers run alone, whatever the loss
         )
         plan = plan_for(request)
         if not isinstance(plan, Plan):
@@ -122,7 +123,8 @@ class WholeBatch:
                 return totals_of(objective, copy, batch, train=True)
 
             shapes = jax.tree.map(abstract_value, (parameters, batch, rest))
-            plan = plan_for(Request(loss, shapes, self.division.microbatches, devices=1))
+            microbatches = self.division.microbatches
+            plan = plan_for(Request(loss, shapes, microbatches, devices=1, needs_whole_twin=False))
             found.append(plan.alone_from if isinstance(plan, Plan) else unproven)
 
         self.analysis.traced(call, num_rows(self.batch))

@@ -92,7 +92,9 @@ def largest(outputs, batch, weights=1):
     "settings",
     [
         {"mesh.data": 2},
+        {"optimizer.microbatches": 4},  # each has fewer rows than the loss takes
         exhaustive({"mesh.stage": 2}),
+        exhaustive({"mesh.stage": 2, "optimizer.microbatches": 4}),
         exhaustive({"mesh.stage": 2, "pipeline.blocks": "*"}),
         exhaustive({"mesh.fsdp": 2, "compute.remat": "full"}),
     ],
@@ -106,9 +108,11 @@ def test_batch_norm_sees_a_microbatch_and_the_loss_after_it_the_whole_batch(sett
     module.train()
     tokens = token_batch()["inputs"]
     table = module.embed.embedding[...]
+    parts = settings.get("optimizer.microbatches", 2)
 
     def plain(module):
-        return largest(jnp.concatenate([module(tokens[0::2]), module(tokens[1::2])]), {})[0] / 5
+        outputs = [module(tokens[part::parts]) for part in range(parts)]
+        return largest(jnp.concatenate(outputs), {})[0] / 5
 
     loss, gradient = nnx.jit(nnx.value_and_grad(plain))(module)
     assert stepper.step(token_batch())["loss"] == pytest.approx(float(loss), rel=1e-5)

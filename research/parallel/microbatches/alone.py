@@ -54,7 +54,10 @@ class Alone:
         self._everywhere = everywhere
         self._count = phases.proof.options.count
         self._size = shape(twin.batch[0])[0]
-        self._positions = _positions_in_twin(phases.traced.equations, twin.equations)
+        equations = phases.traced.equations
+        if not twin.outputs:  # it ends where the loss has refused a microbatch
+            equations = equations[: len(twin.equations)]
+        self._positions = _positions_in_twin(equations, twin.equations)
         """The position of each equation's twin, by the equation's `id`."""
         self._originals = {
             self._positions[id(equation)]: equation

@@ -7,6 +7,7 @@
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import jax
@@ -37,6 +38,8 @@ class Request:
     """The numbers of the weights that only the parts can use, since they lie on stages."""
     mixes_alone: bool = False
     """Whether each microbatch also computes alone what mixes examples after the network."""
+    needs_whole_twin: bool = True
+    """Whether layers run alone only if the loss after them also accepts a microbatch."""
 
 
 @dataclass(frozen=True)
@@ -100,19 +103,15 @@ def _exact_attempts(first: _Attempt, request: Request) -> Iterator[_Attempt]:
 
 def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
     traced = exact.plan.traced
-    weights, batch, others = request.shapes
-    size = exact.plan.count // request.microbatches
-    microbatch = jax.tree.map(lambda x: x.update(shape=(size, *x.shape[1:])), batch)
-    try:
-        twin = trace(request.function, weights, microbatch, others)
-    except (TypeError, ValueError, AssertionError, IndexError):  # it is written for one size
-        return None
     layers = exact.phases.layers_in(exact.plan.after) + _readers_of_blocks(exact, request)
     results = [result for step in layers for result in step.equation.outvars]
     if request.mixes_alone and _runs_network_in_parts(exact, request):
         results = []
     upstream = needed_for(traced.equations, results)
     network = {*results, *(v for equation in upstream for v in variables(equation.invars))}
+    twin = _twin(request, exact.plan.count // request.microbatches)
+    if not twin.outputs and (request.needs_whole_twin or not _has_network(twin, traced, network)):
+        return None
 
     def attempt(options: Options) -> _Attempt | None:
         phases = Phases(traced, options)
@@ -123,6 +122,29 @@ def _alone(exact: _Attempt, request: Request) -> _Attempt | None:
         return _Attempt(phases, plan) if plan else None
 
     return attempt(exact.phases.proof.options)
+
+
+def _twin(request: Request, size: int) -> Traced:
+    """Returns the program for `size` examples. If the function refuses so few, as a `top_k` over
+    the batch may, the program ends at that line and has no outputs."""
+
+    def as_far_as_possible(weights: Tree, batch: Tree, others: Tree) -> Tree:
+        with suppress(TypeError, ValueError, AssertionError, IndexError):
+            return request.function(weights, batch, others)
+        return ()
+
+    weights, batch, others = request.shapes
+    microbatch = jax.tree.map(lambda x: x.update(shape=(size, *x.shape[1:])), batch)
+    return trace(as_far_as_possible, weights, microbatch, others)
+
+
+def _has_network(twin: Traced, whole: Traced, network: set[Var]) -> bool:
+    """Returns whether a twin that ends early is the start of `whole`, with all of its network."""
+    length = len(twin.equations)
+    start = [equation.primitive for equation in whole.equations[:length]]
+    if not start or start != [equation.primitive for equation in twin.equations]:
+        return False
+    return all(network.isdisjoint(equation.outvars) for equation in whole.equations[length:])
 
 
 def _runs_network_in_parts(attempt: _Attempt, request: Request) -> bool:
