@@ -4,12 +4,14 @@ The model is traced with the shapes of two examples. This computes nothing, and 
 """
 
 import copy
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import jax
 from flax import nnx
 
+from research.base import Tree
 from research.base.configuration import is_shipped
 from research.errors import UserError, place_of_error
 from research.hosts.group.log import warn_once
@@ -23,6 +25,7 @@ from research.losses.objective import (
     traced_objective,
 )
 from research.losses.regression import SquaredError
+from research.models.model import Model
 from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure
 from research.models.wrapping.building import ShardedModel, abstract_module
@@ -63,7 +66,7 @@ def fitting_loss(
     module = _module(model, specification)
     if isinstance(loss, FunctionLoss) or not isinstance(loss, Loss):
         return _function_loss(loss, module, specification, batch_size)
-    outputs, batch = _outputs(module, specification, 2), specification.batch(2)
+    outputs, batch = _outputs(module, specification, 2, batch_size), specification.batch(2)
     if (
         not _is_own(loss)
         and isinstance(loss, TargetLoss)
@@ -120,9 +123,12 @@ def _function_loss(
     """Returns the loss of a user's function, which knows what it needs of a batch."""
     is_stated = isinstance(choice, FunctionLoss)
     loss = choice if isinstance(choice, FunctionLoss) else FunctionLoss(choice)
-    outputs, others = (_outputs(module, specification, rows) for rows in (ROWS, ROWS + 1))
+    sizes = (ROWS, ROWS + 1)
+    outputs, others = (_outputs(module, specification, rows, batch_size) for rows in sizes)
+    if not isinstance(module, Model):  # its analysis needs two examples, and explains no failure
+        _outputs(module, specification, 2, batch_size)
     pairs = enumerate(zip(jax.tree.leaves(outputs), jax.tree.leaves(others), strict=True))
-    shared = tuple(i for i, (a, b) in pairs if a.shape[:1] + b.shape[:1] != (ROWS, ROWS + 1))
+    shared = tuple(i for i, (a, b) in pairs if a.shape[:1] + b.shape[:1] != sizes)
     parameters, batch = nnx.to_pure_dict(nnx.state(module, nnx.Param)), specification.batch(ROWS)
     loss = replace(loss, shared_outputs=shared)
     try:
@@ -161,8 +167,12 @@ def _accepts(
     def totals(module: nnx.Module, batch: Batch) -> Totals:
         return loss.of_model(module, batch["keys"]).totals(outputs_of(module, batch), batch)
 
+    return _can_trace(totals, module, specification.batch(rows))
+
+
+def _can_trace(call: Callable[[nnx.Module, Batch], Tree], module: nnx.Module, batch: Batch) -> bool:
     try:
-        trace_of(Structure(module), totals, specification.batch(rows))
+        trace_of(Structure(module), call, batch)
     except Exception:  # a user's function may fail in any way, and the caller explains it
         return False
     return True
@@ -175,22 +185,25 @@ def _module(model: Any, specification: Specification) -> nnx.Module:
         raise _explained(f"{_class_of(model).__name__}.build fails", error) from error
 
 
-def _outputs(module: nnx.Module, specification: Specification, rows: int) -> Any:
+def _outputs(module: nnx.Module, specification: Specification, rows: int, batch_size: int) -> Tree:
     """Returns the shapes of the outputs of `module` for a batch of `rows` examples."""
     batch = specification.batch(rows)
     shapes = jax.tree.map(lambda leaf: f"{leaf.dtype} {leaf.shape}", batch["inputs"])
     try:
         return trace_of(Structure(module), outputs_of, batch).outputs
     except Exception as error:
-        kind = name_of(module)
-        raise _explained(f"{kind} fails for a batch with inputs {shapes}", error) from error
+        failure = f"{name_of(module)} fails for a batch with inputs {shapes}"
+        can_be_filled = not isinstance(module, Model)
+        whole = specification.batch(batch_size)
+        needs_groups = can_be_filled and _can_trace(outputs_of, module, whole)
+        raise _explained(failure, error, needs_groups) from error
 
 
-def _explained(failure: str, error: Exception) -> UserError:
+def _explained(failure: str, error: Exception, needs_groups: bool = False) -> UserError:
     """Returns an error with one line about the exception `error` of the user's code."""
     if isinstance(error, UserError):
         return error
     place, reason = place_of_error(error), reason_of(error, "rngs")
-    if "does not evenly divide" in str(error):
+    if needs_groups or "does not evenly divide" in str(error):
         reason += "; if it needs groups of n examples, give its config `batch_multiple = n`"
     return UserError(f"{failure}: {reason}{f' ({place})' if place else ''}")

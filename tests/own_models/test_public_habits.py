@@ -87,6 +87,19 @@ def test_a_model_that_needs_groups_of_examples_states_their_size():
     assert stepper.step()["loss"] == pytest.approx(float(total) / batch["targets"].size, 1e-5)
 
 
+class AboveThirdLargest(nnx.Embed):
+    def __call__(self, tokens):
+        x = super().__call__(tokens)
+        return x - jax.lax.top_k(x[:, 0, 0], 3)[0][-1]
+
+
+@pytest.mark.parametrize("choice", [None, loss], ids=["default", "function"])
+def test_a_model_that_needs_more_than_two_examples_is_told_the_setting(choice):
+    model = Built(lambda rngs: AboveThirdLargest(VOCABULARY, VOCABULARY, rngs=rngs))
+    with pytest.raises(UserError, match=r"top_k.*batch_multiple = n"):
+        research.Stepper(experiment_of(model, loss=choice))
+
+
 class OwnMatmuls(nnx.Module):
     """Causal attention and a head, both outside of Flax's layers."""
 
