@@ -134,3 +134,26 @@ def test_a_stored_run_keeps_its_loss_with_a_warning(capsys):
     # The 8 hardest examples of a microbatch of 8 are all of them.
     assert loss == pytest.approx(after_a_step(experiment_of(EQUAL, mesh=mesh))[0], rel=1e-5)
     assert "keeps calling the loss hardest for each of 2" in capsys.readouterr().err
+
+
+def with_threshold(model, batch, context):
+    x = model.layers[0](model.embed(batch["inputs"]))
+    fifth_largest = jax.lax.top_k(x[:, 0, 0], 5)[0][-1]
+    return largest(model.layers[1](jnp.tanh(x - fifth_largest)), batch)
+
+
+@pytest.mark.exhaustive
+def test_a_network_that_needs_more_rows_than_a_microbatch_has_runs_whole(capsys):
+    warn_once.cache_clear()
+    optimizer = research.SGD(learning_rate=0.5, warmup_steps=0)
+    whole = experiment_of(
+        Built(Normalized),
+        optimizer=optimizer,
+        mesh=research.MeshConfig(data=1),
+        objective=with_threshold,
+    )
+    divided = whole.replace({"optimizer.microbatches": 4})
+    pairs = zip(*(jax.tree.leaves(after_a_step(each)) for each in (divided, whole)), strict=True)
+    for actual, expected in pairs:
+        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-5)  # rounding of float32
+    assert "the whole batch" in capsys.readouterr().err
