@@ -66,7 +66,8 @@ def fitting_loss(
     module = _module(model, specification)
     if isinstance(loss, FunctionLoss) or not isinstance(loss, Loss):
         return _function_loss(loss, module, specification, batch_size)
-    outputs, batch = _outputs(module, specification, 2, batch_size), specification.batch(2)
+    outputs = _outputs(module, specification, 2, batch_size)
+    batch = specification.batch(2)
     if (
         not _is_own(loss)
         and isinstance(loss, TargetLoss)
@@ -186,7 +187,8 @@ def _module(model: Any, specification: Specification) -> nnx.Module:
 
 
 def _outputs(module: nnx.Module, specification: Specification, rows: int, batch_size: int) -> Tree:
-    """Returns the shapes of the outputs of `module` for a batch of `rows` examples."""
+    """Returns the shapes of the outputs of `module` for a batch of `rows` examples. If that fails,
+    the run's `batch_size` shows whether their number is the cause."""
     batch = specification.batch(rows)
     shapes = jax.tree.map(lambda leaf: f"{leaf.dtype} {leaf.shape}", batch["inputs"])
     try:

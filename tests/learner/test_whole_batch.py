@@ -45,6 +45,12 @@ def after_a_step(experiment):
     return stepper.step(token_batch())["loss"], stepper.parameters()
 
 
+def assert_same_step(divided, whole):
+    pairs = zip(*(jax.tree.leaves(after_a_step(each)) for each in (divided, whole)), strict=True)
+    for actual, expected in pairs:
+        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-5)  # rounding of float32
+
+
 @pytest.mark.parametrize(
     ("model", "loss", "settings"),
     [
@@ -63,9 +69,7 @@ def test_microbatches_change_no_loss(model, loss, settings, capsys):
     optimizer = research.SGD(learning_rate=0.5, warmup_steps=0)
     whole = experiment_of(model, optimizer=optimizer, mesh=research.MeshConfig(data=1), **loss)
     divided = whole.replace({"optimizer.microbatches": 4} | settings)
-    pairs = zip(*(jax.tree.leaves(after_a_step(each)) for each in (divided, whole)), strict=True)
-    for actual, expected in pairs:
-        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-5)
+    assert_same_step(divided, whole)
     assert "microbatch" not in capsys.readouterr().err
 
 
@@ -153,7 +157,5 @@ def test_a_network_that_needs_more_rows_than_a_microbatch_has_runs_whole(capsys)
         objective=with_threshold,
     )
     divided = whole.replace({"optimizer.microbatches": 4})
-    pairs = zip(*(jax.tree.leaves(after_a_step(each)) for each in (divided, whole)), strict=True)
-    for actual, expected in pairs:
-        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-5)  # rounding of float32
+    assert_same_step(divided, whole)
     assert "the whole batch" in capsys.readouterr().err
