@@ -24,6 +24,9 @@ from research.tools.comparison.summary import effects, interval, rows_of
 
 LOW_COMMUNICATION = Path(__file__).parents[3] / "configs" / "bench" / "low_communication.py"
 
+PARTS = 4
+"""Number of commands between which its methods are divided, so that none is taken for a hang."""
+
 TINY = """
 from research.algorithms import GradientAveraging, LocalSGD
 from research.comparison import *
@@ -326,10 +329,12 @@ def test_low_communication_has_valid_runs_that_end_with_an_exchange() -> None:
 
 
 @pytest.mark.long
-def test_the_quick_form_trains_every_method(research: Any, tmp_path: Path) -> None:
-    output = research("compare", LOW_COMMUNICATION, "--quick").stdout
-    for method in load_comparison(LOW_COMMUNICATION).methods:
-        assert f"\n  {method.name} " in output
+@pytest.mark.parametrize("part", range(PARTS))
+def test_the_quick_form_trains_every_method(part, research):
+    names = [method.name for method in load_comparison(LOW_COMMUNICATION).methods[part::PARTS]]
+    output = research("compare", LOW_COMMUNICATION, "--quick", "--methods", *names).stdout
+    for name in names:
+        assert f"\n  {name} " in output
     assert "diverged" not in output and "nothing was written" in output
 
 
