@@ -126,6 +126,7 @@ def quiet_orbax() -> None:
     """Hides the log of Orbax, which has the traceback of every error that it also raises."""
     logging.getLogger("absl").addFilter(_is_not_of_orbax)
     logging.getLogger("asyncio").addFilter(_is_no_task_of_orbax)
+    logging.getLogger("asyncio").addFilter(_is_no_future_of_orbax)
 
 
 def _is_not_of_orbax(record: logging.LogRecord) -> bool:
@@ -135,6 +136,17 @@ def _is_not_of_orbax(record: logging.LogRecord) -> bool:
 def _is_no_task_of_orbax(record: logging.LogRecord) -> bool:
     """Orbax raises the first error of its writes, and asyncio would log the others."""
     return not re.match(r"Task exception was never retrieved\n.*/orbax/", record.getMessage())
+
+
+def _is_no_future_of_orbax(record: logging.LogRecord) -> bool:
+    """Such an error can also be left in a future, which does not name its code as a task does."""
+    message = record.getMessage()
+    if not record.exc_info or not re.match(r"\w*Future exception was never retrieved", message):
+        return True
+    _, _, traceback = record.exc_info
+    if traceback is None:  # it comes straight from Tensorstore, which names the file
+        return ".orbax-checkpoint-tmp" not in message
+    return "orbax" not in Path(traceback.tb_frame.f_code.co_filename).parts
 
 
 def hide_closed_loops() -> None:

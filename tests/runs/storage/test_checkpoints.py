@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import orbax.checkpoint as ocp
 import pytest
+import tensorstore
 from jax.sharding import NamedSharding, PartitionSpec
 
 from research.errors import RunError, UserError
@@ -320,6 +321,35 @@ def test_only_the_failed_tasks_of_orbax_stay_out_of_the_log(tmp_path, caplog):
     gc.collect()
     logged = [str(record.exc_info[1]) for record in caplog.records if record.name == "asyncio"]
     assert logged == ["of the user"]
+
+
+@pytest.mark.parametrize("kind", ["gathered", "tensorstore"])
+def test_only_the_failed_futures_of_orbax_stay_out_of_the_log(kind, tmp_path, caplog):
+    async def own():
+        raise ValueError("of_the_user")
+
+    def write_below_a_file(name):
+        (tmp_path / name).touch()
+        store = tensorstore.KvStore.open(f"file://{tmp_path}/{name}/").result()
+        future = asyncio.Future()  # as Tensorstore makes one for each `await`
+        future.set_exception(store.write("array", b"1").exception())
+        return future
+
+    async def forget():
+        if kind == "gathered":
+            nothing = ocp.args.PyTreeSave({})
+            saving = ocp.PyTreeCheckpointHandler().async_save(tmp_path, args=nothing)
+            futures = map(asyncio.gather, (saving, own()))
+        else:
+            futures = map(write_below_a_file, ("1.orbax-checkpoint-tmp", "of_the_user"))
+        await asyncio.wait(futures)
+
+    Checkpoints(tmp_path).close()
+    asyncio.run(forget())
+    gc.collect()
+    logged = [str(record.exc_info[1]) for record in caplog.records if record.name == "asyncio"]
+    assert len(logged) == 1
+    assert "of_the_user" in logged[0]
 
 
 def test_an_old_checkpoint_that_is_a_link_stays(tmp_path: Path) -> None:
