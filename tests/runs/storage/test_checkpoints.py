@@ -308,26 +308,26 @@ def test_checkpoints_can_be_listed_while_old_ones_are_deleted(tmp_path):
     checkpoints.close()
 
 
-def test_only_the_failed_tasks_of_orbax_stay_out_of_the_log(tmp_path, caplog):
+def errors_that_asyncio_logs(forget, folder, caplog):
+    Checkpoints(folder).close()
+    asyncio.run(forget())
+    gc.collect()
+    return [str(record.exc_info[1]) for record in caplog.records if record.name == "asyncio"]
+
+
+@pytest.mark.parametrize("start", [asyncio.create_task, asyncio.gather])
+def test_only_the_failed_tasks_of_orbax_stay_out_of_the_log(start, tmp_path, caplog):
     async def own():
         raise ValueError("of the user")
 
     async def forget():
         saving = ocp.PyTreeCheckpointHandler().async_save(tmp_path, args=ocp.args.PyTreeSave({}))
-        await asyncio.wait(map(asyncio.create_task, (saving, own())))
+        await asyncio.wait(map(start, (saving, own())))
 
-    Checkpoints(tmp_path).close()
-    asyncio.run(forget())
-    gc.collect()
-    logged = [str(record.exc_info[1]) for record in caplog.records if record.name == "asyncio"]
-    assert logged == ["of the user"]
+    assert errors_that_asyncio_logs(forget, tmp_path, caplog) == ["of the user"]
 
 
-@pytest.mark.parametrize("kind", ["gathered", "tensorstore"])
-def test_only_the_failed_futures_of_orbax_stay_out_of_the_log(kind, tmp_path, caplog):
-    async def own():
-        raise ValueError("of_the_user")
-
+def test_only_the_failed_futures_of_orbax_stay_out_of_the_log(tmp_path, caplog):
     def write_below_a_file(name):
         (tmp_path / name).touch()
         store = tensorstore.KvStore.open(f"file://{tmp_path}/{name}/").result()
@@ -336,18 +336,9 @@ def test_only_the_failed_futures_of_orbax_stay_out_of_the_log(kind, tmp_path, ca
         return future
 
     async def forget():
-        if kind == "gathered":
-            nothing = ocp.args.PyTreeSave({})
-            saving = ocp.PyTreeCheckpointHandler().async_save(tmp_path, args=nothing)
-            futures = map(asyncio.gather, (saving, own()))
-        else:
-            futures = map(write_below_a_file, ("1.orbax-checkpoint-tmp", "of_the_user"))
-        await asyncio.wait(futures)
+        await asyncio.wait(map(write_below_a_file, ("1.orbax-checkpoint-tmp", "of_the_user")))
 
-    Checkpoints(tmp_path).close()
-    asyncio.run(forget())
-    gc.collect()
-    logged = [str(record.exc_info[1]) for record in caplog.records if record.name == "asyncio"]
+    logged = errors_that_asyncio_logs(forget, tmp_path, caplog)
     assert len(logged) == 1
     assert "of_the_user" in logged[0]
 
