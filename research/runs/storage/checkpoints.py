@@ -301,12 +301,24 @@ class Checkpoints:
     def wait(self) -> None:
         """Waits until the last save is complete. Raises RunError on all processes if one of them
         could not write."""
+        with self._explained():
+            failures.wait_for(partial(self._flush_after, self._manager.wait_until_finished))
+
+    def _flush_after(self, wait_for_save: Callable[[], None]) -> None:
+        """Waits for the last save and then for its flush, also if the save fails. Otherwise that
+        thread would still run while Python exits."""
         flush = self._flush
         self._flush = None
-        with self._explained():
-            failures.wait_for(self._manager.wait_until_finished)
-            if flush is not None:
+        if flush is None:
+            wait_for_save()
+            return
+        try:
+            wait_for_save()
+        except Exception:  # after an interrupt, the save goes on and needs its flush later
+            with contextlib.suppress(OSError):  # the error of the save says more
                 flush.finish()
+            raise
+        flush.finish()
 
     def check(self) -> None:
         """Raises RunError if the last save has failed. Does not wait for one that continues."""
@@ -317,7 +329,7 @@ class Checkpoints:
         """Waits for the last save, unless a process has failed."""
         if not failures.has_failed():
             with self._explained():
-                self._manager.close()
+                self._flush_after(self._manager.close)
 
     def restore(
         self,

@@ -6,6 +6,7 @@ import errno
 import gc
 import json
 import subprocess
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -306,6 +307,27 @@ def test_checkpoints_can_be_listed_while_old_ones_are_deleted(tmp_path):
         while (steps := list(checkpoints.complete())) != [step]:
             assert set(steps) <= {step - 1, step}
     checkpoints.close()
+
+
+@pytest.mark.parametrize("ending", ["wait", "close"])
+@pytest.mark.parametrize("fails", [False, True])
+def test_no_flush_outlives_its_save(fails, ending, tmp_path, monkeypatch):
+    flushes = set()
+
+    def sync_slowly(path):
+        thread = threading.current_thread()
+        if thread.name == "flush":
+            flushes.add(thread)
+            thread._is_awaited.wait(10)  # so it cannot end in time by chance
+        elif fails:
+            raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(storage, "sync", sync_slowly)
+    checkpoints = Checkpoints(tmp_path)
+    checkpoints.save(1, state(data=1))
+    with pytest.raises(RunError, match="cannot write") if fails else contextlib.nullcontext():
+        getattr(checkpoints, ending)()
+    assert [thread.is_alive() for thread in flushes] == [False]
 
 
 def errors_that_asyncio_logs(forget, folder, caplog):
