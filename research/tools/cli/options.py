@@ -11,7 +11,7 @@ import contextlib
 import io
 import re
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, fields, is_dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -174,7 +174,7 @@ def _parse(experiment: "Experiment", words: list[str], prog: str) -> "Experiment
         with registry, contextlib.redirect_stderr(errors):
             return tyro.cli(
                 type(experiment),
-                default=experiment,
+                default=_with_emptied_dicts(experiment, words),
                 args=words,
                 prog=prog,
                 config=(tyro.conf.AvoidSubcommands, tyro.conf.FlagConversionOff),
@@ -185,6 +185,16 @@ def _parse(experiment: "Experiment", words: list[str], prog: str) -> "Experiment
             problem = _too_many_values(error, words) or f"{error} (see {prog} --help)"
             raise UserError(problem) from None
         raise
+
+
+def _with_emptied_dicts(experiment: "Experiment", words: list[str]) -> "Experiment":
+    """Empties the dicts that `words` replace. tyro reads only an empty dict from one option, and
+    otherwise expects an option for each entry."""
+    for flag, *_ in split_options(words):
+        path = flag.removeprefix("--").replace("-", "_").split(".")
+        if flag.startswith("--") and isinstance(_value_at(experiment, path), Mapping):
+            experiment = _put(experiment, path, {})
+    return experiment
 
 
 def _fields_of_record(info: Any) -> Any:
@@ -339,6 +349,8 @@ def _explain(box: str) -> str:
             break
         lines.append(text)
     error = " ".join(lines)
+    if no_pairs := re.match(r"Error parsing (--\S+): .*key-value pairs", error):
+        return f"{no_pairs[1]} takes pairs: give each name a value of the option's type"
     # tyro says "invalid literal for int()" or "no type matching {None}|INT" for a wrong number.
     no_number = re.fullmatch(
         r"Error parsing (--\S+): (.*(?:int|float|INT|FLOAT)[^']*)'([^']*)'\]?\.?", error

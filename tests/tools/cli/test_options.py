@@ -31,6 +31,22 @@ def test_the_order_of_the_options_does_not_matter(words: str) -> None:
     assert options(words).algorithm == DiLoCo(exchange=PowerSGD(rank=2))
 
 
+@pytest.mark.parametrize(
+    ("optimizer", "field", "old", "new"),
+    [
+        ("adamw", "rate_factors", 0.0, 0.5),
+        ("muon", "matrices", "io", "oi"),
+        ("optax", "arguments", 0.9, 0.5),
+    ],
+)
+def test_an_option_replaces_a_dict_that_has_entries(optimizer, field, old, new):
+    flag = f"--optimizer.{field}"
+    stored = options(f"--optimizer {optimizer} {flag} b1 {old} b2 {old}")
+    assert getattr(options("--run.steps 900", stored).optimizer, field) == {"b1": old, "b2": old}
+    assert getattr(options(f"{flag} b1 {new}", stored).optimizer, field) == {"b1": new}
+    assert getattr(options(flag, stored).optimizer, field) == {}
+
+
 OWN = """
 from dataclasses import dataclass
 
@@ -123,6 +139,7 @@ def test_a_record_as_text_comes_back(name: str) -> None:
         ("--algorithm diloco --algorithm.exchange.rank 2", "`rank` is a setting of --algorithm.ex"),
         ("--optimizer sgd --optimizer.beta2 0.9", "`beta2` is a setting of --optimizer adamw, so"),
         ("--model mlp --model.heads 2", "`heads` is a setting of --model transformer"),
+        ("--optimizer.rate-factors hidden", "--optimizer.rate-factors takes pairs: give each name"),
         ("--algorithm", "--algorithm needs a name: use one of synchronous, gradient-averaging"),
         ("--algorithm None", "there is no --algorithm `None`: it has synchronous, "),
         ("--algorithm diloco --algorithm.attack aliee", "did you mean `alie`?"),
