@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -116,6 +117,29 @@ def test_pruning_removes_only_stale_entries(tmp_path, monkeypatch):
     assert lists.read_text() == kept + "]\n"
     assert cases.read_text() == "a.py::f\n  [x[0]]\n"
     assert json.loads(seconds.read_text()) == used
+
+
+def test_pruning_keeps_the_entries_of_a_module_without_its_extra(tmp_path):
+    folder = tmp_path / "tests"
+    folder.mkdir()
+    for name in ("prune.py", "selection.py", "durations.py"):
+        shutil.copy(ROOT / "tests" / name, folder)
+    lists = 'quick = []\ndepend_on_clocks = []\nexhaustive = [\n  "test_b*::test_g",\n'
+    files = {
+        "__init__.py": "",
+        "test_a.py": "def test_new(): ...",
+        "test_b.py": "import pytest\npytest.importorskip('absent_extra')",
+        "selection.toml": lists + '  "test_a.py::test_old",\n]\n',
+        "slow_cases.txt": "test_a.py::test_old\n  [x]\ntest_b.py::test_f\n  [x]\n",
+        "durations.json": '{"test_a.py::test_old": 1, "test_b.py::test_f": 2}',
+    }
+    for name, text in files.items():
+        (folder / name).write_text(text)
+    environment = os.environ | {"PYTEST_ADDOPTS": "--disable-plugin-autoload -p tests.selection"}
+    subprocess.run([sys.executable, "-m", "tests.prune"], cwd=tmp_path, env=environment, check=True)
+    assert (folder / "selection.toml").read_text() == lists + "]\n"
+    assert (folder / "slow_cases.txt").read_text() == "test_b.py::test_f\n  [x]\n"
+    assert json.loads((folder / "durations.json").read_text()) == {"test_b.py::test_f": 2}
 
 
 @pytest.mark.parametrize(
