@@ -1,7 +1,8 @@
 """A plugin of pytest that stores how long tests take, and divides them into parts of equal time.
 
-`durations.json` has the seconds of each slow case, on one core with empty caches. An entry of a
-whole function is a mean, and stands for its cases that have no entry.
+`durations.json` has the seconds of each slow case, on one core with empty caches. Exhaustive
+cases may have found programs of other cases in the cache. An entry of a whole function is a mean,
+and stands for its cases that have no entry.
 """
 
 import argparse
