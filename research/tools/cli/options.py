@@ -191,7 +191,7 @@ def _with_emptied_dicts(experiment: "Experiment", words: list[str]) -> "Experime
     """Empties the dicts that `words` replace. tyro reads only an empty dict from one option, and
     otherwise expects an option for each entry."""
     for flag, *_ in split_options(words):
-        path = flag.removeprefix("--").replace("-", "_").split(".")
+        path = _path_of(flag)
         if flag.startswith("--") and isinstance(_value_at(experiment, path), Mapping):
             experiment = _put(experiment, path, {})
     return experiment
@@ -376,7 +376,7 @@ def choose(experiment: Any, words: list[str]) -> tuple[Any, list[str]]:
         return option[0].count("."), option[0] == "--model"
 
     for word, *values in sorted(split_options(words), key=order):
-        path = word.removeprefix("--").replace("-", "_").split(".")
+        path = _path_of(word)
         annotation = _annotation_at(experiment, path) if word.startswith("--") else None
         table = choices_of(annotation)
         if not table and not accepts_functions(annotation):
@@ -457,6 +457,11 @@ def split_options(words: list[str]) -> list[list[str]]:
         else:
             options.append([word])
     return options
+
+
+def _path_of(flag: str) -> list[str]:
+    """Returns the path of an option's field, such as `run`, `log_every` for `--run.log-every`."""
+    return flag.removeprefix("--").replace("-", "_").split(".")
 
 
 def _value_at(config: Any, path: list[str]) -> Any:
