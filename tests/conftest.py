@@ -47,7 +47,7 @@ import jax
 from hypothesis.internal.conjecture import providers
 
 from research.__main__ import collect_garbage_rarely
-from research.data import cache_folder
+from research.base.cache import cache_folder
 from research.hosts.system.cpu import create_virtual_devices
 from research.parallel.spmd.compilation import optimizations
 from research.runs.storage.metric_names import metric

@@ -245,7 +245,7 @@ def test_a_command_is_valid(
     """All options are known, the chosen names exist, and `Experiment.check` raises no error."""
     words = shlex.split(re.sub(r"CONFIG|RUN/config\.json", "configs/digits.py", line))[1:]
     replace_functions(words, stubs, monkeypatch)
-    store = "research.data.files.download.Store.__init__"
+    store = "research.base.object_store.Store.__init__"
     monkeypatch.setattr(store, lambda _, place: pytest.fail(f"the test would connect to {place}"))
     folder = published / "timm" if "hf:timm/" in line else published
     for module in ("published", "hub"):

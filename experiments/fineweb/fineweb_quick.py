@@ -6,8 +6,7 @@ from dataclasses import replace
 import numpy as np
 from fineweb_shards import HEADER_BYTES, MAGIC, VERSION, FineWeb
 
-from research.data import cache_folder
-from research.data.files.download import save_atomically
+from research.base.cache import cache_folder, save_atomically
 from research.data.texts.text import find_texts
 from research.errors import UserError
 

@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from research import PositiveInt
+from research.base.outages import despite_outages
 from research.base.paths import FilePath, PretrainedModel
 from research.data import Dataset, Tokenizer, cache_folder
 from research.data.shapes import ENDLESS, shapes_only
@@ -26,7 +27,6 @@ from research.data.texts.text import pretrained_tokenizer
 from research.data.tokenizers.tokenizer import ByteTokenizer
 from research.errors import RunError, UserError
 from research.hosts.group.log import log, warn
-from research.hosts.system.outages import despite_outages
 from research.models import Specification
 
 REPOSITORY = "kjj0/fineweb10B-gpt2"

@@ -1,4 +1,4 @@
-"""The base of all other folders: settings, stored formats, paths and the user's own code.
+"""The base of all other folders: settings, stored formats, paths, stores and the user's own code.
 
 Nothing here imports JAX.
 """

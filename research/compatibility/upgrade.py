@@ -20,12 +20,12 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from research.base import Tree
 from research.base.configuration import Json
+from research.base.private_folders import sync, write_private
 from research.compatibility import privacy
 from research.compatibility.run_files import translate_config
 from research.errors import UserError
 from research.hosts.group.log import log
 from research.hosts.group.processes import barrier, on_process_0
-from research.hosts.system.private_folders import sync, write_private
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.disk_errors import matching
 from research.runs.storage.folder import RunFolder, write_atomically

@@ -9,6 +9,7 @@ data set among clients with a `Partition`.
 Files come from `$RESEARCH_DATA`, the cache, or a download. Their SHA-256 digests are checked.
 """
 
+from research.base.cache import cache_folder
 from research.data.arrays import ArraysConfig
 from research.data.canaries import Canaries, with_canaries
 from research.data.corpus import TokensConfig, tokenize_documents
@@ -29,7 +30,6 @@ from research.data.federated.partition import (
     Similarity,
 )
 from research.data.federated.poisoning import add_trigger, flip_labels, insert_backdoor
-from research.data.files.download import cache_folder
 from research.data.images import ImagesConfig
 from research.data.images.config import ImageFolderConfig
 from research.data.images.out_of_distribution import ood_examples

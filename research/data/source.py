@@ -20,8 +20,8 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
+from research.base.outages import may_pass
 from research.errors import RunError, UserError, in_one_line
-from research.hosts.system.outages import may_pass
 
 Example = dict[str, Any]
 """`inputs` and `targets` of one example, or of several examples with a leading axis. Each of them

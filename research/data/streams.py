@@ -33,6 +33,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
+from research.base.outages import retried
 from research.base.piecewise import Piecewise
 from research.data.dataset import Scaling
 from research.data.sampling.batches import PREFETCHED_STEPS, read_ahead
@@ -60,7 +61,6 @@ from research.data.user_examples import (
 )
 from research.errors import RunError, UserError
 from research.hosts.launcher.signals import blocked_signals
-from research.hosts.system.outages import retried
 
 MAX_EXAMPLES, MAX_BYTES = 2**16, 2**29
 """Limits of the examples of a stream that are kept in memory."""

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from research.base.configuration import nearest
+from research.base.outages import retried
 from research.data.source import (
     Example,
     RowSource,
@@ -46,7 +47,6 @@ from research.data.source import (
     to_target_type,
 )
 from research.errors import UserError
-from research.hosts.system.outages import retried
 
 if TYPE_CHECKING:
     from research.models.specification import Specification

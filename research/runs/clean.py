@@ -5,8 +5,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from research.data import cache_folder
-from research.hosts.system.private_folders import check_private
+from research.base.cache import cache_folder
+from research.base.private_folders import check_private
 from research.runs.storage.disk_errors import files_below, matching
 from research.runs.storage.snapshot_files import RECENT_SECONDS, Leftover, snapshot_leftovers
 

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from research.base import formats
+from research.base import formats, outages
 from research.base.configuration import check_storable
 from research.base.paths import is_address
 from research.base.user_code.modules import is_installed
@@ -36,7 +36,6 @@ from research.hosts.group.processes import (
     on_process_0,
 )
 from research.hosts.launcher.supervision import ORPHAN_SECONDS, is_elastic, send_report
-from research.hosts.system import outages
 from research.parallel.kernels.choices import KernelChoices
 from research.runs.branches import (
     Fork,

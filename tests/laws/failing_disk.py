@@ -23,7 +23,7 @@ import warnings
 from pathlib import Path
 from typing import NamedTuple
 
-from research.data import cache_folder
+from research.base.cache import cache_folder
 from tests.ports import free_port
 
 HANG_SECONDS = 90

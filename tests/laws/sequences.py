@@ -44,9 +44,9 @@ from hypothesis.stateful import (
 from safetensors.numpy import load_file
 
 import research
+from research.base.private_folders import Trust
 from research.data import ByteTokenizer, load_data, tokenize_documents
 from research.errors import UserError
-from research.hosts.system.private_folders import Trust
 from research.models.wrapping import concrete_values
 from research.parallel.weight_rules import hooks
 from research.runs import opening

@@ -10,9 +10,9 @@ import pytest
 from safetensors.numpy import load_file as load_weights
 
 import research
+from research.base.private_folders import Trust
 from research.base.user_code.modules import load_file
 from research.errors import UserError
-from research.hosts.system.private_folders import Trust
 from research.runs.preparation.saved_experiment import SentExperiment, check_trust
 from research.runs.storage.folder import Outcome, RunFolder
 from research.tools.cli.main import main

@@ -7,9 +7,9 @@ from pathlib import Path
 import jax
 import pytest
 
-from research.data.files.download import cache_folder, read_cached, save_atomically
+from research.base.cache import cache_folder, read_cached, save_atomically
+from research.base.private_folders import check_private, make_private
 from research.errors import UserError
-from research.hosts.system.private_folders import check_private, make_private
 from research.parallel.spmd.compilation import enable_compilation_cache
 
 STRANGER = 4321

@@ -23,9 +23,9 @@ from research.aggregation.secure.errors import AnsweredRound, MalformedMessage
 from research.aggregation.secure.messages import Digest, read, write
 from research.aggregation.secure.settings import RoundContext
 from research.base import formats
+from research.base.private_folders import write_private
 from research.errors import UserError
 from research.hosts.group.locks import Lock, try_lock
-from research.hosts.system.private_folders import write_private
 
 MAX_ROUNDS = 1024
 

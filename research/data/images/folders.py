@@ -17,9 +17,9 @@ from pathlib import Path
 
 import numpy as np
 
+from research.base.cache import cache_folder
 from research.base.configuration import nearest
 from research.base.plain_text import listed, printable, quoted, similar_names
-from research.data.files.download import cache_folder
 from research.data.files.file_contents import is_hidden
 from research.data.files.finder import (
     OTHER_KIND,

@@ -28,9 +28,10 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from research.base.cache import cache_folder
 from research.base.configuration import PositiveInt
 from research.data.dataset import Dataset, LabeledArrays, NaturalClients, split_by_permutation
-from research.data.files.download import PublishedFile, cache_folder, find, packaged
+from research.data.files.download import PublishedFile, find, packaged
 from research.data.privacy_units import SCALING, SPLIT
 from research.data.schema import Category, Classes, Number, Schema, TableInputs
 from research.errors import UserError

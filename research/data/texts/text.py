@@ -17,17 +17,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
 
+from research.base.cache import cache_folder, read_cached, save_atomically
 from research.base.configuration import Decay, PositiveInt
 from research.base.paths import PathOr
 from research.data.dataset import SPLITS, Dataset, NaturalClients
 from research.data.files import finder
-from research.data.files.download import (
-    PublishedFile,
-    cache_folder,
-    find,
-    read_cached,
-    save_atomically,
-)
+from research.data.files.download import PublishedFile, find
 from research.data.files.file_contents import ending, marked_encoding, open_bytes
 from research.data.files.file_digests import with_file_digests
 from research.data.files.finder import HELD_OUT, Account, Count, FileSplits, Found, find_files

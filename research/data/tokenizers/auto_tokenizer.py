@@ -11,7 +11,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from research.data.files.download import cache_folder, read_cached, save_atomically
+from research.base.cache import cache_folder, read_cached, save_atomically
 from research.errors import UserError
 
 VOCABULARIES = ("tokenizer.json", "vocab.json", "vocab.txt", "tokenizer.model")

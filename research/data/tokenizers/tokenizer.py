@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from research.data.files.download import cache_folder, read_cached, save_atomically
+from research.base.cache import cache_folder, read_cached, save_atomically
 from research.data.tokenizers.auto_tokenizer import GENERATION, TOKEN_IDS, read_tokenizer
 from research.errors import UserError
 

@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from research.base.cache import save_atomically
+from research.base.object_store import Store
 from research.base.paths import is_address
-from research.data.files.download import Store, save_atomically
 from research.deployment.elastic.layout import Layout
 from research.deployment.elastic.messages import WorkerEnded, WorkerState
 from research.deployment.elastic.run import StoreQueue

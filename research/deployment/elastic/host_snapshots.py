@@ -14,8 +14,9 @@ from threading import Lock, Thread
 from typing import IO, Annotated
 
 from research.base.configuration import Range
+from research.base.object_store import address_of
 from research.base.paths import is_address
-from research.data.files.download import address_of
+from research.base.private_folders import check_private, make_private
 from research.deployment.elastic.channel import SEND_SECONDS, Channel, Credentials, Listener
 from research.deployment.elastic.messages import (
     Address,
@@ -28,7 +29,6 @@ from research.deployment.elastic.messages import (
 from research.deployment.elastic.options import Options
 from research.errors import UserError
 from research.hosts.launcher.launch import resumed_folder
-from research.hosts.system.private_folders import check_private, make_private
 from research.runs.storage import snapshot_files
 from research.runs.storage.remote_runs import working_folder
 from research.runs.storage.snapshot_files import claim

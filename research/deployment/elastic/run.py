@@ -17,8 +17,8 @@ from argparse import ArgumentParser
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from research.base.object_store import Store
 from research.base.paths import is_address
-from research.data.files.download import Store
 from research.deployment.elastic.layout import (
     Layout,
     MeshRequirements,

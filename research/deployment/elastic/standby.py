@@ -15,12 +15,12 @@ from pathlib import Path
 
 import jax
 
+from research.base import outages
 from research.base.formats import Json
 from research.errors import RunError
 from research.experiment import Experiment
 from research.hosts.launcher import supervision
 from research.hosts.launcher.launch import last_error
-from research.hosts.system import outages
 from research.hosts.system.jax_internals import has_backend
 
 KNOWN = "RESEARCH_REQUIREMENTS"

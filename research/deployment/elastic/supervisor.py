@@ -13,8 +13,8 @@ import socket
 import threading
 from pathlib import Path
 
+from research.base.object_store import address_of
 from research.base.paths import is_address
-from research.data.files.download import address_of
 from research.deployment.elastic.agent import Agent
 from research.deployment.elastic.channel import ADVICE, VARIABLE, Credentials, new_secret
 from research.deployment.elastic.controller import Controller

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from research.base.private_folders import write_private
 from research.deployment.federation.base_model import with_own_base
 from research.deployment.federation.deployable import MODEL, START
 from research.deployment.federation.keys import Request, make_keys
@@ -25,7 +26,6 @@ from research.deployment.federation.members import (
 from research.deployment.federation.server_setup import check_can_grow
 from research.deployment.federation.submissions import CANCELLED, Submission, experiments_in
 from research.errors import UserError
-from research.hosts.system.private_folders import write_private
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
 from research.runs.storage.folder import RunFolder
 

@@ -16,14 +16,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from research.base.cache import cache_folder
 from research.base.configuration import Json
-from research.data import cache_folder
+from research.base.private_folders import write_private
 from research.data.federated.one_site import Texts
 from research.data.tokenizers.auto_tokenizer import tokenizer_files
 from research.deployment.federation.submissions import home_of
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.system.private_folders import write_private
 from research.models.huggingface.hub import find_model, name_and_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files
 from research.runs.preparation.pretrained import is_hugging_face, with_known_base

@@ -21,6 +21,7 @@ from research.algorithms.federated.engine.base import FederatedAlgorithm
 from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.round import FederatedState
 from research.base.configuration import option_name
+from research.base.private_folders import write_private
 from research.data import Natural
 from research.data.dataset import OF_SITES
 from research.data.federated.one_site import OwnFiles, Texts, site_specification
@@ -41,7 +42,6 @@ from research.deployment.federation.submissions import START, SUBMISSION
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment, MeshConfig, PipelineConfig
 from research.hosts.group.log import warn
-from research.hosts.system.private_folders import write_private
 from research.runs.preparation.initial_weights import initial_weights, pretrained_weights
 from research.runs.preparation.prepare import without_separator
 from research.runs.preparation.pretrained import find_start

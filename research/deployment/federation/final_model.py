@@ -17,6 +17,7 @@ import jax
 import numpy as np
 
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
+from research.base.private_folders import write_private
 from research.data import Dataset
 from research.data.schema import Classes, Schema
 from research.deployment.federation.at_server.sites import RETURN_SECONDS, Sites
@@ -37,7 +38,6 @@ from research.deployment.federation.server_setup import setup_of_server
 from research.deployment.federation.submissions import read_declined
 from research.errors import UserError
 from research.hosts.group.log import log, warn
-from research.hosts.system.private_folders import write_private
 from research.learner.evaluation.scores import describe_scores, score_sums, scores_of
 from research.runs.preparation.saved_experiment import SCHEMA, own_source
 from research.runs.results.evaluate import metrics_text, results_of_split

@@ -26,6 +26,7 @@ import numpy as np
 
 from research.aggregation.secure import MIN_CLIENTS
 from research.aggregation.secure import integers as exact_sums
+from research.base.private_folders import write_private
 from research.data import Dataset
 from research.data.schema import Category, Classes, Number, Schema, TableInputs, Values
 from research.data.schema.dates import CYCLES
@@ -37,7 +38,6 @@ from research.data.tables.examples import private_schema
 from research.deployment.federation.at_site.ledger import read_sent
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.system.private_folders import write_private
 from research.privacy.keys import KEY_BYTES
 from research.runs.preparation.private_schema import SHARE_OF_EPSILON
 

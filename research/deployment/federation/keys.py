@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from research.aggregation.secure import Identity as Signer
 from research.aggregation.secure.keys import verify
+from research.base.private_folders import write_private
 from research.deployment.federation.members import PEM, check_names, load_key, new_key, subject
 from research.errors import UserError
-from research.hosts.system.private_folders import write_private
 
 KEY, SIGNING, REQUEST = "key.pem", "signing.key", "request.json"
 PURPOSE = b"request of a site\n"

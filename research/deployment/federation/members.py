@@ -23,8 +23,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from research.base.private_folders import write_private
 from research.errors import UserError
-from research.hosts.system.private_folders import write_private
 from research.runs.storage.folder import RunFolder
 
 SERVER = "server"

@@ -36,12 +36,12 @@ from research.aggregation.secure.messages import Confirmations, MaskedInput, Sur
 from research.algorithms.federated.engine.method import FederatedMethod
 from research.algorithms.federated.secure_dp_sgd import INTEGERS, SecureDPSGD, majority
 from research.base import Tree
+from research.base.private_folders import write_private
 from research.deployment.federation.at_server.sites import Sites
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.members import SERVER
 from research.deployment.federation.messages import SiteMessage
 from research.errors import UserError
-from research.hosts.system.private_folders import write_private
 from research.runs.storage.folder import read_json
 
 

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from research.base.private_folders import write_private
 from research.deployment.federation.members import Authority, is_signed_by
 from research.errors import UserError
-from research.hosts.system.private_folders import write_private
 from research.runs.storage.folder import read_json
 from research.runs.storage.guarantee import START as START
 

@@ -24,6 +24,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any, TypeVar
 
+from research.base.outages import status_of
 from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group import failures, ranks
 from research.hosts.launcher.supervision import (
@@ -38,7 +39,6 @@ from research.hosts.system import accelerators, cpu, jax_internals
 from research.hosts.system.cpu import create_virtual_devices
 from research.hosts.system.jax_internals import connect_client, set_address
 from research.hosts.system.network import PrivateSocket, host_name, is_loopback, is_unix, route_to
-from research.hosts.system.outages import status_of
 
 RENDEZVOUS_SECONDS = 300
 """Time that a process waits for the others to connect to the coordinator."""

@@ -1,1 +1,1 @@
-"""The resources of a host: accelerators, CPU, network, private folders, and JAX's internals."""
+"""The resources of a host: accelerators, CPU, network, and JAX's internals."""

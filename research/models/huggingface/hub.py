@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from research.base.outages import despite_outages
 from research.errors import RunError, UserError
-from research.hosts.system.outages import despite_outages
 from research.models.classifiers import ClassifierConfig
 from research.models.decoder.transformer import TransformerConfig
 from research.models.huggingface.classifiers import read_classifier

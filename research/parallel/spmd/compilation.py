@@ -37,6 +37,7 @@ import numpy as np
 from jax.experimental.compilation_cache import compilation_cache
 from jax.stages import Compiled, Lowered
 
+from research.base.private_folders import check_parents, make_private
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.hosts.group.processes import (
@@ -48,7 +49,6 @@ from research.hosts.group.processes import (
 )
 from research.hosts.system.accelerators import RAISED_SHARE, memory_share
 from research.hosts.system.jax_internals import hash_devices_with
-from research.hosts.system.private_folders import check_parents, make_private
 from research.parallel.spmd import mesh
 
 COMPILE_SECONDS = 3600

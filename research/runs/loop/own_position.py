@@ -10,9 +10,9 @@ import jax
 import numpy as np
 
 from research.base import Tree
+from research.base.outages import may_pass
 from research.errors import UserError, in_one_line
 from research.hosts.group.processes import count, gather_from_processes, index
-from research.hosts.system.outages import may_pass
 
 METHODS = (("get_state", "set_state"), ("state_dict", "load_state_dict"))
 """The names in grain and NumPy, and those in PyTorch and Hugging Face's `datasets`."""

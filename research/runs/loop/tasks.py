@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from research.base.optional_packages import install_command
+from research.base.outages import despite_outages
 from research.base.run_config import RunConfig
 from research.data import Tokenizer
 from research.errors import RunError, UserError
 from research.hosts.group.processes import on_each_process
-from research.hosts.system.outages import despite_outages
 
 if TYPE_CHECKING:
     from lm_eval.api.instance import Instance

@@ -13,10 +13,8 @@ from typing import Literal, NamedTuple
 
 import jax
 
+from research.base.cache import cache_folder
 from research.base.paths import is_address
-from research.data import (
-    cache_folder,
-)
 from research.errors import RunError, UserError, in_one_line
 from research.experiment import Experiment
 from research.hosts.group.processes import on_process_0

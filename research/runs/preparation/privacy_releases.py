@@ -18,13 +18,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from research.base.private_folders import sync, write_private
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema, with_schema
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first, on_process_0
-from research.hosts.system.private_folders import sync, write_private
 from research.privacy import Event
 from research.privacy.accounting import COARSE, Account, Spent, epsilon_of
 from research.privacy.keys import RunSecret, continued

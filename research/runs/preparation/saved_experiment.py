@@ -35,6 +35,7 @@ from research.base.configuration import (
     to_json,
 )
 from research.base.paths import find_config, with_absolute_paths
+from research.base.private_folders import Trust, check_private
 from research.base.user_code.copies import importable
 from research.base.user_code.modules import find
 from research.base.user_code.source import (
@@ -59,7 +60,6 @@ from research.hosts.group.log import errors_as_warnings, log, warn, warn_once
 from research.hosts.group.processes import count, on_process_0
 from research.hosts.system.cpu import create_virtual_devices, keep_threads, num_threads
 from research.hosts.system.jax_internals import has_backend
-from research.hosts.system.private_folders import Trust, check_private
 from research.models.specification import Specification
 from research.runs.preparation.private_schema import without_private_preparation
 from research.runs.storage.disk_errors import repeated

@@ -24,10 +24,11 @@ from research.algorithms.own_batches import warn_of_short_batches
 from research.algorithms.own_loss import TreeModel, TreeModule, on_user_tree
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
+from research.base.cache import cache_folder
 from research.base.configuration import option_name
 from research.base.paths import source_files
 from research.base.user_code.source import source_of
-from research.data import Dataset, FederatedDataset, cache_folder
+from research.data import Dataset, FederatedDataset
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group import processes

@@ -25,13 +25,13 @@ import numpy as np
 from research.algorithms import Functions
 from research.base import Tree
 from research.base.optional_packages import install_command
+from research.base.outages import despite_outages
 from research.data import Tokenizer
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, log, spinner
 from research.hosts.group.processes import is_first
 from research.hosts.group.stopping import stop_point
-from research.hosts.system.outages import despite_outages
 from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling, on_all_processes

@@ -47,12 +47,12 @@ from typing import Any, NamedTuple
 from research.base import formats
 from research.base.durable_files import sync
 from research.base.durable_files import write_atomically as write_atomically
+from research.base.outages import may_pass
 from research.base.paths import is_address
 from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait_for_lock
 from research.hosts.group.log import log
 from research.hosts.group.processes import is_first
-from research.hosts.system.outages import may_pass
 from research.runs.storage import digests, disk_errors
 from research.runs.storage.remote_runs import address_in, fetch_run, read_file, working_folder
 

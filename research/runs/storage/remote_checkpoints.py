@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from research.data.files.download import in_parallel
+from research.base.object_store import in_parallel
 from research.errors import BudgetReached, Preempted, RunError, UserError
 from research.hosts.group import failures
 from research.hosts.group.log import errors_as_warnings, log, warn

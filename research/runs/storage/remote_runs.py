@@ -28,16 +28,16 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
+from research.base.cache import cache_folder, save_atomically
 from research.base.durable_files import write_atomically
+from research.base.object_store import Store, address_of, in_parallel
+from research.base.outages import may_pass
 from research.base.paths import is_address
-from research.data import cache_folder
-from research.data.files.download import Store, address_of, in_parallel, save_atomically
 from research.errors import HoldsRun, UserError
 from research.hosts.group import processes
 from research.hosts.group.locks import is_locked, wait_for_lock
 from research.hosts.group.log import log
 from research.hosts.group.processes import count, index, is_first, on_each_process, on_process_0
-from research.hosts.system.outages import may_pass
 from research.runs.storage import digests
 from research.runs.storage.disk_errors import files_below, names_in, repeated
 

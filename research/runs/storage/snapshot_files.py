@@ -31,8 +31,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+from research.base.private_folders import check_private, make_private
 from research.errors import RunError, UserError
-from research.hosts.system.private_folders import check_private, make_private
 from research.runs.storage.disk_errors import files_below, matching, names_in, repeated
 from research.runs.storage.folder import Line, RunFolder, complete_steps
 

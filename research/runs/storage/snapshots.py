@@ -25,10 +25,10 @@ import jax
 import numpy as np
 
 from research.base import Tree, formats
+from research.base.private_folders import make_private
 from research.data.source import cores
 from research.hosts.group import processes
 from research.hosts.launcher.supervision import report_slow_work, send_report
-from research.hosts.system.private_folders import make_private
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.runs.storage import disk_errors, snapshot_files
 from research.runs.storage.folder import Line, Segment

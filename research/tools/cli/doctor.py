@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from research.base.configuration import PositiveFloat, Range
+from research.base.object_store import Store
 from research.base.paths import is_address
 from research.errors import INTERRUPTED, RunError, UserError
 from research.hosts.group.ranks import detect_placement
@@ -153,6 +154,5 @@ def _options(parser: Parser, rest: list[str]) -> argparse.Namespace:
 def _folder(text: str) -> Path | str:
     if not is_address(text):
         return path(text)
-    from research.data.files.download import Store  # imports JAX
 
     return Store(text).address  # refuses a wrong address before the hosts wait for each other

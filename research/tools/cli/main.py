@@ -17,14 +17,14 @@ import traceback
 from pathlib import Path
 
 from research.base.configuration import nearest
+from research.base.outages import status_of
 from research.base.plain_text import printable
+from research.base.private_folders import Trust
 from research.errors import INTERRUPTED, Preempted, RunError, UserError
 from research.hosts.group import failures
 from research.hosts.launcher.launch import SCRIPT
 from research.hosts.launcher.output import tolerant_output
 from research.hosts.launcher.supervision import is_elastic, next_command
-from research.hosts.system.outages import status_of
-from research.hosts.system.private_folders import Trust
 from research.tools.cli.commands import COMMANDS, GROUPS, evaluate, export, inspect, predict, sample
 from research.tools.cli.doctor import doctor
 from research.tools.cli.experiments import compare, reproduce, sweep

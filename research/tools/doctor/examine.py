@@ -24,6 +24,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
+from research.base.object_store import Store
 from research.base.paths import is_address
 from research.deployment.elastic.channel import Channel, Listener
 from research.errors import RunError, UserError
@@ -269,7 +270,6 @@ def _check(group: Group, folder: Path, cleanup: contextlib.ExitStack) -> None:
 
 def check_bucket(group: Group, address: str) -> None:
     """Reports whether all hosts can write, list, read and delete the same files at `address`."""
-    from research.data.files.download import Store  # imports JAX
 
     store, trial = Store(address), f".doctor-{group.gather(secrets.randbits(48))[group.leader]:x}"
     other = min((p for p in group.members if p > group.process), default=min(group.members))

@@ -21,10 +21,10 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
+from research.base.private_folders import write_private
 from research.deployment.elastic.channel import HANDSHAKE_SECONDS, Channel, Credentials, Listener
 from research.hosts.group.ranks import Placement
 from research.hosts.system.network import is_loopback, is_unix
-from research.hosts.system.private_folders import write_private
 from research.tools.doctor.probe import reason, within
 from research.tools.doctor.report import FORMAT, Report, named
 

@@ -10,13 +10,8 @@ import threading
 
 import pytest
 
-from research.data.files.download import (
-    PublishedFile,
-    cache_folder,
-    find,
-    packaged,
-    save_atomically,
-)
+from research.base.cache import cache_folder, save_atomically
+from research.data.files.download import PublishedFile, find, packaged
 from research.errors import UserError
 
 CONTENT = b"what was published\n" * 1000

@@ -18,7 +18,8 @@ from typing import Any
 
 import pytest
 
-from research.data.files.download import Store, local_data
+from research.base.object_store import Store
+from research.data.files.download import local_data
 from research.deployment.elastic.run import has_finished
 from research.errors import Preempted, RunError, UserError
 from research.runs.loop import run_to_end

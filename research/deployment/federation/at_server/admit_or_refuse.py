@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from research.base.plain_text import printable
+from research.base.private_folders import write_private
 from research.data.dataset import SPLITS
 from research.deployment.federation.at_server.sites import (
     TICK_SECONDS,
@@ -36,7 +37,6 @@ from research.deployment.federation.submissions import (
 )
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
-from research.hosts.system.private_folders import write_private
 from research.runs.storage.folder import read_json
 from research.runs.storage.provenance import versions
 

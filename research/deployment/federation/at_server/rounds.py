@@ -17,8 +17,8 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
+from research.base.private_folders import sync, write_private
 from research.deployment.federation.messages import SiteMessage, encode, read_file
-from research.hosts.system.private_folders import sync, write_private
 from research.runs.preparation.privacy_releases import ROUNDS
 from research.runs.storage.folder import complete_steps, read_lines, write_atomically
 

@@ -19,6 +19,7 @@ import jax
 from research.aggregation.secure import MIN_CLIENTS
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.algorithms.federated.engine.functions import FederatedTraining
+from research.base.private_folders import write_private
 from research.data.dataset import SPLITS
 from research.data.federated.one_site import site_targets
 from research.deployment.federation.at_server.admit_or_refuse import Gate, NotAccepted, refusal_of
@@ -52,7 +53,6 @@ from research.deployment.federation.submissions import CANCELLED, FAILED
 from research.errors import BudgetReached, BudgetSpent, Preempted, RunError, UserError, in_one_line
 from research.experiment import Experiment
 from research.hosts.group.log import log
-from research.hosts.system.private_folders import write_private
 from research.learner.evaluation.scores import (
     Targets,
     describe_scores,

@@ -18,6 +18,7 @@ from typing import Any
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base import formats
+from research.base.private_folders import write_private
 from research.data.federated.one_site import Texts
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema
@@ -27,7 +28,6 @@ from research.deployment.federation.submissions import FIRST, experiments_in
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.locks import wait_for_lock
-from research.hosts.system.private_folders import write_private
 from research.privacy.accounting import (
     COARSE,
     FINE,

@@ -24,6 +24,7 @@ from typing import Any
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
 from research.base.configuration import IMPORT, Json, nearest
 from research.base.paths import is_address
+from research.base.private_folders import write_private
 from research.base.user_code.source import read_source
 from research.data.federated.one_site import Texts, site_schema
 from research.data.schema import Schema
@@ -41,7 +42,6 @@ from research.deployment.federation.secure_sums import secure_stage
 from research.deployment.federation.submissions import FIRST, home_of
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.system.private_folders import write_private
 from research.privacy import Budget, Event
 from research.privacy.accounting import COARSE, Spent, does_not_hold, epsilon_of
 from research.runs.preparation.saved_experiment import SCHEMA

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy
+from research.base.private_folders import write_private
 from research.data import Dataset, read_rows
 from research.data.dataset import SPLITS
 from research.data.federated.one_site import check_counts, read_site
@@ -34,7 +35,6 @@ from research.deployment.federation.submissions import home_of
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
-from research.hosts.system.private_folders import write_private
 from research.privacy.keys import KEY_BYTES, derive
 from research.runs.preparation.saved_experiment import SCHEMA
 

@@ -28,6 +28,7 @@ from research.algorithms.federated.engine.functions import (
 from research.algorithms.federated.engine.round import ClientResults, FederatedState
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
+from research.base.private_folders import write_private
 from research.data import Dataset
 from research.data.federated.one_site import Texts, data_of_site
 from research.deployment.federation.at_server.rounds import NEVER
@@ -46,7 +47,6 @@ from research.deployment.federation.server_setup import results_of_site
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import warn
-from research.hosts.system.private_folders import write_private
 from research.learner import Batch
 from research.learner.stack import replica_at
 from research.parallel.spmd.compilation import compiler_options

@@ -10,10 +10,11 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from research.data.files.download import PublishedFile, Store, find
+from research.base import outages
+from research.base.object_store import Store
+from research.base.outages import may_pass, status_of
+from research.data.files.download import PublishedFile, find
 from research.errors import RunError, UserError
-from research.hosts.system import outages
-from research.hosts.system.outages import may_pass, status_of
 from tests.ports import free_port
 
 CONTENT = b"1,2,3\n"
