@@ -89,7 +89,7 @@ if TYPE_CHECKING:
     from research.hosts.system.cpu import create_virtual_devices
     from research.models.wrapping.modes import with_modes
     from research.parallel.library.shard import shard
-    from research.runs.own_run import OwnRun, open_run
+    from research.run_folder.own_run import OwnRun, open_run
     from research.runs.planning.exploration import inspect, plan
     from research.runs.preparation.prepare import prepare
     from research.runs.results.compare_runs import compare_runs
@@ -220,7 +220,7 @@ _MODULES = {
     "branch": "research.runs.train",
     "resume": "research.runs.train",
     "shard": "research.parallel.library.shard",
-    **dict.fromkeys(("OwnRun", "open_run"), "research.runs.own_run"),
+    **dict.fromkeys(("OwnRun", "open_run"), "research.run_folder.own_run"),
     "rewind": "research.runs.rewind",
     "sweep": "research.runs.sweep",
     "train": "research.runs.train",

@@ -20,11 +20,11 @@ from research import Experiment, MeshConfig, PipelineConfig, create_virtual_devi
 from research.data import shapes_of_run
 from research.parallel.spmd.layout import batch_sharding
 from research.plots import timeline
+from research.run_folder.storage.folder import RunFolder
 from research.runs.plots.curves import draw_losses, read_curve
 from research.runs.plots.picture import DEVICE_COLORS, MUTED_COLOR, STYLE, TEXT_COLOR, Picture
 from research.runs.plots.placement import draw_placement
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.folder import RunFolder
 
 PICTURES = Path(__file__).parents[1] / "docs" / "pictures"
 BLUE, ORANGE, GREEN, GRAY = "#b4cde1", "#e8ad72", "#b5d6b2", "#eef1f4"

@@ -28,9 +28,9 @@ from flax import nnx
 
 import research
 from research.hosts.group.processes import on_each_process
+from research.run_folder.storage.folder import RunFolder
 from research.runs.loop.probe import Probe
 from research.runs.preparation.restore import LoadedRun
-from research.runs.storage.folder import RunFolder
 
 LAYERS, PROCESSES = 12, 4
 

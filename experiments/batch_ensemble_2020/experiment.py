@@ -13,10 +13,10 @@ from matplotlib.axes import Axes
 
 from research.algorithms import Algorithm, BatchEnsemble, DeepEnsemble, SnapshotEnsemble
 from research.experiment import AdamW, CNNConfig, Experiment, ImagesConfig, RunConfig
+from research.run_folder.storage.folder import RunFolder
 from research.runs.plots.picture import SERIES
 from research.runs.preparation.restore import LoadedRun
 from research.runs.results.evaluate import evaluate
-from research.runs.storage.folder import RunFolder
 from research.tools.reproduction.reproduce import Measurement, Reproduction, Results, Run
 
 MEMBERS = 4

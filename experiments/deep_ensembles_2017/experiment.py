@@ -22,9 +22,9 @@ from research.experiment import (
     MLPConfig,
     RunConfig,
 )
+from research.run_folder.storage.folder import RunFolder
 from research.runs.plots.curves import draw_curves
 from research.runs.results.evaluate import evaluate
-from research.runs.storage.folder import RunFolder
 from research.tools.reproduction.reproduce import Measurement, Reproduction, Results, Run
 
 MEMBERS = (5, 10, 15)

@@ -23,8 +23,8 @@ from matplotlib.axes import Axes
 from research.errors import RunError
 from research.experiment import Experiment
 from research.models.huggingface.hub import find_model
+from research.run_folder.storage.folder import complete_steps
 from research.runs.plots.picture import SERIES
-from research.runs.storage.folder import complete_steps
 from research.runs.sweep import state_at
 from research.tools.reproduction.reproduce import Measurement, Reproduction, Results, Run
 

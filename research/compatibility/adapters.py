@@ -31,12 +31,12 @@ from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling
 from research.parallel.spmd.mesh import MeshConfig
+from research.run_folder.storage.folder import RunFolder
 from research.runs import plots
 from research.runs.loop import hooks
 from research.runs.loop.loop import Loop
 from research.runs.results.evaluate import evaluate as evaluate_run
 from research.runs.results.sample import sample as sample_texts
-from research.runs.storage.folder import RunFolder
 
 
 def build(self: Any, specification: Any, key: jax.Array) -> Any:

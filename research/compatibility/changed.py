@@ -61,7 +61,8 @@ MEMBERS = {
     "bounds=bounds_norm counts_alike=needs_uniform_weights least=min_updates",
     "aggregation.secure:FixedPoint": "largest=max_integer room=max_summands",
     "aggregation.secure:RoundContext": "least=min_clients",
-    "runs.storage.folder:RunFolder": "leave_no_trace=remove_if_unused write_again=add_environment",
+    "run_folder.storage.folder:RunFolder": "leave_no_trace=remove_if_unused "
+    "write_again=add_environment",
 }
 """Renamed members, as `old=new`."""
 

@@ -21,9 +21,9 @@ from research.data.sampling.random_streams import RandomStreams
 from research.errors import UserError
 from research.privacy import Budget, Event
 from research.privacy.votes import count_votes
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.distillation import load_teacher, predict_all
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.folder import RunFolder
 
 DRAWS = "draws.npz"
 """File of an upgraded run with its `groups`, or with its `labels` and their `noise`."""

@@ -13,7 +13,7 @@ from research.data import FederatedDataset, load_data
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn_once
-from research.runs.storage.folder import RunFolder
+from research.run_folder.storage.folder import RunFolder
 
 SECRET_OPTIONS = ("--privacy.seed", "--ensemble.vote-seed")
 

@@ -26,10 +26,10 @@ from research.compatibility.run_files import translate_config
 from research.errors import UserError
 from research.hosts.group.log import log
 from research.hosts.group.processes import barrier, on_process_0
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.translation import by_path
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import RunFolder, write_atomically
-from research.runs.storage.translation import by_path
 
 ORIGINAL = ".format-1"
 """Folder of the copy. It may have secret seeds, and hidden files never leave their machine."""

@@ -8,8 +8,8 @@ from typing import Any
 from research.data.schema import Schema
 from research.errors import UserError
 from research.experiment import Experiment
+from research.run_folder.storage.checkpoints import Step
 from research.runs.results.load import ChosenMesh, Run, TrainedModel
-from research.runs.storage.checkpoints import Step
 
 
 class SiteRun(Run):

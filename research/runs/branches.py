@@ -31,6 +31,20 @@ from research.hosts.group.processes import barrier, on_process_0
 from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.spmd.compilation import compile_on_all_processes
+from research.run_folder.storage import digests
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps, write_atomically
+from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.metrics import read, remove_records_after
+from research.run_folder.storage.remote_checkpoints import gather_checkpoints
+from research.run_folder.storage.remote_runs import fetch_files, working_folder
+from research.run_folder.storage.translation import (
+    Translation,
+    Weights,
+    by_path,
+    leaf_name,
+    shapes_of,
+)
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_weights import misfit_shapes
 from research.runs.preparation.pretrained import chosen_checkpoint, find_start, orbax_weights
@@ -45,22 +59,14 @@ from research.runs.preparation.restore import LoadedRun, loaded_beside, stored_m
 from research.runs.preparation.saved_experiment import CONFIG_FILE, save_experiment, take_over
 from research.runs.preparation.setup import RunSetup, check_trainable
 from research.runs.preparation.summary import print_summary
-from research.runs.storage import digests
-from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import OUTCOME, RunFolder, complete_steps, write_atomically
 from research.runs.storage.guarantee import (
     UNKNOWN_ANCESTOR,
     ancestors_of,
     compare_units,
     is_private,
 )
-from research.runs.storage.kept_steps import Step
-from research.runs.storage.metrics import read, remove_records_after
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import identity_of_run
-from research.runs.storage.remote_checkpoints import gather_checkpoints
-from research.runs.storage.remote_runs import fetch_files, working_folder
-from research.runs.storage.translation import Translation, Weights, by_path, leaf_name, shapes_of
 
 NO_FIXED_ORDER = (
     "--skip-batches needs batches in a fixed order, but this algorithm samples them anew in every "

@@ -37,6 +37,30 @@ from research.hosts.group.processes import (
 )
 from research.hosts.launcher.supervision import ORPHAN_SECONDS, is_elastic, send_report
 from research.parallel.kernels.choices import KernelChoices
+from research.run_folder.storage.folder import (
+    BRANCHING,
+    OWN_LOOP,
+    RunFolder,
+    Segment,
+    complete_steps,
+    create_default_folder,
+)
+from research.run_folder.storage.kept_steps import Criterion, Evaluated
+from research.run_folder.storage.remote_checkpoints import gather_checkpoints
+from research.run_folder.storage.remote_runs import (
+    address_in,
+    check_new,
+    claim_address,
+    fetch_checkpoint,
+    has_begun,
+    is_mirror,
+    on_other_disks,
+    read_file,
+    remember_address,
+    share,
+    working_folder,
+)
+from research.run_folder.storage.snapshot_files import remove_dead_snapshots
 from research.runs.branches import (
     Fork,
     adopt,
@@ -82,32 +106,8 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
 from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, forget
-from research.runs.storage.folder import (
-    BRANCHING,
-    OWN_LOOP,
-    RunFolder,
-    Segment,
-    complete_steps,
-    create_default_folder,
-)
-from research.runs.storage.kept_steps import Criterion, Evaluated
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import environment, record_repository
-from research.runs.storage.remote_checkpoints import gather_checkpoints
-from research.runs.storage.remote_runs import (
-    address_in,
-    check_new,
-    claim_address,
-    fetch_checkpoint,
-    has_begun,
-    is_mirror,
-    on_other_disks,
-    read_file,
-    remember_address,
-    share,
-    working_folder,
-)
-from research.runs.storage.snapshot_files import remove_dead_snapshots
 
 
 class New(NamedTuple):

@@ -11,18 +11,18 @@ from research.base.durable_files import sync, write_atomically
 from research.errors import UserError
 from research.hosts.group.log import log
 from research.hosts.group.processes import count
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import LAUNCH_FINISHED, OUTCOME, complete_steps
+from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.metrics import MEDIA, remove_records_after
+from research.run_folder.storage.remote_checkpoints import rewind_address
 from research.runs.branches import NO_FIXED_ORDER, copy_synced, is_intact
 from research.runs.opening import stored
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.pretrained import chosen_checkpoint
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.load import Run, chosen_step, forget, run_at
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import LAUNCH_FINISHED, OUTCOME, complete_steps
 from research.runs.storage.guarantee import is_private
-from research.runs.storage.kept_steps import Step
-from research.runs.storage.metrics import MEDIA, remove_records_after
-from research.runs.storage.remote_checkpoints import rewind_address
 
 ENDINGS = (
     OUTCOME,

@@ -33,11 +33,17 @@ from research.hosts.group.processes import is_first, join, on_process_0, to_host
 from research.optimizers.groups import name_of
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.layer_stacks.rows import LayerOrder
+from research.run_folder.lifecycle import open_checkpoints
+from research.run_folder.recorder import MetricsLogger, first_not_finite
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.folder import Outcome, RunFolder
+from research.run_folder.storage.metrics import JsonLines, Record, read
+from research.run_folder.storage.remote_checkpoints import copied
+from research.run_folder.storage.remote_runs import working_folder
+from research.run_folder.storage.translation import Translation, Weights, by_path
 from research.runs.branches import Fork, origin_of_branch, origin_of_weights
 from research.runs.loop.loop import StepFunction, Steps, is_recorded, log_layers
-from research.runs.loop.open_run import open_checkpoints
 from research.runs.loop.probe import Arrays, LayerLog, Probe, by_name, norms_in
-from research.runs.loop.recorder import MetricsLogger, first_not_finite
 from research.runs.opening import (
     Continued,
     New,
@@ -59,14 +65,8 @@ from research.runs.preparation.saved_experiment import (
 )
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, TrainedModel, chosen_step, run_at
-from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import Outcome, RunFolder
 from research.runs.storage.guarantee import UNKNOWN_ANCESTOR
-from research.runs.storage.metrics import JsonLines, Record, read
 from research.runs.storage.origin import Origin
-from research.runs.storage.remote_checkpoints import copied
-from research.runs.storage.remote_runs import working_folder
-from research.runs.storage.translation import Translation, Weights, by_path
 
 if TYPE_CHECKING:
     import pandas

@@ -38,6 +38,15 @@ from research.hosts.launcher.launch import last_error
 from research.hosts.launcher.program import module_command
 from research.hosts.launcher.signals import WARNINGS, handled
 from research.hosts.system.accelerators import job_environments
+from research.run_folder.storage.disk_errors import names_in
+from research.run_folder.storage.folder import (
+    OUTCOME,
+    Outcome,
+    RunFolder,
+    complete_steps,
+    read_json,
+    write_atomically,
+)
 from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.saved_experiment import (
     identity_of_experiment,
@@ -46,15 +55,6 @@ from research.runs.preparation.saved_experiment import (
     with_new_settings,
 )
 from research.runs.results.compare_runs import RunGroups, compare_runs
-from research.runs.storage.disk_errors import names_in
-from research.runs.storage.folder import (
-    OUTCOME,
-    Outcome,
-    RunFolder,
-    complete_steps,
-    read_json,
-    write_atomically,
-)
 from research.runs.storage.provenance import identity_of_run
 from research.runs.storage.setting_changes import KERNEL, meaning_of
 from research.runs.storage.table import StoredRun, is_run, settings_of

@@ -19,6 +19,8 @@ from research.errors import HoldsRun, UserError, is_interactive
 from research.experiment import Change, Experiment
 from research.hosts.group.processes import join_for_run, on_process_0
 from research.hosts.group.stopping import StopRequest
+from research.run_folder.storage.kept_steps import Step
+from research.run_folder.storage.remote_runs import has_begun
 from research.runs.branches import Fork
 from research.runs.if_exists import as_repeated, set_aside
 from research.runs.loop.run_to_end import pass_on_signal, running
@@ -32,8 +34,6 @@ from research.runs.opening import (
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.load import Run, chosen_step, run_at
-from research.runs.storage.kept_steps import Step
-from research.runs.storage.remote_runs import has_begun
 
 
 @collecting_rarely()

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from research.runs.storage.folder import RunFolder
-from research.runs.storage.snapshot_files import snapshot_folder
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.snapshot_files import snapshot_folder
 
 ROOT = Path(__file__).parents[2]
 

@@ -18,9 +18,9 @@ from research.hosts.group.locks import try_lock
 from research.hosts.launcher.watchdog import LOADING, START_SECONDS, Watchdog
 from research.parallel.spmd.mesh import MeshConfig
 from research.privacy.keys import RunSecret
+from research.run_folder.storage.folder import RunFolder
 from research.runs import opening
 from research.runs.preparation.privacy_releases import load_secret, write_secret
-from research.runs.storage.folder import RunFolder
 from research.tools.cli.main import main
 from research.tools.cli.train import changes
 

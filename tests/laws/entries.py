@@ -16,9 +16,9 @@ import research
 from research.deployment.actors import run as launcher
 from research.deployment.actors.ray_engine import Options
 from research.errors import Preempted, RunError
-from research.runs.loop import recorder
-from research.runs.storage import digests
-from research.runs.storage.folder import Outcome, RunFolder
+from research.run_folder import recorder
+from research.run_folder.storage import digests
+from research.run_folder.storage.folder import Outcome, RunFolder
 from research.tools.cli.main import main
 
 X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)

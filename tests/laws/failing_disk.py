@@ -172,9 +172,8 @@ def _serve(library: str, watched: str, output: str, journal: str) -> int:
             importlib.import_module(name)
     _search_for_hooks()
     # Snapshots are on the failing disk too.
-    importlib.import_module("research.runs.storage.snapshot_files").memory_folder = lambda: Path(
-        watched
-    )
+    snapshot_files = importlib.import_module("research.run_folder.storage.snapshot_files")
+    snapshot_files.memory_folder = lambda: Path(watched)
     gc.freeze()
     # JAX has no thread yet, and those of OpenBLAS and jemalloc are prepared for a fork.
     warnings.filterwarnings("ignore", ".*use of fork")
@@ -228,7 +227,7 @@ def _run(words: list[str]) -> int:
     def sweep(command: str, parser: object, rest: list[str]) -> int:
         from research import Experiment, sweep
         from research.errors import RunError
-        from research.runs.storage.folder import Outcome
+        from research.run_folder.storage.folder import Outcome
 
         sweep({"run": Experiment.load(rest[0])}, rest[1], seeds=[0, 1])
         for error in filter(None, (Outcome.read(run).error for run in Path(rest[1]).glob("*/"))):

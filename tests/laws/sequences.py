@@ -49,12 +49,12 @@ from research.data import ByteTokenizer, load_data, tokenize_documents
 from research.errors import UserError
 from research.models.wrapping import concrete_values
 from research.parallel.weight_rules import hooks
+from research.run_folder.storage import snapshot_files, translation
+from research.run_folder.storage.folder import OUTCOME, RunFolder, complete_steps
+from research.run_folder.storage.remote_runs import steps_at_address
 from research.runs import opening
 from research.runs.preparation import initial_weights
 from research.runs.preparation.saved_experiment import config_at
-from research.runs.storage import snapshot_files, translation
-from research.runs.storage.folder import OUTCOME, RunFolder, complete_steps
-from research.runs.storage.remote_runs import steps_at_address
 from tests.laws.sequence_parts import LAYERS, Model, kill
 from tests.laws.storage import Bucket
 

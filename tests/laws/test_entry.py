@@ -12,9 +12,9 @@ import pytest
 import research
 from research.deployment.elastic.run import generation_command
 from research.errors import Preempted, RunError, UserError
+from research.run_folder.storage.folder import RunFolder
 from research.runs.branches import Fork
 from research.runs.loop import run_to_end
-from research.runs.storage.folder import RunFolder
 from research.runs.storage.origin import Origin
 from tests.laws.entries import EXPERIMENT, X, Y, by_hand, check_sequence, with_ray
 from tests.laws.run_folders import complete

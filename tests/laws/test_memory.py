@@ -19,10 +19,10 @@ from jax._src import pjit
 from jax._src.interpreters.pxla import ExecuteReplicated
 
 import research
+from research.run_folder.storage.folder import RunFolder
 from research.runs.loop.probe import Probe
 from research.runs.preparation.restore import LoadedRun
 from research.runs.results.sample import sample
-from research.runs.storage.folder import RunFolder
 
 LAYERS, WIDTH = 8, 256
 

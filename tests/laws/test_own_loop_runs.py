@@ -10,7 +10,7 @@ import pytest
 
 from research import open_run, rewind, step_table
 from research.errors import Preempted
-from research.runs.storage.folder import complete_steps
+from research.run_folder.storage.folder import complete_steps
 from tests.laws import sharded_script
 
 DRAWS = np.random.default_rng(0).random(200)

@@ -23,9 +23,9 @@ from research.learner import learner
 from research.learner.state import without_shardings
 from research.models.sampling.generation import Sampling
 from research.models.wrapping import any_module
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.results.sample import read_tokenizer, sample
-from research.runs.storage.folder import RunFolder
 from tests.flax_models import plain
 from tests.laws.flax_table import RATE, TABLE, experiment
 from tests.laws.run import largest_error

@@ -136,7 +136,7 @@ def test_only_times_and_random_names_make_no_other_state(trials_of):
 
 def test_the_law_catches_a_file_that_is_written_in_place(trials_of):
     trials = trials_of("train")
-    plant = "import pathlib, research.runs.storage.folder as folder\n"
+    plant = "import pathlib, research.run_folder.storage.folder as folder\n"
     plant += "folder.write_atomically = pathlib.Path.write_text\n"
     trials.lab.config.write_text(CONFIG + plant)
     try:

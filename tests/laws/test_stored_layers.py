@@ -17,8 +17,8 @@ from flax import nnx
 import research
 from research.errors import UserError
 from research.optimizers import LAMB, SOAP, Adagrad, Lion, Muon, Shampoo, Yogi
-from research.runs.storage import snapshots
-from research.runs.storage.translation import by_path
+from research.run_folder.storage import snapshots
+from research.run_folder.storage.translation import by_path
 from tests.laws.run import RELATIVE
 
 WIDTH = 16

@@ -17,9 +17,9 @@ from research.errors import UserError
 from research.experiment import MeshConfig, ShardingConfig
 from research.parallel.compiling.collectives import collectives
 from research.parallel.spmd.layout import bytes_per_device
+from research.run_folder.storage.metrics import read
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.summary import describe_zero
-from research.runs.storage.metrics import read
 from research.runs.storage.provenance import Identity
 from research.tools.reproduction.compiled import compile_step, gpt
 from tests.laws.models import IMAGES, MODELS, SMALL, Case

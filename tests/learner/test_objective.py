@@ -19,10 +19,10 @@ from research.data import IID
 from research.errors import UserError
 from research.layers import Blocks, MixtureOfExperts
 from research.learner.findings import findings
-from research.runs.pages.html_page import content_of
+from research.run_folder.pages.html_page import content_of
+from research.run_folder.storage.metrics import as_result
 from research.runs.preparation.setup import check_trainable
 from research.runs.preparation.summary import print_inferred
-from research.runs.storage.metrics import as_result
 from tests.learner.conftest import Fit
 
 RANDOM = np.random.default_rng(0)

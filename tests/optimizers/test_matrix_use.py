@@ -31,9 +31,9 @@ from research.data import IID
 from research.errors import UserError
 from research.optimizers import AdamW, OwnOptimizer, describe_groups, matrix_dimensions
 from research.optimizers.matrix_parameters import hidden_matrices
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.restore import LoadedRun
-from research.runs.storage.folder import RunFolder
 from tests.laws import flax_table
 from tests.releases.stored import with_run
 

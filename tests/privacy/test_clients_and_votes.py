@@ -28,10 +28,10 @@ from research.data.schema.stated import stated_schema
 from research.data.tables.labeled_texts import LabeledTextConfig
 from research.experiment import Experiment, LinearConfig, RunConfig
 from research.privacy.accounting import epsilon_of
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import STATE_SCHEMA, fix_for
 from research.runs.preparation.saved_experiment import saved_experiment
-from research.runs.storage.folder import RunFolder
 from research.runs.train import resume, train
 from tests.laws.test_sensitivity_from_files import (
     KINDS,

@@ -41,14 +41,14 @@ from research.errors import BudgetReached, UserError
 from research.experiment import Experiment, LinearConfig, RunConfig
 from research.optimizers import SGD
 from research.privacy import accounting
-from research.runs.pages.html_page import content_of
+from research.run_folder.pages.html_page import content_of
+from research.run_folder.storage.folder import RunFolder
 from research.runs.pages.index_page import read_run
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_guarantee import warn_about_votes
 from research.runs.results.compare_runs import plot_runs
 from research.runs.results.evaluate import evaluate
 from research.runs.results.export import export
-from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import judge
 from research.runs.train import resume, train
 

@@ -26,8 +26,8 @@ from research.privacy.accounting import (
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
 )
-from research.runs.pages.html_page import content_of
-from research.runs.storage.folder import RunFolder
+from research.run_folder.pages.html_page import content_of
+from research.run_folder.storage.folder import RunFolder
 from research.runs.storage.guarantee import (
     ancestors_of,
     compare_units,

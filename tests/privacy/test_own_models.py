@@ -18,9 +18,9 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.parallel.spmd.side_by_side import side_by_side
 from research.privacy.accounting import CROSSED_DEVICES, UNBOUNDED_INFLUENCE, UNPROVEN_GHOST
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.privacy_releases import EXAMINED
-from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import judge
 from research.tools.checks import Trial
 from research.tools.checks.training import examples_have_bounded_influence

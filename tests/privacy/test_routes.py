@@ -25,7 +25,7 @@ from research.algorithms import DPSGD, DeepEnsemble, FedAvg, FedAvgDPSGD
 from research.data import PATE, Natural, SoftLabels
 from research.deployment.federation.final_model import guarantee_of_site
 from research.privacy.accounting import PRIVATE_PARENT, SEEN_BY_PARENT, UNKNOWN_WEIGHTS
-from research.runs.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.folder import RunFolder, complete_steps
 from tests.deployment.federation.running import NAMES, Federation
 
 NOISE, BATCH = 2.0, 16

@@ -18,7 +18,7 @@ from PIL import Image
 import research
 from research.cost.inspect_program import Inspection, ParameterSharding
 from research.errors import UserError
-from research.runs.pages.html_page import content_of
+from research.run_folder.pages.html_page import content_of
 from research.runs.plots.placement import copies, model_placement
 from research.tools.cli.options import override
 from tests.runs.test_inspect import Block, Network

@@ -9,8 +9,8 @@ from research import MeshConfig, evaluate, resume, train
 from research.algorithms import Algorithm, DiLoCo, FedAvg, Synchronous
 from research.data.federated.partition import IID
 from research.experiment import Experiment
+from research.run_folder.storage.metrics import read
 from research.runs.planning.inspect import inspect_experiment
-from research.runs.storage.metrics import read
 
 EXAMPLES = Path(__file__).parents[1] / "own_models"
 METRICS = {

@@ -14,8 +14,8 @@ import pytest
 from research import evaluate, resume, train
 from research.errors import UserError
 from research.experiment import Experiment
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import save_experiment
-from research.runs.storage.folder import RunFolder
 
 CONFIG = """
 from dataclasses import dataclass

@@ -9,7 +9,7 @@ from research.base.piecewise import Piecewise
 from research.data import Batches, ByteTokenizer
 from research.data.tokenizers.tokenizer import write_tokenizer
 from research.errors import UserError
-from research.runs.loop.recorder import MetricsLogger
+from research.run_folder.recorder import MetricsLogger
 from research.runs.storage.provenance import identity_of_run
 from research.tools.cli.options import override
 

@@ -18,12 +18,12 @@ from research import SGD, Adam, ArraysConfig, Experiment, RunConfig, evaluate, l
 from research.algorithms import DPSGD, DeepEnsemble, FedAvg
 from research.data import IID, Batches
 from research.errors import Diverged, Preempted, UserError
+from research.run_folder.storage.checkpoints import Criterion
+from research.run_folder.storage.folder import RunFolder, complete_steps, read_lines
+from research.run_folder.storage.metrics import read
 from research.runs.loop import loop
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.restore import LoadedRun
-from research.runs.storage.checkpoints import Criterion
-from research.runs.storage.folder import RunFolder, complete_steps, read_lines
-from research.runs.storage.metrics import read
 from research.tools.cli.main import main
 from tests.releases.stored import with_run
 

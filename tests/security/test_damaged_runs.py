@@ -12,7 +12,7 @@ import pytest
 from research.algorithms import ALGORITHMS
 from research.errors import UserError
 from research.experiment import Experiment
-from research.runs.storage.folder import RunFolder
+from research.run_folder.storage.folder import RunFolder
 
 VALUES: list[Any] = [
     *(None, True, 0, -1, 2**31, 2**70, 10**400, -(10**400), 0.5, 1e308, float("nan"), float("inf")),

@@ -12,7 +12,7 @@ import pytest
 
 from research.hosts.launcher.launch import launch
 from research.hosts.system.network import PREFIX, PrivateSocket, _remove_abandoned
-from research.runs.storage import digests, disk_errors
+from research.run_folder.storage import digests, disk_errors
 
 ROOT = Path(__file__).parents[2]
 

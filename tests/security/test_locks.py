@@ -13,13 +13,13 @@ import pytest
 
 from research.hosts.launcher import supervision
 from research.hosts.launcher.watchdog import Watchdog
-from research.runs.storage.folder import RunFolder
+from research.run_folder.storage.folder import RunFolder
 from tests.security.launched import children
 
 SAVE = """
 import sys, time
 from pathlib import Path
-from research.runs.storage.folder import RunFolder
+from research.run_folder.storage.folder import RunFolder
 
 folder = RunFolder(Path(sys.argv[1]))
 with folder.locked():

@@ -24,11 +24,11 @@ from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.hosts.group.stopping import StopRequest
 from research.hosts.system.accelerators import unused_gpus
+from research.run_folder.progress import ProgressReport
+from research.run_folder.storage.folder import write_atomically
 from research.runs.branches import Fork
-from research.runs.loop.progress import ProgressReport
 from research.runs.opening import Continued, New, Opening, opened
 from research.runs.preparation.summary import print_next
-from research.runs.storage.folder import write_atomically
 
 
 def parameter_server(experiment: Experiment) -> ParameterServerAlgorithm:

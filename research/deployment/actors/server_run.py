@@ -28,21 +28,21 @@ from research.deployment.actors import (
 from research.errors import Preempted, RunError
 from research.experiment import Experiment
 from research.hosts.group.stopping import StopRequest
+from research.run_folder.progress import ProgressReport
+from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
+from research.run_folder.storage.metrics import (
+    JsonLines,
+    Record,
+    remove_records_after,
+)
+from research.run_folder.storage.remote_runs import read_file
 from research.runs.loop.hooks import ActiveRun
-from research.runs.loop.progress import ProgressReport
 from research.runs.loop.run_to_end import running
 from research.runs.opening import Opening
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import SentExperiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import print_summary
-from research.runs.storage.folder import RunFolder, read_json, write_atomically
-from research.runs.storage.metrics import (
-    JsonLines,
-    Record,
-    remove_records_after,
-)
-from research.runs.storage.remote_runs import read_file
 from research.runs.storage.table import BYTES
 
 STOP_FILE = ".stop"

@@ -23,8 +23,8 @@ from research.errors import Preempted
 from research.hosts.group.log import errors_as_warnings
 from research.hosts.launcher.launch import last_error
 from research.hosts.launcher.watchdog import Watchdog
-from research.runs.storage.folder import read_lines, write_atomically
-from research.runs.storage.remote_runs import GENERATIONS, working_folder
+from research.run_folder.storage.folder import read_lines, write_atomically
+from research.run_folder.storage.remote_runs import GENERATIONS, working_folder
 
 
 @dataclass

@@ -30,7 +30,7 @@ from research.deployment.elastic.options import Options
 from research.deployment.elastic.run import Run, mark_finished
 from research.errors import Preempted, RunError, UserError
 from research.hosts.launcher.supervision import GROWTH
-from research.runs.storage.remote_runs import working_folder
+from research.run_folder.storage.remote_runs import working_folder
 
 SAVE_SECONDS = 120.0
 """Time after a request to stop at which workers are killed if they have nothing to save yet.

@@ -30,8 +30,8 @@ from research.deployment.elastic.messages import Requirements, RunLocation, Star
 from research.deployment.elastic.options import Options
 from research.errors import RunError, UserError
 from research.hosts.launcher.launch import SCRIPT, resumed_folder
-from research.runs.storage.folder import BRANCHING, LAUNCH_FINISHED, write_atomically
-from research.runs.storage.remote_runs import read_file
+from research.run_folder.storage.folder import BRANCHING, LAUNCH_FINISHED, write_atomically
+from research.run_folder.storage.remote_runs import read_file
 
 
 class Run:

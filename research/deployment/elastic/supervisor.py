@@ -27,7 +27,7 @@ from research.hosts.launcher.program import module_command
 from research.hosts.launcher.signals import handled
 from research.hosts.system.accelerators import process_environments
 from research.hosts.system.network import listening_address
-from research.runs.storage.remote_runs import working_folder
+from research.run_folder.storage.remote_runs import working_folder
 
 NOT_OURS = (errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EAFNOSUPPORT)
 """Errors for the address of another host, or of another launch on this one."""

@@ -26,8 +26,8 @@ from research.deployment.federation.members import (
 from research.deployment.federation.server_setup import check_can_grow
 from research.deployment.federation.submissions import CANCELLED, Submission, experiments_in
 from research.errors import UserError
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
-from research.runs.storage.folder import RunFolder
 
 AUTHORITY, SITES, AUTHORITY_KEY = "authority", "sites", "authority.key"
 AGREED = ("config.json", "format.json", "source", START, "authority.pem")

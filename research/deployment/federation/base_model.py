@@ -26,8 +26,8 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.models.huggingface.hub import find_model, name_and_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files
+from research.run_folder.storage.folder import read_json
 from research.runs.preparation.pretrained import is_hugging_face, with_known_base
-from research.runs.storage.folder import read_json
 
 BASES = "bases.json"
 BASE, TOKENIZER = "base", "tokenizer"

@@ -42,12 +42,12 @@ from research.deployment.federation.submissions import START, SUBMISSION
 from research.errors import UserError
 from research.experiment import ChatConfig, Experiment, MeshConfig, PipelineConfig
 from research.hosts.group.log import warn
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.initial_weights import initial_weights, pretrained_weights
 from research.runs.preparation.prepare import without_separator
 from research.runs.preparation.pretrained import find_start
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
-from research.runs.storage.folder import RunFolder
 
 
 def deployable(experiment: Experiment, sites: int) -> Experiment:

@@ -39,10 +39,10 @@ from research.deployment.federation.submissions import read_declined
 from research.errors import UserError
 from research.hosts.group.log import log, warn
 from research.learner.evaluation.scores import describe_scores, score_sums, scores_of
+from research.run_folder.storage.folder import read_json, write_atomically
 from research.runs.preparation.saved_experiment import SCHEMA, own_source
 from research.runs.results.evaluate import metrics_text, results_of_split
 from research.runs.results.load import TrainedModel
-from research.runs.storage.folder import read_json, write_atomically
 
 
 def write_model(path: Path, arrays: Mapping[str, np.ndarray]) -> None:

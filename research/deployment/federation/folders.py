@@ -80,8 +80,8 @@ from research.deployment.federation.submissions import (
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import own_source, save_experiment, saved_experiment
-from research.runs.storage.folder import RunFolder
 
 FILES = {"key": KEY, "certificate": "certificate.pem", "authority": "authority.pem"}
 MIN_SITES = 2

@@ -25,7 +25,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from research.base.private_folders import write_private
 from research.errors import UserError
-from research.runs.storage.folder import RunFolder
+from research.run_folder.storage.folder import RunFolder
 
 SERVER = "server"
 """Name of the server in its certificate. The address of the server is not in it, and may change."""

@@ -65,9 +65,9 @@ from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.privacy import Account, Event
 from research.privacy.accounting import ONLY_SITES_KNOW, OTHER_UNIT, UNKNOWN_WEIGHTS, epsilon_of
+from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
 from research.runs.preparation.setup import digest_of_code
-from research.runs.storage.folder import RunFolder, read_json, write_atomically
 from research.runs.storage.guarantee import as_json, judge, settings_of_unit, warning_for
 
 RECEIPT = "receipt.json"

@@ -42,7 +42,7 @@ from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.members import SERVER
 from research.deployment.federation.messages import SiteMessage
 from research.errors import UserError
-from research.runs.storage.folder import read_json
+from research.run_folder.storage.folder import read_json
 
 
 class SecureStage(NamedTuple):

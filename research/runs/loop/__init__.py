@@ -1,6 +1,6 @@
 """The training loop, with its step times and its progress on the terminal.
 
-`Loop` runs the step function of any algorithm. `research.runs.storage` has the checkpoints,
+`Loop` runs the step function of any algorithm. `research.run_folder` has the checkpoints,
 snapshots and logs from which a run can be resumed.
 """
 

@@ -34,10 +34,24 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.parallel.spmd.mesh import platform
+from research.run_folder.lifecycle import OpenRun
+from research.run_folder.recorder import Agenda, Hooks, first_not_finite
+from research.run_folder.storage.checkpoints import BestCheckpoint, Checkpoints
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.kept_steps import AUTO, PREFIX, Criterion
+from research.run_folder.storage.metrics import (
+    JsonLines,
+    MediaFiles,
+    Medium,
+    Record,
+    TensorBoard,
+    WeightsAndBiases,
+    as_result,
+    remove_records_after,
+)
+from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
 from research.runs.loop.loop import SKIPPED, Loop, SkippedBatches, log_layers, name_diverged_layer
-from research.runs.loop.open_run import OpenRun
 from research.runs.loop.pace import NOTABLE
-from research.runs.loop.recorder import Agenda, Hooks, first_not_finite
 from research.runs.pages.run_page import RunPage
 from research.runs.planning.inspect import Tracer, log_utilization
 from research.runs.plots.run_pictures import draw_data
@@ -48,21 +62,7 @@ from research.runs.preparation.privacy_releases import Forgetting, begin, write_
 from research.runs.preparation.saved_experiment import complete_source, resume_command
 from research.runs.preparation.setup import RunSetup
 from research.runs.results.sample import texts_of
-from research.runs.storage.checkpoints import BestCheckpoint, Checkpoints
-from research.runs.storage.folder import RunFolder
-from research.runs.storage.kept_steps import AUTO, PREFIX, Criterion
-from research.runs.storage.metrics import (
-    JsonLines,
-    MediaFiles,
-    Medium,
-    Record,
-    TensorBoard,
-    WeightsAndBiases,
-    as_result,
-    remove_records_after,
-)
 from research.runs.storage.origin import Origin
-from research.runs.storage.snapshots import Snapshots, TimedSnapshots
 from research.runs.storage.table import BYTES, StoredRun
 
 

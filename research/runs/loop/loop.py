@@ -28,13 +28,13 @@ from research.hosts.group.log import errors_as_warnings
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import PhaseStopped, StopRequest, stop_point
 from research.optimizers.optimizer import SKIPPED_IN_STEP
-from research.runs.loop.open_run import NOT_FINITE, OpenRun
+from research.run_folder.lifecycle import NOT_FINITE, OpenRun
+from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.metrics import Record, kept, remove_records_after
 from research.runs.loop.pace import Pace
 from research.runs.loop.probe import LayerLog, Probe, Sample
-from research.runs.loop.recorder import Agenda, Hooks, MetricsLogger, Recorder, State, as_floats
-from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import RunFolder
-from research.runs.storage.metrics import Record, kept, remove_records_after
 
 StepFunction = Callable[[State, Any], tuple[State, Any]]
 

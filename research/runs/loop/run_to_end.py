@@ -24,8 +24,10 @@ from research.hosts.launcher.supervision import (
 )
 from research.parallel.compiling.collectives import collectives, summary
 from research.parallel.spmd.mesh import describe
+from research.run_folder.lifecycle import life_of_run
+from research.run_folder.storage.folder import Outcome, RunFolder
+from research.run_folder.storage.metrics import unlogged_record
 from research.runs.loop.hooks import ActiveRun, attach_features
-from research.runs.loop.open_run import life_of_run
 from research.runs.opening import Opening
 from research.runs.pages.run_page import record_step
 from research.runs.preparation.initial_state import new_state
@@ -42,8 +44,6 @@ from research.runs.preparation.summary import (
     print_summary,
 )
 from research.runs.results.load import run_at
-from research.runs.storage.folder import Outcome, RunFolder
-from research.runs.storage.metrics import unlogged_record
 
 
 @contextmanager

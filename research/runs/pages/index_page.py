@@ -8,10 +8,10 @@ from typing import Any
 
 from research.errors import UserError
 from research.hosts.group.log import warn
-from research.runs.pages.html_page import content_of, html_page, is_index
+from research.run_folder.pages.html_page import content_of, html_page, is_index
+from research.run_folder.storage.folder import RunFolder, state_of, write_atomically
+from research.run_folder.storage.metrics import page_columns
 from research.runs.plots.curves import INTERVAL, interval_factor
-from research.runs.storage.folder import RunFolder, state_of, write_atomically
-from research.runs.storage.metrics import page_columns
 from research.runs.storage.table import (
     Member,
     StoredRun,

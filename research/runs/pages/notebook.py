@@ -18,11 +18,11 @@ import numpy as np
 
 from research.base.plain_text import clock, listed, printable
 from research.errors import Diverged, worded
-from research.runs.loop.progress import ProgressReport
+from research.run_folder.progress import ProgressReport
+from research.run_folder.storage.folder import RunFolder, complete_steps, read_json, state_of
+from research.run_folder.storage.metrics import Record, read
 from research.runs.pages.run_page import options_of
-from research.runs.storage.folder import RunFolder, complete_steps, read_json, state_of
 from research.runs.storage.guarantee import as_clause, privacy_warning, spent_on_votes
-from research.runs.storage.metrics import Record, read
 
 EVERY_SECONDS = 0.5
 """Minimum time between two versions of the live picture."""

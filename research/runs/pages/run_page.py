@@ -30,13 +30,9 @@ from research.hosts.group.log import errors_as_warnings
 from research.models.wrapping.building import ShardedModel
 from research.models.wrapping.lora import AdaptedModel
 from research.parallel.compiling.collectives import collectives
-from research.runs.pages.html_page import content_of, html_page, index_folder, link_to_index
-from research.runs.pages.index_page import write_index
-from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
-from research.runs.plots.placement import model_placement
-from research.runs.plots.timeline import timeline
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import (
+from research.run_folder.pages.html_page import content_of, html_page, index_folder, link_to_index
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import (
     FILES,
     RunFolder,
     read_json,
@@ -46,8 +42,12 @@ from research.runs.storage.folder import (
     state_of,
     write_atomically,
 )
+from research.run_folder.storage.metrics import Curves, Record, newest_media, page_columns, read
+from research.runs.pages.index_page import write_index
+from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
+from research.runs.plots.placement import model_placement
+from research.runs.plots.timeline import timeline
 from research.runs.storage.guarantee import privacy_warning, spent_on_votes
-from research.runs.storage.metrics import Curves, Record, newest_media, page_columns, read
 from research.runs.storage.origin import Origin
 from research.runs.storage.table import evaluation_at, total_parts, with_totals
 

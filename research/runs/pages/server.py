@@ -20,9 +20,9 @@ from urllib.parse import unquote, urlsplit
 
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
-from research.runs.pages.html_page import content_of
+from research.run_folder.pages.html_page import content_of
+from research.run_folder.storage.folder import FILES, RunFolder
 from research.runs.pages.index_page import Entries, write_index
-from research.runs.storage.folder import FILES, RunFolder
 
 TYPES = {
     ".html": "text/html; charset=utf-8",

@@ -39,17 +39,17 @@ from research.models.specification import Specification
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import HloProgram, parse
 from research.parallel.spmd.compilation import compile_program
+from research.run_folder.recorder import Agenda
+from research.run_folder.storage.disk_errors import files_below, matching
+from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.metrics import Record
 from research.runs.loop.loop import Loop
-from research.runs.loop.recorder import Agenda
 from research.runs.plots.inspection import InspectionView
 from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import inferred, unsplit_weights
 from research.runs.results.sample import context_of
-from research.runs.storage.disk_errors import files_below, matching
-from research.runs.storage.folder import RunFolder, read_json
-from research.runs.storage.metrics import Record
 
 NOT_MEASURED = (
     "--algorithm.schedule auto chooses by measuring, but inspect runs nothing: scan is used here"

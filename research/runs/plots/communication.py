@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Literal
 from research.base.configuration import from_json
 from research.base.plain_text import figure_text
 from research.errors import UserError
+from research.run_folder.storage.folder import RunFolder
 from research.runs.plots.curves import Curve, loss_name, read_curve
-from research.runs.storage.folder import RunFolder
 
 if TYPE_CHECKING:  # matplotlib and JAX are imported only by the functions that need them
     from matplotlib.axes import Axes

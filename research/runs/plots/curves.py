@@ -15,8 +15,8 @@ import numpy as np
 from research.base.plain_text import figure_text
 from research.errors import UserError
 from research.hosts.group.log import warn
-from research.runs.storage.folder import RunFolder, read_json
-from research.runs.storage.metrics import Record, read
+from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.metrics import Record, read
 from research.runs.storage.table import total_parts, total_until
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from research.cost.goodput import METHODS, Assumptions, goodput
 from research.errors import UserError
-from research.runs.storage.folder import read_lines
+from research.run_folder.storage.folder import read_lines
 
 if TYPE_CHECKING:  # matplotlib is imported only by functions that draw
     from matplotlib.axes import Axes

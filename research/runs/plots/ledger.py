@@ -27,9 +27,9 @@ from rich.text import Text
 from research.base import formats
 from research.base.configuration import check_names, nearest
 from research.errors import UserError
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import read_json
 from research.runs.plots.console import report_console
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import read_json
 
 Holds = Literal["equal", "at most", "at least"]
 

@@ -13,8 +13,8 @@ from research.data.corpus.config import Mixture, TokensConfig
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn_once
+from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.folder import RESTORE, RunFolder, read_json
 from research.runs.storage.origin import Origin
 from research.runs.storage.table import total_parts
 

@@ -27,9 +27,9 @@ from research.parallel.spmd.layout import BatchLayout
 from research.privacy import pld_epsilon
 from research.privacy.accounting import NEIGHBORS
 from research.privacy.votes import count_votes, events_of_labels, noisy_labels
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.privacy_guarantee import warn_about_votes
 from research.runs.preparation.restore import LoadedRun
-from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import unit_of_votes
 
 BATCH = 512

@@ -8,8 +8,8 @@ import json
 
 from research.base.configuration import Json, to_json
 from research.experiment import Experiment
+from research.run_folder.storage.kept_steps import SPLIT
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.kept_steps import SPLIT
 
 
 def evaluated_digests(setup: RunSetup) -> dict[str, str]:

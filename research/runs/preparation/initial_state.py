@@ -22,14 +22,14 @@ from research.hosts.launcher.supervision import send_report
 from research.optimizers import Adam, AdamW
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.parallel.spmd.compilation import compile_on_all_processes
+from research.run_folder.storage import snapshots as host_memory
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import Line, RunFolder, Segment
+from research.run_folder.storage.remote_runs import address_in
+from research.run_folder.storage.snapshot_files import snapshot_folder
 from research.runs.preparation.initial_weights import initial_weights
 from research.runs.preparation.pretrained import is_hugging_face
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage import snapshots as host_memory
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import Line, RunFolder, Segment
-from research.runs.storage.remote_runs import address_in
-from research.runs.storage.snapshot_files import snapshot_folder
 
 HIGH_RATE = 3e-4
 """Learning rate of Adam above which a pretrained model usually gets worse."""

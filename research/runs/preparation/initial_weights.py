@@ -23,8 +23,7 @@ from research.models.huggingface.transformer_weights import TransformerWeights
 from research.models.parameters import possible_stacks
 from research.models.wrapping.lora import ADAPTER_MATRICES
 from research.parallel.layer_stacks.rows import PADDING, LayerOrder
-from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
-from research.runs.storage.translation import (
+from research.run_folder.storage.translation import (
     Translation,
     Weights,
     as_key,
@@ -33,6 +32,7 @@ from research.runs.storage.translation import (
     shapes_of,
     stored_layers,
 )
+from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
 
 COLLECTIONS = ("params", "parameters", "batch_stats", "buffers")
 """First parts of paths that say what kind of array follows."""

@@ -24,12 +24,12 @@ from research.models.huggingface.classifier_weights import ClassifierWeights
 from research.models.huggingface.hub import with_revision
 from research.models.huggingface.tensors import WeightFiles, digest_of_files, index_in
 from research.models.huggingface.transformer_weights import TransformerWeights
-from research.runs.storage import digests, disk_errors
-from research.runs.storage.checkpoints import StoredArrays
-from research.runs.storage.folder import RunFolder, complete_steps
-from research.runs.storage.kept_steps import Step, fetch_chosen
-from research.runs.storage.remote_runs import fetch_checkpoint, fetch_files
-from research.runs.storage.translation import Weights
+from research.run_folder.storage import digests, disk_errors
+from research.run_folder.storage.checkpoints import StoredArrays
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.kept_steps import Step, fetch_chosen
+from research.run_folder.storage.remote_runs import fetch_checkpoint, fetch_files
+from research.run_folder.storage.translation import Weights
 
 
 class Start(NamedTuple):

@@ -30,15 +30,15 @@ from research.hosts.group.log import log, warn
 from research.models import huggingface
 from research.models.classifiers import BertConfig, ImageClassifierConfig
 from research.models.huggingface.classifiers import read_classifier
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
+from research.run_folder.storage.remote_runs import working_folder
 from research.runs.preparation.pretrained import (
     chosen_checkpoint,
     find_start,
     is_hugging_face,
     is_run,
 )
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import RunFolder, complete_steps, read_json
-from research.runs.storage.remote_runs import working_folder
 
 
 def with_fixed_start(experiment: Experiment) -> Experiment:

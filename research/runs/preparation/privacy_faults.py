@@ -27,9 +27,9 @@ from research.parallel.gradients.accumulation import batch_gradient
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.spmd.mesh import AXES
 from research.privacy.accounting import CROSSED_DEVICES, UNBOUNDED_INFLUENCE, UNPROVEN_GHOST
+from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.runs.preparation.privacy_releases import has_unexamined_steps
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.folder import RunFolder, complete_steps
 
 
 def check_influence(setup: RunSetup) -> None:

@@ -33,14 +33,15 @@ from research.privacy.accounting import (
     Event,
     does_not_hold,
 )
+from research.run_folder.storage.checkpoints import AUTO, Criterion, Step
+from research.run_folder.storage.folder import RunFolder, complete_steps, read_json, state_at_end
+from research.run_folder.storage.metrics import Curves, read
 from research.runs.pages.run_page import write_run_page
 from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.private_schema import has_private_preparation
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import SCHEMA, saved_experiment, stored_schema
 from research.runs.preparation.summary import print_summary
-from research.runs.storage.checkpoints import AUTO, Criterion, Step
-from research.runs.storage.folder import RunFolder, complete_steps, read_json, state_at_end
 from research.runs.storage.guarantee import (
     GUARANTEE,
     NEVER_CHECKED,
@@ -54,7 +55,6 @@ from research.runs.storage.guarantee import (
     violations_of_teacher,
     warning_for,
 )
-from research.runs.storage.metrics import Curves, read
 
 RECORDS = {
     "table": "a row",

@@ -28,12 +28,12 @@ from research.hosts.group.processes import broadcast_from_process_0, is_first, o
 from research.privacy import Event
 from research.privacy.accounting import COARSE, Account, Spent, epsilon_of
 from research.privacy.keys import RunSecret, continued
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.disk_errors import names_in
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.metrics import Record, read
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.disk_errors import names_in
-from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.storage.guarantee import SECRET
-from research.runs.storage.metrics import Record, read
 
 RELEASES = "releases"
 EXAMINED = "is_examined"

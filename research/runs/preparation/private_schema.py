@@ -33,7 +33,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn
 from research.privacy.keys import RunSecret, derive
-from research.runs.storage.folder import read_json
+from research.run_folder.storage.folder import read_json
 
 SHARE_OF_EPSILON = 0.3
 """Share of ε that the estimates would cost alone. Composed with the steps of training, they raise

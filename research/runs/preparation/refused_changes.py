@@ -15,10 +15,10 @@ from research.data.files.file_digests import PARTIAL
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn
+from research.run_folder.storage.checkpoints import OtherState
+from research.run_folder.storage.folder import RunFolder
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.saved_experiment import lost_fields
-from research.runs.storage.checkpoints import OtherState
-from research.runs.storage.folder import RunFolder
 from research.runs.storage.setting_changes import (
     ENCODING,
     EXAMPLES,

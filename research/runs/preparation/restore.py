@@ -20,6 +20,16 @@ from research.models.wrapping.any_module import buffers_of
 from research.parallel.jaxprs.rewriting import pruned
 from research.parallel.layer_stacks.rows import Layers, positions
 from research.parallel.spmd.mesh import AXES, MeshConfig
+from research.run_folder.storage.checkpoints import Checkpoints, Step, fetch_chosen
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.remote_runs import fetch_checkpoint
+from research.run_folder.storage.translation import (
+    Translation,
+    Weights,
+    by_path,
+    leaf_name,
+    shapes_of,
+)
 from research.runs.pages.run_page import changed_options
 from research.runs.preparation.pretrained import find_start, weights_in_files, with_known_base
 from research.runs.preparation.saved_experiment import (
@@ -29,10 +39,6 @@ from research.runs.preparation.saved_experiment import (
     saved_experiment,
 )
 from research.runs.preparation.setup import RunSetup, tune_process
-from research.runs.storage.checkpoints import Checkpoints, Step, fetch_chosen
-from research.runs.storage.folder import RunFolder, complete_steps
-from research.runs.storage.remote_runs import fetch_checkpoint
-from research.runs.storage.translation import Translation, Weights, by_path, leaf_name, shapes_of
 
 
 class LoadedRun:

@@ -61,13 +61,18 @@ from research.hosts.group.processes import count, on_process_0
 from research.hosts.system.cpu import create_virtual_devices, keep_threads, num_threads
 from research.hosts.system.jax_internals import has_backend
 from research.models.specification import Specification
+from research.run_folder.storage.disk_errors import repeated
+from research.run_folder.storage.folder import (
+    RunFolder,
+    complete_steps,
+    read_json,
+    write_atomically,
+)
+from research.run_folder.storage.metrics import keep_name_as_id
+from research.run_folder.storage.remote_runs import is_fetched, working_folder
 from research.runs.preparation.private_schema import without_private_preparation
-from research.runs.storage.disk_errors import repeated
-from research.runs.storage.folder import RunFolder, complete_steps, read_json, write_atomically
-from research.runs.storage.metrics import keep_name_as_id
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import Identity, record_identity
-from research.runs.storage.remote_runs import is_fetched, working_folder
 from research.runs.storage.setting_changes import with_past_settings
 
 CONFIG_FILE = "config_file.json"

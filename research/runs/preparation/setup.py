@@ -62,12 +62,12 @@ from research.parallel.spmd.compilation import (
     omit_source_locations,
 )
 from research.privacy.keys import RunSecret, StepKeys
+from research.run_folder.storage.translation import Weights
 from research.runs.loop.tasks import LoadedTask, load_tasks
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
 from research.runs.storage.setting_changes import learning_settings
-from research.runs.storage.translation import Weights
 
 
 class RunSetup:

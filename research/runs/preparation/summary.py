@@ -29,10 +29,10 @@ from research.parallel.spmd.layout import (
     shares_of_axes,
     warning_of_fsdp,
 )
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.metrics import Curves, read
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee
-from research.runs.storage.metrics import Curves, read
 from research.runs.storage.table import evaluation_at
 
 

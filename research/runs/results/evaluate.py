@@ -25,6 +25,9 @@ from research.learner.evaluation.scores import (
 )
 from research.learner.evaluation.totals import is_by_client, joined, means, text_metrics
 from research.losses import Loss
+from research.run_folder.storage.checkpoints import Step
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.metrics import MEDIA, MediaFiles
 from research.runs.loop.hooks import results_of
 from research.runs.pages.run_page import write_run_page
 from research.runs.plots.run_pictures import draw_evaluation
@@ -55,9 +58,6 @@ from research.runs.results.load import (
     in_batches,
     on_mesh,
 )
-from research.runs.storage.checkpoints import Step
-from research.runs.storage.folder import RunFolder
-from research.runs.storage.metrics import MEDIA, MediaFiles
 
 
 @with_own_source

@@ -54,18 +54,18 @@ from research.models.wrapping.lora import LoRA, unmerged
 from research.models.wrapping.modes import FLAGS, name_of, wrapped_linen
 from research.models.wrapping.sharding_annotations import call_sharded
 from research.parallel.layer_stacks.rows import Layers
+from research.run_folder.storage.checkpoints import Step
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import RunFolder, write_atomically
+from research.run_folder.storage.translation import as_key, is_key
 from research.runs.preparation.pretrained import is_hugging_face, is_run
 from research.runs.preparation.privacy_guarantee import guarantee_of, print_guarantee
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, with_own_source
 from research.runs.results.load import ChosenMesh, TrainedModel, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
-from research.runs.storage.checkpoints import Step
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import RunFolder, write_atomically
 from research.runs.storage.guarantee import GUARANTEE, published_ancestors
 from research.runs.storage.origin import Origin
-from research.runs.storage.translation import as_key, is_key
 
 Format = Literal["auto", "huggingface", "jax"]
 Function = Callable[[Any, Any], Any]

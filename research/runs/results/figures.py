@@ -15,6 +15,7 @@ from research.base.paths import expand_home
 from research.base.plain_text import figure_text
 from research.errors import UserError
 from research.hosts.group.log import warn
+from research.run_folder.storage.folder import RunFolder
 from research.runs.plots.curves import BANDS, draw_scores, draw_seeds
 from research.runs.results.compare_runs import (
     AXES,
@@ -27,7 +28,6 @@ from research.runs.results.compare_runs import (
     full_name,
     read_groups,
 )
-from research.runs.storage.folder import RunFolder
 from research.runs.storage.table import SEED, Place, Runs, StoredRun
 
 if TYPE_CHECKING:

@@ -37,13 +37,13 @@ from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling, on_all_processes
 from research.models.specification import Specification
 from research.parallel.spmd.layout import constrain, is_split, num_parts
+from research.run_folder.storage.checkpoints import Step
+from research.run_folder.storage.folder import RunFolder
 from research.runs.loop.tasks import explaining_task, is_own, load_members, task_manager
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source, with_own_source
 from research.runs.results.load import chosen_step
 from research.runs.results.sample import context_of, read_tokenizer, texts_of
-from research.runs.storage.checkpoints import Step
-from research.runs.storage.folder import RunFolder
 
 try:
     import lm_eval

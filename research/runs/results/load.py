@@ -50,15 +50,15 @@ from research.models.wrapping.modes import in_mode
 from research.parallel.layer_stacks.rows import Layers
 from research.parallel.spmd.layout import num_parts
 from research.parallel.spmd.mesh import MeshConfig
+from research.run_folder.own_tree import read_own_state
+from research.run_folder.storage.checkpoints import Step, fetch_chosen
+from research.run_folder.storage.folder import RunFolder, read_json
+from research.run_folder.storage.metrics import Record, read
 from research.runs.loop.probe import Arrays, Probe, has_norms, norms_in
 from research.runs.pages.notebook import run_card
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.preparation.saved_experiment import own_source, saved_experiment, stored_schema
 from research.runs.results.figures import plot_runs
-from research.runs.storage.checkpoints import Step, fetch_chosen
-from research.runs.storage.folder import RunFolder, read_json
-from research.runs.storage.metrics import Record, read
-from research.runs.storage.own_tree import read_own_state
 
 if TYPE_CHECKING:
     import pandas

@@ -22,10 +22,10 @@ from research.hosts.group.stopping import stop_point
 from research.models import TransformerConfig
 from research.models.sampling.generation import DEFAULT, Sampling, generate
 from research.models.specification import Specification
+from research.run_folder.storage.checkpoints import Step
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import with_own_source
-from research.runs.storage.checkpoints import Step
-from research.runs.storage.folder import RunFolder
 
 
 @with_own_source

@@ -1,6 +1,4 @@
-"""The storage of a run: its folder, metrics, checkpoints, and snapshots in host memory.
+"""What the folder of an experiment means: its origin, identity, privacy guarantee and tables.
 
-`checkpoints` saves, restores and deletes checkpoints on the disk. For a run at an address such as
-s3://bucket/runs/first, each host has only its own `shards`. `remote_checkpoints` uploads them, and
-`remote_runs` fetches them.
+`research.run_folder.storage` has the files that every run needs, such as checkpoints and metrics.
 """

@@ -48,7 +48,7 @@ from research.privacy.accounting import (
     pld_epsilon,
 )
 from research.privacy.votes import events_of_labels
-from research.runs.storage.folder import RunFolder, complete_steps, read_json
+from research.run_folder.storage.folder import RunFolder, complete_steps, read_json
 from research.runs.storage.origin import Origin
 
 GUARANTEE = "guarantee"

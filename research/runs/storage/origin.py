@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from research.errors import UserError
-from research.runs.storage.folder import RESTORE, RunFolder, read_json
+from research.run_folder.storage.folder import RESTORE, RunFolder, read_json
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ from research.base.configuration import IMPORT
 from research.base.user_code.source import DIGESTS, digest_of_source, read_source
 from research.hosts.group.processes import count
 from research.hosts.system.cpu import num_threads
-from research.runs.storage.folder import RunFolder, read_json
+from research.run_folder.storage.folder import RunFolder, read_json
 from research.runs.storage.origin import Origin
 from research.runs.storage.setting_changes import learning_settings, meaning_of
 

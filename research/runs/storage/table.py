@@ -21,12 +21,19 @@ from research.base import formats
 from research.base.paths import expand_home, is_address
 from research.errors import UserError
 from research.hosts.group.log import warn
-from research.runs.storage.folder import OUTCOME, RESTORE, Outcome, RunFolder, read_json, state_of
-from research.runs.storage.kept_steps import have_same_examples
-from research.runs.storage.metrics import read_columns
+from research.run_folder.storage.folder import (
+    OUTCOME,
+    RESTORE,
+    Outcome,
+    RunFolder,
+    read_json,
+    state_of,
+)
+from research.run_folder.storage.kept_steps import have_same_examples
+from research.run_folder.storage.metrics import read_columns
+from research.run_folder.storage.remote_runs import read_file
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import SEED, Identity, identity_of_run
-from research.runs.storage.remote_runs import read_file
 
 if TYPE_CHECKING:
     import pandas

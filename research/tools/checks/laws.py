@@ -8,8 +8,8 @@ from typing import Any
 import jax
 import numpy as np
 
+from research.run_folder.storage.checkpoints import Checkpoints
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.checkpoints import Checkpoints
 from research.tools.checks.trial import Steps, first_steps
 
 RELATIVE = 2e-5

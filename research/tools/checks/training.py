@@ -35,11 +35,11 @@ from research.hosts.group.log import log
 from research.learner.learner import Learner
 from research.parallel.library.differences import first_differing_array, undecided_arrays
 from research.parallel.spmd.mesh import describe
+from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.folder import RunFolder, complete_steps
 from research.runs.train import resume, train
 from research.tools.checks.laws import RELATIVE, compare
 from research.tools.checks.reference import Reference

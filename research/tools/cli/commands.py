@@ -381,8 +381,8 @@ def add_personal(parser: Parser) -> None:
 def site_model(target: Path, options: argparse.Namespace) -> Iterator[Any]:
     """Returns the model of a site, or None if `target` is a run."""
     from research.deployment.load import is_site, load
+    from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import own_source
-    from research.runs.storage.folder import RunFolder
 
     if not (is_site(target) or options.personal):
         yield None
@@ -433,9 +433,9 @@ def _predict(target: Path, options: argparse.Namespace) -> None:
     from research.deployment.load import load
     from research.hosts.group.log import log, warn
     from research.hosts.group.processes import is_first
+    from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import own_source
     from research.runs.results.load import predict_chunks, write_csv
-    from research.runs.storage.folder import RunFolder
 
     with own_source(RunFolder.existing(target)):
         with contextlib.redirect_stdout(sys.stderr):

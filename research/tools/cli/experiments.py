@@ -59,8 +59,8 @@ def sweep(command: str, parser: Parser, rest: list[str]) -> int:
         from research.hosts.group import processes
 
         processes.initialize(options.cpu_devices)
+    from research.run_folder.pages.html_page import index_folder
     from research.runs import sweep as sweeps
-    from research.runs.pages.html_page import index_folder
     from research.runs.pages.server import write_pages
     from research.runs.results.compare_runs import compare_runs, print_runs
     from research.runs.storage.table import run_folders

@@ -75,7 +75,7 @@ def main(arguments: list[str] | None = None) -> int:
             raise
         if os.environ.get("RESEARCH_TRACEBACK"):
             traceback.print_exception(error)
-        from research.runs.storage.disk_errors import is_disk_full
+        from research.run_folder.storage.disk_errors import is_disk_full
 
         is_permanent = isinstance(explained, UserError) or is_disk_full(error)
         status = _failed(str(explained), 2 if isinstance(explained, UserError) else 1, is_permanent)

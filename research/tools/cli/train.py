@@ -107,8 +107,8 @@ def stand_by(parser: Parser, words: list[str]) -> list[str]:
         wait_for_assignment,
     )
     from research.experiment import Experiment
+    from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import needs_trust, saved_experiment
-    from research.runs.storage.folder import RunFolder
 
     command, target = words[0], Path(words[1])
     if command == SCRIPT:
@@ -223,7 +223,7 @@ def _restore_devices(folder: Path | None, cpu_devices: int | None) -> None:
 def _holds_run(folder: Path) -> bool:
     if not is_address(folder):
         return (folder / "config.json").exists()
-    from research.runs.storage.remote_runs import has_begun
+    from research.run_folder.storage.remote_runs import has_begun
 
     return has_begun(folder)
 

@@ -15,10 +15,10 @@ import numpy as np
 from matplotlib.ticker import EngFormatter, NullFormatter
 
 from research.base.plain_text import figure_text
+from research.run_folder.storage.folder import read_json, write_atomically
 from research.runs.plots.curves import half_interval
 from research.runs.plots.ledger import rounded
 from research.runs.plots.picture import SERIES, STYLE, Picture
-from research.runs.storage.folder import read_json, write_atomically
 from research.tools.comparison.records import Comparison, Network
 from research.tools.comparison.runs import (
     Finished,

@@ -23,9 +23,9 @@ from research.data import load_data, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
 from research.models.wrapping.building import abstract_module
+from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
+from research.run_folder.storage.metrics import read_columns
 from research.runs.plots.communication import read_run
-from research.runs.storage.folder import RunFolder, read_json, write_atomically
-from research.runs.storage.metrics import read_columns
 from research.runs.storage.table import StoredRun
 from research.runs.sweep import Job, claim_missing, finish
 from research.tools.comparison.records import Comparison, Method, Size, run_name, settings

@@ -19,9 +19,9 @@ from research.models import MLPConfig, TransformerConfig
 from research.parallel.compiling.hlo import parse
 from research.parallel.layer_stacks.rows import LayerOrder, rows_of
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
+from research.run_folder.storage.translation import leaf_name
 from research.runs.preparation.autotune import time_steps
 from research.runs.preparation.setup import RunSetup
-from research.runs.storage.translation import leaf_name
 from research.tools.checks.laws import compare, compare_resumed
 from research.tools.checks.trial import Steps, first_steps
 from research.tools.doctor.numerics import RUN, random_setup

@@ -29,6 +29,8 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.processes import count
 from research.hosts.system.cpu import create_virtual_devices
+from research.run_folder.storage.folder import write_atomically
+from research.run_folder.storage.remote_runs import read_file
 from research.runs.clean import TEMPORARY_PREFIX
 from research.runs.plots.ledger import (
     Measurement,
@@ -42,8 +44,6 @@ from research.runs.plots.ledger import (
     write_rows,
     write_table,
 )
-from research.runs.storage.folder import write_atomically
-from research.runs.storage.remote_runs import read_file
 from research.runs.sweep import Job, check_same, claim_missing, finish, state_at
 from research.tools.reproduction.catalog import (
     DEFAULT,

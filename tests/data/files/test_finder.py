@@ -18,8 +18,8 @@ from research.data.texts.chat import ChatConfig
 from research.data.texts.text import pretrained_tokenizer
 from research.data.tokenizers.tokenizer import ByteTokenizer, write_tokenizer
 from research.errors import UserError
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import saved_experiment
-from research.runs.storage.folder import RunFolder
 from tests.releases.stored import unpack
 
 MARKS = {"train": "1", "validation": "2", "test": "3"}

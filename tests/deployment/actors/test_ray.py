@@ -15,11 +15,11 @@ import pytest
 
 from research.deployment.actors import Lease, ServerModel, Worker
 from research.parallel.spmd.mesh import MeshConfig
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import saved_experiment
 from research.runs.results.evaluate import evaluate
-from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import RunFolder
 from research.runs.train import resume
 
 pytest.importorskip("ray", reason="Ray is not installed: make setup EXTRA=ray")

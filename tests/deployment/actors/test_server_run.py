@@ -10,7 +10,7 @@ from research.algorithms.algorithm import Training
 from research.deployment.actors import run as launcher
 from research.deployment.actors.ray_engine import Options
 from research.errors import Preempted, RunError, UserError
-from research.runs.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.folder import RunFolder, complete_steps
 from tests.runs.test_history import X, Y, experiment_in, files_of
 
 

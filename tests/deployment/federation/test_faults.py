@@ -27,8 +27,8 @@ pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=fede
 
 from research.deployment.federation.at_server.rounds import read_rounds
 from research.deployment.federation.receipt import digest_of_parameters
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import saved_experiment
-from research.runs.storage.folder import RunFolder
 from tests.deployment.federation.test_equality import deploy, run
 
 pytestmark = [pytest.mark.distributed, pytest.mark.long]

@@ -20,8 +20,8 @@ from research.deployment.federation.keys import read_request
 from research.deployment.federation.members import days_left, load_key
 from research.deployment.federation.messages import read_file
 from research.errors import UserError
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.restore import LoadedRun
-from research.runs.storage.folder import RunFolder
 from research.runs.train import train
 from tests.deployment.federation.running import (
     NAMES,

@@ -23,8 +23,8 @@ from research.deployment.federation.folders import FederationFolder, prepare
 from research.deployment.federation.messages import SiteMessage
 from research.deployment.federation.receipt import verify
 from research.errors import UserError
+from research.run_folder.storage.folder import read_lines
 from research.runs.preparation.saved_experiment import saved_experiment
-from research.runs.storage.folder import read_lines
 from tests.deployment.federation.test_equality import SitesInThisProcess
 
 NAMES = ("east", "north", "south", "west")

@@ -14,7 +14,7 @@ from tests.ports import free_port
 pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
 
 from research.deployment.federation.final_model import load_model
-from research.runs.pages.html_page import content_of
+from research.run_folder.pages.html_page import content_of
 from research.runs.results.load import load
 from tests.releases.stored import use_one_device
 

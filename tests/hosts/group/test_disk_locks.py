@@ -14,7 +14,7 @@ import pytest
 from research.errors import UserError
 from research.hosts.group import locks
 from research.hosts.group.locks import is_locked, try_lock
-from research.runs.storage.folder import RunFolder
+from research.run_folder.storage.folder import RunFolder
 
 HOLD = """
 import fcntl, sys

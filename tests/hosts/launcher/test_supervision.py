@@ -11,7 +11,7 @@ from research import Experiment, ImagesConfig, MLPConfig, RunConfig, train
 from research.algorithms import LocalSGD
 from research.hosts.launcher import supervision
 from research.hosts.launcher.watchdog import Watchdog
-from research.runs.loop.recorder import IN_FLIGHT
+from research.run_folder.recorder import IN_FLIGHT
 
 
 def test_the_last_step_before_a_phase_is_always_reported(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,8 +17,8 @@ from research.compatibility.adapters import train_in_loop as train
 from research.errors import RunError
 from research.hosts.group.stopping import StopRequest
 from research.hosts.launcher.supervision import GROWTH
-from research.runs.loop.progress import ProgressReport
-from research.runs.loop.recorder import FINITE_METRICS, MetricsLogger
+from research.run_folder.progress import ProgressReport
+from research.run_folder.recorder import FINITE_METRICS, MetricsLogger
 
 Metrics = dict[str, float]
 

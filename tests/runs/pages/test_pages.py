@@ -15,13 +15,13 @@ import pytest
 
 from research.errors import UserError
 from research.experiment import Experiment, RunConfig
-from research.runs.pages.html_page import content_of
+from research.run_folder.pages.html_page import content_of
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.metrics import Curves
 from research.runs.pages.index_page import write_index
 from research.runs.pages.run_page import RunPage, write_run_page
 from research.runs.pages.server import open_server, write_pages
 from research.runs.results.compare_runs import compare_runs, plot_runs
-from research.runs.storage.folder import RunFolder
-from research.runs.storage.metrics import Curves
 
 ATTACK = "</script><script>document.title = 'attacked'</script><img src=x onerror=alert(1)>"
 SECRET = "3f9a" * 16

@@ -22,9 +22,9 @@ from research.experiment import (
     TableConfig,
     TextConfig,
 )
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.restore import LoadedRun
-from research.runs.storage.folder import RunFolder
 from research.runs.train import train
 
 DIGITS = ImagesConfig(name="digits", batch=32)

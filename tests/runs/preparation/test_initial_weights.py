@@ -15,11 +15,11 @@ from research import ArraysConfig, Experiment, LoRA, RunConfig, TextConfig, Tran
 from research.algorithms import DPSGD, DiLoCo
 from research.errors import UserError
 from research.privacy.accounting import SEEN_BY_PARENT
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.translation import by_path
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.pretrained_inputs import with_fixed_start
-from research.runs.storage.folder import RunFolder
 from research.runs.storage.guarantee import judge
-from research.runs.storage.translation import by_path
 from tests.runs.test_branches import write_table
 from tests.runs.test_history import X, Y, files_of
 

@@ -25,9 +25,9 @@ from research.experiment import (
     TransformerConfig,
 )
 from research.models import Specification
+from research.run_folder.storage.metrics import Record
 from research.runs.loop.tasks import load_tasks
 from research.runs.results.export import export
-from research.runs.storage.metrics import Record
 from research.runs.train import resume, train
 from research.tools.cli.options import override
 

@@ -20,7 +20,7 @@ from research import Adam, CSVConfig, Experiment, ImageFolderConfig, MLPConfig, 
 from research.algorithms import DPSGD, BatchEnsemble, DeepEnsemble, DiLoCo, FedAvg
 from research.data import Natural
 from research.errors import UserError
-from research.runs.pages.html_page import content_of
+from research.run_folder.pages.html_page import content_of
 from research.runs.results.export import export
 from research.runs.results.load import Predictions, write_csv
 from research.tools.cli.main import main

@@ -11,9 +11,9 @@ import research
 from research import Experiment, ImagesConfig, LinearConfig, RunConfig, run_table, step_table
 from research.base import formats
 from research.errors import UserError
-from research.runs.pages.html_page import content_of
+from research.run_folder.pages.html_page import content_of
+from research.run_folder.storage import metrics
 from research.runs.pages.index_page import write_index
-from research.runs.storage import metrics
 from research.runs.sweep import check_same
 
 

@@ -37,7 +37,7 @@ from research.deployment.federation.submissions import (
 )
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
-from research.runs.storage.folder import read_json
+from research.run_folder.storage.folder import read_json
 from research.runs.storage.provenance import versions
 
 VERSIONS = ("reigen", "jax", "jaxlib")

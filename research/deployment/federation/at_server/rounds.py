@@ -19,8 +19,8 @@ from pathlib import Path
 
 from research.base.private_folders import sync, write_private
 from research.deployment.federation.messages import SiteMessage, encode, read_file
+from research.run_folder.storage.folder import complete_steps, read_lines, write_atomically
 from research.runs.preparation.privacy_releases import ROUNDS
-from research.runs.storage.folder import complete_steps, read_lines, write_atomically
 
 NEVER = -1
 """The round of a site whose updates have never counted. It uses its initial state."""

@@ -59,6 +59,7 @@ from research.learner.evaluation.scores import (
     empty_score_sums,
     scores_of_sums,
 )
+from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps, read_json
 from research.runs.pages.run_page import write_run_page
 from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.restore import LoadedRun
@@ -66,7 +67,6 @@ from research.runs.preparation.saved_experiment import own_source
 from research.runs.preparation.setup import RunSetup
 from research.runs.preparation.summary import print_summary
 from research.runs.results.evaluate import metrics_text
-from research.runs.storage.folder import RESTORE, RunFolder, complete_steps, read_json
 from research.runs.train import resume, train
 
 FINGERPRINTS = "fingerprints.json"

@@ -14,9 +14,9 @@ from research.deployment.federation.members import WARNING_DAYS, Members, days_l
 from research.deployment.federation.receipt import RECEIPT
 from research.deployment.federation.submissions import WAITING, read_declined
 from research.hosts.group.log import errors_as_warnings
+from research.run_folder.storage.folder import RunFolder, read_json
 from research.runs.pages.run_page import write_run_page
 from research.runs.preparation.summary import print_summary
-from research.runs.storage.folder import RunFolder, read_json
 
 
 def record_connected(run: RunFolder, sites: Sequence[str], connected: Sequence[str]) -> None:

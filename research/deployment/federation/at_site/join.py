@@ -80,10 +80,10 @@ from research.hosts.group.log import errors_as_warnings, log
 from research.learner.evaluation.totals import means
 from research.parallel.spmd.mesh import describe
 from research.privacy.accounting import does_not_hold
+from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
 from research.runs.preparation.setup import tune_process
 from research.runs.results.evaluate import metrics_text
-from research.runs.storage.folder import RunFolder
 
 UPDATES = ("sums/updates/", "separate/updates/")
 """Beginnings of the names of arrays that have a site's update."""

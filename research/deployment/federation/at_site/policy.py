@@ -44,8 +44,8 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.privacy import Budget, Event
 from research.privacy.accounting import COARSE, Spent, does_not_hold, epsilon_of
+from research.run_folder.storage.folder import read_json
 from research.runs.preparation.saved_experiment import SCHEMA
-from research.runs.storage.folder import read_json
 
 TOLERANCE = 1.001
 """Factor by which two computations of the same ε may differ."""

@@ -32,8 +32,8 @@ from research.base.optional_packages import install_command
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings, warn
 from research.hosts.group.processes import is_first, on_process_0
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import RunFolder, read_json, read_lines, write_atomically
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import RunFolder, read_json, read_lines, write_atomically
 
 Record = dict[str, float | int]
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from research.errors import UserError
-from research.runs.storage.folder import RunFolder
-from research.runs.storage.metrics import JsonLines, read, remove_records_after
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.metrics import JsonLines, read, remove_records_after
 
 
 def test_an_incomplete_last_line_is_ignored_and_replaced(tmp_path: Path) -> None:

@@ -27,11 +27,11 @@ from etils import epath
 from research.errors import RunError
 from research.hosts.group import failures
 from research.hosts.group.processes import barrier, count, index, is_first, on_each_process
-from research.runs.storage import digests
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import complete_steps
-from research.runs.storage.orbax_folders import for_orbax
-from research.runs.storage.remote_runs import fetch_files, is_chosen_for
+from research.run_folder.storage import digests
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import complete_steps
+from research.run_folder.storage.orbax_folders import for_orbax
+from research.run_folder.storage.remote_runs import fetch_files, is_chosen_for
 
 ZARR = ".zarray"
 """File of an array with its shape and the shape of its shards."""

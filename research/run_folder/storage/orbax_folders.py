@@ -14,7 +14,7 @@ from typing import Self
 import orbax.checkpoint as ocp
 from etils import epath
 
-from research.runs.storage.disk_errors import names_in
+from research.run_folder.storage.disk_errors import names_in
 
 
 class LiteralPath(epath.gpath.PosixGPath):

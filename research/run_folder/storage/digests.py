@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from research.base import formats
 from research.errors import UserError
 from research.hosts.group import processes
-from research.runs.storage.disk_errors import files_below, matching, repeated
+from research.run_folder.storage.disk_errors import files_below, matching, repeated
 
 NAME = "digests.json"
 COVERED = "default"

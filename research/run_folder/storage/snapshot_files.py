@@ -33,8 +33,8 @@ from typing import IO, Any, NamedTuple
 
 from research.base.private_folders import check_private, make_private
 from research.errors import RunError, UserError
-from research.runs.storage.disk_errors import files_below, matching, names_in, repeated
-from research.runs.storage.folder import Line, RunFolder, complete_steps
+from research.run_folder.storage.disk_errors import files_below, matching, names_in, repeated
+from research.run_folder.storage.folder import Line, RunFolder, complete_steps
 
 NAME = re.compile(r"g(\d+)-s(\d+)-r(\d+)\.snapshot")
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from research.runs.storage.folder import RunFolder
-from research.runs.storage.metrics import keep_name_as_id, wandb_id
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.metrics import keep_name_as_id, wandb_id
 from research.runs.train import resume
 from tests.releases.stored import edit, unpack, use_one_device, with_run
 

@@ -15,10 +15,10 @@ from flax import nnx
 
 import research
 from research.errors import Diverged, Preempted, UserError
-from research.runs.loop import recorder
-from research.runs.loop.own_position import OwnPosition
-from research.runs.storage.checkpoints import StoredArrays
-from research.runs.storage.folder import LAUNCH_FINISHED, complete_steps
+from research.run_folder import recorder
+from research.run_folder.own_position import OwnPosition
+from research.run_folder.storage.checkpoints import StoredArrays
+from research.run_folder.storage.folder import LAUNCH_FINISHED, complete_steps
 from research.tools.cli.main import main
 
 open_run = partial(research.open_run, tensorboard=False)

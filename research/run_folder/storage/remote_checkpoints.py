@@ -29,11 +29,11 @@ from research.errors import BudgetReached, Preempted, RunError, UserError
 from research.hosts.group import failures
 from research.hosts.group.log import errors_as_warnings, log, warn
 from research.hosts.group.processes import Board, barrier, count, index, is_first, on_each_process
-from research.runs.storage import digests, disk_errors
-from research.runs.storage.folder import OUTCOME, RunFolder
-from research.runs.storage.kept_steps import Criterion, Retention, kept_for_good
-from research.runs.storage.metrics import UNLOGGED, read
-from research.runs.storage.remote_runs import (
+from research.run_folder.storage import digests, disk_errors
+from research.run_folder.storage.folder import OUTCOME, RunFolder
+from research.run_folder.storage.kept_steps import Criterion, Retention, kept_for_good
+from research.run_folder.storage.metrics import UNLOGGED, read
+from research.run_folder.storage.remote_runs import (
     GENERATIONS,
     SAVED,
     WRITER,

@@ -20,10 +20,10 @@ from typing import Any, Literal, NamedTuple
 
 from research.errors import UserError
 from research.hosts.group.log import warn
-from research.runs.storage.disk_errors import matching
-from research.runs.storage.folder import RESTORE, RunFolder, complete_steps
-from research.runs.storage.metrics import Record, read
-from research.runs.storage.remote_runs import fetch_step, steps_at_address
+from research.run_folder.storage.disk_errors import matching
+from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps
+from research.run_folder.storage.metrics import Record, read
+from research.run_folder.storage.remote_runs import fetch_step, steps_at_address
 
 
 @dataclass

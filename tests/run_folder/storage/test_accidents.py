@@ -18,10 +18,10 @@ import pytest
 from research import evaluate, resume, train
 from research.errors import Preempted, RunError, UserError
 from research.hosts.group import locks
-from research.runs.storage import metrics
-from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import RunFolder, complete_steps
-from research.runs.storage.metrics import JsonLines, TensorBoard, read
+from research.run_folder.storage import metrics
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.metrics import JsonLines, TensorBoard, read
 from research.tools.cli.main import main
 from tests.runs.test_history import experiment_in, files_of
 

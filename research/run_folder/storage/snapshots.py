@@ -30,9 +30,9 @@ from research.data.source import cores
 from research.hosts.group import processes
 from research.hosts.launcher.supervision import report_slow_work, send_report
 from research.parallel.layer_stacks.rows import LayerOrder
-from research.runs.storage import disk_errors, snapshot_files
-from research.runs.storage.folder import Line, Segment
-from research.runs.storage.snapshot_files import SnapshotFile
+from research.run_folder.storage import disk_errors, snapshot_files
+from research.run_folder.storage.folder import Line, Segment
+from research.run_folder.storage.snapshot_files import SnapshotFile
 
 Box = tuple[tuple[int, int], ...]
 """Part of an array: (first, last + 1) along each dimension."""

@@ -13,7 +13,7 @@ import research
 from research.algorithms.algorithm import Training
 from research.errors import Preempted
 from research.hosts.group.stopping import StopRequest
-from research.runs.storage.folder import Outcome, complete_steps
+from research.run_folder.storage.folder import Outcome, complete_steps
 from research.runs.train import resume
 from tests.releases.stored import unpack, use_one_device, with_run
 

@@ -21,11 +21,11 @@ from jax.sharding import NamedSharding, PartitionSpec
 from research.errors import RunError, UserError
 from research.models.parameters import Parameter
 from research.parallel.spmd.mesh import MeshConfig
+from research.run_folder.storage import checkpoints as storage
+from research.run_folder.storage import digests
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.digests import Damaged, check
 from research.runs.preparation.pretrained import orbax_weights
-from research.runs.storage import checkpoints as storage
-from research.runs.storage import digests
-from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.digests import Damaged, check
 
 VALUES = np.arange(64, dtype=np.float32).reshape(8, 8)
 
@@ -144,7 +144,7 @@ def test_a_failed_read_is_repeated(number, tmp_path, monkeypatch):
 
     errors = [number]
     save(tmp_path, 2, 4)
-    monkeypatch.setattr("research.runs.storage.digests.open", fail_once, raising=False)
+    monkeypatch.setattr("research.run_folder.storage.digests.open", fail_once, raising=False)
     with contextlib.closing(Checkpoints(tmp_path)) as checkpoints:
         assert checkpoints.restore(abstract(state(data=1)))[0] == 4 and not errors
 

@@ -39,22 +39,22 @@ from research.hosts.group import failures, processes
 from research.hosts.group.log import warn
 from research.hosts.group.processes import broadcast_from_process_0, is_first
 from research.parallel.layer_stacks.rows import LayerOrder
-from research.runs.storage import digests, disk_errors
-from research.runs.storage.folder import Line, RunFolder, Segment, complete_steps
-from research.runs.storage.kept_steps import AUTO as AUTO
-from research.runs.storage.kept_steps import (
+from research.run_folder.storage import digests, disk_errors
+from research.run_folder.storage.folder import Line, RunFolder, Segment, complete_steps
+from research.run_folder.storage.kept_steps import AUTO as AUTO
+from research.run_folder.storage.kept_steps import (
     PREFIX,
     Criterion,
     Retention,
     kept_for_good,
 )
-from research.runs.storage.kept_steps import Step as Step
-from research.runs.storage.kept_steps import fetch_chosen as fetch_chosen
-from research.runs.storage.metrics import Record
-from research.runs.storage.orbax_folders import for_orbax, lacks_index, readable
-from research.runs.storage.remote_runs import address_in, steps_at_address, steps_to_try
-from research.runs.storage.shards import ShardManager, fetch_shards, tree_handler
-from research.runs.storage.translation import (
+from research.run_folder.storage.kept_steps import Step as Step
+from research.run_folder.storage.kept_steps import fetch_chosen as fetch_chosen
+from research.run_folder.storage.metrics import Record
+from research.run_folder.storage.orbax_folders import for_orbax, lacks_index, readable
+from research.run_folder.storage.remote_runs import address_in, steps_at_address, steps_to_try
+from research.run_folder.storage.shards import ShardManager, fetch_shards, tree_handler
+from research.run_folder.storage.translation import (
     Descriptions,
     Shape,
     Translation,

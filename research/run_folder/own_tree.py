@@ -24,10 +24,10 @@ from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import warn
 from research.hosts.group.processes import count, to_host
 from research.parallel.library.trees import names_of
-from research.runs.storage.checkpoints import Checkpoints, OtherState, Step, fetch_chosen
-from research.runs.storage.folder import RunFolder
-from research.runs.storage.remote_runs import fetch_checkpoint
-from research.runs.storage.translation import is_key
+from research.run_folder.storage.checkpoints import Checkpoints, OtherState, Step, fetch_chosen
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.remote_runs import fetch_checkpoint
+from research.run_folder.storage.translation import is_key
 
 Array = jax.Array | np.ndarray
 NUMBERS = jax.Array | np.ndarray | np.generic | int | float | complex

@@ -24,8 +24,8 @@ from research.hosts.group import failures
 from research.hosts.group.processes import count
 from research.hosts.launcher.supervision import report_step
 from research.hosts.system.network import widen_send_buffers
-from research.runs.loop.progress import ProgressReport
-from research.runs.storage.metrics import Record, Tracker
+from research.run_folder.progress import ProgressReport
+from research.run_folder.storage.metrics import Record, Tracker
 
 IN_FLIGHT = 2
 """Number of steps that run before the loop reads their metrics. More steps hide more work of the

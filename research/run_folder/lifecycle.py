@@ -41,21 +41,21 @@ from research.hosts.launcher.supervision import (
     send_report,
 )
 from research.parallel.layer_stacks.rows import LayerOrder
-from research.runs.loop.progress import ProgressReport
-from research.runs.loop.recorder import Agenda, Hooks, MetricsLogger, Recorder
+from research.run_folder.progress import ProgressReport
+from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder
+from research.run_folder.storage.checkpoints import Checkpoints
+from research.run_folder.storage.folder import OUTCOME, Outcome, RunFolder, write_atomically
+from research.run_folder.storage.kept_steps import Criterion
+from research.run_folder.storage.metrics import Medium, Record, Tracker
+from research.run_folder.storage.remote_checkpoints import copied
+from research.run_folder.storage.remote_runs import address_in, share
+from research.run_folder.storage.snapshots import stream_position
+from research.run_folder.storage.translation import Descriptions
 from research.runs.pages.notebook import LiveReport
 from research.runs.pages.run_page import RunPage
 from research.runs.preparation.initial_state import from_snapshot, remove_abandoned, shared_segments
 from research.runs.preparation.prepare import check_disk_space
 from research.runs.results.load import run_at
-from research.runs.storage.checkpoints import Checkpoints
-from research.runs.storage.folder import OUTCOME, Outcome, RunFolder, write_atomically
-from research.runs.storage.kept_steps import Criterion
-from research.runs.storage.metrics import Medium, Record, Tracker
-from research.runs.storage.remote_checkpoints import copied
-from research.runs.storage.remote_runs import address_in, share
-from research.runs.storage.snapshots import stream_position
-from research.runs.storage.translation import Descriptions
 
 NOT_FINITE = "not_finite.json"
 

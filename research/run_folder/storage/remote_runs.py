@@ -4,8 +4,8 @@ A run trains in a working folder in the cache of each host. The hosts may share 
 Process 0 writes the run's files, and `share` mirrors them to the other disks. A checkpoint in a
 working folder has `digests.json`, and those of its files that this host has written or needed.
 
-`research.runs.storage.remote_checkpoints` copies the run to the address, and commands on other
-machines fetch it from there. Small files say which of both is newer, and what the address has had:
+`remote_checkpoints` copies the run to the address, and commands on other machines fetch it from
+there. Small files say which of both is newer, and what the address has had:
 
 .address   only in the working folder: the address of the run
 .writer    in both places: a random name of the last training process. If both names are equal, the
@@ -38,8 +38,8 @@ from research.hosts.group import processes
 from research.hosts.group.locks import is_locked, wait_for_lock
 from research.hosts.group.log import log
 from research.hosts.group.processes import count, index, is_first, on_each_process, on_process_0
-from research.runs.storage import digests
-from research.runs.storage.disk_errors import files_below, names_in, repeated
+from research.run_folder.storage import digests
+from research.run_folder.storage.disk_errors import files_below, names_in, repeated
 
 ADDRESS, WRITER, WRITERS, SAVED = ".address", ".writer", ".writers", ".saved"
 

@@ -22,14 +22,10 @@ from research.base.object_store import Store
 from research.data.files.download import local_data
 from research.deployment.elastic.run import has_finished
 from research.errors import Preempted, RunError, UserError
-from research.runs.loop import run_to_end
-from research.runs.preparation.restore import LoadedRun
-from research.runs.preparation.saved_experiment import saved_experiment
-from research.runs.rewind import rewind
-from research.runs.storage import digests, remote_checkpoints, remote_runs
-from research.runs.storage.folder import RunFolder, complete_steps
-from research.runs.storage.remote_checkpoints import copied
-from research.runs.storage.remote_runs import (
+from research.run_folder.storage import digests, remote_checkpoints, remote_runs
+from research.run_folder.storage.folder import RunFolder, complete_steps
+from research.run_folder.storage.remote_checkpoints import copied
+from research.run_folder.storage.remote_runs import (
     begun_steps,
     check_new,
     copied_steps,
@@ -39,6 +35,10 @@ from research.runs.storage.remote_runs import (
     remember_address,
     working_folder,
 )
+from research.runs.loop import run_to_end
+from research.runs.preparation.restore import LoadedRun
+from research.runs.preparation.saved_experiment import saved_experiment
+from research.runs.rewind import rewind
 from research.runs.train import branch, resume, train
 from research.tools.cli.main import main
 from research.tools.doctor.examine import check_bucket

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from research.hosts.group.log import hidden_spinner, spinner
-from research.runs.loop.progress import ProgressReport
+from research.run_folder.progress import ProgressReport
 
 CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 

@@ -31,13 +31,13 @@ from research.hosts.group.log import log, warn
 from research.hosts.group.processes import join_for_run, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest
 from research.parallel.spmd.compilation import keep_fingerprints_equal
+from research.run_folder.lifecycle import OpenRun, life_of_run
+from research.run_folder.own_position import OwnPosition
+from research.run_folder.own_tree import NUMBERS, Array, OwnTree
+from research.run_folder.storage.checkpoints import OtherState
 from research.runs.loop.hooks import attach_folder_features
-from research.runs.loop.open_run import OpenRun, life_of_run
-from research.runs.loop.own_position import OwnPosition
 from research.runs.loop.run_to_end import pass_on_signal
 from research.runs.opening import LoopOpening, opened_for_loop
-from research.runs.storage.checkpoints import OtherState
-from research.runs.storage.own_tree import NUMBERS, Array, OwnTree
 
 State = TypeVar("State")
 

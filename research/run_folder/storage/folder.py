@@ -53,8 +53,8 @@ from research.errors import HoldsRun, RunError, UserError
 from research.hosts.group.locks import is_locked, is_replaced, remove_lock, wait_for_lock
 from research.hosts.group.log import log
 from research.hosts.group.processes import is_first
-from research.runs.storage import digests, disk_errors
-from research.runs.storage.remote_runs import address_in, fetch_run, read_file, working_folder
+from research.run_folder.storage import digests, disk_errors
+from research.run_folder.storage.remote_runs import address_in, fetch_run, read_file, working_folder
 
 PEEK_SECONDS = 0.2
 """Time for which a lock is awaited at least, because `is_in_use` holds it for a moment."""
