@@ -48,6 +48,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.learner.placed_model import Compiler
 from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.spmd.compilation import prepare_process
 
 _JITTED = type(jax.jit(lambda: None))
 _RENEW_ITERATORS = "pass lists, or new iterators in every round, since a round exhausts them"
@@ -115,6 +116,7 @@ class FederatedLoop:
 
     def init(self, parameters: Tree) -> ServerState:
         """Returns the server before the first round."""
+        prepare_process()
         check_arrays(parameters, "parameters")
         check_parameters(parameters)
         if not is_traced(parameters):

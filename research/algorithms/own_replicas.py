@@ -61,6 +61,7 @@ from research.parallel.compiling.checked_programs import is_traced
 from research.parallel.library.meshes import OtherMesh, on_mesh, with_axes
 from research.parallel.library.tree_shardings import LARGE_MATRIX
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.spmd.compilation import prepare_process
 from research.parallel.spmd.layout import axes_of_spec
 from research.parallel.spmd.mesh import AXES, MeshConfig, describe
 from research.parallel.weight_rules.optimizer_sharding import placed_state
@@ -129,6 +130,7 @@ class ReplicatedLoop:
         Raises UserError for an algorithm that needs more than the state after a step.
         """
         _check_algorithm(algorithm)
+        prepare_process()
         if mesh is None:
             count = algorithm.replicas or len(jax.devices())
             devices = jax.devices()[: math.gcd(count, len(jax.devices()))]

@@ -30,7 +30,7 @@ from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import join_for_run, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest
-from research.parallel.spmd.compilation import keep_fingerprints_equal
+from research.parallel.spmd.compilation import prepare_process
 from research.run_folder.lifecycle import OpenRun, life_of_run
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import NUMBERS, Array, OwnTree
@@ -115,7 +115,7 @@ def open_run(
     join_for_run()
     check_same_run(**settings)
     with opened_for_loop(settings) as opening, ExitStack() as life:
-        keep_fingerprints_equal()
+        prepare_process()
         yield OwnRun(opening, position, life)
 
 

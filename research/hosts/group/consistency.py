@@ -20,6 +20,7 @@ from research.hosts.group.processes import barrier, count, gather_from_processes
 from research.hosts.launcher.supervision import report_phase, send_report
 from research.hosts.launcher.watchdog import LOADING
 from research.hosts.system.accelerators import unused_gpus, visible_gpus
+from research.hosts.system.cpu import is_cpu_made_the_default
 from research.hosts.system.network import host_name
 
 PACKAGES = ("reigen", "jax", "jaxlib", "flax", "optax", "orbax-checkpoint", "numpy")
@@ -58,7 +59,11 @@ def check_hosts(folder: Path | None) -> None:
         problems = problems or host_problems(gather_hosts())
         if problems := problems or (folder_problems(folder) if folder else []):
             raise UserError(problems[0])
-    sentences = gather_from_processes("unused GPUs", unused_gpus(jax.default_backend()) or "")
+    fix = None
+    if is_cpu_made_the_default():
+        fix = "start again with meshes that fit the GPUs, and without JAX_PLATFORM_NAME"
+    unused = unused_gpus(jax.default_backend(), fix)
+    sentences = gather_from_processes("unused GPUs", unused or "")
     if sentence := next(filter(None, sentences), None):
         warn(sentence)
         if count() == 1:

@@ -27,6 +27,9 @@ def create_virtual_devices(count: int) -> None:
 
     Call it before JAX is first used. A later call with the same `count` does nothing.
 
+    GPUs and TPUs still run every mesh that fits them. At the first mesh that fits only the virtual
+    devices, a single process warns, and uses the CPU from then on.
+
     Args:
         count: number of devices in this process.
 
@@ -60,6 +63,37 @@ def create_virtual_devices(count: int) -> None:
     threads = int(os.environ.get("NPROC") or os.cpu_count() or 1)
     if count > 1:
         os.environ["NPROC"] = str(max(threads, 2 * count + 2))
+
+
+def virtual_device_count() -> int:
+    """Returns the number of virtual devices that this process has asked for, or 0."""
+    import jax
+
+    return max(jax.config.values["jax_num_cpu_devices"], 0)
+
+
+def allows_cpu() -> bool:
+    """Returns whether JAX starts the CPU beside its accelerators. JAX_PLATFORMS can exclude it."""
+    import jax
+
+    platforms = jax.config.values["jax_platforms"]
+    return not platforms or "cpu" in platforms.split(",")
+
+
+def make_cpu_the_default() -> None:
+    """Makes `jax.devices()` and all later programs use the CPU. Existing arrays stay valid."""
+    import jax
+
+    # The newer `jax_platforms` has no effect once JAX has started its devices.
+    jax.config.update("jax_platform_name", "cpu")
+    jax.clear_caches()  # they hold the default backend
+
+
+def is_cpu_made_the_default() -> bool:
+    """Returns whether `make_cpu_the_default` or JAX_PLATFORM_NAME has chosen the CPU."""
+    import jax
+
+    return jax.config.values["jax_platform_name"] == "cpu"
 
 
 ARENAS = "MALLOC_ARENA_MAX"

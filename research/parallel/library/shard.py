@@ -19,6 +19,7 @@ from research.parallel.library.trees import ARRAYS, shapes_of
 from research.parallel.library.user_loss import KEY_NAMES, UserLoss
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
+from research.parallel.spmd.compilation import prepare_process
 from research.parallel.spmd.layout import Axes
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
@@ -135,6 +136,7 @@ def shard(
         sharded._batch_shapes = shapes[1]
         return sharded
 
+    prepare_process()
     return on_devices(None)
 
 

@@ -47,7 +47,7 @@ from research.hosts.group.processes import (
     is_first,
     rendezvous,
 )
-from research.hosts.system.accelerators import RAISED_SHARE, memory_share
+from research.hosts.system.accelerators import RAISED_SHARE, group_launches, memory_share
 from research.hosts.system.jax_internals import hash_devices_with
 from research.parallel.spmd import mesh
 
@@ -108,11 +108,14 @@ def enable_compilation_cache(folder: Path) -> None:
         hash_devices_with(_hash_devices)
 
 
-def keep_fingerprints_equal() -> None:
-    """Lets CPU processes run a user's programs together. A cached one would deadlock them."""
+def prepare_process() -> None:
+    """Makes the settings without which collectives can hang. Every entry point calls it after the
+    processes have connected, and before its first collective. It starts JAX's devices."""
+    group_launches(jax.default_backend(), jax.local_device_count())
     if _needs_equal_fingerprints():
+        # CPU processes deadlock if one has a cached program, or its source files in another place.
         _disable_cache()
-        omit_source_locations()
+        jax.config.update("jax_traceback_in_locations_limit", 0)
 
 
 def _disable_cache() -> None:
@@ -122,12 +125,6 @@ def _disable_cache() -> None:
 
 def _needs_equal_fingerprints() -> bool:
     return count() > 1 and mesh.platform() == "cpu" and jax.__version_info__ >= (0, 12, 1)
-
-
-def omit_source_locations() -> None:
-    """Lets CPU processes run programs together, wherever each one has its source files."""
-    if _needs_equal_fingerprints():
-        jax.config.update("jax_traceback_in_locations_limit", 0)
 
 
 def _is_safe(folder: Path) -> bool:

@@ -22,6 +22,9 @@ from research.base import Tree
 from research.base.configuration import COUNTABLE, Range, check, normalized
 from research.base.spelling import has_arguments
 from research.errors import UserError, is_interactive
+from research.hosts.group import processes
+from research.hosts.group.log import warn
+from research.hosts.system import cpu
 
 AXES = ("replica", "stage", "data", "fsdp", "expert", "context", "tensor")
 
@@ -90,37 +93,108 @@ class MeshConfig:
                 "devices"
             )
         fixed = math.prod(size for size in sizes.values() if size != -1)
-        product = (
-            " × ".join(f"{axis} {size}" for axis, size in sizes.items() if size > 1) or "data 1"
-        )
+        product = _product(sizes)
         if free:
             if fixed > devices or devices % fixed:
                 raise UserError(
                     f"mesh {product} = {fixed} does not divide the {devices} devices of this run: "
-                    f"use {_fitting(sizes, devices)}, or {_more_devices(fixed)}"
+                    f"{_remedies(sizes, devices, fixed)}"
                 )
             sizes[free[0]] = devices // fixed
         elif fixed != devices:
             raise UserError(
                 f"mesh {product} = {fixed} devices, but {devices} "
                 f"{'is' if devices == 1 else 'are'} available: "
-                f"use {_fitting(sizes, devices)}, or {_more_devices(fixed)}"
+                f"{_remedies(sizes, devices, fixed)}"
             )
         return sizes
 
     def build(self, devices: Sequence[jax.Device] | None = None) -> Mesh:
         """Returns the mesh over `devices` (default: all, or in one process as many as it names).
 
-        XLA's partitioner handles all axes. Raises UserError if the sizes do not fit.
+        XLA's partitioner handles all axes. If the sizes fit only the virtual devices beside an
+        accelerator, the process moves to those. Raises UserError if the sizes fit neither.
         """
         if devices is None:
-            takes_all = -1 in self._checked().values() or jax.process_count() > 1
-            devices = jax.devices()[: None if takes_all else self.named_devices]
+            _fall_back_to_virtual_devices(self)
+            devices = default_devices(self)
         sizes = self.sizes(len(devices))
         # `jax.make_mesh` refuses devices of several machines, each of which counts as a slice.
         shape = [sizes[axis] for axis in AXES]
         arranged = mesh_utils.create_device_mesh(shape, [*devices], allow_split_physical_axes=True)
         return Mesh(arranged, AXES, axis_types=(AxisType.Auto,) * len(AXES))
+
+
+def default_devices(config: MeshConfig, backend: str | None = None) -> list[jax.Device]:
+    """Returns the devices of `backend` that a mesh takes (None: of JAX's default backend)."""
+    devices = jax.devices(backend)
+    takes_all = -1 in config._checked().values() or jax.process_count() > 1
+    return devices if takes_all else devices[: config.named_devices]
+
+
+def _product(sizes: dict[str, int]) -> str:
+    return " × ".join(f"{axis} {size}" for axis, size in sizes.items() if size > 1) or "data 1"
+
+
+def _fits(config: MeshConfig, devices: Sequence[jax.Device]) -> bool:
+    try:
+        config.sizes(len(devices))
+    except UserError:
+        return False
+    return True
+
+
+def _fall_back_to_virtual_devices(config: MeshConfig) -> None:
+    """Moves the process to its virtual devices, if the mesh fits them but not the accelerators.
+
+    The whole process moves, because kernels and XLA's options follow the default backend.
+    """
+    if not cpu.virtual_device_count() or not _can_fall_back():
+        return
+    if _fits(config, default_devices(config)) or not _fits(config, default_devices(config, "cpu")):
+        return
+    accelerators = f"{jax.device_count()} × {jax.devices()[0].device_kind}"
+    cpu.make_cpu_the_default()
+    warn(
+        f"mesh {_product(config._checked())} does not fit the accelerators ({accelerators}), so "
+        f"this process USES ONLY THE CPU from now on, as {jax.device_count()} virtual devices: to "
+        "stay on the accelerators, choose a mesh that fits them"
+    )
+
+
+def _can_fall_back() -> bool:
+    # On a cluster, a wrong mesh must end the job, which would otherwise hold idle accelerators.
+    return cpu.allows_cpu() and processes.count() == 1
+
+
+def _remedies(sizes: dict[str, int], devices: int, needed: int) -> str:
+    """Returns the advice for a mesh that names `needed` devices, and does not fit `devices`."""
+    advice = f"use {_fitting(sizes, devices)}"
+    of_process, left = divmod(needed, processes.count())
+    if not left and (simulation := _way_to_virtual_devices(of_process)):
+        return f"{advice}, or {simulation}"
+    return advice
+
+
+def _way_to_virtual_devices(count: int) -> str | None:
+    """Returns what gives each process `count` virtual devices, or None if it has them."""
+    exist = cpu.virtual_device_count() == count
+    is_on_cpu = jax.default_backend() == "cpu"
+    if exist and is_on_cpu:
+        return None
+    simulate = f"simulate {count} devices"
+    if processes.count() > 1:
+        simulate += " in each process"
+    if not is_interactive() and not has_arguments():
+        return f"{simulate} with --cpu-devices {count}"
+    steps = []
+    if not is_on_cpu and (exist or not _can_fall_back()):
+        steps.append("JAX_PLATFORMS=cpu")
+    if not exist:
+        steps.append(f"research.create_virtual_devices({count})")
+    if is_interactive():
+        return f"restart the kernel and begin with {' and '.join(steps)}"
+    return f"{simulate} with {' and '.join(steps)}"
 
 
 def _fitting(sizes: dict[str, int], devices: int) -> str:
@@ -132,14 +206,6 @@ def _fitting(sizes: dict[str, int], devices: int) -> str:
     if -1 in others.values() or devices % math.prod(others.values()):
         options += [f"--mesh.{axis} 1" for axis in others]
     return " ".join(options)
-
-
-def _more_devices(count: int) -> str:
-    if is_interactive():
-        return f"restart the kernel and call research.create_virtual_devices({count}) first"
-    if has_arguments():
-        return f"simulate {count} devices with research.create_virtual_devices({count})"
-    return f"simulate {count} devices with --cpu-devices {count}"
 
 
 def platform() -> str:

@@ -19,7 +19,7 @@ from research.hosts.group.log import warn, warn_once
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.jaxprs.rewriting import pruned
 from research.parallel.layer_stacks.rows import Layers, positions
-from research.parallel.spmd.mesh import AXES, MeshConfig
+from research.parallel.spmd.mesh import AXES, MeshConfig, default_devices
 from research.run_folder.storage.checkpoints import Checkpoints, Step, fetch_chosen
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.remote_runs import fetch_checkpoint
@@ -193,7 +193,8 @@ def loaded_beside(
 
     def beside(saved: Experiment) -> Experiment:
         with contextlib.suppress(UserError):
-            if _shards(saved.mesh.build().shape) >= _shards(experiment.mesh.build().shape):
+            own = saved.mesh.build(default_devices(saved.mesh))
+            if _shards(own.shape) >= _shards(experiment.mesh.build().shape):
                 return saved
         saved = replace(saved, mesh=experiment.mesh, sharding=experiment.sharding)
         if saved.mesh.stage == 1:
@@ -230,8 +231,10 @@ def _shards(sizes: Mapping[str, int]) -> int:
 def _meshes(config: MeshConfig, is_chosen: bool) -> list[jax.sharding.Mesh]:
     """Returns the meshes to try. If the run's own does not fit, these are `fsdp` over all devices
     for a sharded model, and then one device of each process, which holds the whole model."""
-    with contextlib.suppress(*[UserError] * (not is_chosen)):
+    if is_chosen:
         return [config.build()]
+    with contextlib.suppress(UserError):  # a stored mesh is no reason to leave the accelerators
+        return [config.build(default_devices(config))]
     first = {device.process_index: device for device in reversed(jax.devices())}
     devices = np.array([first[process] for process in sorted(first)])
     sizes = MeshConfig().sizes(len(devices))

@@ -205,7 +205,7 @@ def with_own_source(function: Callable[Parameters, Result]) -> Callable[Paramete
 def restore_virtual_devices(path: Path) -> None:
     """Divides the CPU into as many devices as it had in the run, so that all losses stay the same.
 
-    Call it before JAX is first used. If there is a GPU or TPU, the run continues there.
+    Call it before JAX is first used. The run continues on GPUs or TPUs if its mesh fits them.
     """
     environment: dict[str, Any] = {}
     with contextlib.suppress(UserError):  # whoever resumes the run will get this error

@@ -33,7 +33,6 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group import processes
 from research.hosts.group.log import warn_once
-from research.hosts.system.accelerators import group_launches
 from research.hosts.system.cpu import keep_freed_memory, run_in_calling_thread
 from research.learner import ModelConfig
 from research.learner.findings import check_module
@@ -59,7 +58,7 @@ from research.parallel.layer_stacks.paths import StackedLists
 from research.parallel.spmd.compilation import (
     allows_determinism,
     enable_compilation_cache,
-    omit_source_locations,
+    prepare_process,
 )
 from research.privacy.keys import RunSecret, StepKeys
 from research.run_folder.storage.translation import Weights
@@ -335,8 +334,7 @@ def tune_process(experiment: Experiment) -> None:
     choose_dispatch(experiment.run.initialize_from)
     if jax.default_backend() == "cpu":
         keep_freed_memory()
-        omit_source_locations()
-    group_launches(jax.default_backend(), jax.local_device_count())
+    prepare_process()
     if experiment.run.compilation_cache:
         enable_compilation_cache(cache_folder() / "xla")
 

@@ -144,6 +144,8 @@ def losses_are_equal_on_all_meshes(trial: Trial) -> Iterator[str]:
         log(f"  compared with one device: {', '.join(compared)}")
     elif jax.device_count() == 1:
         fix = "call research.create_virtual_devices(8) first, or use --cpu-devices 8"
+        if jax.default_backend() != "cpu":
+            fix = "use --cpu-devices 8, or JAX_PLATFORMS=cpu with JAX_NUM_CPU_DEVICES=8"
         yield f"no mesh was compared, because there is only one device: {fix}"
     else:
         yield "no mesh was compared, because none divides the batch: use a --data.batch of 32"

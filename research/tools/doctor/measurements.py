@@ -18,7 +18,7 @@ from jax.sharding import Mesh, NamedSharding
 
 from research.hosts.group import processes
 from research.hosts.system.cpu import create_virtual_devices
-from research.parallel.spmd.compilation import omit_source_locations
+from research.parallel.spmd.compilation import prepare_process
 
 REPETITIONS = 5
 
@@ -99,7 +99,7 @@ def kernels() -> Result:
 def connection(cpu_devices: int | None) -> Result:
     """Connects the processes as a run does."""
     processes.initialize(cpu_devices)
-    omit_source_locations()
+    prepare_process()
     return {"devices": jax.device_count()}
 
 
