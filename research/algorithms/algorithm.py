@@ -332,6 +332,10 @@ class Functions:
         None."""
         return None
 
+    def step_warning(self, metrics: dict[str, float]) -> str | None:
+        """Returns a warning about a step with these metrics, or None."""
+        return None
+
     # For a look inside: gradients, norms and drift. No step calls these ---------------------------
 
     def one_model(self, state: State) -> tuple[Tree, Tree]:
@@ -402,6 +406,8 @@ class Training:
     """Numbers of threads and of processes that read examples (None: what fits the data)."""
     feeds_numpy: bool = False
     """Whether `feed` may leave it to the compiled step to put a batch on the device."""
+    warnings: tuple[str, ...] = ()
+    """Warnings that the loop prints before its first step."""
     mean_client_steps: float | None = None
     """Local steps of a client in a step of the run, averaged over clients, if there are clients."""
     traced: bool = False  # whether the step is compiled for a profiler

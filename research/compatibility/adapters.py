@@ -229,8 +229,10 @@ def train_in_loop(
     training: Any = SimpleNamespace(
         evaluate=lambda state, split, limit: parts["evaluate"](state),
         extra_metrics=parts.get("extra_metrics", lambda step, state: {}),
+        warnings=(),
         functions=SimpleNamespace(
             metrics_before=lambda step, state: {},
+            step_warning=lambda values: None,
             stop_reason=parts.get("stop_reason", lambda values: None),
         ),
         batches=SimpleNamespace(indexes=parts["indexes"]),

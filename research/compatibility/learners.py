@@ -22,7 +22,8 @@ from research.algorithms.asynchronous.engine.parameter_server import UpdateRule
 from research.algorithms.ensembles import batch_ensemble, deep_ensemble, snapshot_ensemble
 from research.algorithms.federated.engine.aggregation import Aggregation
 from research.algorithms.federated.engine.functions import FederatedFunctions
-from research.algorithms.federated.engine.round import LocalOptimizer, Round
+from research.algorithms.federated.engine.local_optimizer import LocalOptimizer
+from research.algorithms.federated.engine.round import Round
 from research.algorithms.private.engine.base import Mechanism, PrivateFunctions
 from research.base import Tree
 from research.communication import Replicas

@@ -46,6 +46,10 @@ class OwnOptimizer(_LayerChoice, MatrixChoice, Optimizer):
     function: Any
     """`function(steps)` returns an optimizer of optax for a run of this many steps."""
 
+    restarts_schedules: bool = field(default=False, metadata={IF_ABSENT: True})
+    """Whether the schedules of federated clients count the local steps of each round from 0, as in
+    runs of versions up to 0.10. Otherwise they count the rounds."""
+
     def build(self, steps: int, rate: optax.Schedule | None = None) -> optax.GradientTransformation:
         """Returns the optimizer. Raises UserError if the function returns something else, or if the
         algorithm has to replace the learning rate by `rate`."""

@@ -7,7 +7,7 @@ finite.
 
 import math
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -96,6 +96,7 @@ class Recorder:
         self.lacks_evaluation = False
         """Whether a signal has ended the evaluation of this step. No step may follow it."""
         self._counts: dict[str, float] = {}
+        self._warned: Counter[str] = Counter()
 
     def _start_recording(self, logger: "MetricsLogger") -> None:
         self._logger, self._start = logger, self.step
@@ -156,6 +157,8 @@ class Recorder:
             if (number := values.get(name, 0)) > self._counts.get(name, number):
                 self.warn(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
             self._counts[name] = number
+        if (warning := self._step_warning(values)) is not None:
+            self._warn_ever_more_rarely(step, warning)
         self.progress.advance(step)
         report_step(step)
         is_logged = is_evaluated or self._is_logged(step)
@@ -172,6 +175,15 @@ class Recorder:
         """Prints a warning above the live bar."""
         self.progress.line(f"warning: {text}")
 
+    def _warn_ever_more_rarely(self, step: int, text: str) -> None:
+        """Prints a warning when it occurs for the 1st, 2nd, 4th, 8th, ... time."""
+        self._warned[text] += 1
+        times = self._warned[text]
+        if times == 1:
+            self.warn(f"step {step}: {text}")
+        elif times.bit_count() == 1:
+            self.warn(f"step {step} ({times} such steps so far): {text}")
+
     def _agenda(self) -> Agenda:
         return Agenda(False, False, False, Hooks())
 
@@ -179,6 +191,9 @@ class Recorder:
         agenda.tasks()
 
     def _stop_reason(self, values: dict[str, float]) -> str | None:
+        return None
+
+    def _step_warning(self, values: dict[str, float]) -> str | None:
         return None
 
     def _step_times(self, step: int) -> dict[str, float]:

@@ -120,8 +120,11 @@ def measure(size: int, steps: int, every: int | None) -> dict[str, Any]:
             evaluate=lambda *_: {},
             extra_metrics=lambda *_: {},
             functions=SimpleNamespace(
-                metrics_before=lambda step, state: {}, stop_reason=lambda values: None
+                metrics_before=lambda step, state: {},
+                stop_reason=lambda values: None,
+                step_warning=lambda values: None,
             ),
+            warnings=(),
         )
         loop = Loop(training, config, RunFolder(folder), NoCheckpoints(), stop)
         loop.state = state

@@ -21,6 +21,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from research.algorithms.federated.engine.base import AggregationSettings
 from research.algorithms.federated.engine.example_privacy import ExamplePrivacy, subkey
@@ -31,6 +32,7 @@ from research.algorithms.federated.engine.method import (
     difference,
 )
 from research.base.configuration import PositiveInt
+from research.data import Cohorts
 from research.learner import TrainState
 from research.learner.gradient_average import zeros_if_fixed
 from research.privacy import gaussian
@@ -46,6 +48,9 @@ class FedAvgDPSGD(AggregationSettings, ExamplePrivacy):
     @property
     def steps_per_round(self) -> int:
         return self.local_steps
+
+    def optimizer_steps(self, cohorts: Cohorts) -> np.ndarray:
+        return np.full(len(cohorts.clients), self.local_steps)
 
     def client_update(self, client: Client) -> ClientUpdate:
         """Trains client k by DP-SGD. It sends `delta`, which is averaged over the clients."""

@@ -45,6 +45,7 @@ from research.algorithms.federated.engine.functions import FederatedFunctions
 from research.algorithms.federated.engine.method import AVERAGING, Client, ClientUpdate, LocalResult
 from research.base import Tree
 from research.base.configuration import NonNegativeInt, PositiveFloat, PositiveInt
+from research.data import Cohorts
 from research.errors import UserError
 from research.optimizers import Optimizer
 from research.parallel.spmd.mesh import MeshConfig
@@ -155,6 +156,9 @@ class SecureDPSGD(ExamplePrivacy):
                 f"{0.9 * MAX_EXAMPLES / mean / self.clients_per_round:.2g} or less"
             )
         return replace(super().resolve(setup), expected_batch=self.expected_batch or batch)
+
+    def optimizer_steps(self, cohorts: Cohorts) -> np.ndarray:
+        return np.zeros(len(cohorts.clients), np.int64)  # the server has the optimizer
 
     def functions(self, setup: Setup) -> FederatedFunctions:
         least = max(self.min_clients, self.min_survivors)

@@ -168,6 +168,11 @@ class Cohorts:
         return round(self._expected_cohort * client_examples.mean())
 
     @property
+    def client_steps(self) -> np.ndarray:
+        """Local steps of each client in a round, unless it straggles, int64 [population]."""
+        return self._steps
+
+    @property
     def mean_steps(self) -> float:
         """Local steps of a client in a round, averaged over the population."""
         return float(self._steps.mean())

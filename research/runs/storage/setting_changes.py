@@ -196,6 +196,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     KERNEL: {
         "": "loss_by_microbatch",
         "algorithm": "sends_frozen",
+        "optimizer": "restarts_schedules",
         "pipeline": "joins_layers stores_in_order",
         "compute": """
             fused_attention rewrite_version local_experts own_matmuls max_logits bucket_gradients

@@ -17,23 +17,23 @@ the training loop, with evaluations by client.
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from research.aggregation.stages import size_of
 from research.algorithms.algorithm import Functions, Setup, State, Training
 from research.algorithms.federated.engine.aggregation import Aggregation
+from research.algorithms.federated.engine.local_optimizer import local_optimizer
 from research.algorithms.federated.engine.method import FederatedMethod, LocalBatches
 from research.algorithms.federated.engine.round import (
     ClientResults,
     FederatedState,
-    LocalOptimizer,
     Population,
     Round,
     WithStatistics,
@@ -106,20 +106,13 @@ class FederatedFunctions(Functions):
                 attack = [update_attack.stage(byzantine)]
         stages = (each.unstacking(single.lists) for each in algorithm.stages(attack, num_clients))
         self.aggregation = Aggregation(tuple(stages), setup.seed)
-        # Clients forget their optimizer after each round, so the server keeps the moving average.
-        local = replace(setup.optimizer, average_decay=None)
         server = replace(algorithm.server_optimizer, average_decay=setup.optimizer.average_decay)
         self.population = Population(num_clients, cohort, self._min_clients())
         self.copies = algorithm.num_server_models()
         self.round = Round(
             algorithm,
             single,
-            LocalOptimizer(
-                single.fitted(local.constant().build(setup.steps)),
-                local.known_learning_rate(setup.steps) or optax.constant_schedule(1.0),
-                getattr(local, "learning_rate", 1.0),
-                getattr(local, "momentum", 0.0),
-            ),
+            local_optimizer(setup.optimizer, single, setup.steps),
             algorithm.clients_side_by_side(self.models_per_device),
             self.aggregation,
             single.fitted(server.build(setup.steps)),
@@ -218,6 +211,17 @@ class FederatedFunctions(Functions):
                 f"rule in --algorithm.aggregate needs {min_updates}: {fix} more groups"
             )
         return None
+
+    def step_warning(self, metrics: dict[str, float]) -> str | None:
+        """Returns a warning if the aggregated update of the clients is exactly zero."""
+        has_answers = metrics["clients"] > 0 and not FederatedFunctions.stop_reason(self, metrics)
+        if metrics["gradient_norm"] != 0 or not has_answers:
+            return None
+        return (
+            "the update of the clients is exactly zero: unless a warm-up begins here, check the "
+            "learning rate and the loss, or give them more local steps, since their optimizer "
+            "starts anew in each round"
+        )
 
     def expected_messages(self) -> list[Expected]:
         state, cross = self.state_on_devices, self.client_states_cross_devices
@@ -359,7 +363,7 @@ class FederatedFunctions(Functions):
             def evaluate(inputs: Any) -> Totals:
                 info, client_state = inputs
                 client = self.round.client(state, info, client_state, joined(own))
-                client = self.algorithm.personalized(client)
+                client = self.round.personalized(client)
                 pieces = LocalBatches(joined(held_out), info["held_order"])
                 return client.totals(client.parameters, pieces, info["pieces"])
 
@@ -470,6 +474,36 @@ class FederatedTraining(Training):
     def mean_client_steps(self) -> float | None:  # type: ignore[override]
         """Local steps in a round, averaged over all clients."""
         return self.batches.mean_steps
+
+    @cached_property
+    def warnings(self) -> tuple[str, ...]:  # type: ignore[override]
+        """Warnings about local steps that have no effect, or an unexpected learning rate."""
+        local, parameters = self.functions.round.local, self.functions.single.shards
+        steps = self.algorithm.optimizer_steps(self.batches)
+        if not steps.any():
+            return ()
+        warnings = []
+        restarts = getattr(self.setup.optimizer, "restarts_schedules", False)
+        if restarts and local.has_inner_schedule(parameters):
+            warnings.append(
+                "the clients start the schedule of their optimizer again in each round: with "
+                "--optimizer.restarts-schedules False, it follows the rounds"
+            )
+        unused = local.unused_batches(parameters, steps)
+        if unused.any():
+            idle = np.sum((unused == steps) & (steps > 0))
+            warnings.append(
+                "the optimizer starts anew in each round, so optax.MultiSteps loses "
+                f"{unused.sum():,} of the clients' {steps.sum():,} local batches, and {idle:,} of "
+                f"{len(steps):,} clients send an update of zero: use a larger batch with "
+                "--optimizer.microbatches instead"
+            )
+        if self.algorithm.fine_tuning_steps and local.schedule(self.setup.steps) == 0:
+            warnings.append(
+                "the learning rate is 0 after the last round, so --algorithm.fine-tuning-steps "
+                "changes nothing in the last evaluation: set --optimizer.final-learning-rate"
+            )
+        return tuple(warnings)
 
     def _describe_rounds(self) -> str:
         return self.batches.summary()

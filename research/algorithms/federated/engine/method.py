@@ -110,7 +110,7 @@ class LocalTraining(NamedTuple):
     """The model and the optimizer that all clients use in a round."""
 
     model: Learner
-    optimizer: optax.GradientTransformation  # with the peak learning rate in every step
+    optimizer: optax.GradientTransformation  # its updates still need `learning_rate_factor`
     learning_rate: jax.Array  # [] float32: learning rate of this round
     learning_rate_factor: jax.Array  # [] float32: learning_rate / peak learning rate
     momentum: float = 0.0  # of SGD
@@ -442,6 +442,10 @@ class FederatedMethod(Algorithm):
     def local_work(self, batch_size: int) -> LocalWork:
         """Returns how long a client trains in a round: here one step with all its examples."""
         return LocalWork(batch_size=None)
+
+    def optimizer_steps(self, cohorts: Cohorts) -> np.ndarray:
+        """Returns the number of steps of each client's optimizer in a round, [clients]."""
+        return cohorts.client_steps
 
     def client_round(self, client: Client) -> ClientUpdate:
         """Returns the update that a client sends, after all settings that change it."""

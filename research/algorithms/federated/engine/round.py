@@ -34,6 +34,7 @@ from research.algorithms.federated.engine.aggregation import (
     SeparateUpdates,
     combine_separate,
 )
+from research.algorithms.federated.engine.local_optimizer import LocalOptimizer
 from research.algorithms.federated.engine.method import (
     Client,
     FederatedMethod,
@@ -192,15 +193,6 @@ class ClientResults(NamedTuple):
     separate: SeparateUpdates  # [clients, ...]; its updates are () if their sum is enough
 
 
-class LocalOptimizer(NamedTuple):
-    """The optimizer of the clients."""
-
-    transformation: optax.GradientTransformation  # with the peak learning rate in every step
-    schedule: optax.Schedule  # learning rate by round
-    peak_learning_rate: float
-    momentum: float  # of SGD
-
-
 @dataclass(frozen=True)
 class Round:
     """The pure functions of a round."""
@@ -239,10 +231,9 @@ class Round:
         buffers = state.buffers
         if isinstance(client_state, WithStatistics):
             client_state, buffers = client_state.state, fill(client_state.statistics, buffers)
+        optimizer = local.in_round(state.step)
         return Client(
-            LocalTraining(
-                self.model, local.transformation, learning_rate, factor, local.momentum, is_split
-            ),
+            LocalTraining(self.model, optimizer, learning_rate, factor, local.momentum, is_split),
             state.parameters,
             buffers,
             state.server,
@@ -254,6 +245,15 @@ class Round:
             info["client"],
             info.get("staleness", 0),
         )
+
+    def personalized(self, client: Client) -> Client:
+        """Returns a `client` with its own model, for an evaluation.
+
+        Fine-tuning is no round, and often follows the last one. So a schedule inside the optimizer
+        starts again, and counts the steps of the fine-tuning.
+        """
+        training = client.training._replace(optimizer=self.local.transformation)
+        return self.algorithm.personalized(client._replace(training=training))
 
     def _run_client(
         self, state: FederatedState, examples: Batch, check: bool, info: Tree, client_state: Tree

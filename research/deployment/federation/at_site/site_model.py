@@ -103,7 +103,7 @@ class SiteFunctions(FederatedFunctions):
         """Returns the parameters and buffers of the site's own model, and the number of rounds."""
         info, examples = split_client_info(batch)
         client = self.round.client(state, *replica_at((info, state.clients, examples), 0))
-        client = self.algorithm.personalized(client)
+        client = self.round.personalized(client)
         return client.parameters, client.buffers, state.step
 
 

@@ -1,0 +1,103 @@
+"""The optimizer of the clients, which starts with a new state in each round.
+
+A step of a federated run is a round, so a schedule gets the number of the round. All local steps of
+a round have the same learning rate. For a known schedule, the round scales the updates. A schedule
+inside an optimizer of optax gets the round as its count.
+
+What else an optimizer keeps between steps is lost at the end of a round, such as the gradients that
+`optax.MultiSteps` has accumulated.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from research.base import Tree
+from research.learner import Learner
+from research.optimizers import Optimizer
+
+
+class LocalOptimizer(NamedTuple):
+    """The optimizer of the clients."""
+
+    transformation: optax.GradientTransformation  # for a known schedule, with its peak in all steps
+    schedule: optax.Schedule  # learning rate by round
+    peak_learning_rate: float
+    momentum: float  # of SGD
+    counts_rounds: bool = False  # whether the schedules inside of `transformation` get the round
+
+    def in_round(self, number: jax.Array) -> optax.GradientTransformation:
+        """Returns the optimizer for the local steps of the round with this `number`, from 0."""
+        if not self.counts_rounds:
+            return self.transformation
+        optimizer = optax.with_extra_args_support(self.transformation)
+
+        def at_round(node: Tree) -> Tree:
+            if not _is_schedule(node):
+                return node
+            return node._replace(count=jnp.full_like(node.count, number))
+
+        def update(gradients: Tree, state: Tree, params: Tree = None, **extra: Tree) -> Tree:
+            state = jax.tree.map(at_round, state, is_leaf=_is_schedule)
+            return optimizer.update(gradients, state, params, **extra)
+
+        return optax.GradientTransformationExtraArgs(optimizer.init, update)
+
+    def has_inner_schedule(self, parameters: Tree) -> bool:
+        """Returns whether a schedule counts steps in the state for these abstract `parameters`."""
+        return bool(_nodes(jax.eval_shape(self.transformation.init, parameters), _is_schedule))
+
+    def unused_batches(self, parameters: Tree, steps: np.ndarray) -> np.ndarray:
+        """Returns the number of batches that `optax.MultiSteps` still holds when each client has
+        taken its `steps` [clients]. It reads no data, so it may also describe a private run."""
+        shapes = jax.eval_shape(self.transformation.init, parameters)
+        if not _nodes(shapes, _accumulates):
+            return np.zeros_like(steps)
+        optimizer = optax.with_extra_args_support(self.transformation)
+
+        # Only counters are returned, so the compiler removes all arrays of the model's size.
+        @jax.jit
+        def held_after_each_step() -> jax.Array:
+            zeros = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), parameters)
+
+            def step(state: Tree, _: None) -> tuple[Tree, jax.Array]:
+                _, state = optimizer.update(zeros, state, zeros, value=jnp.zeros(()))
+                held = [node.mini_step for node in _nodes(state, _accumulates)]
+                return state, jnp.max(jnp.stack(held))
+
+            return jax.lax.scan(step, optimizer.init(zeros), length=int(steps.max()))[1]
+
+        return np.append(0, held_after_each_step())[steps]
+
+
+def local_optimizer(optimizer: Optimizer, model: Learner, rounds: int) -> LocalOptimizer:
+    """Returns the clients' form of the `optimizer` of a run with this number of `rounds`."""
+    # Clients forget their optimizer after each round, so the server keeps the moving average.
+    local = replace(optimizer, average_decay=None)
+    schedule = local.known_learning_rate(rounds)
+    return LocalOptimizer(
+        transformation=model.fitted(local.constant().build(rounds)),
+        schedule=schedule or optax.constant_schedule(1.0),
+        peak_learning_rate=getattr(local, "learning_rate", 1.0),
+        momentum=getattr(local, "momentum", 0.0),
+        counts_rounds=schedule is None and not getattr(local, "restarts_schedules", False),
+    )
+
+
+def _nodes(state: Tree, is_wanted: Callable[[Tree], bool]) -> list[Tree]:
+    return [node for node in jax.tree.leaves(state, is_leaf=is_wanted) if is_wanted(node)]
+
+
+def _is_schedule(node: Tree) -> bool:
+    # Optax does not export the state of the schedules of `inject_hyperparams`.
+    is_injected = type(node).__name__ == "WrappedScheduleState"
+    return is_injected or isinstance(node, optax.ScaleByScheduleState)
+
+
+def _accumulates(node: Tree) -> bool:
+    return isinstance(node, optax.MultiStepsState)

@@ -1,0 +1,98 @@
+"""Schedules of clients count rounds, and a run says when local steps have no effect."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import research
+from research.algorithms import FedAvg, FedAvgDPSGD
+from research.base.configuration import from_json, to_json
+from research.optimizers import SGD, OwnOptimizer
+from tests.algorithms.federated import tiny
+
+WARMUP = optax.linear_schedule(0.0, 0.3, 3)  # 0, 0.1, 0.2, 0.3
+ZERO = "the update of the clients is exactly zero"
+
+
+def slope(parameters: dict[str, Any], batch: Any) -> Any:
+    """Has the gradient 1, so that a step of SGD subtracts its learning rate."""
+    return jnp.mean(parameters["w"] * batch)
+
+
+def positions(optimizer: Any, rounds: int) -> list[float]:
+    """Returns the weight after each round of two clients with two local steps."""
+    clients = [np.ones(4, np.float32)] * 2
+    weights = {"w": np.zeros((), np.float32)}
+    experiment = research.Experiment.from_loss(slope, weights, clients=clients, batch=2)
+    stepper = research.Stepper(
+        experiment, algorithm=FedAvg(clients_per_round=2), optimizer=optimizer
+    )
+    found = []
+    for _ in range(rounds):
+        stepper.step()
+        found.append(float(stepper.trees().parameters["w"]))
+    return found
+
+
+def plain() -> optax.GradientTransformation:
+    return optax.sgd(WARMUP)
+
+
+def injected() -> optax.GradientTransformation:
+    return optax.inject_hyperparams(optax.sgd)(WARMUP)
+
+
+def accumulating() -> optax.MultiSteps:
+    return optax.MultiSteps(optax.sgd(0.1), 3)
+
+
+@pytest.mark.parametrize("function", [plain, injected])
+def test_all_local_steps_have_the_rate_of_their_round(
+    function: Callable[[], Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert positions(function, 4) == pytest.approx([0, -0.2, -0.6, -1.2])
+    assert capsys.readouterr().err.count(ZERO) == 1  # in the first round
+
+
+def test_a_stored_run_still_restarts_its_schedule(capsys: pytest.CaptureFixture[str]) -> None:
+    stored = to_json(OwnOptimizer(function=plain))
+    del stored["restarts_schedules"]
+    optimizer = from_json(OwnOptimizer, stored, find=lambda name: plain)
+    assert positions(optimizer, 2) == pytest.approx([-0.1, -0.2])
+    assert "--optimizer.restarts-schedules False" in capsys.readouterr().err
+
+
+def test_updates_of_zero_are_reported_ever_more_rarely(capsys: pytest.CaptureFixture[str]) -> None:
+    assert positions(accumulating, 5) == [0] * 5
+    said = capsys.readouterr().err
+    assert said.count(ZERO) == 3
+    assert "step 4 (4 such steps so far)" in said
+    assert "loses 4 of the clients' 4 local batches, and 2 of 2 clients send" in said
+
+
+def test_batches_that_multi_steps_loses_are_counted_by_client() -> None:
+    """The mean update would not show them, since the larger clients move."""
+    steps = -(-np.bincount(tiny.OWNERS) // tiny.BATCH)
+    assert 0 < np.sum(steps < 3) < tiny.CLIENTS
+    [warning] = tiny.build(FedAvg(**tiny.ROUND), local=OwnOptimizer(function=accumulating)).warnings
+    assert f"loses {np.sum(steps % 3)} of the clients' {steps.sum()} local batches" in warning
+    assert f"{np.sum(steps < 3)} of 6 clients" in warning
+
+
+@pytest.mark.parametrize(("local_steps", "count"), [(2, 1), (3, 0)])
+def test_private_clients_are_warned_by_their_own_number_of_steps(
+    local_steps: int, count: int
+) -> None:
+    algorithm = FedAvgDPSGD(**tiny.ROUND, local_steps=local_steps, noise_multiplier=5.0)
+    assert len(tiny.build(algorithm, local=OwnOptimizer(function=accumulating)).warnings) == count
+
+
+def test_fine_tuning_with_a_rate_of_zero_is_reported() -> None:
+    algorithm = FedAvg(**tiny.ROUND, fine_tuning_steps=2)
+    [warning] = tiny.build(algorithm, local=SGD(schedule="cosine")).warnings
+    assert "--optimizer.final-learning-rate" in warning
+    assert not tiny.build(algorithm).warnings
