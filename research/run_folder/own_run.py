@@ -5,7 +5,9 @@ out: the user's loop calls the run, where `train` lets the run call an algorithm
 """
 
 import gc
+import json
 import os
+import re
 import shlex
 import sys
 from collections.abc import Callable, Iterator
@@ -28,12 +30,12 @@ from research.base.spelling import spelled_as_arguments
 from research.errors import Diverged, Interrupted, Preempted, UserError, is_interactive
 from research.hosts.group.consistency import check_same_run
 from research.hosts.group.log import log, warn
-from research.hosts.group.processes import join_for_run, on_process_0
+from research.hosts.group.processes import count, join_for_run, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest
 from research.parallel.spmd.compilation import prepare_process
 from research.run_folder.lifecycle import OpenRun, life_of_run
 from research.run_folder.own_position import OwnPosition
-from research.run_folder.own_tree import NUMBERS, Array, OwnTree
+from research.run_folder.own_tree import NUMBERS, Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.storage.checkpoints import OtherState
 from research.runs.loop.hooks import attach_folder_features
 from research.runs.loop.run_to_end import pass_on_signal
@@ -43,6 +45,9 @@ State = TypeVar("State")
 
 TAKEN_NAMES = ("step", "seconds", "steps_per_second")
 """Metrics that the run logs itself."""
+
+EVALUATIONS = {"validation", "valid", "val", "evaluation", "eval", "test"}
+"""Words that mark a metric as the result of an evaluation, as in `val_loss` or `eval/return`."""
 
 
 @contextmanager
@@ -132,9 +137,10 @@ class OwnRun:
         """Returns the newest intact state of the run, or else `create()`. Also moves the `data`.
 
         The state can be any pytree. `create` is always called, because its result has today's
-        shardings. That result is freed before a checkpoint is read.
+        shardings. That result is freed before a checkpoint is read. Objects that the loop changes
+        in place, such as NNX's modules, are filled in place, and shared ones stay shared.
 
-        Raises UserError with the first path at which a checkpoint has another structure.
+        Raises UserError with the first path at which a checkpoint has another structure or dtype.
         """
         if self._restored is not None:
             raise UserError("a run has one state: call `restore_or` once, and return a tuple")
@@ -145,7 +151,7 @@ class OwnRun:
                 "the state: write `run.restore_or(lambda: ...)`"
             )
         self._restored = self._life.enter_context(_running(self._opening, self._position, create))
-        return self._restored.user_state()
+        return self._restored.recorded.state
 
     @property
     def step(self) -> int:
@@ -171,8 +177,10 @@ class OwnRun:
     def record(self, state: Tree, /, **metrics: ArrayLike) -> None:
         """Ends a step: logs its scalar `metrics` and saves `state`, when these are due.
 
-        It waits for the device only before a save, and the next step may donate `state`. A step
-        is also logged if it has a metric that the step before lacks, such as `validation_loss`.
+        It waits for the device only before a save, and the next step may donate `state`. Each
+        evaluation is logged: a metric such as `validation_loss`, or one that other steps lack.
+
+        Raises UserError if a resume could not bring `state` back.
         """
         if not self._loop.is_in_step:
             raise UserError("`record` ends a step: call it once in each turn of `for _ in run`")
@@ -236,18 +244,17 @@ class _OwnLoop(OpenRun):
     """Whether the user's loop has begun a step, and not recorded it."""
     is_over = False
 
+    recorded: Recorded
+    """The user's tree, as it was last recorded."""
+
     @property
     def state(self) -> dict[str, Array]:
-        return self._tree.arrays(self.user_state())
+        return self._tree.arrays(self.recorded)
 
     @state.setter
     def state(self, state: Tree) -> None:
-        # NNX changes a tree in place, but its leaves stay those of the recorded step.
-        self._leaves, self._structure = jax.tree.flatten(state)
-
-    def user_state(self) -> Tree:
-        """Returns the user's tree, as it was last recorded."""
-        return jax.tree.unflatten(self._structure, self._leaves)
+        if state is not None:  # a run has none until it is restored
+            self.recorded = self._tree.recorded(state, self.step)
 
     def restore_tree(
         self,
@@ -257,10 +264,12 @@ class _OwnLoop(OpenRun):
         restoring: bool,
     ) -> None:
         """Restores the state and the position, or else takes the `first_state`."""
-        self._tree, self._position = tree, position
-        self.checkpoints.position = position.text if position else None
+        self._tree = tree
+        self._position = position
+        self.checkpoints.position = self._beside_arrays
+        self.checkpoints.check_dtypes = tree.check_dtypes
         try:
-            self.restore(tree.abstract, first_state, restoring)
+            self.restore(tree.abstract, lambda: tree.started(first_state()), restoring)
         except OtherState as error:
             raise UserError(
                 f"{error.cause_for_a_state}: create the state with which the run began, or choose "
@@ -268,13 +277,21 @@ class _OwnLoop(OpenRun):
             ) from None
         self.is_over = self.step >= self.end
 
+    def _beside_arrays(self) -> str:
+        """Returns the JSON of a checkpoint. All processes call it."""
+        content = {"state": self._tree.notes(self.recorded).to_json()}
+        if self._position:
+            content["data"] = self._position.saved()
+        return json.dumps(content)
+
     def _continue_from(self, state: Tree, step: int) -> None:
         self.step = step
-        self.state = self._tree.restored(state)
-        saved = self.saved_position()
-        if saved and self._position:
-            self._position.restore(saved)
-        elif saved:
+        beside = beside_arrays(self.saved_position())
+        notes = Notes.from_json(beside["state"]) if "state" in beside else None
+        self.state = self._tree.restored(state, notes)
+        if "data" in beside and self._position:
+            self._position.restore(beside["data"])
+        elif "data" in beside:
             warn(f"step {step} has a position in its data, which is ignored without `data`")
         elif self._position:
             warn(f"step {step} was saved without `data`, so these start at their beginning")
@@ -282,8 +299,8 @@ class _OwnLoop(OpenRun):
     def begin(self) -> None:
         """Starts the clock and the progress line."""
         self._start_recording(self.start_logging(per_step=1))
-        self._names: set[str] = set()  # of the last step's metrics
-        self._rare_steps: set[int] = set()  # that have further metrics
+        self._first_steps: dict[str, int] = {}  # since which each metric was in every step
+        self._rare_steps: set[int] = set()  # that are logged besides every `log_every`-th
         self._failure: BaseException | None = None
 
     def end_step(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
@@ -291,24 +308,58 @@ class _OwnLoop(OpenRun):
         _check_metrics(metrics)
         if self._failure is not None:
             raise self._failure
-        if self.step == self._start:  # what no save accepts must show now, not in half an hour
-            self._tree.arrays(state)
-            if self._position:
-                self._position.text()
-        self.state = state
+        self.recorded = self._checked(state)
         self.step += 1
         self.is_in_step = False
-        if metrics.keys() - self._names:
+        if self._has_evaluation(metrics):
             self._rare_steps.add(self.step)
-        self._names = {*metrics}
         # Metrics are read later. By then, a step may have overwritten those that the state holds.
-        in_state = {*map(id, self._leaves)}
+        in_state = set(map(id, self.recorded.leaves.values()))
         metrics = {name: copy(x) if id(x) in in_state else x for name, x in metrics.items()}
         try:
             self.is_over = self.record_step(metrics)
         except BaseException as error:  # the user's loop may catch it, but nothing is saved now
             self._failure = error
             raise
+
+    def _checked(self, state: Tree) -> Recorded:
+        """Returns the state of this step. Before it refuses one, it tries to save the last one."""
+        try:
+            recorded = self._tree.recorded(state, self.step)
+        except UserError as refusal:
+            # Only some of several processes may be here, and the data have moved on.
+            if count() == 1 and not self._position and self._save_last_step():
+                raise UserError(f"{refusal}; step {self.step} is saved") from None
+            raise
+        if self.step == self._start:  # what no save accepts must show now, not in half an hour
+            self._tree.check_first(recorded)
+            if self._position:
+                self._position.saved()
+        return recorded
+
+    def _save_last_step(self) -> bool:
+        """Saves the last recorded step from within the next one, and returns whether it could."""
+        if self.step == self._start or any(map(_may_have_changed, self.recorded.leaves.values())):
+            return False
+        self._read_pending(0)
+        try:
+            self.save(wait=True)
+        except UserError:  # a constant has changed in place
+            return False
+        return True
+
+    def _has_evaluation(self, metrics: dict[str, ArrayLike]) -> bool:
+        """Returns whether the current step has a metric that must be logged whenever it is there.
+
+        A metric counts as regular when `log_every` steps in a row have had it.
+        """
+        self._first_steps = {name: self._first_steps.get(name, self.step) for name in metrics}
+        for name, first_step in self._first_steps.items():
+            is_recent = self.step - first_step < self.config.log_every
+            is_from_start = first_step == self._start + 1
+            if first_step == self.step or (is_recent and not is_from_start) or _is_evaluation(name):
+                return True
+        return False
 
     def leave(self) -> None:
         """Saves the last recorded step of a loop that has ended early, as for early stopping."""
@@ -318,7 +369,7 @@ class _OwnLoop(OpenRun):
             return
         self._rare_steps.add(self.step)
         self._read_pending(0)
-        if self.is_in_step and any(map(_may_have_changed, self._leaves)):
+        if self.is_in_step and any(map(_may_have_changed, self.recorded.leaves.values())):
             raise UserError(
                 f"the loop has ended within step {self.step + 1}, which may have overwritten the "
                 f"recorded state, so {self._what_is_kept()}: put `break` after `run.record`"
@@ -343,6 +394,11 @@ class _OwnLoop(OpenRun):
 
     def resume_call(self) -> str:
         return f"research.open_run({self.folder.place!r}, ...)"
+
+
+@cache
+def _is_evaluation(name: str) -> bool:
+    return not EVALUATIONS.isdisjoint(re.split(r"[\W_]", name.lower()))
 
 
 def _may_have_changed(leaf: Tree) -> bool:

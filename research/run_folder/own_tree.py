@@ -5,18 +5,22 @@ A restored leaf is of the kind that the user's function has created:
     an array on a mesh            is read shard by shard, with today's sharding
     any other array or a number   is read on each host, and stays free to join any mesh
     a function or a text          is not stored, and comes from that function again
+
+The arrays of all checkpoints have the dtypes of the created state. `Notes` beside them have what
+else the loop has changed, such as a `best = 0` that has become 0.5. Any change that neither can
+hold is refused in the step that makes it.
 """
 
-from collections import Counter
-from collections.abc import Callable
-from contextlib import closing
+import json
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
 from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from flax import nnx
+from jax.tree_util import PyTreeDef
 
 from research.base import Tree
 from research.errors import UserError
@@ -24,6 +28,9 @@ from research.hosts.group.consistency import first_difference
 from research.hosts.group.log import warn
 from research.hosts.group.processes import count, to_host
 from research.parallel.library.trees import names_of
+from research.run_folder.own_constants import is_immutable, is_plain, is_same, watches
+from research.run_folder.own_nodes import Fields, Identities, OwnNodes
+from research.run_folder.own_values import decoded, encoded
 from research.run_folder.storage.checkpoints import Checkpoints, OtherState, Step, fetch_chosen
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.remote_runs import fetch_checkpoint
@@ -31,6 +38,45 @@ from research.run_folder.storage.translation import is_key
 
 Array = jax.Array | np.ndarray
 NUMBERS = jax.Array | np.ndarray | np.generic | int | float | complex
+
+COMPARISONS_PER_STEP = 200
+"""Work that a step spends on constants. Larger ones are compared less often, and at each save."""
+
+
+class Recorded(NamedTuple):
+    """A state from which a run can go on."""
+
+    state: Tree
+    leaves: dict[str, Tree]
+    """Its leaves by name. NNX changes a tree in place, but these stay those of their step."""
+    fields: Fields
+
+
+class Notes(NamedTuple):
+    """What a checkpoint has of a state besides its arrays."""
+
+    identities: Identities
+    fields: Fields
+    values: dict[str, Tree]
+    """Texts that have changed, and scalars that have another dtype than at first."""
+    dtypes: dict[str, str]
+    """The dtypes of the arrays that are narrower than at first, and so were stored wider."""
+
+    def to_json(self) -> Tree:
+        """Returns the notes as a checkpoint has them."""
+        return encoded(self._asdict() | {"identities": self.identities._asdict()}, "the state")
+
+    @classmethod
+    def from_json(cls, content: Tree) -> "Notes":
+        """Returns the notes of `to_json`."""
+        parts = decoded(content)
+        return cls(**parts | {"identities": Identities(**parts["identities"])})
+
+
+def beside_arrays(text: str | None) -> dict[str, Tree]:
+    """Returns the JSON of a checkpoint: the notes as `state`, and the positions as `data`."""
+    content = json.loads(text or "{}")
+    return {"data": content} if isinstance(content, list) else content  # of format 10
 
 
 class _Leaf(NamedTuple):
@@ -40,6 +86,16 @@ class _Leaf(NamedTuple):
     """The form in which it is read."""
     revive: Callable[[Tree], Tree]
     """Returns the user's leaf for what was read."""
+    is_python: bool = False
+    """Whether it is a number of Python, which has no precision of its own."""
+
+
+class _Layout(NamedTuple):
+    """A structure that was found to fit. Most steps have that of the step before."""
+
+    structure: PyTreeDef
+    names: list[str]
+    fields: Fields
 
 
 class OwnTree:
@@ -47,76 +103,182 @@ class OwnTree:
 
     def __init__(self, state: Tree):
         """Raises UserError if a checkpoint could not bring `state` back."""
-        _check_untied(state)
+        self._nodes = OwnNodes(state)
         leaves = _by_name(state)
-        self._structure = jax.tree.structure(state)
         self._names = list(leaves)
         self._stored = {name: _described(x) for name, x in leaves.items() if _is_stored(x)}
         self._static = {name: x for name, x in leaves.items() if name not in self._stored}
+        self._watches = list(self._nodes.watches)
+        seen: set[int] = set()
         for name, leaf in self._static.items():
-            is_immutable = type(leaf).__hash__ not in (None, object.__hash__)
-            if not (callable(leaf) or is_immutable or isinstance(leaf, NUMBERS)):
+            if not (callable(leaf) or is_immutable(leaf) or isinstance(leaf, NUMBERS)):
                 raise UserError(
                     f"{name} is a {type(leaf).__name__}, which a checkpoint cannot hold: use a "
                     "pytree of arrays and numbers, and give an iterator to `open_run` as `data`"
                 )
+            self._watches += watches(name, leaf, seen)
         if not self._stored:
             raise UserError("the state has no array: let the function of `restore_or` return it")
+        self._watch_every = 1 + sum(watch.cost for watch in self._watches) // COMPARISONS_PER_STEP
+        self._layout = _Layout(jax.tree.structure(state), self._names, fields={})
+        self._forms: list[object] = []  # of the last leaves that were found to fit
+
+    # Restoring ----------------------------------------------------------------------------------
 
     @property
     def abstract(self) -> dict[str, jax.ShapeDtypeStruct | np.ndarray]:
         """The shape, dtype and sharding of each stored array."""
         return {name: leaf.like for name, leaf in self._stored.items()}
 
-    def restored(self, arrays: dict[str, Array]) -> Tree:
-        """Returns the user's tree. Empties `arrays`, so that no array exists twice."""
-        leaves = {name: leaf.revive(arrays.pop(name)) for name, leaf in self._stored.items()}
-        leaves |= self._static
-        return jax.tree.unflatten(self._structure, [leaves[name] for name in self._names])
-
-    def arrays(self, state: Tree) -> dict[str, Array]:
-        """Returns what a checkpoint stores of `state`. All processes call it.
-
-        Raises UserError with the first path at which a restored state would differ from `state`.
-        """
-        flat, structure = jax.tree.flatten(state)
-        # Naming the leaves would prolong each save.
-        is_alike = structure == self._structure  # type: ignore[operator]
-        leaves = dict(zip(self._names, flat, strict=True)) if is_alike else _by_name(state)
-        for name in dict.fromkeys((*self._names, *leaves)):
-            if problem := self._change_of(name, leaves):
+    def check_dtypes(
+        self, step: int, stored: Mapping[str, np.dtype], may_round: bool = False
+    ) -> None:
+        """Raises UserError if this state cannot hold the `stored` arrays. Warns of other casts."""
+        casts = []
+        for name, like in self.abstract.items():
+            if stored[name] == like.dtype:
+                continue
+            cast = f"{name} is {stored[name]} in checkpoint {step}, and {like.dtype} in this state"
+            is_rounded = may_round and jnp.issubdtype(like.dtype, jnp.floating)
+            if not (np.can_cast(stored[name], like.dtype) or is_rounded):
                 raise UserError(
-                    f"{name} {problem}: give `record` a state like that of `restore_or`, or a "
-                    "resume could not restore it"
+                    f"{cast}, which would lose digits: create it as {stored[name]}, and cast it "
+                    "after the restore"
                 )
-        arrays = {name: _as_stored(leaves[name], x.like) for name, x in self._stored.items()}
+            casts.append(cast)
+        if casts:
+            warn(f"{casts[0]}, so it is cast (arrays that are cast: {len(casts)})")
+
+    def started(self, state: Tree) -> Tree:
+        """Returns the created `state` in the same objects in which a resume would return it."""
+        return self._nodes.build(jax.tree.leaves(state), self._nodes.first, fields={})
+
+    def restored(self, arrays: dict[str, Array], notes: Notes | None) -> Tree:
+        """Returns the user's tree. Empties `arrays`, so that no array exists twice."""
+        if notes is None:  # format 10 has trained copies of all that was shared
+            for place, first_place in list(self._nodes.first.shared.items())[:1]:
+                warn(f"{place} stays a copy of {first_place}, as in the steps of this checkpoint")
+            notes = Notes(Identities(shared={}, in_place=[]), fields={}, values={}, dtypes={})
+        leaves = dict(self._static)
+        for name, leaf in self._stored.items():
+            leaves[name] = leaf.revive(arrays.pop(name))
+            if name in notes.dtypes:
+                leaves[name] = leaves[name].astype(notes.dtypes[name])
+        leaves |= notes.values
+        ordered = [leaves[name] for name in self._names]
+        return self._nodes.build(ordered, notes.identities, notes.fields)
+
+    # Recording ----------------------------------------------------------------------------------
+
+    def recorded(self, state: Tree, step: int) -> Recorded:
+        """Returns the `state` of a step. Raises UserError if a resume could not bring it back."""
+        flat, structure = jax.tree.flatten(state)
+        if not _is_equal(structure, self._layout.structure):
+            self._layout = self._layout_of(state, structure)
+            self._forms = []
+        leaves = dict(zip(self._layout.names, flat, strict=True))
+        forms = _forms_of(flat)
+        if forms != self._forms:
+            for name in self._stored:
+                self._check_stored(name, leaves[name])
+            self._forms = forms
+        for name, first in self._static.items():
+            if leaves[name] is not first:
+                _check_constant(name, first, leaves[name])
+        if step % self._watch_every == 0:
+            self._check_watches()
+        return Recorded(state, leaves, self._layout.fields)
+
+    def check_first(self, recorded: Recorded) -> None:
+        """Raises UserError for what is too slow to look for in each step. All processes call it."""
+        self._nodes.check_views(recorded.state)
+        self.arrays(recorded)
+
+    def arrays(self, recorded: Recorded) -> dict[str, Array]:
+        """Returns the arrays of a checkpoint. All processes call it."""
+        self._check_watches()
+        values = self._changed_values(recorded)
+        arrays = {}
+        for name, stored in self._stored.items():
+            leaf = recorded.leaves[name]
+            self._check_stored(name, leaf)  # the code after a `break` may have donated it
+            if name in values and not np.can_cast(_numbers(leaf).dtype, stored.like.dtype):
+                leaf = np.zeros((), stored.like.dtype)  # the notes have its value
+            arrays[name] = _as_stored(leaf, stored.like)
         on_hosts = {name: x for name, x in arrays.items() if isinstance(x, np.ndarray)}
-        if difference := first_difference(on_hosts):
+        texts = {name: json.dumps(encoded(x, name)) for name, x in values.items()}
+        if difference := first_difference(on_hosts | texts):
             raise UserError(
                 f"{difference}, but a checkpoint holds only one: give all processes the same "
                 "seed, or make it an array on the mesh"
             )
         return arrays
 
-    def _change_of(self, name: str, leaves: dict[str, Tree]) -> str | None:
-        if name not in leaves:
-            return "is missing"
-        leaf = leaves[name]
-        if name in self._static:
-            first = self._static[name]
-            is_kept = not _is_stored(leaf) and (callable(leaf) or np.array_equal(leaf, first))
-            return None if is_kept else f"has changed from {first!r:.40} to {leaf!r:.40}"
-        if name not in self._stored:
-            return "is new"
+    def notes(self, recorded: Recorded) -> Notes:
+        """Returns what a checkpoint needs besides the `arrays`."""
+        values = self._changed_values(recorded)
+        dtypes = {}
+        for name, stored in self._stored.items():
+            dtype = _numbers(recorded.leaves[name]).dtype
+            if stored.like.shape and dtype != stored.like.dtype:
+                dtypes[name] = str(dtype)
+        return Notes(self._nodes.identities(recorded.state), recorded.fields, values, dtypes)
+
+    def _changed_values(self, recorded: Recorded) -> dict[str, Tree]:
+        values = {}
+        for name, leaf in recorded.leaves.items():
+            if name in self._static:
+                has_changed = is_plain(leaf) and not is_same(leaf, self._static[name])
+            else:
+                has_changed = _is_other_scalar(leaf, self._stored[name])
+            if has_changed:
+                values[name] = leaf
+        return values
+
+    def _layout_of(self, state: Tree, structure: PyTreeDef) -> _Layout:
+        leaves = _by_name(state)
+        for name in self._names:
+            if name not in leaves:
+                raise UserError(
+                    f"{name} is missing, so a resume would lack it: give `record` a state like "
+                    "that of `restore_or`"
+                )
+        for name in leaves:
+            if name not in self._stored and name not in self._static:
+                raise UserError(
+                    f"{name} is new, so a resume would lose it: let the function of `restore_or` "
+                    "create it too"
+                )
+        return _Layout(structure, list(leaves), self._nodes.changed_fields(state))
+
+    def _check_stored(self, name: str, leaf: Tree) -> None:
         if not isinstance(leaf, NUMBERS):
-            return f"has become a {type(leaf).__name__}"
+            raise UserError(
+                f"{name} has become a {type(leaf).__name__}, which a checkpoint cannot hold: keep "
+                "it an array or a number"
+            )
         if isinstance(leaf, jax.Array) and leaf.is_deleted():
-            return "was donated to a step, and is deleted"
+            raise UserError(
+                f"{name} was donated to a step, and is deleted: record the result of that step, or "
+                "a copy from `jnp.copy`"
+            )
         array = _numbers(leaf)
         like = self._stored[name].like
-        if array.shape != like.shape or not np.can_cast(array.dtype, like.dtype):
-            return f"has changed from {like.dtype}{[*like.shape]} to {array.dtype}{[*array.shape]}"
-        return None
+        has_room = not like.shape or np.can_cast(array.dtype, like.dtype)
+        if array.shape != like.shape or not has_room:
+            form = f"{array.dtype}{list(array.shape)}"
+            raise UserError(
+                f"{name} has changed from {like.dtype}{list(like.shape)} to {form}, so a resume "
+                f"would lose its values: let the function of `restore_or` create it as {form}"
+            )
+
+    def _check_watches(self) -> None:
+        for watch in self._watches:
+            if watch.has_changed():
+                raise UserError(
+                    f"{watch.name} has changed in place, but it is no array of the state, so a "
+                    "resume would undo that: keep what changes as arrays in the state"
+                )
 
 
 def read_own_state(folder: RunFolder, step: Step, like: Tree) -> Tree:
@@ -135,14 +297,20 @@ def read_own_state(folder: RunFolder, step: Step, like: Tree) -> Tree:
     else:
         only = fetch_chosen(folder, step, "validation_loss")
     with closing(Checkpoints(folder.checkpoints, identity=folder.known_identity())) as checkpoints:
+        checkpoints.check_dtypes = partial(tree.check_dtypes, may_round=True)
         try:
-            _, arrays = checkpoints.restore(tree.abstract, warn, only, is_part=True)
+            number, arrays = checkpoints.restore(tree.abstract, warn, only, is_part=True)
         except OtherState as error:
             raise UserError(
                 f"{error.cause_for_a_state}: give the tree of `record`, with None for the parts "
                 "that you do not need"
             ) from None
-    return tree.restored(arrays)
+        beside = beside_arrays(checkpoints.saved_position(number))
+    if "state" not in beside:
+        return tree.restored(arrays, notes=None)
+    notes = Notes.from_json(beside["state"])
+    identities = notes.identities._replace(in_place=[])  # `like` stays as it is
+    return tree.restored(arrays, notes._replace(identities=identities, dtypes={}))
 
 
 def _by_name(state: Tree) -> dict[str, Tree]:
@@ -156,17 +324,43 @@ def _by_name(state: Tree) -> dict[str, Tree]:
     return leaves
 
 
-def _check_untied(state: Tree) -> None:
-    """Raises UserError for tied weights in a module of NNX. Its pytree would untie them."""
-    for module in jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, nnx.Module)):
-        nodes = jax.tree.leaves_with_path(module, is_leaf=lambda x: isinstance(x, nnx.Variable))
-        uses = Counter(id(node) for _, node in nodes if isinstance(node, nnx.Variable))
-        for path in (path for path, node in nodes if uses[id(node)] > 1):
-            raise UserError(
-                f"{type(module).__name__}{jax.tree_util.keystr(path)} is shared between layers, "
-                "which a pytree forgets: keep `nnx.state(model)` in the state, and restore it "
-                "with `nnx.update`"
-            )
+def _is_equal(first: PyTreeDef, second: PyTreeDef) -> bool:
+    with suppress(ValueError):  # static fields that are arrays cannot be compared
+        return first == second
+    return False
+
+
+def _forms_of(leaves: list[Tree]) -> list[object]:
+    """Returns all that decides whether the leaves can be stored. Each step pays for this."""
+    forms: list[object] = []
+    for leaf in leaves:
+        if hasattr(leaf, "is_deleted"):  # faster than `isinstance` for an array of JAX
+            forms.append(leaf.is_deleted() or leaf.aval)
+        elif isinstance(leaf, np.ndarray):
+            forms.append((leaf.shape, leaf.dtype))
+        else:
+            forms.append(type(leaf))
+    return forms
+
+
+def _check_constant(name: str, first: Tree, leaf: Tree) -> None:
+    if is_plain(leaf) or is_same(first, leaf):
+        return
+    if isinstance(leaf, NUMBERS) and isinstance(first, NUMBERS) and not np.size(leaf):
+        return  # an empty array has no values to lose
+    raise UserError(
+        f"{name} has changed from {first!r:.40} to {leaf!r:.40}, which a resume would undo: keep "
+        "what changes as arrays of fixed shapes, numbers or texts"
+    )
+
+
+def _is_other_scalar(leaf: Tree, stored: _Leaf) -> bool:
+    """Returns whether a scalar would come back as another kind of number than it is."""
+    dtype = _numbers(leaf).dtype
+    first = stored.like.dtype
+    if stored.like.shape or dtype == first:
+        return False
+    return not (stored.is_python and dtype.kind == first.kind and np.can_cast(dtype, first))
 
 
 def _is_stored(leaf: Tree) -> bool:
@@ -198,7 +392,8 @@ def _described(leaf: Tree) -> _Leaf:
         return _Leaf(on_host, np.asarray)
     if not isinstance(leaf, jax.Array):
         kind = type(leaf)
-        return _Leaf(on_host, lambda stored: kind(stored[()]))
+        is_python = not isinstance(leaf, np.generic)
+        return _Leaf(on_host, lambda stored: kind(stored[()]), is_python)
     if is_key(leaf):
         numbers = _described(array)
         impl = jax.random.key_impl(leaf)

@@ -98,10 +98,10 @@ class Stateful:
 def test_a_position_keeps_its_types():
     arrays = [np.eye(2, dtype="uint8"), jax.random.key(3)]
     state = {0: (b"\xff", None), "tuple": arrays, "large": 2**100}
-    OwnPosition(restored := Stateful()).restore(OwnPosition(Stateful(state)).text())
+    OwnPosition(restored := Stateful()).restore(OwnPosition(Stateful(state)).saved())
     assert repr(restored.state) == repr(state)
     with pytest.raises(UserError, match="each of 2 processes has saved its own position"):
-        OwnPosition(restored).restore("[1, 2]")
+        OwnPosition(restored).restore([1, 2])
 
 
 def test_a_signal_saves_the_position_of_grain_and_ends_the_script(tmp_path, monkeypatch):
@@ -152,7 +152,8 @@ def test_other_commands_say_what_they_lack(command, finished, mistake):
         ({"w": np.zeros(3)}, r"state.w has shape \(2,\) in the checkpoint and has shape \(3,\)"),
         ({"w": np.zeros(2), "b": 1.0}, "state.b is missing in the checkpoint"),
         ({"w": Stateful()}, "state.w is a Stateful"),
-        (nnx.List([tied := nnx.Param(np.ones(1)), tied]), "is shared between layers"),
+        ({"w": np.zeros(2, "float32")}, "state.w is float64 in checkpoint 12, and float32 in"),
+        ({"w": jnp.zeros(2, int)}, "would lose digits: create it as float64"),
         (None, "has no array"),
     ],
 )
@@ -170,7 +171,7 @@ def test_another_state_is_refused_and_the_folder_stays_whole(state, message, fin
     ("options", "message"),
     [
         ({"step": lambda state: state | {"v": 1}}, "state.v is new"),
-        ({"create": lambda: 0, "step": lambda _: 0.5}, r"from int64\[\] to float64"),
+        ({"create": lambda: np.arange(2), "step": np.sqrt}, r"from int64\[2\] to float64"),
         ({"create": {"w": 1}}, "needs a function"),
         ({"data": iter([])}, "cannot save its position"),
         ({"data": Stateful({1})}, "has a set"),

@@ -179,6 +179,8 @@ class Checkpoints:
         self.position: Callable[[], str] | None = None
         """Returns the position in a stream of examples, for a save. All processes call it."""
         self._position = ""  # of the last save
+        self.check_dtypes: Callable[[int, Mapping[str, jnp.dtype]], None] | None = None
+        """Gets a step and the dtypes of its arrays, before a restore casts them."""
         self.orders: Mapping[str, LayerOrder] = {}
         """The `orders` of the learner whose states are saved."""
         self.segments: Sequence[Segment] | None = None
@@ -462,6 +464,8 @@ class Checkpoints:
                 f"the checkpoint and {expected} in this config: resume with the config that "
                 "started the run"
             )
+        if self.check_dtypes:
+            self.check_dtypes(step, {name: x.dtype for name, x in by_path(stored.tree).items()})
         wanted = {n: x for n, x in asked.items() if needed is None or n in needed}
         new = {
             name: jnp.zeros(like.shape, like.dtype, device=like.sharding)
