@@ -125,6 +125,27 @@ def by_depth(steps):
 experiment = Experiment(model=Listed(), optimizer=lamb)
 """
 
+OWN_LOSS = """
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from research import Experiment
+
+
+def init(key):
+    return {"kernel": jax.random.normal(key, (3,)), "bias": jnp.zeros(())}
+
+
+def loss(parameters, batch):
+    x, y = batch
+    return jnp.mean((x @ parameters["kernel"] + parameters["bias"] - y) ** 2)
+
+
+x = np.sin(np.arange(192, dtype=np.float32)).reshape(64, 3)
+experiment = Experiment.from_loss(loss, init, (x, x.sum(axis=1)), batch=8)
+"""
+
 HARDEST_EXAMPLES = """
 import jax.numpy as jnp
 import optax
@@ -281,6 +302,32 @@ def runs_since_0_9(table: Experiment) -> dict[str, Experiment]:
     return {"hardest": hardest}
 
 
+def runs_since_0_10() -> dict[str, Experiment]:
+    """Returns a run of a user's loss and pytree."""
+    Path("own_loss.py").write_text(OWN_LOSS)
+    return {"own-loss": replace(Experiment.load(Path("own_loss.py")), optimizer=ADAM)}
+
+
+def store_loop() -> list[float]:
+    """Stores step 2 of a user's own loop, and returns the losses of 5 steps in a copy of it."""
+
+    def run_loop(directory: str, steps: int) -> None:
+        random = np.random.default_rng(0)
+        with research.open_run(directory, steps, random, log_every=1, tensorboard=False) as run:
+            state = run.restore_or(lambda: {"weight": jnp.ones(3), "count": 0, "name": "halves"})
+            for _ in run:
+                weight = state["weight"] / 2 + random.normal()
+                state = {**state, "weight": weight, "count": state["count"] + 1}
+                run.record(state, loss=weight.sum() + state["count"])
+
+    run_loop("runs/loop", 2)
+    copy = Path(shutil.copytree("runs/loop", "copy"))
+    run_loop(str(copy), 5)
+    losses = [record["loss"] for record in read(copy / "metrics.jsonl")]
+    shutil.rmtree(copy)
+    return losses
+
+
 def store_staged_runs() -> dict[str, dict[str, Any]]:
     """Stores runs of version 0.8 whose checkpoints have the layers in the order of two stages.
 
@@ -431,6 +478,9 @@ def main(archive: Path) -> None:
                 further |= runs_since_0_7(basic["csv"])
             if hasattr(getattr(research, "ComputeConfig", None), "rewrite_version"):
                 further |= runs_since_0_9(basic["csv"])
+            if hasattr(research, "open_run"):
+                further |= runs_since_0_10()
+                expected["loop"] = {"losses": store_loop()}
             store_digests(archive.name.removesuffix(".tar.xz"))
             store_records(basic["csv"])
             expected["federation"] = store_federation(basic["csv"])

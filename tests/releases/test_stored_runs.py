@@ -5,6 +5,7 @@ import json
 import math
 from pathlib import Path
 
+import jax.numpy as jnp
 import numpy as np
 import pytest
 from research.cli.main import main
@@ -14,6 +15,7 @@ from research.runs.saved import saved_experiment
 from research.training.folder import RunFolder
 from research.training.metrics import read
 
+import research
 from research.deployment.federation import released_code
 from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.receipt import verify
@@ -40,6 +42,7 @@ OF_0_7 = (*EVERY, *SINCE_0_4, *SINCE_0_5, *SINCE_0_6, *SINCE_0_7)
 
 # The runs of 3891d6e pass through every migration that those of later releases need.
 RUNS = [
+    *(("363e460d", name) for name in (*OF_0_7, *STAGED, "hardest", "own-loss")),
     *(("3a5eaf52", name) for name in (*OF_0_7, *STAGED, "hardest")),
     *(("4a31950c", name) for name in (*OF_0_7, *STAGED)),
     *(("e7c29854", name) for name in OF_0_7),
@@ -106,6 +109,7 @@ FORMATS = {
     "e7c29854": 7,
     "4a31950c": 8,
     "3a5eaf52": 9,
+    "363e460d": 10,
 }
 """The format of each release's runs. Format 1 has its own tests."""
 
@@ -129,6 +133,20 @@ def test_a_branch_continues_a_run_of_each_format(release, tmp_path, monkeypatch)
     assert stored.items() <= contents(run).items()
 
 
+def test_a_loop_continues_with_its_state_and_its_position(tmp_path):
+    expected, run_folder = unpack("363e460d", tmp_path)["loop"], tmp_path / "runs/loop"
+    random = np.random.default_rng(0)
+    with research.open_run(run_folder, 5, random, log_every=1, tensorboard=False) as run:
+        state = run.restore_or(lambda: {"weight": jnp.ones(3), "count": 0, "name": "halves"})
+        assert run.step == 2
+        for _ in run:
+            weight = state["weight"] / 2 + random.normal()
+            state = {**state, "weight": weight, "count": state["count"] + 1}
+            run.record(state, loss=weight.sum() + state["count"])
+    losses = [record["loss"] for record in read(run_folder / "metrics.jsonl")]
+    assert losses == pytest.approx(expected["losses"], **CLOSE)
+
+
 @pytest.mark.parametrize("name", STAGED)
 def test_a_run_of_two_stages_evaluates_on_one_device(name, tmp_path):
     expected, run = unpack("4a31950c", tmp_path)[name], tmp_path / "runs" / name
@@ -148,10 +166,7 @@ def test_the_vocabulary_of_an_early_run_is_its_tokenizer(tmp_path):
     assert tokenizer.encode("round and round").tolist() == expected
 
 
-@pytest.mark.parametrize(
-    "release",
-    ["3a5eaf52", "4a31950c", "e7c29854", "ad0cfcf8", "df62713a", "2c258d5", "30fb2d6", "3891d6e"],
-)
+@pytest.mark.parametrize("release", [release for release in FORMATS if release != "3275e07"])
 def test_a_receipt_and_a_model_outlive_their_certificates_and_their_release(
     release, tmp_path, capsys
 ):
