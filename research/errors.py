@@ -12,6 +12,7 @@ import sysconfig
 import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Any
 
 __all__ = [
@@ -173,9 +174,14 @@ class Preempted(_Explained):
     """EX_TEMPFAIL of sysexits.h: a temporary failure, try again."""
 
     def __init__(self, message: str = "", run: Any = None):
+        """`run` may also be a function that returns it, which is called at the first use."""
         super().__init__(message)
-        self.run = run
+        self._run = run
+
+    @cached_property
+    def run(self) -> Any:
         """The `Run` that was stopped."""
+        return self._run() if callable(self._run) else self._run
 
     @staticmethod
     def is_enabled() -> bool:

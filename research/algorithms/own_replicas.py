@@ -55,9 +55,10 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.learner.placed_model import Compiler, ModelProgram, shardings_of
 from research.learner.stack import check_divides, stacked_sharding
-from research.models.parameters import Parameter, depths_in_lists, without_model
+from research.models.parameters import depths_in_lists, without_model
 from research.optimizers import Optimizer
 from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.meshes import OtherMesh, on_mesh, with_axes
 from research.parallel.library.tree_shardings import LARGE_MATRIX
 from research.parallel.pipelines.schedules import PipelineConfig

@@ -31,6 +31,7 @@ from research.losses import CrossEntropy
 from research.models import TransformerConfig
 from research.models.sampling.generation import Sampling
 from research.parallel.spmd.mesh import MeshConfig
+from research.run_folder.hooks import plan_snapshot
 from research.run_folder.storage.folder import RunFolder
 from research.runs import plots
 from research.runs.loop import hooks
@@ -245,7 +246,7 @@ def train_in_loop(
     if (skipped := parts.get("skipped")) is not None:
         loop.on_metrics.append(functools.partial(hooks.count_skipped, loop, skipped))
     if (snapshots := parts.get("snapshots")) is not None:
-        loop.on_step.append(functools.partial(hooks.plan_snapshot, loop, snapshots))
+        loop.on_step.append(functools.partial(plan_snapshot, loop, snapshots))
     loop.train(step_function, feed, logger, parts.get("unlogged"))
     return loop.state, loop.step
 

@@ -22,6 +22,7 @@ import numpy as np
 
 from research.base.outages import may_pass
 from research.errors import RunError, UserError, in_one_line
+from research.hosts.system.cpu import cores
 
 Example = dict[str, Any]
 """`inputs` and `targets` of one example, or of several examples with a leading axis. Each of them
@@ -165,11 +166,6 @@ CORES_FOR_PROCESSES = 8
 
 Threads = Literal["help", "may help", "harm"]
 """Effect of threads on the reading of a source, as far as it is known."""
-
-
-def cores() -> int:
-    """Returns the number of cores that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 class Workers:

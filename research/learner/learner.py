@@ -56,7 +56,7 @@ from research.losses.loss import divisor, mean_loss
 from research.losses.objective import ROWS
 from research.models.decoder.transformer import Transformer
 from research.models.model import Model, num_rows
-from research.models.parameters import Parameter, describe_parameters
+from research.models.parameters import describe_parameters
 from research.models.specification import Specification
 from research.models.wrapping.any_module import (
     Predictor,
@@ -76,6 +76,7 @@ from research.parallel.gradients.step import (
     summed_report,
 )
 from research.parallel.jaxprs.rewriting import Note
+from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.fsdp import gather_once, placed_like
 from research.parallel.spmd.layout import constrain

@@ -28,7 +28,7 @@ from research.models.decoder.mixture import check_capacity
 from research.models.frozen import FrozenWeights
 from research.models.kernels.convolution import own_forms
 from research.models.model import Model
-from research.models.parameters import Parameter, describe_parameters, parameter_shardings
+from research.models.parameters import describe_parameters, parameter_shardings
 from research.models.specification import Specification
 from research.models.wrapping.any_module import Structure, forward
 from research.models.wrapping.building import abstract_module, concrete_module, traced_module
@@ -52,6 +52,7 @@ from research.parallel.compiling.program_inputs import ProgramInputs
 from research.parallel.gradients.step import partitionable
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order_for
+from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like, whole_on_stages, without_fsdp
 from research.parallel.spmd.layout import abstract, over_stages, partition_spec, unused_axes

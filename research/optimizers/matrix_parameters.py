@@ -42,11 +42,12 @@ from research.base import Tree
 from research.base.configuration import IF_ABSENT, option_name
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.models.parameters import Describe, Parameter, without_model
+from research.models.parameters import Describe, without_model
 from research.optimizers.groups import check_patterns, first_match, name_of
 from research.parallel.jaxprs.bodies import Body, bodies_of
 from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, WITH_BODIES
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
+from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.optimizer_sharding import (
     gather_matrices,

@@ -12,9 +12,13 @@ A run ends in this order: it saves, uploads the newest checkpoint first and its 
 so, and then calls the program's signal handlers. Until then, only a second Ctrl-C interrupts it.
 """
 
+import importlib
 import json
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
 from typing import Self, TypeVar
 
 from research.base import Tree
@@ -30,7 +34,13 @@ from research.errors import (
     UserError,
     in_one_line,
 )
-from research.hosts.group.log import errors_as_warnings, is_notebook, log, spinner, warn
+from research.hosts.group.log import (
+    errors_as_warnings,
+    is_notebook,
+    log,
+    spinner,
+    warn,
+)
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
 from research.hosts.group.stopping import StopRequest
 from research.hosts.launcher.supervision import (
@@ -41,8 +51,16 @@ from research.hosts.launcher.supervision import (
     send_report,
 )
 from research.parallel.layer_stacks.rows import LayerOrder
+from research.run_folder.pages.live_report import LiveReport
+from research.run_folder.pages.run_page import LivePage
 from research.run_folder.progress import ProgressReport
 from research.run_folder.recorder import Agenda, Hooks, MetricsLogger, Recorder
+from research.run_folder.restoring import (
+    check_disk_space,
+    from_snapshot,
+    remove_abandoned,
+    shared_segments,
+)
 from research.run_folder.storage.checkpoints import Checkpoints
 from research.run_folder.storage.folder import OUTCOME, Outcome, RunFolder, write_atomically
 from research.run_folder.storage.kept_steps import Criterion
@@ -51,11 +69,6 @@ from research.run_folder.storage.remote_checkpoints import copied
 from research.run_folder.storage.remote_runs import address_in, share
 from research.run_folder.storage.snapshots import stream_position
 from research.run_folder.storage.translation import Descriptions
-from research.runs.pages.notebook import LiveReport
-from research.runs.pages.run_page import RunPage
-from research.runs.preparation.initial_state import from_snapshot, remove_abandoned, shared_segments
-from research.runs.preparation.prepare import check_disk_space
-from research.runs.results.load import run_at
 
 NOT_FINITE = "not_finite.json"
 
@@ -260,13 +273,17 @@ class OpenRun(Recorder):
         is_live = is_notebook() and is_first()
         return LiveReport(*shown) if is_live else ProgressReport(*shown, quiet=not is_first())
 
-    def new_page(self) -> RunPage:
+    def new_page(self) -> LivePage:
         """Returns the tracker that writes the run's page."""
-        return RunPage(self.folder, self.records)
+        return LivePage(self.folder, self.records, self.config.steps)
 
     def settings(self) -> Json:
         """Returns the run's settings, in the form of `config.json`."""
         return self.folder.read("config")
+
+    def result(self) -> object:
+        """Returns the `run` of the error with which a signal ends this run."""
+        return partial(load_run, self.folder.path)
 
     def resume_command(self) -> str:
         """Returns the command that continues this run."""
@@ -275,6 +292,11 @@ class OpenRun(Recorder):
     def resume_call(self) -> str:
         """Returns what continues this run in Python."""
         raise NotImplementedError
+
+
+def load_run(path: Path) -> object:
+    """Returns a `research.Run`. That imports the trainer, so it waits until a user asks."""
+    return importlib.import_module("research").Run(path)
 
 
 Kind = TypeVar("Kind", bound=OpenRun)
@@ -358,4 +380,20 @@ def _report_end(run: OpenRun, is_stopped: bool, lacks_upload: bool) -> None:
     if is_stopped:
         advice = f"continue it with {run.resume_call()}"
         kind = Interrupted if reason == "SIGINT" else Preempted
-        raise kind(f"{reason} stopped this run at {position}: {advice}", run_at(run.folder.path))
+        raise kind(f"{reason} stopped this run at {position}: {advice}", run.result())
+
+
+class LateSignal(Preempted):
+    """A signal that came too late to stop a run. Nothing has to start that run again."""
+
+
+def pass_on_signal(stop: StopRequest, folder: RunFolder, result: object) -> None:
+    """Raises Preempted if a signal came too late to stop the run. It still stops the caller.
+
+    `result` becomes the `run` of that error.
+    """
+    if stop.signals and count() == 1:
+        is_typed = signal.SIGINT in stop.signals
+        name = "Ctrl-C" if is_typed else signal.Signals(stop.signals[0]).name
+        kind = Interrupted if is_typed else LateSignal
+        raise kind(f"{folder.path} had finished before {name}", result)

@@ -7,9 +7,9 @@ from functools import partial
 import numpy as np
 
 from research.base import Tree
+from research.base.outages import may_pass
 from research.errors import UserError, in_one_line
 from research.hosts.group.processes import count, gather_from_processes, index
-from research.hosts.system.outages import may_pass
 from research.run_folder.own_values import decoded, encoded
 
 METHODS = (("get_state", "set_state"), ("state_dict", "load_state_dict"))

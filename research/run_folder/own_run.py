@@ -33,13 +33,12 @@ from research.hosts.group.log import log, warn
 from research.hosts.group.processes import count, join_for_run, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest
 from research.parallel.spmd.compilation import prepare_process
-from research.run_folder.lifecycle import OpenRun, life_of_run
+from research.run_folder.hooks import attach_folder_features
+from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
+from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import NUMBERS, Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.storage.checkpoints import OtherState
-from research.runs.loop.hooks import attach_folder_features
-from research.runs.loop.run_to_end import pass_on_signal
-from research.runs.opening import LoopOpening, opened_for_loop
 
 State = TypeVar("State")
 
@@ -228,11 +227,11 @@ def _running(
                     loop.begin()
                     yield loop
                     loop.leave()
-        pass_on_signal(stop, folder)
+        pass_on_signal(stop, folder, loop.result())
     except Preempted as stopped:
         if isinstance(stopped, Interrupted) or is_interactive():
             raise
-        ending = _Exit(str(stopped), stopped.run)
+        ending = _Exit(str(stopped), partial(load_run, folder.path))
         ending.code = Preempted.STATUS if Preempted.is_enabled() else 0
         raise ending from None
 

@@ -35,8 +35,6 @@ FINITE_METRICS = ("loss", "gradient_norm", "parameter_norm")
 """Metrics that must be finite before a state is saved. The error names the first one that is not:
 a loss that is not finite also makes the norms infinite."""
 
-COUNTED = ("replicas_dropped", "clients_dropped", "examples_dropped", "members_frozen")
-"""Metrics that count excluded models, clients or examples. A warning is printed when one grows."""
 
 State = Any
 P = ParamSpec("P")
@@ -78,6 +76,8 @@ class Recorder:
     """Follows `state` from `step` to `end`, checks the metrics, and calls its hooks on the way."""
 
     in_flight = IN_FLIGHT
+    counted: Sequence[str] = ()
+    """Metrics that count mishaps. A warning is printed when one grows."""
 
     def __init__(self, config: RunConfig):
         self.config = config
@@ -100,7 +100,7 @@ class Recorder:
 
     def _start_recording(self, logger: "MetricsLogger") -> None:
         self._logger, self._start = logger, self.step
-        self._counts = self._counts if self.step else dict.fromkeys(COUNTED, 0.0)
+        self._counts = self._counts if self.step else dict.fromkeys(self.counted, 0.0)
         self._pending: deque[_Dispatched] = deque()
         self._waited_until = -math.inf
 
@@ -153,7 +153,7 @@ class Recorder:
         self.on_metrics(step, values)
         if metric := first_not_finite(values):
             raise self._diverged(step, metric, values)
-        for name in COUNTED:
+        for name in self.counted:
             if (number := values.get(name, 0)) > self._counts.get(name, number):
                 self.warn(f"step {step}: {name.replace('_', ' ')}: {number:.0f} so far")
             self._counts[name] = number

@@ -26,7 +26,7 @@ from research.base.paths import shown_path
 from research.data import Dataset, load_data
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn
+from research.hosts.group.log import log, print_summary, warn
 from research.hosts.group.processes import barrier, on_process_0
 from research.learner.state import as_weights
 from research.models.wrapping.any_module import buffers_of
@@ -58,7 +58,6 @@ from research.runs.preparation.privacy_releases import (
 from research.runs.preparation.restore import LoadedRun, loaded_beside, stored_modules
 from research.runs.preparation.saved_experiment import CONFIG_FILE, save_experiment, take_over
 from research.runs.preparation.setup import RunSetup, check_trainable
-from research.runs.preparation.summary import print_summary
 from research.runs.storage.guarantee import (
     UNKNOWN_ANCESTOR,
     ancestors_of,

@@ -11,7 +11,7 @@ from research.base.paths import is_address, with_absolute_paths
 from research.base.plain_text import listed
 from research.errors import UserError
 from research.experiment import Experiment
-from research.hosts.group.log import log
+from research.hosts.group.log import log, print_summary
 from research.hosts.group.processes import is_first, on_process_0
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.remote_runs import working_folder
@@ -19,7 +19,6 @@ from research.runs.preparation.pretrained_inputs import with_fixed_start
 from research.runs.preparation.privacy_releases import load_secret
 from research.runs.preparation.saved_experiment import lost_fields, saved_experiment
 from research.runs.preparation.setup import RunSetup
-from research.runs.preparation.summary import print_summary
 from research.runs.results.load import follow, runs_in
 from research.runs.storage.setting_changes import Repeat, is_applied_again, meaning_of
 

@@ -2,14 +2,12 @@
 
 `train`, a `Stepper`, Ray and elastic launches all come through `opened`. So they refuse the same
 mistakes, and leave the same files. A branch copies a step of its parent into a new folder, and
-resumes the copy (see `branches`). A user's own loop has no experiment, and takes the same locks
-through `opened_for_loop`.
+resumes the copy (see `branches`). The locks are those of `research.run_folder.opening`.
 """
 
 import contextlib
 import os
 import shlex
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,28 +16,34 @@ from typing import Any, NamedTuple
 
 import jax
 
-from research.base import formats, outages
+from research.base import formats
 from research.base.configuration import check_storable
 from research.base.paths import is_address
 from research.base.user_code.modules import is_installed
 from research.base.user_code.source import source_of
 from research.data import DataConfig
 from research.data.streams import Stream
-from research.errors import HoldsRun, UserError
+from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.consistency import check_hosts, check_same_run
-from research.hosts.group.log import log, spinner, warn
+from research.hosts.group.log import log, print_summary, spinner, warn
 from research.hosts.group.processes import (
     barrier,
     broadcast_from_process_0,
     is_first,
     on_process_0,
 )
-from research.hosts.launcher.supervision import ORPHAN_SECONDS, is_elastic, send_report
 from research.parallel.kernels.choices import KernelChoices
+from research.run_folder.opening import (
+    announce,
+    created,
+    locked,
+    newest_folder,
+    restore_threads,
+)
+from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
     BRANCHING,
-    OWN_LOOP,
     RunFolder,
     Segment,
     complete_steps,
@@ -50,17 +54,13 @@ from research.run_folder.storage.remote_checkpoints import gather_checkpoints
 from research.run_folder.storage.remote_runs import (
     address_in,
     check_new,
-    claim_address,
     fetch_checkpoint,
-    has_begun,
-    is_mirror,
     on_other_disks,
     read_file,
     remember_address,
     share,
     working_folder,
 )
-from research.run_folder.storage.snapshot_files import remove_dead_snapshots
 from research.runs.branches import (
     Fork,
     adopt,
@@ -95,7 +95,6 @@ from research.runs.preparation.saved_experiment import (
     own_source,
     remember_config,
     report_changes,
-    restore_threads,
     save_changes,
     save_experiment,
     saved_experiment,
@@ -104,10 +103,8 @@ from research.runs.preparation.saved_experiment import (
     with_lost_data,
 )
 from research.runs.preparation.setup import RunSetup, check_trainable, choose_dispatch
-from research.runs.preparation.summary import print_summary
 from research.runs.results.load import Run, forget
 from research.runs.storage.origin import Origin
-from research.runs.storage.provenance import environment, record_repository
 
 
 class New(NamedTuple):
@@ -237,7 +234,7 @@ class Opening:
             record_kernels(setup.kernels, folder)
             origin.write(folder.path)
             (consumed or Consumed.planned(setup.experiment, setup)).write(folder)
-            _announce(folder, place)
+            announce(folder, place)
             remember_config(folder, setup.experiment, self.config)
             # config.json comes last, because it makes the folder a run. All settings are resolved.
             save_experiment(setup.experiment, folder, self.given)
@@ -298,70 +295,6 @@ def opened(
     to share it. Nothing else here opens JAX's devices: a launcher must not hold them.
     """
     return _new(request, check) if isinstance(request, New) else _continued(request, check)
-
-
-class LoopOpening(NamedTuple):
-    """The locked folder of a user's own loop."""
-
-    folder: RunFolder
-    settings: formats.Json
-    """The arguments of `open_run` that are fields of `RunConfig`."""
-    is_new: bool
-
-    def record_new(self) -> None:
-        """Makes the folder a run. All processes call it."""
-        folder, place = self.folder, self.settings["directory"]
-        if is_first():
-            repository = record_repository(folder, [Path(sys.argv[0]).parent, Path()])
-            folder.write("environment", self._environment() | {"repository": repository})
-            _announce(folder, place)
-            folder.write("config", self._config())
-        barrier("run folder")
-        if is_address(place):
-            share(folder.path, place)
-
-    def record_start(self, step: int) -> None:
-        """Records that the run continues after `step`. Process 0 calls it after the restore."""
-        if self.is_new:
-            return
-        folder = self.folder
-        folder.add_environment(self._environment() | {"segment": Segment.new(step)._asdict()})
-        folder.end_history(step)
-        if (saved := folder.read("config")) != self._config():
-            folder.keep_config(saved, step)
-            folder.write("config", self._config())
-
-    def _config(self) -> formats.Json:
-        return {"type": OWN_LOOP, "run": self.settings}
-
-    def _environment(self) -> formats.Json:
-        return formats.RUN.numbered(environment(seed=None))
-
-
-@contextlib.contextmanager
-def opened_for_loop(settings: formats.Json) -> Iterator[LoopOpening]:
-    """Locks the folder of a user's own loop, which is new unless it holds a run."""
-    place = settings["directory"]
-    print_summary(run_folder=working_folder(place))
-    with contextlib.ExitStack() as lock:
-        folder = None
-        if not on_process_0(lambda: has_begun(place)):
-            with contextlib.suppress(HoldsRun):  # the same job was submitted twice
-                folder = lock.enter_context(_created(place))
-        is_new = folder is not None
-        if folder is None:
-            folder = _newest_folder(place)
-            if not folder.is_of_own_loop:
-                raise UserError(
-                    f"{place} holds a run of `train`: continue it with `research resume "
-                    f"{folder.place}`, or give `open_run` another directory"
-                )
-            restore_threads(folder)
-            lock.enter_context(_locked(folder, address_in(folder.path)))
-        check_hosts(None if is_address(place) else folder.path)
-        if not is_new:
-            gather_checkpoints(folder)
-        yield LoopOpening(folder, settings, is_new)
 
 
 # Checks -------------------------------------------------------------------------------------------
@@ -449,52 +382,16 @@ def _new(request: New, check: Callable[[Path | None], None]) -> Iterator[Opening
     directory = directory if is_address(of_first) else of_first
     given = in_directory(request.experiment, directory)
     print_summary(run_folder=working_folder(directory))
-    with _created(directory) as folder:
+    with created(directory) as folder:
         choose_dispatch(given.run.initialize_from)
         check(None if is_address(directory) else folder.path)
         yield Opening(folder, given, config=request.config)
 
 
 @contextlib.contextmanager
-def _created(directory: str) -> Iterator[RunFolder]:
-    """Creates and locks the folder of a new run. Removes it if an error comes before its config."""
-    folder = RunFolder(working_folder(directory))
-
-    def create() -> None:
-        check_new(directory)
-        folder.create()
-        remove_dead_snapshots()
-
-    on_process_0(create)
-    with _locked(folder, directory, is_new=True):
-        try:
-            yield folder
-        except BaseException:
-            if is_first() and not (folder.path / "config.json").exists():
-                folder.remove_if_unused()
-            raise
-
-
-def _announce(folder: RunFolder, place: str) -> None:
-    """Records where a new run is. A supervisor must know that before config.json exists."""
-    remember_address(folder.path, place)
-    path = str(folder.path.absolute())
-    address = address_in(folder.path)
-    send_report(folder=path, identity=folder.identity(), address=address)
-
-
-def _newest_folder(path: Path | str) -> RunFolder:
-    folder = RunFolder.existing(path)
-    address = address_in(folder.path)
-    if address and on_process_0(lambda: is_mirror(folder.path)):  # its metrics are not the newest
-        folder = RunFolder.existing(address)
-    return folder
-
-
-@contextlib.contextmanager
 def stored(path: Path | str) -> Iterator[RunFolder]:
     """Yields the newest folder of a run, and imports its own code."""
-    folder = _newest_folder(path)
+    folder = newest_folder(path)
     if isinstance(run := folder.read("config").get("run"), dict):  # or it is refused later
         choose_dispatch(run.get("initialize_from"))
     restore_threads(folder)
@@ -534,7 +431,7 @@ def _continued(request: Continued, check: Callable[[Path | None], None]) -> Iter
                 yield Opening(target, changed, saved, folder.path, data=data)
             return
         check(None if address else folder.path)
-        with _locked(folder, address):
+        with locked(folder, address):
             if (folder.path / BRANCHING).exists():
                 raise UserError(f"{folder.path} is a branch that has not begun: repeat its command")
             if folder.read("config") != config:  # by the process that held the lock
@@ -595,7 +492,7 @@ def _branch(
         remember_address(folder.path, place)
 
     on_process_0(create)
-    with _locked(folder, place, is_new=True):
+    with locked(folder, place, is_new=True):
         before = os.listdir(folder.path) if is_first() else []
         inherited = read_file(parent.path / "environment.json")
         try:
@@ -613,33 +510,3 @@ def _branch(
                 folder.remove_copy(before)
                 folder.remove_if_unused()
             raise
-
-
-@contextlib.contextmanager
-def _locked(folder: RunFolder, place: str | None = None, is_new: bool = False) -> Iterator[None]:
-    """Locks the folder. Process 0 holds the lock, and for an address one process of each disk.
-
-    In an elastic launch, a worker of the last generation may still hold it on a host whose
-    supervisor has died: it has `ORPHAN_SECONDS` to end. NFS keeps the lock of a lost host for
-    minutes, so a job waits as it does for the network.
-    """
-    patience = max(outages.patience(), ORPHAN_SECONDS + 10.0 if is_elastic() else 0.0)
-
-    def lock() -> None:
-        locks.enter_context(folder.locked(patience, is_new))
-        folder.free_abandoned()
-        if is_new and is_first():
-            folder.create()  # refuses a run that the last holder of the lock has begun
-            if steps := complete_steps(folder.checkpoints):
-                raise UserError(
-                    f"{folder.path} already has checkpoints/{steps[-1]}, but no config.json: "
-                    "restore that file, or choose another --run.directory"
-                )
-            claim_address(str(place))
-
-    with contextlib.ExitStack() as locks:
-        on_process_0(lock)
-        if is_address(place):
-            share(folder.path, place)  # may replace a host's folder, so it comes before its lock
-            on_other_disks(folder.path, lock)
-        yield

@@ -47,6 +47,7 @@ from research.run_folder.storage.folder import (
     read_json,
     write_atomically,
 )
+from research.run_folder.storage.logged_run import is_run
 from research.runs.preparation.prepare import without_small_files
 from research.runs.preparation.saved_experiment import (
     identity_of_experiment,
@@ -57,7 +58,7 @@ from research.runs.preparation.saved_experiment import (
 from research.runs.results.compare_runs import RunGroups, compare_runs
 from research.runs.storage.provenance import identity_of_run
 from research.runs.storage.setting_changes import KERNEL, meaning_of
-from research.runs.storage.table import StoredRun, is_run, settings_of
+from research.runs.storage.table import StoredRun, settings_of
 from research.runs.train import resume, train
 
 WAITING_SECONDS = 2.0

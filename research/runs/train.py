@@ -19,11 +19,12 @@ from research.errors import HoldsRun, UserError, is_interactive
 from research.experiment import Change, Experiment
 from research.hosts.group.processes import join_for_run, on_process_0
 from research.hosts.group.stopping import StopRequest
+from research.run_folder.lifecycle import pass_on_signal
 from research.run_folder.storage.kept_steps import Step
 from research.run_folder.storage.remote_runs import has_begun
 from research.runs.branches import Fork
 from research.runs.if_exists import as_repeated, set_aside
-from research.runs.loop.run_to_end import pass_on_signal, running
+from research.runs.loop.run_to_end import running
 from research.runs.opening import (
     Continued,
     New,
@@ -48,8 +49,9 @@ def carry_out(request: New | Continued, prepare: Callable[..., RunSetup] = prepa
         ):
             for _ in steps:
                 pass
-    pass_on_signal(stop, opening.folder)
-    return run_at(opening.folder.path)
+    run = run_at(opening.folder.path)
+    pass_on_signal(stop, opening.folder, run)
+    return run
 
 
 def train(

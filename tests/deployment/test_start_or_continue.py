@@ -125,7 +125,7 @@ def test_a_job_waits_for_the_lock_of_a_lost_host(tmp_path, monkeypatch):
     monkeypatch.setenv("RESEARCH_REQUEUE", "1")
     lock = try_lock(tmp_path / ".lock")
     threading.Timer(1, lock.close).start()
-    with opening._locked(RunFolder(tmp_path)):
+    with opening.locked(RunFolder(tmp_path)):
         assert lock.file.closed
 
 

@@ -13,8 +13,8 @@ from flax import nnx
 
 import research
 from research.errors import UserError
-from research.models.parameters import Parameter
 from research.parallel.kernels.grouped_matmul import MOSAIC_GPU, multiply
+from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.pipelines.cutting import cut
 from research.parallel.pipelines.graph import LayerGraph, layer_scope
 from research.run_folder.storage.checkpoints import Checkpoints

@@ -29,8 +29,8 @@ from research.algorithms import DPSGD, DiLoCo, FedAvg
 from research.data import IID
 from research.errors import Preempted, UserError
 from research.privacy.accounting import CHOSEN_PARENT, SEEN_BY_PARENT
+from research.run_folder import hooks
 from research.run_folder.storage.folder import RunFolder, complete_steps
-from research.runs.loop import hooks
 from research.runs.storage.guarantee import judge
 from research.runs.storage.provenance import identity_of_run
 from research.tools.cli.main import main

@@ -19,7 +19,7 @@ from research import AdamW, Experiment, MeshConfig, MLPConfig, RunConfig
 from research.aggregation import Clip
 from research.algorithms import DiLoCo, FedAvg
 from research.errors import Preempted, UserError
-from research.runs.pages.notebook import Losses
+from research.run_folder.pages.live_report import Losses
 from research.runs.results.load import ShortDict
 
 INPUTS = np.random.default_rng(0).normal(size=(200, 4))

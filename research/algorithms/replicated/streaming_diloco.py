@@ -56,9 +56,10 @@ from research.communication import Collective, Replicas, StepContext
 from research.communication.collective import leaves_by_name
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.models.parameters import Describe, Parameter, without_model
+from research.models.parameters import Describe, without_model
 from research.optimizers import Optimizer
 from research.parallel.layer_stacks.paths import NO_LISTS
+from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.spmd.mesh import MeshConfig
 
 

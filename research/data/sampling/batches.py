@@ -37,7 +37,6 @@ from research.data.source import (
     Example,
     Source,
     Workers,
-    cores,
     current,
     map_arrays,
     read_rows,
@@ -46,6 +45,7 @@ from research.data.source import (
 )
 from research.errors import RunError, UserError, in_one_line
 from research.hosts.launcher.signals import SIGNALS, blocked_signals
+from research.hosts.system.cpu import cores
 
 ROUNDS = 8
 PREFETCHED_STEPS = 8

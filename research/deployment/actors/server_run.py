@@ -27,6 +27,7 @@ from research.deployment.actors import (
 )
 from research.errors import Preempted, RunError
 from research.experiment import Experiment
+from research.hosts.group.log import print_summary
 from research.hosts.group.stopping import StopRequest
 from research.run_folder.progress import ProgressReport
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
@@ -42,7 +43,6 @@ from research.runs.opening import Opening
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import SentExperiment
 from research.runs.preparation.setup import RunSetup
-from research.runs.preparation.summary import print_summary
 from research.runs.storage.table import BYTES
 
 STOP_FILE = ".stop"

@@ -96,3 +96,9 @@ def hidden_spinner() -> Iterator[None]:
         yield
     finally:
         _shown.start()
+
+
+def print_summary(**lines: Any) -> None:
+    """Prints a line for each fact about a run. The values of several calls are aligned, too."""
+    for name, value in lines.items():
+        log(f"{name.replace('_', ' '):<10}  {value}")

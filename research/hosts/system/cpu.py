@@ -192,3 +192,8 @@ def run_in_calling_thread() -> None:
     import jax  # benchmarks use `keep_freed_memory` for PyTorch too, whose memory must not grow
 
     jax.config.update("jax_cpu_enable_async_dispatch", False)
+
+
+def cores() -> int:
+    """Returns the number of cores that this process may use."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

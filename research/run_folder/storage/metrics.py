@@ -278,8 +278,9 @@ def read_columns(path: Path) -> dict[str, np.ndarray]:
     """Returns an array for each metric in a `metrics.jsonl`, with NaN where a record lacks it.
 
     The result and the errors are those of `read`, which reads every file that is at all unusual.
+    It also serves an installation without Arrow.
     """
-    with contextlib.suppress(OSError, ValueError, NotImplementedError):
+    with contextlib.suppress(OSError, ValueError, NotImplementedError, ImportError):
         if path.stat().st_size >= LARGE_BYTES:
             pieces: list[dict[str, np.ndarray]] = []
             with open(path, "rb") as file:

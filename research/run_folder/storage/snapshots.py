@@ -26,9 +26,9 @@ import numpy as np
 
 from research.base import Tree, formats
 from research.base.private_folders import make_private
-from research.data.source import cores
 from research.hosts.group import processes
 from research.hosts.launcher.supervision import report_slow_work, send_report
+from research.hosts.system.cpu import cores
 from research.parallel.layer_stacks.rows import LayerOrder
 from research.run_folder.storage import disk_errors, snapshot_files
 from research.run_folder.storage.folder import Line, Segment

@@ -22,7 +22,6 @@ import numpy as np
 import orbax.checkpoint as ocp
 
 from research.base import Tree
-from research.models.parameters import Parameter, possible_stacks
 from research.parallel.layer_stacks.rows import (
     LayerOrder,
     Position,
@@ -31,6 +30,7 @@ from research.parallel.layer_stacks.rows import (
     spread,
     with_layer,
 )
+from research.parallel.layer_stacks.stored_parameters import Parameter, possible_stacks
 from research.parallel.spmd.layout import axes_of_spec, bytes_per_device
 
 SMALL_BATCH = 2**23

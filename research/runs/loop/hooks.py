@@ -21,10 +21,9 @@ from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base.formats import Json
 from research.data.streams import StreamBatches
 from research.errors import BudgetReached, UserError, in_one_line
-from research.hosts.group.log import errors_as_warnings, spinner, warn
-from research.hosts.group.processes import broadcast_from_process_0, is_first, on_process_0, to_host
+from research.hosts.group.log import errors_as_warnings, warn
+from research.hosts.group.processes import is_first, on_process_0, to_host
 from research.hosts.group.stopping import BY_CALLBACK, PhaseStopped, StopRequest, stop_point
-from research.hosts.launcher.supervision import GROWTH
 from research.learner.objectives import switches_fields
 from research.losses.objective import Context, at_step, described, explaining
 from research.models.wrapping.modes import in_mode
@@ -34,33 +33,35 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.parallel.spmd.mesh import platform
-from research.run_folder.lifecycle import OpenRun
+from research.run_folder.hooks import (
+    open_logs,
+    open_tensorboard,
+    open_wandb,
+    save_by_time,
+    take_snapshots,
+    watch_saves,
+)
 from research.run_folder.recorder import Agenda, Hooks, first_not_finite
 from research.run_folder.storage.checkpoints import BestCheckpoint, Checkpoints
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.kept_steps import AUTO, PREFIX, Criterion
 from research.run_folder.storage.metrics import (
-    JsonLines,
-    MediaFiles,
     Medium,
     Record,
-    TensorBoard,
-    WeightsAndBiases,
     as_result,
-    remove_records_after,
 )
-from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
 from research.runs.loop.loop import SKIPPED, Loop, SkippedBatches, log_layers, name_diverged_layer
 from research.runs.loop.pace import NOTABLE
 from research.runs.pages.run_page import RunPage
 from research.runs.planning.inspect import Tracer, log_utilization
 from research.runs.plots.run_pictures import draw_data
 from research.runs.preparation.consumed import Consumed
-from research.runs.preparation.initial_state import new_state, shared_segments
+from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.privacy_guarantee import record_guarantee
 from research.runs.preparation.privacy_releases import Forgetting, begin, write_secret
 from research.runs.preparation.saved_experiment import complete_source, resume_command
 from research.runs.preparation.setup import RunSetup
+from research.runs.results.load import Run, run_at
 from research.runs.results.sample import texts_of
 from research.runs.storage.origin import Origin
 from research.runs.storage.table import BYTES, StoredRun
@@ -109,6 +110,9 @@ class ActiveRun(Loop):
     def resume_call(self) -> str:
         return f"research.resume({self.folder.place!r})"
 
+    def result(self) -> Run:
+        return run_at(self.folder.path)
+
     def settings(self) -> Json:
         return self.setup.experiment.to_json()
 
@@ -138,29 +142,22 @@ def attach_features(run: ActiveRun) -> None:
     run.on_restore += [_continue_format_1, _begin_private_steps]
     if is_first():
         run.on_start += [
-            _open_logs,
+            open_logs,
             _keep_source,
             _forget_keys,
-            _open_tensorboard,
-            _open_wandb,
+            open_tensorboard,
+            open_wandb,
             _call_user,
         ]
     run.on_start += [_continue_bytes]
-    run.on_start += [_watch_saves]
+    run.on_start += [watch_saves]
     run.on_start += [save_by_time]  # before a snapshot changes the agenda
     run.on_start += [_score_tasks, _evaluate_module]
-    run.on_start += [keep_best, _skip_batches, _follow_stream, _take_snapshots]
+    run.on_start += [keep_best, _skip_batches, _follow_stream, take_snapshots]
     run.on_start += [_feed_numpy, _watch_data]
     run.on_start += [_look_inside, _measure_steps]
     run.on_end += [_record_spent_budget, _sample_text]
     run.on_finish += [_draw_examples, _stop_at_budget]
-
-
-def attach_folder_features(run: OpenRun) -> None:
-    """Attaches those of the same hooks that need no experiment, for a user's own loop."""
-    if is_first():
-        run.on_start += [_open_logs, _open_tensorboard, _open_wandb]
-    run.on_start += [_watch_saves, save_by_time, _take_snapshots]
 
 
 def _continue_format_1(run: ActiveRun) -> None:
@@ -185,7 +182,7 @@ def _begin_private_steps(run: ActiveRun) -> None:
                 f"the budget of ε = {account.budget.epsilon:g} lasts until step {run.end} of "
                 f"{run.config.steps}: the end needs more noise, or a larger budget"
             )
-        if is_first():  # before `_open_logs` removes the records of steps that run again
+        if is_first():  # before `open_logs` removes the records of steps that run again
             run.on_start[:0] = [lambda _: record_releases(), _record_planned_budget]
 
 
@@ -219,14 +216,6 @@ def _stop_at_budget(run: ActiveRun) -> None:
 
 
 # Logs and the user's callbacks, on process 0 ------------------------------------------------------
-
-
-def _open_logs(run: OpenRun) -> None:
-    run.records = remove_records_after(run.folder.metrics, run.step)
-    run.track(lines := JsonLines(run.folder.metrics))
-    run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
-    run.on_media.append(MediaFiles(run.folder.path, run.step).show)
-    run.track(run.new_page())
 
 
 def _keep_source(run: ActiveRun) -> None:
@@ -266,20 +255,6 @@ def _continue_bytes(run: ActiveRun) -> None:
             values[BYTES] += float(before - own)
 
     run.on_metrics.append(add)
-
-
-def _open_tensorboard(run: OpenRun) -> None:
-    if run.config.tensorboard:
-        with spinner("starting TensorBoard's log"):
-            run.track(board := TensorBoard(run.folder.tensorboard, run.step))
-        run.on_media.append(board.show)
-
-
-def _open_wandb(run: OpenRun) -> None:
-    if (project := run.config.wandb_project) is not None:
-        wandb = WeightsAndBiases(project, run.folder.path, run.settings())
-        run.track(wandb)
-        run.on_media.append(wandb.show)
 
 
 def _call_user(run: ActiveRun) -> None:
@@ -470,63 +445,6 @@ def count_skipped(loop: Loop, skipped: SkippedBatches, step: int, values: dict[s
         loop.warn(f"step {step}: skipped a batch that is not finite, {so_far}")
     if not first_not_finite(values):
         values["batches_skipped"] = len(skipped)
-
-
-def _watch_saves(run: OpenRun) -> None:
-    """Ends the run as soon as a save has failed. It would lose all steps until the next one."""
-    run.on_step.append(lambda _: run.checkpoints.check())
-
-
-def save_by_time(run: OpenRun) -> None:
-    """Saves after `--run.checkpoint-minutes` without a save."""
-    if (minutes := run.config.checkpoint_minutes) is not None:
-        run.on_step.append(partial(SaveTimer(60 * minutes, run.step).plan, run))
-
-
-class SaveTimer:
-    """Saves when some time has passed without a save.
-
-    The clock of process 0 decides. The others ask for it a few times between two saves, at steps
-    that process 0 has named.
-    """
-
-    def __init__(self, seconds: float, step: int):
-        self._seconds, self._next = seconds, step + 1
-        self._saved = step, time.monotonic()
-
-    def plan(self, loop: OpenRun, agenda: Agenda) -> None:
-        """Adds a save to the `agenda` if it is due."""
-        if loop.step >= self._next and not agenda.saves:
-            steps, passed = loop.step - self._saved[0], time.monotonic() - self._saved[1]
-            left = steps * (self._seconds - passed) / max(passed, 1e-9)
-            wait = 0 if left <= 0 else math.ceil(min(left / 2, steps))
-            wait = int(broadcast_from_process_0("steps to a save", str(wait)))
-            agenda.saves, self._next = wait == 0, loop.step + wait
-        if agenda.saves:
-            self._saved = loop.step, time.monotonic()
-
-
-def _take_snapshots(run: OpenRun) -> None:
-    place, config = (run.identity, run.folder.path), run.config
-    if config.snapshot_every is not None:
-        snapshots = Snapshots.from_environment(*place, config.snapshot_every)
-    else:
-        start = {"seconds": config.snapshot_seconds, "state": run.state, "step": run.step}
-        snapshots = TimedSnapshots.from_environment(*place, 0, **start)
-    if snapshots is not None:
-        snapshots.position = run.checkpoints.position
-        snapshots.order = run.order
-        snapshots.segments = shared_segments(run.folder)
-        run.on_step.append(partial(plan_snapshot, run, snapshots))
-        run.on_end.append(lambda _: snapshots.wait())
-
-
-def plan_snapshot(loop: OpenRun, snapshots: Snapshots, agenda: Agenda) -> None:
-    """Copies the state into host memory when that is due, and before a stop."""
-    if snapshots.due(loop.step) or agenda.stops:
-        agenda.tasks += [loop.on_snapshot, lambda: snapshots.save(loop.step, loop.state, loop.warn)]
-        if loop.stop.signal_name == GROWTH:  # to continue with more processes, a snapshot is enough
-            agenda.saves = loop.is_due(loop.config.checkpoint_every)
 
 
 # The data -----------------------------------------------------------------------------------------

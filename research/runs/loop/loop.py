@@ -36,6 +36,9 @@ from research.run_folder.storage.metrics import Record, kept, remove_records_aft
 from research.runs.loop.pace import Pace
 from research.runs.loop.probe import LayerLog, Probe, Sample
 
+COUNTED = ("replicas_dropped", "clients_dropped", "examples_dropped", "members_frozen")
+"""Metrics that count excluded models, clients or examples. A warning is printed when one grows."""
+
 StepFunction = Callable[[State, Any], tuple[State, Any]]
 
 
@@ -49,6 +52,7 @@ class Steps(Recorder):
     """Takes `state` from `step` to `end`, checks the metrics, and calls its hooks on the way."""
 
     step_function: StepFunction
+    counted = COUNTED
 
     def __init__(self, training: Training, config: RunConfig):
         super().__init__(config)

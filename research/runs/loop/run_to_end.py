@@ -3,7 +3,6 @@
 All features are hooks on this way (see `research.runs.loop.hooks`).
 """
 
-import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -11,11 +10,7 @@ from typing import Any
 
 import jax
 
-from research.errors import (
-    Interrupted,
-    Preempted,
-)
-from research.hosts.group.log import errors_as_warnings, log, spinner
+from research.hosts.group.log import errors_as_warnings, log, print_summary, spinner
 from research.hosts.group.processes import count, is_first, on_process_0
 from research.hosts.group.stopping import StopRequest
 from research.hosts.launcher.supervision import (
@@ -25,7 +20,7 @@ from research.hosts.launcher.supervision import (
 from research.parallel.compiling.collectives import collectives, summary
 from research.parallel.spmd.mesh import describe
 from research.run_folder.lifecycle import life_of_run
-from research.run_folder.storage.folder import Outcome, RunFolder
+from research.run_folder.storage.folder import Outcome
 from research.run_folder.storage.metrics import unlogged_record
 from research.runs.loop.hooks import ActiveRun, attach_features
 from research.runs.opening import Opening
@@ -41,9 +36,7 @@ from research.runs.preparation.summary import (
     describe_model,
     print_inferred,
     print_result,
-    print_summary,
 )
-from research.runs.results.load import run_at
 
 
 @contextmanager
@@ -82,19 +75,6 @@ def running(
         log(f"this run is finished (step {run.step} of {steps}): to train longer, {fix}")
     elif is_first():
         print_result(folder, setup.data.unit, start)
-
-
-class LateSignal(Preempted):
-    """A signal that came too late to stop a run. Nothing has to start that run again."""
-
-
-def pass_on_signal(stop: StopRequest, folder: RunFolder) -> None:
-    """Raises Preempted if a signal came too late to stop the run. It still stops the caller."""
-    if stop.signals and count() == 1:
-        is_typed = signal.SIGINT in stop.signals
-        name = "Ctrl-C" if is_typed else signal.Signals(stop.signals[0]).name
-        kind = Interrupted if is_typed else LateSignal
-        raise kind(f"{folder.path} had finished before {name}", run_at(folder.path))
 
 
 def _restore(run: ActiveRun, restoring: bool) -> None:

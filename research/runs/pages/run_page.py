@@ -1,12 +1,11 @@
-"""The page of a run: `index.html` in its folder, which any browser opens without a server.
+"""The sections of a run's page that describe its experiment.
 
-It shows the settings that differ from their defaults, as options of the command line, and the
-clients with their labels. `record_step` writes `step.json` for it: what a step computes and sends.
+They show the settings that differ from their defaults, as options of the command line, and the
+clients with their labels. `record_step` writes `step.json`: what a step computes and sends.
 """
 
 import base64
 import os
-import time
 from collections.abc import Iterator
 from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
@@ -23,6 +22,7 @@ from research.base.configuration import (
     option_name,
     value_text,
 )
+from research.base.formats import Json
 from research.cost.inspect_program import Step, formula_flops, placed_parameters
 from research.errors import UserError
 from research.experiment import Experiment
@@ -30,26 +30,23 @@ from research.hosts.group.log import errors_as_warnings
 from research.models.wrapping.building import ShardedModel
 from research.models.wrapping.lora import AdaptedModel
 from research.parallel.compiling.collectives import collectives
-from research.run_folder.pages.html_page import content_of, html_page, index_folder, link_to_index
+from research.run_folder.pages.html_page import content_of
+from research.run_folder.pages.run_page import LivePage, folder_content, write_page
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import (
-    FILES,
     RunFolder,
     read_json,
     read_lines,
     read_text,
-    state_at_end,
-    state_of,
-    write_atomically,
 )
-from research.run_folder.storage.metrics import Curves, Record, newest_media, page_columns, read
+from research.run_folder.storage.metrics import Curves, Record, read
 from research.runs.pages.index_page import write_index
 from research.runs.plots.clients import MAX_ROWS, group_rare_labels, sample_clients
 from research.runs.plots.placement import model_placement
 from research.runs.plots.timeline import timeline
 from research.runs.storage.guarantee import privacy_warning, spent_on_votes
 from research.runs.storage.origin import Origin
-from research.runs.storage.table import evaluation_at, total_parts, with_totals
+from research.runs.storage.table import total_parts, with_totals
 
 LEFT_OUT = ("--run.directory", "--data.schema-text")
 """Options that say nothing about what a run computes, or that a file of the run shows."""
@@ -96,12 +93,6 @@ def _default_text(default: Any) -> str:
 PICTURES = ("placement", "timeline")
 """Names of the PNG files that show the mesh."""
 
-EVERY_SECONDS = 10.0
-"""Minimum time between two versions of a page."""
-
-MAX_SHARE = 0.005
-"""Maximum share of the training time that pages take."""
-
 
 def write_run_page(
     folder: RunFolder,
@@ -115,75 +106,39 @@ def write_run_page(
     """
     curves = Curves(read(folder.metrics)) if curves is None else curves
     options = options_of(folder) if options is None else options
-    content = page_content(folder, curves, state) | {"options": options}
-    text = html_page(f"{folder.path.resolve().name} · {content['state']}", "run", content)
-    write_atomically(folder.path / "index.html", text)
+    write_page(folder, page_content(folder, curves, state) | {"options": options})
 
 
-def page_content(folder: RunFolder, curves: Curves, state: str = "") -> dict[str, Any]:
+def page_content(folder: RunFolder, curves: Curves, state: str = "") -> Json:
     """Returns what the page of a run shows. It comes only from files that can be published."""
+    if folder.is_of_own_loop:
+        return folder_content(folder, curves.arrays(), curves.last, state)
     path = folder.path
-    config, environment = folder.read("config"), folder.read("environment", missing_ok=True)
-    step, steps = int(curves.last.get("step", 0)), config.get("run", {}).get("steps", 0)
     step_content = read_json(path / "step.json")
     columns = with_totals(curves.arrays(), total_parts(folder, step_content))
     votes = spent_on_votes(folder)
     columns |= {name: np.full(len(columns["step"]), votes[name]) for name in votes}
-    starts = [*environment.get("earlier", []), environment]
     origin = Origin.read(path)
     has_page = origin.run and os.path.isfile(f"{origin.run}/index.html")
     link = has_page and os.path.relpath(f"{origin.run}/index.html", path)
-    unit = read_json(path / "data.json").get("unit", "examples")
-    return {
-        "name": path.resolve().name,
-        "index": link_to_index(path),
+    return folder_content(folder, columns, curves.last, state) | {
         "parent": {"run": origin.run, "step": origin.step, "takes": origin.takes, "link": link},
-        "state": state or state_of(folder, step, steps),
-        "written": time.time(),
-        "step": step,
-        "steps": steps,
-        "unit": "steps" if folder.is_of_own_loop else unit,
-        "best": evaluation_at("best", folder, columns),
+        "unit": read_json(path / "data.json").get("unit", "examples"),
         "last": {**curves.last, **votes},
-        "columns": page_columns(columns) if curves.last else {},
         "privacy_warning": privacy_warning(path) if "epsilon" in columns else "",
         "step_content": step_content,
-        "starts": [
-            {
-                "time": start.get("started", ""),
-                "command": start.get("command", [])[1:],
-                "hardware": start.get("hardware", ""),
-                "versions": start.get("versions", {}),
-                "git": start.get("git"),
-            }
-            for start in starts
-        ],
         "clients": clients_content(read_json(path / "clients.json")),
         "sites": read_json(path / "sites.json"),
         "evaluation": read_json(path / "evaluation.json"),
         "new_files": [read_json(file) for file in sorted(matching(path, "evaluation-*.json"))],
         "generations": read_lines(path / "generations.jsonl"),
         "sample": read_text(path / "sample.txt"),
-        "media": [_medium(file) for file in newest_media(path)],
         "pictures": {
             name: base64.b64encode(file.read_bytes()).decode()
             for name in PICTURES
             if (file := path / f"{name}.png").is_file()
         },
-        "files": [name for name in FILES if (path / name).exists()],
     }
-
-
-MAX_IMAGE_BYTES = 2**21
-"""A page contains images up to this size, and has links to larger ones."""
-
-
-def _medium(file: Path) -> dict[str, Any]:
-    content = {"name": file.parent.name, "step": int(file.stem), "file": "/".join(file.parts[-3:])}
-    if file.suffix == ".txt":
-        return content | {"text": read_text(file)}
-    is_small = file.stat().st_size <= MAX_IMAGE_BYTES
-    return content | {"image": base64.b64encode(file.read_bytes()).decode() if is_small else ""}
 
 
 def options_of(folder: RunFolder) -> list[dict[str, str]]:
@@ -199,53 +154,37 @@ def _options(experiment: Experiment) -> list[dict[str, str]]:
     return [option._asdict() for option in changed_options(experiment)]
 
 
-class RunPage:
-    """A tracker that keeps the page of a running run up to date, and the page of all runs."""
+class RunPage(LivePage):
+    """The live page of an experiment, with its options and the pictures of its mesh."""
 
     def __init__(
         self,
         folder: RunFolder,
         records: list[Record],
-        experiment: Experiment | None = None,
+        experiment: Experiment,
         training: Training | None = None,
     ):
-        """`records` are those that the run has logged before it was resumed. A user's own loop has
-        no `experiment`."""
+        """`records` are those that the run has logged before it was resumed."""
         self._undrawn: Training | None = None
-        self._folder, self._curves = folder, Curves(records)
-        self._steps = experiment.run.steps if experiment else folder.read("config")["run"]["steps"]
-        self._next = 0.0
         self._options: list[dict[str, str]] = []
         with errors_as_warnings("the page of this run was not written"):
-            self._options = _options(experiment) if experiment else []
-        self._write("running")
+            self._options = _options(experiment)
+        super().__init__(folder, records, experiment.run.steps)
         self._undrawn = training  # pictures take a second, for which no first step should wait
 
-    def log(self, record: Record) -> None:
-        """Adds a record, and writes the pages if they are old enough."""
-        self._curves.add(record)
-        if time.perf_counter() >= self._next:
-            self._write("running")
-
-    def close(self) -> None:
-        """Writes the last version, with the state in which the run has ended."""
-        step = int(self._curves.last.get("step", 0))
-        self._write(state_at_end(self._folder, step, self._steps))
-
     def _write(self, state: str) -> None:
-        if self._folder.loss():
-            return
-        training, self._undrawn = self._undrawn, None
-        with errors_as_warnings("the pictures of the mesh were not drawn"):
-            if training is not None:
+        training = self._undrawn
+        if training is not None and not self._folder.loss():
+            self._undrawn = None
+            with errors_as_warnings("the pictures of the mesh were not drawn"):
                 _draw_mesh(self._folder.path, training.functions, dict(training.setup.mesh.shape))
-        began = time.perf_counter()
-        with errors_as_warnings("the page of this run was not written"):
-            write_run_page(self._folder, self._curves, state, self._options)
-            if (root := index_folder(self._folder.path)) is not None:
-                write_index(root, {self._folder.path: state})
-        now = time.perf_counter()
-        self._next = now + max(EVERY_SECONDS, (now - began) / MAX_SHARE)
+        super()._write(state)
+
+    def _content(self, state: str) -> Json:
+        return page_content(self._folder, self._curves, state) | {"options": self._options}
+
+    def _write_index(self, root: Path, state: str) -> None:
+        write_index(root, {self._folder.path: state})
 
 
 def clients_content(clients: dict[str, Any]) -> dict[str, Any]:

@@ -21,8 +21,9 @@ from urllib.parse import unquote, urlsplit
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
 from research.run_folder.pages.html_page import content_of
+from research.run_folder.pages.index_page import Entries
 from research.run_folder.storage.folder import FILES, RunFolder
-from research.runs.pages.index_page import Entries, write_index
+from research.runs.pages.index_page import write_index
 
 TYPES = {
     ".html": "text/html; charset=utf-8",

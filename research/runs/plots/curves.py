@@ -3,7 +3,6 @@
 A variant has a line for the mean, and a thin line for each seed.
 """
 
-import math
 import operator
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -17,6 +16,7 @@ from research.errors import UserError
 from research.hosts.group.log import warn
 from research.run_folder.storage.folder import RunFolder, read_json
 from research.run_folder.storage.metrics import Record, read
+from research.run_folder.storage.seeds import interval_factor
 from research.runs.storage.table import total_parts, total_until
 
 if TYPE_CHECKING:
@@ -194,19 +194,9 @@ def draw_curves(axes: "Axes", curves: Curves) -> None:
     axes.legend(labelcolor=TEXT_COLOR)
 
 
-INTERVAL = "± is the 95 % confidence interval of the mean over seeds"
-
-
 def half_interval(values: Any) -> Any:
     """Returns half the width of the 95 % confidence interval of the mean over the first axis."""
     return interval_factor(len(values)) * np.std(values, axis=0, ddof=1)
-
-
-def interval_factor(count: int) -> float:
-    """Returns the `half_interval` of `count` values whose standard deviation is 1."""
-    from scipy.special import stdtrit
-
-    return float(stdtrit(count - 1, 0.975)) / math.sqrt(count)
 
 
 BANDS = {

@@ -20,9 +20,9 @@ from research.models import huggingface
 from research.models.classifiers import ClassifierConfig
 from research.models.huggingface.classifier_weights import ClassifierWeights, path_of
 from research.models.huggingface.transformer_weights import TransformerWeights
-from research.models.parameters import possible_stacks
 from research.models.wrapping.lora import ADAPTER_MATRICES
 from research.parallel.layer_stacks.rows import PADDING, LayerOrder
+from research.parallel.layer_stacks.stored_parameters import possible_stacks
 from research.run_folder.storage.translation import (
     Translation,
     Weights,

@@ -3,10 +3,7 @@
 Checks of devices, network and disk space run before the first step, so that problems appear early.
 """
 
-import shutil
 from dataclasses import replace
-from pathlib import Path
-from typing import Any
 
 import jax
 import numpy as np
@@ -20,12 +17,11 @@ from research.data.loading import check_splits, known_labels
 from research.data.overlap import held_out_in_training
 from research.data.schema.stated import without_schema_file
 from research.data.streams import Stream
-from research.errors import RunError, UserError
+from research.errors import UserError
 from research.experiment import ChatConfig, Experiment, TransformerConfig
 from research.hosts.group.log import warn_once
-from research.hosts.group.processes import barrier, count, gather_from_processes
+from research.hosts.group.processes import barrier, count
 from research.hosts.launcher.supervision import report_phase
-from research.hosts.system.network import host_name
 from research.losses import CrossEntropy
 from research.parallel.spmd.mesh import AXES
 from research.privacy.clipping import MIXED_EXAMPLES
@@ -162,24 +158,3 @@ def check_devices(mesh: Mesh) -> None:
             f"the sum of {mesh.size} ones, one per device, is {total:g}: collectives fail on this "
             "network or driver, so look at the logs (NCCL_DEBUG=INFO)"
         )
-
-
-def check_disk_space(folder: Path, state: Any, parts: int = 1, has_begun: bool = False) -> None:
-    """Checks that every process has disk space in `folder` for a checkpoint of `state`.
-
-    `state` has arrays or only their shapes. A resumed run needs the space too, because a new
-    checkpoint is completed before an old one is deleted. Raises UserError with the name of the
-    host, or RunError for a run that `has_begun`, which its scheduler may start again. Without a
-    shared disk, a process needs space for one of several `parts`.
-    """
-    needed = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(state))
-    free = shutil.disk_usage(folder).free
-    host = host_name()
-    message = (
-        f"a checkpoint of this run takes {needed / 1e6:,.1f} MB, and host {host} has "
-        f"{free / 1e6:,.1f} MB free for {folder}: free some space, or use another "
-        "--run.directory"
-    )
-    for error in gather_from_processes("disk space", message if free < needed / parts else ""):
-        if error:
-            raise (RunError if has_begun else UserError)(error)

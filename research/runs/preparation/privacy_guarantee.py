@@ -11,7 +11,7 @@ from research.data import Dataset, Natural, TableConfig, privacy_units
 from research.data.schema import Schema
 from research.data.schema.stated import stated_schema, takes_schema
 from research.experiment import Experiment
-from research.hosts.group.log import errors_as_warnings, warn
+from research.hosts.group.log import errors_as_warnings, print_summary, warn
 from research.hosts.group.processes import is_first
 from research.privacy.accounting import (
     CANARIES,
@@ -41,7 +41,6 @@ from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.private_schema import has_private_preparation
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import SCHEMA, saved_experiment, stored_schema
-from research.runs.preparation.summary import print_summary
 from research.runs.storage.guarantee import (
     GUARANTEE,
     NEVER_CHECKED,

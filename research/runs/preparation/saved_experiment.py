@@ -57,9 +57,7 @@ from research.data.source import reading
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, log, warn, warn_once
-from research.hosts.group.processes import count, on_process_0
-from research.hosts.system.cpu import create_virtual_devices, keep_threads, num_threads
-from research.hosts.system.jax_internals import has_backend
+from research.hosts.system.cpu import create_virtual_devices
 from research.models.specification import Specification
 from research.run_folder.storage.disk_errors import repeated
 from research.run_folder.storage.folder import (
@@ -216,23 +214,6 @@ def restore_virtual_devices(path: Path) -> None:
         return
     if isinstance(devices, int) and isinstance(processes, int) and devices > processes > 0:
         create_virtual_devices(devices // processes)
-
-
-def restore_threads(folder: RunFolder) -> None:
-    """Gives several CPU processes the run's number of threads, which decides the order of sums.
-
-    All processes call it. Versions up to 0.7 stored no number, and used all cores of a host.
-    """
-    environment = folder.read("environment", missing_ok=True)
-    threads, before = environment.get("threads"), environment.get("processes")
-    is_same = environment.get("backend") == "cpu" and before == count() > 1
-    # The number is that of process 0. If it fits there, other hosts keep their own numbers.
-    differs = on_process_0(lambda: is_same and threads != num_threads())
-    if differs and not has_backend() and "NPROC" not in os.environ:
-        available = num_threads()
-        keep_threads(threads)
-        if num_threads() < available:
-            warn(f"this run keeps its former number of threads: set NPROC={available} for more")
 
 
 def check_data(data: object) -> None:

@@ -7,7 +7,6 @@ import shlex
 import statistics
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import jax
 
@@ -19,7 +18,7 @@ from research.data.schema_report import short_form
 from research.data.source import size_of
 from research.data.texts.chat import ChatConfig
 from research.experiment import Experiment
-from research.hosts.group.log import log, warn, warn_once
+from research.hosts.group.log import print_summary, warn, warn_once
 from research.learner.findings import findings
 from research.losses import CrossEntropy
 from research.optimizers import SGD, SOAP, Muon, Shampoo, describe_groups
@@ -30,16 +29,10 @@ from research.parallel.spmd.layout import (
     warning_of_fsdp,
 )
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.logged_run import evaluation_at
 from research.run_folder.storage.metrics import Curves, read
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee
-from research.runs.storage.table import evaluation_at
-
-
-def print_summary(**lines: Any) -> None:
-    """Prints a line for each fact about a run. The values of several calls are aligned, too."""
-    for name, value in lines.items():
-        log(f"{name.replace('_', ' '):<10}  {value}")
 
 
 def describe_model(experiment: Experiment, parameters: int, trained: int = 0) -> str:

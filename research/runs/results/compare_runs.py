@@ -30,11 +30,13 @@ from research.base.plain_text import clock, csv_cell, printable
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.run_folder.storage.kept_steps import Criterion
+from research.run_folder.storage.logged_run import is_run
+from research.run_folder.storage.seeds import INTERVAL, groups_of
 from research.runs.pages.index_page import page_entry, read_runs
 from research.runs.plots.console import report_console
-from research.runs.plots.curves import INTERVAL, half_interval
+from research.runs.plots.curves import half_interval
 from research.runs.storage.setting_changes import meaning_of
-from research.runs.storage.table import SEED, Place, Runs, StoredRun, groups_of, is_run, read_each
+from research.runs.storage.table import SEED, Place, Runs, StoredRun, read_each
 
 if TYPE_CHECKING:
     import pandas

@@ -8,12 +8,11 @@ file, runs a run's own code, or imports JAX for a run without privacy.
 import hashlib
 import math
 import os
-import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -23,15 +22,12 @@ from research.errors import UserError
 from research.hosts.group.log import warn
 from research.run_folder.storage.folder import (
     OUTCOME,
-    RESTORE,
-    Outcome,
     RunFolder,
     read_json,
-    state_of,
 )
-from research.run_folder.storage.kept_steps import have_same_examples
+from research.run_folder.storage.logged_run import LoggedRun, is_run, run_folders
 from research.run_folder.storage.metrics import read_columns
-from research.run_folder.storage.remote_runs import read_file
+from research.run_folder.storage.seeds import groups_of
 from research.runs.storage.origin import Origin
 from research.runs.storage.provenance import SEED, Identity, identity_of_run
 
@@ -41,9 +37,6 @@ if TYPE_CHECKING:
 Place = str | os.PathLike[str]
 Runs = Place | Iterable[Place] | Mapping[str, Place | Iterable[Place]]
 """A run, a folder with runs, several of them, or such runs by their labels."""
-
-MAX_DEPTH = 3
-"""Maximum number of folders between a run and the folder in which it is found."""
 
 
 def run_table(runs: Runs = "runs", at: Literal["best", "last"] = "best") -> "pandas.DataFrame":
@@ -125,54 +118,38 @@ def step_table(runs: Runs = "runs") -> "pandas.DataFrame":
     return table
 
 
-class StoredRun:
+class StoredRun(LoggedRun):
     """A run as its folder describes it. Raises UserError if a file is damaged."""
 
     def __init__(self, path: Place, name: str | None = None, label: str | None = None):
         """`name` is that of the folder by default. `label` is the user's name for its group."""
         place = expand_home(os.fspath(path))
-        self._outcome = {} if is_address(place) else read_json(Path(place, OUTCOME))
-        self.has_begun = "config" not in self._outcome or Path(place, "config.json").exists()
-        if not self.has_begun:
-            self.folder = RunFolder(Path(place))
-            self.config = formats.RUN.read(dict(self._outcome["config"]), self.path / OUTCOME)
+        outcome = {} if is_address(place) else read_json(Path(place, OUTCOME))
+        self.has_begun = "config" not in outcome or Path(place, "config.json").exists()
+        if self.has_begun:
+            folder = RunFolder.existing(place)
+            config = folder.read("config")
         else:
-            self.folder = RunFolder.existing(place)
-            self.config = self.folder.read("config")
-        self.name, self.label = name or self.path.resolve().name, label
-        self.environment = self.folder.read("environment", missing_ok=True)
+            folder = RunFolder(Path(place))
+            config = formats.RUN.read(dict(outcome["config"]), folder.path / OUTCOME)
+        super().__init__(folder, config, name)
+        self.label = label
         self.origin = Origin.read(self.path)
         self._step_content = read_json(self.path / "step.json")
-        try:
-            self.settings = settings_of(self.config)
-            identity = (
-                identity_of_run(self.path) if self.has_begun else Identity.of(self.config, "", "")
-            )
+        with self._checking_types():
+            self.settings = settings_of(config)
+            identity = identity_of_run(self.path) if self.has_begun else Identity.of(config, "", "")
             self.kind = identity.group
-            """A digest that runs share if they differ only in their seed."""
             self.settings |= {"code": identity.code[:8]} if identity.code else {}
             self.settings |= {"data.digest": identity.data[:8]} if identity.data else {}
             self.settings["history"] = _with_name_of_parent(identity.history, self.origin)
             self.seed = int(self.settings.get(SEED, 0))
-            self.steps = int(self.config["run"]["steps"])
-            starts = [*self.environment.get("earlier", []), self.environment]
-            self.started = str(starts[0].get("started", ""))
-            self.data = _data_of(self.path, self.config)
-            self._totals = total_parts(self.folder, self._step_content)
+            self.data = _data_of(self.path, config)
+            self._totals = total_parts(folder, self._step_content)
             flops = self._step_content.get("flops_from", ())
             self._totals["flops"] = [(int(step), int(count)) for step, count in flops]
             self.parameters = int(self._step_content.get("parameters", 0))
             """The number of trained and frozen parameters of one model (0: not stored)."""
-        except (AttributeError, TypeError, ValueError, LookupError) as error:
-            raise UserError(
-                f"config.json, environment.json or step.json in {self.path} has a value of a wrong "
-                f"type ({error}): {RESTORE}"
-            ) from None
-
-    @property
-    def path(self) -> Path:
-        """The run folder."""
-        return self.folder.path
 
     @property
     def unit(self) -> str:
@@ -198,16 +175,6 @@ class StoredRun:
         return pandas.DataFrame(self.columns, copy=False)
 
     @cached_property
-    def step(self) -> int:
-        """The last step that was logged."""
-        return int(self.columns["step"][-1]) if len(self.columns["step"]) else 0
-
-    @cached_property
-    def state(self) -> str:
-        """Running, finished, diverged, failed or stopped."""
-        return state_of(self.folder, self.step, self.steps)
-
-    @cached_property
     def privacy_warning(self) -> str:
         """Why the logged ε does not hold, or an empty text."""
         if "epsilon" not in self.columns:
@@ -215,17 +182,6 @@ class StoredRun:
         from research.runs.storage.guarantee import privacy_warning  # imports JAX
 
         return privacy_warning(self.path)
-
-    def evaluation(self, at: str = "best") -> dict[str, float]:
-        """Returns the record with the lowest validation loss, or the `last` one that has any."""
-        if at not in ("best", "last"):
-            raise UserError(f"--at must be best or last, but is {at}")
-        return evaluation_at(at, self.folder, self.columns)
-
-    @property
-    def error(self) -> str | None:
-        """Why the run has failed, if it has."""
-        return Outcome.read(self.path).error if self.state == "failed" else None
 
     def row(self, at: str = "best") -> dict[str, Any]:
         """Returns the line of this run in `run_table`, without its group."""
@@ -252,33 +208,16 @@ class StoredRun:
 
     def scores(self, at: str = "best") -> dict[str, float]:
         """Returns the numbers of `row`: validation and test scores, and each last metric."""
-        scores = {"validation_loss": math.nan}
-        for name, value in self.evaluation(at).items():
-            if name == "step" or name.startswith("validation_"):
-                scores["validation_step" if name == "step" else name] = value
-        for name, value in (test := read_json(self.path / "evaluation.json")).items():
-            # Without a test split, `evaluate` reads the validation examples again.
-            if isinstance(value, int | float) and test.get("split", "test") == "test":
-                scores[f"test_{name}"] = value
-        for name, column in self.columns.items():
-            if name != "step" and not name.startswith("validation_"):
-                logged = column[~np.isnan(column)]
-                scores[name] = logged[-1].item() if len(logged) else math.nan
+        scores = super().scores(at)
         if self.parameters:
             scores.setdefault("parameters", self.parameters)
         return scores
 
-
-def evaluation_at(at: str, folder: RunFolder, columns: dict[str, np.ndarray]) -> dict[str, float]:
-    """Returns a run's `last` evaluation, or the `best` one of those with the same examples."""
-    losses = columns.get("validation_loss", np.zeros(0))
-    if not len(rows := np.flatnonzero(np.isfinite(losses))):
-        return {}
-    steps = columns["step"][rows].tolist()
-    rows = rows[have_same_examples(folder, "validation_loss", steps, steps[-1])]
-    row = rows[losses[rows].argmin() if at == "best" else -1]
-    record = {name: column[row].item() for name, column in columns.items()}
-    return {name: value for name, value in record.items() if not math.isnan(value)}
+    def _test_scores(self) -> dict[str, float]:
+        test = read_json(self.path / "evaluation.json")
+        if test.get("split", "test") != "test":  # `evaluate` has read the validation examples again
+            return {}
+        return {f"test_{name}": x for name, x in test.items() if isinstance(x, int | float)}
 
 
 def read_each(
@@ -340,64 +279,6 @@ def _distinct_names(paths: list[str], names: list[str]) -> list[str]:
     return [
         os.path.relpath(p, root) if p in equal else n for p, n in zip(paths, names, strict=True)
     ]
-
-
-def is_run(folder: Path) -> bool:
-    """Returns whether a folder has a run, or the error of a run that could not begin."""
-    if (folder / "config.json").is_file():  # an exported model has one too
-        return any((folder / name).exists() for name in ("environment.json", "metrics.jsonl"))
-    return b'"config"' in (read_file(folder / OUTCOME) or b"")  # the settings that a sweep planned
-
-
-def run_folders(root: Path, depth: int = MAX_DEPTH) -> Iterator[Path]:
-    """Yields the run folders in `root` and in the folders below it."""
-    try:
-        folders = sorted(path for path in root.iterdir() if path.is_dir())
-    except OSError:
-        return
-    for folder in folders:
-        if is_run(folder):
-            yield folder
-        elif depth > 1 and not (folder.name.startswith(".") or (folder / "config.json").is_file()):
-            yield from run_folders(folder, depth - 1)
-
-
-class Member(NamedTuple):
-    """The attributes of a `StoredRun` that decide its group."""
-
-    name: str
-    label: str | None
-    kind: str
-    seed: int
-    has_begun: bool
-
-
-def groups_of(runs: Sequence[StoredRun | Member]) -> list[str]:
-    """Returns the name of each run's group: its label, or the name of its first run.
-
-    Runs of one label that differ in more than their seed are not averaged: they get two names. A
-    run that repeats a seed is no further sample, so it begins another group.
-    """
-    # A seed of a sweep that could not begin has no identity. It counts among the other seeds.
-    variants = {run.name: re.sub(r"\bseed-\d+", "", run.name) for run in runs}
-    begun = {variants[run.name]: run.kind for run in runs if run.has_begun}
-    repeats: Counter[tuple[Any, ...]] = Counter()
-    keys = []
-    for run in runs:
-        kind = run.kind if run.has_begun else begun.get(variants[run.name], run.kind)
-        repeats[run.label, kind, run.seed] += 1
-        keys.append((run.label, kind, repeats[run.label, kind, run.seed]))
-    first: dict[tuple[Any, ...], StoredRun | Member] = {}
-    for key, run in sorted(zip(keys, runs, strict=True), key=lambda pair: pair[1].seed):
-        first.setdefault(key, run)
-    uses = Counter(run.label for run in first.values())
-
-    def name(run: StoredRun | Member) -> str:
-        if run.label is None:
-            return run.name
-        return run.label if uses[run.label] == 1 else f"{run.label}: {run.name}"
-
-    return [name(first[key]) for key in keys]
 
 
 # Settings -----------------------------------------------------------------------------------------

@@ -180,9 +180,9 @@ def _show(target: Path, fields: list[str]) -> Any:
     from research.data import load_data
     from research.data.schema_report import long_form
     from research.experiment import Experiment
+    from research.hosts.group.log import print_summary
     from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import own_source, saved_experiment
-    from research.runs.preparation.summary import print_summary
 
     name = f"research data {target}"
     if target.is_dir():

@@ -51,9 +51,9 @@ def runs(command: str, parser: Parser, rest: list[str]) -> int:
     form = options.format or (options.to and FORMATS.get(options.to.suffix.lower()))
     if options.to and not form:
         raise UserError(f"--to {options.to} must end in .csv, .md or .tex: or add --format")
+    from research.run_folder.storage.logged_run import is_run
     from research.runs.pages.server import write_pages
     from research.runs.results.compare_runs import compare_runs, print_runs
-    from research.runs.storage.table import is_run
 
     first, *others = options.folder or ["runs"]
     choices = options.metrics, options.split, options.at, options.target, options.labels

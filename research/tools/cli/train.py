@@ -45,8 +45,8 @@ def train(command: str, parser: Parser, rest: list[str]) -> int:
     )
     processes.initialize(options.cpu_devices)
     with spinner("starting"):
+        from research.run_folder.lifecycle import LateSignal
         from research.runs import train as runs
-        from research.runs.loop.run_to_end import LateSignal
         from research.runs.opening import Continued
         from research.runs.preparation.saved_experiment import experiment_in
         from research.runs.preparation.summary import print_next

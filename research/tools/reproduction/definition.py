@@ -15,12 +15,12 @@ from research.base.configuration import nearest
 from research.base.user_code.modules import load_file
 from research.errors import UserError
 from research.experiment import Experiment
+from research.run_folder.storage.environment import environment
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import Record, read
 from research.runs.plots.curves import draw_curves
 from research.runs.plots.ledger import Measurement, Provenance
 from research.runs.results.evaluate import evaluate
-from research.runs.storage.provenance import environment
 from research.runs.storage.table import StoredRun
 
 if TYPE_CHECKING:

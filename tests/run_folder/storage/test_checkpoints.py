@@ -19,7 +19,7 @@ import tensorstore
 from jax.sharding import NamedSharding, PartitionSpec
 
 from research.errors import RunError, UserError
-from research.models.parameters import Parameter
+from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.spmd.mesh import MeshConfig
 from research.run_folder.storage import checkpoints as storage
 from research.run_folder.storage import digests

@@ -13,8 +13,8 @@ from safetensors.numpy import load_file
 import research
 from research.algorithms import DiLoCo
 from research.models.huggingface.tensors import write_files
-from research.models.parameters import Parameter
 from research.parallel.layer_stacks.rows import Layers
+from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.translation import Translation, Weights, by_path
 from research.runs.preparation.restore import LoadedRun

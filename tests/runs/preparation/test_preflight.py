@@ -6,7 +6,7 @@ import jax
 import pytest
 
 from research.errors import UserError
-from research.runs.preparation.prepare import check_disk_space
+from research.run_folder.restoring import check_disk_space
 
 
 def test_a_disk_that_is_too_small_is_an_error_before_the_first_step(tmp_path: Path) -> None:

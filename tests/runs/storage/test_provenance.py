@@ -13,6 +13,7 @@ from research import ArraysConfig, Experiment, LinearConfig, RunConfig
 from research.algorithms import DPSGD
 from research.base.user_code.source import code_digest, source_of
 from research.errors import UserError
+from research.run_folder.storage.environment import record_repository
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.saved_experiment import (
@@ -20,7 +21,7 @@ from research.runs.preparation.saved_experiment import (
     save_experiment,
     saved_experiment,
 )
-from research.runs.storage.provenance import identity_of_run, record_repository
+from research.runs.storage.provenance import identity_of_run
 
 X = np.random.default_rng(0).normal(size=(64, 4)).astype(np.float32)
 DATA = ArraysConfig(train=(X, (X[:, 0] > 0).astype(np.int32)), batch=8, classes=2)

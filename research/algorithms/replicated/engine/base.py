@@ -31,9 +31,10 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.learner import Learner
 from research.learner.stack import check_divides
-from research.models.parameters import Describe, Parameter, by_name_alone, without_model
+from research.models.parameters import Describe, by_name_alone, without_model
 from research.optimizers import ScheduledOptimizer
 from research.optimizers.groups import with_rate_factors
+from research.parallel.layer_stacks.stored_parameters import Parameter
 
 
 @dataclass(frozen=True)

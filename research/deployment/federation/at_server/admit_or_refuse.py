@@ -37,8 +37,8 @@ from research.deployment.federation.submissions import (
 )
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings
+from research.run_folder.storage.environment import versions
 from research.run_folder.storage.folder import read_json
-from research.runs.storage.provenance import versions
 
 VERSIONS = ("reigen", "jax", "jaxlib")
 """Packages whose versions change the bits of a result."""

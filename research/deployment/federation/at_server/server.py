@@ -52,7 +52,7 @@ from research.deployment.federation.server_setup import results_of_site, setup_o
 from research.deployment.federation.submissions import CANCELLED, FAILED
 from research.errors import BudgetReached, BudgetSpent, Preempted, RunError, UserError, in_one_line
 from research.experiment import Experiment
-from research.hosts.group.log import log
+from research.hosts.group.log import log, print_summary
 from research.learner.evaluation.scores import (
     Targets,
     describe_scores,
@@ -65,7 +65,6 @@ from research.runs.preparation.privacy_releases import lost_releases
 from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source
 from research.runs.preparation.setup import RunSetup
-from research.runs.preparation.summary import print_summary
 from research.runs.results.evaluate import metrics_text
 from research.runs.train import resume, train
 

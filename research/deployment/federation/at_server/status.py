@@ -13,10 +13,9 @@ from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.members import WARNING_DAYS, Members, days_left, fingerprint
 from research.deployment.federation.receipt import RECEIPT
 from research.deployment.federation.submissions import WAITING, read_declined
-from research.hosts.group.log import errors_as_warnings
+from research.hosts.group.log import errors_as_warnings, print_summary
 from research.run_folder.storage.folder import RunFolder, read_json
 from research.runs.pages.run_page import write_run_page
-from research.runs.preparation.summary import print_summary
 
 
 def record_connected(run: RunFolder, sites: Sequence[str], connected: Sequence[str]) -> None:

@@ -1,9 +1,16 @@
 // The page of one run.
 
+// A user's own loop has no experiment. Its `epsilon` is a metric like any other.
+const hasExperiment = "step_content" in content;
+for (const key of ["parent", "step_content", "clients", "sites", "evaluation"]) content[key] ??= {};
+for (const key of ["options", "new_files", "generations"]) content[key] ??= [];
+content.privacy_warning ??= "";
+
 const { name, state, step, steps, unit, columns, best, last } = content;
 const stepContent = content.step_content;
 const has = (key) => columns[key]?.some((value) => value != null);
 const latest = (key) => columns[key]?.findLast((value) => value != null);
+const isPrivate = hasExperiment && has("epsilon");
 const start = content.starts.at(-1);
 
 // Top: state, progress, and the most important numbers --------------------------------------------
@@ -48,7 +55,7 @@ function progressText() {
 const [verdict] = content.privacy_warning.split(",");
 
 function privacy() {
-  if (!has("epsilon")) return "";
+  if (!isPrivate) return "";
   return element(
     "div",
     {},
@@ -61,7 +68,7 @@ function numbers() {
   const sender = content.clients.count ? "by server and clients" : "per replica";
   return cards([
     ["best validation loss", formatNumber(best.validation_loss), best.step && `at step ${best.step}`],
-    [verdict || "privacy spent", has("epsilon") && `ε = ${formatNumber(latest("epsilon"))}`, last.delta && `at δ = ${last.delta}`],
+    [verdict || "privacy spent", isPrivate && `ε = ${formatNumber(latest("epsilon"))}`, last.delta && `at δ = ${last.delta}`],
     ["validation accuracy", has("validation_accuracy") && percent(latest("validation_accuracy")), "last"],
     ["training loss", formatNumber(last.loss), "last"],
     ["time", formatSeconds(last.seconds), ""],
@@ -101,7 +108,7 @@ const CHARTS = [
       validation_client_loss_worst_tenth: "worst tenth",
     },
   ],
-  [`privacy spent (${verdict || "ε"})`, { epsilon: "ε" }],
+  [isPrivate ? `privacy spent (${verdict || "ε"})` : "epsilon", { epsilon: "ε" }],
   ["distance between replicas", { consensus_distance: "distance", distance_before_exchange: "after the local update" }],
   ["staleness", { staleness_mean: "mean", staleness_maximum: "maximum", staleness: "staleness" }],
   [`${unit} per second`, { [`${unit}_per_second`]: "speed" }],

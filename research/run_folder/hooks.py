@@ -1,0 +1,115 @@
+"""The features of every run folder, as hooks: logs, timed saves and snapshots.
+
+A hook gets the run, and can attach further hooks to it. `train` adds its own between these.
+"""
+
+import math
+import time
+from functools import partial
+
+from research.hosts.group.log import spinner
+from research.hosts.group.processes import broadcast_from_process_0, is_first
+from research.hosts.launcher.supervision import GROWTH
+from research.run_folder.lifecycle import OpenRun
+from research.run_folder.recorder import Agenda
+from research.run_folder.restoring import shared_segments
+from research.run_folder.storage.metrics import (
+    JsonLines,
+    MediaFiles,
+    TensorBoard,
+    WeightsAndBiases,
+    remove_records_after,
+)
+from research.run_folder.storage.snapshots import Snapshots, TimedSnapshots
+
+
+def attach_folder_features(run: OpenRun) -> None:
+    """Attaches all hooks of this file, for a user's own loop."""
+    if is_first():
+        run.on_start += [open_logs, open_tensorboard, open_wandb]
+    run.on_start += [watch_saves, save_by_time, take_snapshots]
+
+
+def open_logs(run: OpenRun) -> None:
+    """Opens `metrics.jsonl` and the page, without the records of steps that run again."""
+    run.records = remove_records_after(run.folder.metrics, run.step)
+    lines = JsonLines(run.folder.metrics)
+    run.track(lines)
+    run.on_snapshot.append(lines.flush)  # a resume from memory would skip the records that wait
+    run.on_media.append(MediaFiles(run.folder.path, run.step).show)
+    run.track(run.new_page())
+
+
+def open_tensorboard(run: OpenRun) -> None:
+    """Writes the records as TensorBoard events, unless that is turned off."""
+    if run.config.tensorboard:
+        with spinner("starting TensorBoard's log"):
+            board = TensorBoard(run.folder.tensorboard, run.step)
+        run.track(board)
+        run.on_media.append(board.show)
+
+
+def open_wandb(run: OpenRun) -> None:
+    """Sends the records to Weights & Biases, if the run has a project there."""
+    if (project := run.config.wandb_project) is not None:
+        wandb = WeightsAndBiases(project, run.folder.path, run.settings())
+        run.track(wandb)
+        run.on_media.append(wandb.show)
+
+
+def watch_saves(run: OpenRun) -> None:
+    """Ends the run as soon as a save has failed. It would lose all steps until the next one."""
+    run.on_step.append(lambda _: run.checkpoints.check())
+
+
+def save_by_time(run: OpenRun) -> None:
+    """Saves after `--run.checkpoint-minutes` without a save."""
+    if (minutes := run.config.checkpoint_minutes) is not None:
+        run.on_step.append(partial(SaveTimer(60 * minutes, run.step).plan, run))
+
+
+class SaveTimer:
+    """Saves when some time has passed without a save.
+
+    The clock of process 0 decides. The others ask for it a few times between two saves, at steps
+    that process 0 has named.
+    """
+
+    def __init__(self, seconds: float, step: int):
+        self._seconds, self._next = seconds, step + 1
+        self._saved = step, time.monotonic()
+
+    def plan(self, loop: OpenRun, agenda: Agenda) -> None:
+        """Adds a save to the `agenda` if it is due."""
+        if loop.step >= self._next and not agenda.saves:
+            steps, passed = loop.step - self._saved[0], time.monotonic() - self._saved[1]
+            left = steps * (self._seconds - passed) / max(passed, 1e-9)
+            wait = 0 if left <= 0 else math.ceil(min(left / 2, steps))
+            wait = int(broadcast_from_process_0("steps to a save", str(wait)))
+            agenda.saves, self._next = wait == 0, loop.step + wait
+        if agenda.saves:
+            self._saved = loop.step, time.monotonic()
+
+
+def take_snapshots(run: OpenRun) -> None:
+    """Keeps copies of the state in host memory, if a launcher has asked for them."""
+    place, config = (run.identity, run.folder.path), run.config
+    if config.snapshot_every is not None:
+        snapshots = Snapshots.from_environment(*place, config.snapshot_every)
+    else:
+        start = {"seconds": config.snapshot_seconds, "state": run.state, "step": run.step}
+        snapshots = TimedSnapshots.from_environment(*place, 0, **start)
+    if snapshots is not None:
+        snapshots.position = run.checkpoints.position
+        snapshots.order = run.order
+        snapshots.segments = shared_segments(run.folder)
+        run.on_step.append(partial(plan_snapshot, run, snapshots))
+        run.on_end.append(lambda _: snapshots.wait())
+
+
+def plan_snapshot(loop: OpenRun, snapshots: Snapshots, agenda: Agenda) -> None:
+    """Copies the state into host memory when that is due, and before a stop."""
+    if snapshots.due(loop.step) or agenda.stops:
+        agenda.tasks += [loop.on_snapshot, lambda: snapshots.save(loop.step, loop.state, loop.warn)]
+        if loop.stop.signal_name == GROWTH:  # to continue with more processes, a snapshot is enough
+            agenda.saves = loop.is_due(loop.config.checkpoint_every)

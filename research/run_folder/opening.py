@@ -1,0 +1,195 @@
+"""Creates and locks the folder of a run, on a disk or at an address.
+
+`opened_for_loop` does so for a user's own loop. `train` takes the same locks, through `created` and
+`locked`.
+"""
+
+import contextlib
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from research.base import formats, outages
+from research.base.paths import is_address
+from research.errors import HoldsRun, UserError
+from research.hosts.group.consistency import check_hosts
+from research.hosts.group.log import print_summary, warn
+from research.hosts.group.processes import (
+    barrier,
+    count,
+    is_first,
+    on_process_0,
+)
+from research.hosts.launcher.supervision import ORPHAN_SECONDS, is_elastic, send_report
+from research.hosts.system.cpu import keep_threads, num_threads
+from research.hosts.system.jax_internals import has_backend
+from research.run_folder.storage.environment import environment, record_repository
+from research.run_folder.storage.folder import (
+    OWN_LOOP,
+    RunFolder,
+    Segment,
+    complete_steps,
+)
+from research.run_folder.storage.remote_checkpoints import gather_checkpoints
+from research.run_folder.storage.remote_runs import (
+    address_in,
+    check_new,
+    claim_address,
+    has_begun,
+    is_mirror,
+    on_other_disks,
+    remember_address,
+    share,
+    working_folder,
+)
+from research.run_folder.storage.snapshot_files import remove_dead_snapshots
+
+
+class LoopOpening(NamedTuple):
+    """The locked folder of a user's own loop."""
+
+    folder: RunFolder
+    settings: formats.Json
+    """The arguments of `open_run` that are fields of `RunConfig`."""
+    is_new: bool
+
+    def record_new(self) -> None:
+        """Makes the folder a run. All processes call it."""
+        folder, place = self.folder, self.settings["directory"]
+        if is_first():
+            repository = record_repository(folder, [Path(sys.argv[0]).parent, Path()])
+            folder.write("environment", self._environment() | {"repository": repository})
+            announce(folder, place)
+            folder.write("config", self._config())
+        barrier("run folder")
+        if is_address(place):
+            share(folder.path, place)
+
+    def record_start(self, step: int) -> None:
+        """Records that the run continues after `step`. Process 0 calls it after the restore."""
+        if self.is_new:
+            return
+        folder = self.folder
+        folder.add_environment(self._environment() | {"segment": Segment.new(step)._asdict()})
+        folder.end_history(step)
+        if (saved := folder.read("config")) != self._config():
+            folder.keep_config(saved, step)
+            folder.write("config", self._config())
+
+    def _config(self) -> formats.Json:
+        return {"type": OWN_LOOP, "run": self.settings}
+
+    def _environment(self) -> formats.Json:
+        return formats.RUN.numbered(environment(seed=None))
+
+
+@contextlib.contextmanager
+def opened_for_loop(settings: formats.Json) -> Iterator[LoopOpening]:
+    """Locks the folder of a user's own loop, which is new unless it holds a run."""
+    place = settings["directory"]
+    print_summary(run_folder=working_folder(place))
+    with contextlib.ExitStack() as lock:
+        folder = None
+        if not on_process_0(lambda: has_begun(place)):
+            with contextlib.suppress(HoldsRun):  # the same job was submitted twice
+                folder = lock.enter_context(created(place))
+        is_new = folder is not None
+        if folder is None:
+            folder = newest_folder(place)
+            if not folder.is_of_own_loop:
+                raise UserError(
+                    f"{place} holds a run of `train`: continue it with `research resume "
+                    f"{folder.place}`, or give `open_run` another directory"
+                )
+            restore_threads(folder)
+            lock.enter_context(locked(folder, address_in(folder.path)))
+        check_hosts(None if is_address(place) else folder.path)
+        if not is_new:
+            gather_checkpoints(folder)
+        yield LoopOpening(folder, settings, is_new)
+
+
+@contextlib.contextmanager
+def created(directory: str) -> Iterator[RunFolder]:
+    """Creates and locks the folder of a new run. Removes it if an error comes before its config."""
+    folder = RunFolder(working_folder(directory))
+
+    def create() -> None:
+        check_new(directory)
+        folder.create()
+        remove_dead_snapshots()
+
+    on_process_0(create)
+    with locked(folder, directory, is_new=True):
+        try:
+            yield folder
+        except BaseException:
+            if is_first() and not (folder.path / "config.json").exists():
+                folder.remove_if_unused()
+            raise
+
+
+def announce(folder: RunFolder, place: str) -> None:
+    """Records where a new run is. A supervisor must know that before config.json exists."""
+    remember_address(folder.path, place)
+    path = str(folder.path.absolute())
+    address = address_in(folder.path)
+    send_report(folder=path, identity=folder.identity(), address=address)
+
+
+def newest_folder(path: Path | str) -> RunFolder:
+    """Returns the folder of an existing run. A mere copy is updated from its address first."""
+    folder = RunFolder.existing(path)
+    address = address_in(folder.path)
+    if address and on_process_0(lambda: is_mirror(folder.path)):  # its metrics are not the newest
+        folder = RunFolder.existing(address)
+    return folder
+
+
+@contextlib.contextmanager
+def locked(folder: RunFolder, place: str | None = None, is_new: bool = False) -> Iterator[None]:
+    """Locks the folder. Process 0 holds the lock, and for an address one process of each disk.
+
+    In an elastic launch, a worker of the last generation may still hold it on a host whose
+    supervisor has died: it has `ORPHAN_SECONDS` to end. NFS keeps the lock of a lost host for
+    minutes, so a job waits as it does for the network.
+    """
+    patience = max(outages.patience(), ORPHAN_SECONDS + 10.0 if is_elastic() else 0.0)
+
+    def lock() -> None:
+        locks.enter_context(folder.locked(patience, is_new))
+        folder.free_abandoned()
+        if is_new and is_first():
+            folder.create()  # refuses a run that the last holder of the lock has begun
+            if steps := complete_steps(folder.checkpoints):
+                raise UserError(
+                    f"{folder.path} already has checkpoints/{steps[-1]}, but no config.json: "
+                    "restore that file, or choose another --run.directory"
+                )
+            claim_address(str(place))
+
+    with contextlib.ExitStack() as locks:
+        on_process_0(lock)
+        if is_address(place):
+            share(folder.path, place)  # may replace a host's folder, so it comes before its lock
+            on_other_disks(folder.path, lock)
+        yield
+
+
+def restore_threads(folder: RunFolder) -> None:
+    """Gives several CPU processes the run's number of threads, which decides the order of sums.
+
+    All processes call it. Versions up to 0.7 stored no number, and used all cores of a host.
+    """
+    environment = folder.read("environment", missing_ok=True)
+    threads, before = environment.get("threads"), environment.get("processes")
+    is_same = environment.get("backend") == "cpu" and before == count() > 1
+    # The number is that of process 0. If it fits there, other hosts keep their own numbers.
+    differs = on_process_0(lambda: is_same and threads != num_threads())
+    if differs and not has_backend() and "NPROC" not in os.environ:
+        available = num_threads()
+        keep_threads(threads)
+        if num_threads() < available:
+            warn(f"this run keeps its former number of threads: set NPROC={available} for more")
