@@ -117,25 +117,32 @@ def read_documents(part: Part, column: str) -> Iterator[tuple[str, bool]]:
         yield last, is_whole
 
 
-def _read(part: Part, column: str) -> Iterator[tuple[str, bool]]:
+def documents_in(path: Path, column: str, option: str) -> list[str]:
+    """Returns the document in each row of a table. Errors name the `option` for the `column`."""
+    whole = Part(str(path), 0, path.stat().st_size, is_last=True)
+    return [text for text, _ in _read(whole, column, option)]
+
+
+def _read(part: Part, column: str, option: str = "--column") -> Iterator[tuple[str, bool]]:
     from research.data.readers.parquet_file import stored_rows  # imports pyarrow
 
     path, own = Path(part.path), None
     is_divided = part.start > 0 or not part.is_last
     if is_columnar(path):
         rows = stored_rows(path, column, [part.start] if is_divided else None)
-        yield from ((_text_in(row, str(path), column), True) for row in rows)
+        yield from ((_text_in(row, str(path), column, option), True) for row in rows)
         return
-    with open_bytes(path) as file:
-        lines = _lines(path, file, part.start, part.end if is_divided else None)
-        if ending(path) in TEXT:
-            yield from _read_text(lines, part.is_last)
-            return
-        if is_divided:
+    if ending(path) in TEXT or is_divided:
+        with open_bytes(path) as file:
+            lines = _lines(path, file, part.start, part.end if is_divided else None)
+            if ending(path) in TEXT:
+                yield from _read_text(lines, part.is_last)
+                return
             content: Any = io.BytesIO(b"".join(line.encode() for _, line in lines))
             own = part.start, io.BufferedReader(content)
-    for place, row in read_records(path, lambda value: isinstance(value.get(column), str), own):
-        yield _text_in(row, place, column), True
+    records = read_records(path, lambda value: isinstance(value.get(column), str), own, (column,))
+    for place, row in records:
+        yield _text_in(row, place, column, option), True
 
 
 def _lines(
@@ -184,15 +191,15 @@ def _read_text(lines: Iterator[tuple[int, str]], is_last: bool) -> Iterator[tupl
     yield "".join(piece), is_last
 
 
-def _text_in(row: Any, place: str, column: str) -> str:
+def _text_in(row: Any, place: str, column: str, option: str) -> str:
     if not isinstance(row, dict) or column not in row:
         names = ", ".join(row) if isinstance(row, dict) else type(row).__name__
-        raise UserError(f"{place} has no column `{column}`, but {names}: choose one with --column")
+        raise UserError(f"{place} has no column `{column}`, but {names}: choose one with {option}")
     if (text := row[column]) is None:
         raise UserError(f"`{column}` in {place} lacks a value: give every row a text, or remove it")
     if not isinstance(text, str):
         raise UserError(
             f"`{column}` in {place} has a {type(text).__name__}, but must have texts: choose "
-            "another one with --column"
+            f"another one with {option}"
         )
     return text

@@ -37,7 +37,9 @@ MAX_RECORD = 2**28
 
 _COLUMNAR = (b"PAR1", b"ARROW1")
 _PARQUET = (".parquet", ".pq")
-_OTHER_KINDS = ((".arrow",), (".csv", ".tsv"), (".jsonl", ".ndjson"), (".json",))
+_JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?[\s\[]*\{\s*"')
+CSV = (".csv", ".tsv")
+_OTHER_KINDS = ((".arrow",), CSV, (".jsonl", ".ndjson"), (".json",))
 """Endings of the files of a folder without Parquet files, the preferred ones first."""
 
 
@@ -81,18 +83,26 @@ def read_chunks(
 
 
 def read_records(
-    path: Path, is_record: Callable[[Any], bool], part: tuple[int, Any] | None = None
+    path: Path,
+    is_record: Callable[[Any], bool],
+    part: tuple[int, Any] | None = None,
+    alone: tuple[str, ...] = (),
 ) -> Generator[tuple[str, Any], None, None]:
-    """Yields the place and the value of each record in JSON, JSON Lines, Parquet or Arrow.
+    """Yields the place and the value of each record in JSON, JSON Lines, Parquet or Arrow, or in a
+    spreadsheet, whose cells are all texts.
 
     `is_record` is that of `json_content`. A `part` has the position of some lines in the file, and
-    an open file with only these. Raises UserError at the first mistake.
+    an open file with only these. A spreadsheet with a single column needs one of the names `alone`.
+    Raises UserError at the first mistake.
     """
     from research.data.readers import interface, json_file, parquet_file
 
     if is_columnar(path):
         rows = enumerate(parquet_file.stored_rows(path), 1)
         yield from ((f"row {number} of {path}", row) for number, row in rows)
+        return
+    if is_spreadsheet(path):
+        yield from _spreadsheet_records(path, alone)
         return
     name = f"{path} from byte {part[0]:,}" if part and part[0] else str(path)
     reading, halves = _reading(name, None, iter, whole=False), 0
@@ -110,6 +120,28 @@ def read_records(
         reading.note(f"{halves:,} halves of characters are read as U+FFFD")
     for note in reading.notes:
         warn_once(f"{name}: {note}")
+
+
+def _spreadsheet_records(
+    path: Path, alone: tuple[str, ...]
+) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yields the place and the cells of each row. An empty cell is an empty text."""
+    reading = _reading(path, ReadOptions(names=alone, only_texts=True), iter, whole=False)
+    try:
+        for table in _tables(path, reading):
+            columns = [column.texts.values() for column in table.columns.values()]
+            for number, *cells in zip(table.lines, *columns, strict=True):
+                row = {name: cell or "" for name, cell in zip(table.columns, cells, strict=True)}
+                yield f"{reading.place} {number} of {path}", row
+    except UserError as error:
+        if "--data." not in str(error):
+            raise
+        raise UserError(
+            f"{error} (texts and chats have no such option: save the table as CSV in UTF-8, with "
+            "commas and a header)"
+        ) from error
+    for note in reading.notes:
+        warn_once(f"{path}: {note}")
 
 
 def find_table(source: str, options: ReadOptions, targets: Sequence[str] = ()) -> Found:
@@ -295,7 +327,7 @@ def _file_batches(path: Path, reading: "Reading") -> Iterator["Batch"]:
         yield from workbook.workbook_batches(path, reading)
     else:
         with open_bytes(path) as file:
-            json_start = re.match(rb'(?:\xef\xbb\xbf)?[\s\[]*\{\s*"', file.peek(100))
+            json_start = _JSON_START.match(file.peek(100))
             text = TextFile(file, reading)
             has_lines = ending(path) in (".jsonl", ".ndjson")
             if has_lines or ending(path) == ".json" or json_start:
@@ -308,6 +340,20 @@ def is_columnar(path: Path) -> bool:
     """Returns whether a file is Parquet or Arrow, by its ending or its first bytes."""
     marks = b"PAR1\x15", b"ARROW1\0", *[ARROW_STREAM] * (ending(path) == ".arrow")
     return path.is_file() and (path.suffix.lower() in _PARQUET or _start(path).startswith(marks))
+
+
+def is_spreadsheet(path: Path) -> bool:
+    """Returns whether a file is a workbook, or has the ending of CSV and no JSON in it."""
+    from research.data.readers.workbook import is_workbook
+
+    if not path.is_file():  # a pipe can be read only once
+        return False
+    if is_workbook(path, _start(path)):
+        return True
+    if ending(path) not in CSV:
+        return False
+    with open_bytes(path) as file:
+        return not _JSON_START.match(file.peek(100))
 
 
 def _start(path: Path) -> bytes:

@@ -1,6 +1,6 @@
 """Reads conversations, and turns them into tokens with a chat template.
 
-The files are JSON Lines, JSON lists, Parquet or Arrow, in the forms that fine-tuning tools share:
+The files are JSON Lines, JSON lists, Parquet, Arrow or CSV, in the forms of fine-tuning tools:
 
     {"messages": [{"role": "user", "content": ...}, ...], "tools": [...]}           OpenAI
     {"conversations": [{"from": "human", "value": ...}, ...], "system": ...}        ShareGPT
@@ -51,6 +51,8 @@ PAIRS = (
 WEIGHTS = ("loss_weight", "loss", "train", "training")
 """Other names of a message's `weight`."""
 MEDIA = ("images", "image", "videos", "video", "audios", "audio")
+NO_TEXTS = {"weight", "label", "kto_tag", "history", "chat_template_kwargs", *MEDIA}
+"""Fields that a spreadsheet can only spell. Messages and tools may be JSON text in any file."""
 
 ChatMessage = dict[str, Any]
 
@@ -84,11 +86,13 @@ def find_conversations(source: str, legacy: bool = False) -> Found:
         is_json = not legacy and ending(file) == ".json"
         return ending(file) in endings or (is_json and _has_records(file))
 
-    found = find_files(source, has_conversations, legacy=legacy)
+    found = find_files(
+        source, has_conversations, lambda file: ending(file) in reader.CSV, legacy=legacy
+    )
     if not found.files:
         raise UserError(
-            f"there are no conversations at {source!r}: set --data.source to a .jsonl, .json or "
-            ".parquet file, to a folder of them, or to a pattern"
+            f"there are no conversations at {source!r}: set --data.source to a .jsonl, .json, "
+            ".csv or .parquet file, to a folder of them, or to a pattern"
         )
     if not Path(source).is_dir():
         found.files.sort(key=str)
@@ -105,7 +109,11 @@ def _has_records(path: Path) -> bool:
 
 def read_records(path: Path) -> Generator[tuple[str, dict[str, Any], bytes], None, None]:
     """Yields the records of a file, each with its place and with its bytes for a digest."""
-    records: Iterator[tuple[str, Any]] = reader.read_records(path, _is_conversation)
+    records: Iterator[tuple[str, Any]] = reader.read_records(path, _is_conversation, alone=LISTS)
+    if reader.is_spreadsheet(path):
+        for place, cells in records:
+            yield place, _with_values(cells), json.dumps(cells).encode()
+        return
     lines, start = _stored_lines(path), list(itertools.islice(records, 1))
     if start and start[0][0].startswith("row") and _are_messages([start[0][1]]):
         start += records
@@ -118,6 +126,20 @@ def read_records(path: Path) -> Generator[tuple[str, dict[str, Any], bytes], Non
         if not isinstance(row, dict | list):
             raise UserError(f"{place} is no JSON object: write each conversation in its own line")
         yield place, row if isinstance(row, dict) else {"messages": row}, content
+
+
+def _with_values(cells: dict[str, str]) -> dict[str, Any]:
+    """Returns a row of a spreadsheet, with the numbers, truth values and lists that its cells spell
+    in the fields that are no texts. A header such as `Prompt` names the field `prompt`."""
+    known = {*LISTS, *itertools.chain(*PAIRS), *NO_TEXTS, "system", "context", "tools"}
+    known -= cells.keys()
+    cells = {name.lower() if name.lower() in known else name: cell for name, cell in cells.items()}
+    row: dict[str, Any] = dict(cells)
+    for name in cells.keys() & NO_TEXTS:
+        is_truth = cells[name].lower() in ("true", "false")
+        with contextlib.suppress(ValueError):  # `to_conversation` explains what it needs
+            row[name] = parse_json(cells[name].lower() if is_truth else cells[name])
+    return row
 
 
 def _are_messages(rows: list[Any]) -> bool:

@@ -12,25 +12,27 @@ import sysconfig
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
 
 from research.base.cache import cache_folder, read_cached, save_atomically
-from research.base.configuration import Decay, PositiveInt
+from research.base.configuration import IF_ABSENT, Decay, PositiveInt
 from research.base.paths import PathOr
 from research.data.dataset import SPLITS, Dataset, NaturalClients
 from research.data.files import finder
 from research.data.files.download import PublishedFile, find
-from research.data.files.file_contents import ending, marked_encoding, open_bytes
+from research.data.files.file_contents import ending
 from research.data.files.file_digests import with_file_digests
-from research.data.files.finder import HELD_OUT, Account, Count, FileSplits, Found, find_files
+from research.data.files.finder import CARD, HELD_OUT, Account, Count, FileSplits, Found, find_files
 from research.data.privacy_units import OVERLAP, VOCABULARY, WINDOWS, Units, hashes_of, numbered
 from research.data.source import Example, RowSource, Source
 from research.data.splits import split_by_files, split_by_unit
 from research.data.texts.client_texts import client_windows, read_speeches, split_texts
 from research.data.texts.passages import without_trained_passages
+from research.data.texts.text_files import TABLES, FileText, TextReader
 from research.data.tokenizers.tokenizer import (
     ByteTokenizer,
     CharacterTokenizer,
@@ -55,8 +57,9 @@ _SKIPPED_FOLDERS = {
 _SKIPPED_PREFIXES = ("config-", "_sysconfigdata")
 
 
-def find_texts(source: str, legacy: bool = False) -> Found:
-    """Returns the files of a source, in the order of their names. Raises UserError for none."""
+def find_texts(source: str, legacy: bool = False, takes_tables: bool = True) -> Found:
+    """Returns the files of a source, in the order of their names. Of a folder, these are its plain
+    texts, or its tables if it has no text but a README. Raises UserError for none."""
     if source in ("python_stdlib", CLEAN_STDLIB):
         root = Path(sysconfig.get_path("stdlib"))
         found = Found(str(root), [*_library_files(root)])
@@ -72,11 +75,13 @@ def find_texts(source: str, legacy: bool = False) -> Found:
             legacy=legacy,
             keeps_hidden=legacy,
         )
+        if takes_tables and path.is_dir() and all(file.name == CARD for file in found.files):
+            tables = find_files(str(path), *(partial(_ends_in, endings) for endings in TABLES))
+            found = tables if tables.files else found
         if not found.files and path.is_dir():
             raise UserError(
-                f"{source} has no {', '.join(TEXT_SUFFIXES)} files: if its texts have other "
-                f"names, use --data.source '{path / '*'}', and for tables of documents `research "
-                "tokenize`"
+                f"{source} has no {', '.join(TEXT_SUFFIXES)} files: add some, or tables such as "
+                f"JSON Lines; if its texts have other names, use --data.source '{path / '*'}'"
             )
         if not found.files:
             raise UserError(
@@ -86,6 +91,10 @@ def find_texts(source: str, legacy: bool = False) -> Found:
             )
     found.files.sort(key=Path.as_posix)
     return found
+
+
+def _ends_in(endings: Sequence[str], file: Path) -> bool:
+    return ending(file) in endings
 
 
 def _by_name(files: Sequence[Path]) -> dict[str, Path]:
@@ -104,20 +113,6 @@ def _library_files(root: Path) -> Iterable[Path]:
         for name in names:
             if name.endswith(".py") and not name.startswith(_SKIPPED_PREFIXES):
                 yield Path(folder, name)
-
-
-def read_text(path: Path) -> str:
-    """Returns the text of a file. Raises UserError if it is not in Unicode."""
-    with open_bytes(path) as file:
-        content = file.read()
-    encoding = marked_encoding(content)
-    try:  # the mark of UTF-8 stays, so that stored runs keep the digest of their text
-        return content.decode(encoding if encoding in ("utf-16", "utf-32") else "utf-8")
-    except UnicodeDecodeError as error:
-        raise UserError(
-            f"{path} is not UTF-8 text: byte {error.start} of {len(content)} is "
-            f"0x{content[error.start]:02x}; convert the file or remove it"
-        ) from error
 
 
 TextUnit = Literal["document", "paragraph", "line", "block"]
@@ -177,8 +172,12 @@ def divide(text: str, unit: TextUnit, context: int) -> list[str]:
     return [f"{part}\n" for part in parts if part.strip()]
 
 
+def _units_of(content: FileText, unit: TextUnit, context: int) -> list[str]:
+    return [part for document in content.documents for part in divide(document, unit, context)]
+
+
 def private_settings(
-    config: "TextConfig", texts: Mapping[str, str], has_clients: bool
+    config: "TextConfig", texts: Mapping[str, FileText], has_clients: bool
 ) -> dict[str, Any]:
     """Returns a tokenizer that is not learned from the `texts`, and the largest unit of which they
     have enough for a batch. Like the number of examples, that of units counts as public."""
@@ -188,17 +187,16 @@ def private_settings(
     if config.unit is not None:
         return settings
     units: list[TextUnit] = ["document", "paragraph", "line"]
-    needed = max(config.batch, 2)
-    if has_clients:  # each file is a client, and has no batches of a given size
-        units, needed = units[1:], 10 * len(texts)
-    counts = ((unit, sum(len(divide(t, unit, 0)) for t in texts.values())) for unit in units)
+    # With clients, each file is one, and has no batches of a given size.
+    needed = 10 * len(texts) if has_clients else max(config.batch, 2)
+    counts = ((unit, sum(len(_units_of(t, unit, 0)) for t in texts.values())) for unit in units)
     unit = next((unit for unit, count in counts if count >= needed), "block")
     return settings | {"unit": unit}
 
 
 def dataset_of_units(
     config: "TextConfig",
-    texts: Mapping[str, str],
+    texts: Mapping[str, FileText],
     has_clients: bool,
     make_tokenizer: Any,
     found: FileSplits | None = None,
@@ -210,10 +208,12 @@ def dataset_of_units(
 
     unit, context, notes = config.unit, config.context, found.notes if found else []
     assert unit is not None
-    by_file = [divide(text, unit, context) for text in texts.values()]
+    by_file = [_units_of(text, unit, context) for text in texts.values()]
     parts = [part for own in by_file for part in own]
     files = np.repeat(np.arange(len(texts)), [len(own) for own in by_file])
-    is_named = has_clients and unit != "document"  # equal parts of two clients are two units
+    has_rows = any(text.is_table for text in texts.values())
+    # Equal parts of two clients are two units.
+    is_named = has_clients and (unit != "document" or has_rows)
     owners, given = list(texts), np.zeros(len(texts), np.int64)
     if found is not None and found.is_used:
         numbers = {p: SPLITS.index(split) for split, own in found.by_split().items() for p in own}
@@ -252,6 +252,9 @@ def dataset_of_units(
     units = [own[source.units] for own, source in zip(splits, sources, strict=True)]
     short, records = len(parts) - len(kept), Count(len(kept), f"{unit}s")
     records.leave_out("have fewer than 2 tokens", short)
+    meaning = MEANINGS[unit].format(size=context + 1)
+    if unit == "document" and has_rows:
+        meaning = "a row of a table, or a file of plain text"
     return Dataset(
         name=config.source,
         train=sources[0],
@@ -269,7 +272,7 @@ def dataset_of_units(
         dropped=(f"{short:,} {unit}s have fewer than 2 tokens",) if short else (),
         notes=tuple(notes),
         account={"records": records},
-        units=Units(unit, MEANINGS[unit].format(size=context + 1), hashes[units[0]]),
+        units=Units(unit, meaning, hashes[units[0]]),
     )
 
 
@@ -290,6 +293,12 @@ TOKENIZERS = ("byte", "character", "bpe")
 NAMES = ("python_stdlib", CLEAN_STDLIB, "tiny_shakespeare", BY_ROLE)
 
 
+def _may_have_tables(stored: Mapping[str, Any]) -> bool:
+    """Returns whether the source in the `stored` settings of a run may have been read otherwise."""
+    source = str(stored.get("source", NAMES[0]))
+    return source not in NAMES and ending(Path(source)) not in TEXT_SUFFIXES
+
+
 @dataclass(frozen=True)
 class TextConfig:
     """A text that is divided into sequences of tokens.
@@ -307,7 +316,8 @@ class TextConfig:
     """Name or path of the text. python_stdlib: Python's standard library, 10 MB, no download.
     python_stdlib_clean: the same, without the held-out passages that occur in training.
     tiny_shakespeare. shakespeare_by_role: each role is a client. A path is a file, a folder (all
-    .txt, .py and .md files in it), or a pattern such as 'books/**/*.txt'."""
+    .txt, .py and .md files in it, or else its tables), or a pattern such as 'books/**/*.txt'. A
+    table, such as JSON Lines, Parquet or CSV, has a document in each row."""
     tokenizer: Annotated[str, PathOr(TOKENIZERS)] = "byte"
     """How the text becomes tokens. byte: the 256 bytes. character: the characters of the text. bpe:
     byte pair encoding, learned from the training text. Else that of a pretrained model: its folder,
@@ -325,11 +335,16 @@ class TextConfig:
     text)."""
     files_are_clients: bool = False
     """Each file is a client of federated learning, with --algorithm.partition natural. The last
-    lines of every file are for validation."""
+    lines or documents of every file are for validation."""
     unit: TextUnit | None = None
-    """Unit of privacy, which has its own examples and is in one split: a file (document), a
-    paragraph, a line, or a block of one sequence (None: the text is continuous; a private run takes
-    the largest unit of which there are enough for a batch)."""
+    """Unit of privacy, which has its own examples and is in one split: a file or a row of a table
+    (document), a paragraph, a line, or a block of one sequence (None: the text is continuous; a
+    private run takes the largest unit of which there are enough for a batch)."""
+    column: str = field(default="text", kw_only=True)
+    """Column or field with the documents, in JSON Lines and other tables."""
+    verbatim: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: _may_have_tables})
+    """Whether JSON Lines and other tables are read as plain text, with their syntax and all their
+    columns, as in runs of versions up to 0.10."""
     file_splits: bool = field(default=True, kw_only=True)
     """Whether files with names such as `test-0.parquet` or `validation/a.txt` are that split, in
     place of its share of the training data."""
@@ -362,17 +377,24 @@ class TextConfig:
         raw = ""
         if found:
             raw = with_file_digests(finder.hash_of_bytes(found.names).hexdigest(), found.by_split())
-        return replace(data, account=account | data.account, raw_digest=raw)
+        notes = data.notes
+        if found and self.source not in NAMES:
+            notes += tuple(self._reader.notes(found.names))
+        return replace(data, account=account | data.account, raw_digest=raw, notes=notes)
+
+    @property
+    def _reader(self) -> TextReader:
+        return TextReader(self.column, self.verbatim)
 
     def _load(self, found: FileSplits | None) -> Dataset:
         if self.unit is not None:
             has_clients = self.files_are_clients or self.source == BY_ROLE
-            texts = _texts_of_files(self.source, found)
+            texts = _texts_of_files(self.source, found, self._reader)
             return dataset_of_units(self, texts, has_clients, self._tokenizer, found)
         if self.source == BY_ROLE:
             return self._load_clients({"train": read_speeches()}, found)
         if self.files_are_clients:
-            return self._load_clients(_lines_of_files(found), found)
+            return self._load_clients(_lines_of_files(found, self._reader), found)
         texts = self._texts_of_splits(found)
         text, given = texts["train"], {split: texts[split] for split in HELD_OUT if split in texts}
         validation_fraction = 0.0 if "validation" in given else self.validation_fraction
@@ -416,7 +438,7 @@ class TextConfig:
     def private_settings(self, has_clients: bool) -> dict[str, Any]:
         """Returns the settings that a private run changes, with or without clients."""
         has_clients &= self.files_are_clients or self.source == BY_ROLE
-        texts = _texts_of_files(self.source, self._found(), ("train",))
+        texts = _texts_of_files(self.source, self._found(), self._reader, ("train",))
         return private_settings(self, texts, has_clients)
 
     def _found(self) -> FileSplits | None:
@@ -426,7 +448,7 @@ class TextConfig:
     def _listing(self) -> tuple[FileSplits | None, Account]:
         if self.source in ("tiny_shakespeare", BY_ROLE):
             return None, {}
-        found = find_texts(self.source, self.legacy_files)
+        found = find_texts(self.source, self.legacy_files, takes_tables=not self.verbatim)
         if self.source in NAMES:
             names = {path: name for name, path in _by_name(found.files).items()}
             return FileSplits(names, dict.fromkeys(names, "train")), {"files": found.count()}
@@ -438,9 +460,9 @@ class TextConfig:
         if found is None:
             return {"train": read_corpus(self.source)}
         if not found.is_used:
-            return {"train": _joined(_by_name(list(found.names)))}
+            return {"train": _joined(_by_name(list(found.names)), self._reader)}
         return {
-            split: _joined({found.names[path]: path for path in files})
+            split: _joined({found.names[path]: path for path in files}, self._reader)
             for split, files in found.by_split().items()
         }
 
@@ -577,33 +599,35 @@ def read_corpus(source: str) -> str:
     if source == BY_ROLE:
         speeches = read_speeches().values()
         return "".join(f"{speech}\n" for role_speeches in speeches for speech in role_speeches)
-    return _joined(_by_name(find_texts(source).files))
+    return _joined(_by_name(find_texts(source).files), TextReader())
 
 
-def _joined(files: dict[str, Path]) -> str:
+def _joined(files: dict[str, Path], reader: TextReader) -> str:
     if len(files) == 1:
         [file] = files.values()
-        return read_text(file)
+        return reader.read(file).text
     parts = []
     for name in sorted(files, key=lambda name: hashlib.sha256(name.encode()).digest()):
-        parts += [f"# {name}\n", read_text(files[name]), "\n"]
+        parts += [f"# {name}\n", reader.read(files[name]).text, "\n"]
     return "".join(parts)
 
 
 def _texts_of_files(
-    source: str, found: FileSplits | None, splits: Sequence[str] = SPLITS
-) -> dict[str, str]:
+    source: str, found: FileSplits | None, reader: TextReader, splits: Sequence[str] = SPLITS
+) -> dict[str, FileText]:
     """Returns the text of each file of some `splits` of a source, or of each role."""
     if source == BY_ROLE:
-        return {role: "\n\n".join(speeches) for role, speeches in read_speeches().items()}
+        return {role: FileText(["\n\n".join(own)]) for role, own in read_speeches().items()}
     if found is None:
-        return {source: read_corpus(source)}
+        return {source: FileText([read_corpus(source)])}
     used = {path for split, own in found.by_split().items() if split in splits for path in own}
     names = found.names if found.is_used else found.clients()
-    return {name: read_text(path) for path, name in names.items() if path in used}
+    return {name: reader.read(path) for path, name in names.items() if path in used}
 
 
-def _lines_of_files(found: FileSplits | None) -> dict[str, dict[str, list[str]]]:
+def _lines_of_files(
+    found: FileSplits | None, reader: TextReader
+) -> dict[str, dict[str, list[str]]]:
     """Returns the lines of each split and client. Raises UserError if there are no files."""
     if found is None:
         raise UserError(
@@ -615,7 +639,7 @@ def _lines_of_files(found: FileSplits | None) -> dict[str, dict[str, list[str]]]
     for split, files in found.by_split().items():
         for path in files:
             own = lines.setdefault(split, {}).setdefault(clients[path], [])
-            own += read_text(path).removesuffix("\n").split("\n")
+            own += reader.read(path).lines
     return lines
 
 

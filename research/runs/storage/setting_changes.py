@@ -90,6 +90,9 @@ EXAMPLES = Meaning(Kind.REFUSED, Kind.RECORDED)
 SCHEMA = replace(EXAMPLES, is_in_history=False)
 """The encoding that the user states, as a run writes it into its own settings."""
 
+READING = replace(EXAMPLES, at_repeat=Repeat.IGNORES)
+"""Ways to read files in which runs of earlier versions differ. A repeated command keeps them."""
+
 ENCODING = Meaning(Kind.REFUSED, Kind.REFUSED)
 """The meaning of the model's inputs and outputs. A branch keeps it, also for new examples."""
 
@@ -210,7 +213,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
         "data": """
             name train target missing missing_values date_order separator decimal encoding header
             client clients files_are_clients folders_are_clients person persons unit time group
-            sheet batched size color damaged vocabulary_size token_bits join_files max_bytes
+            column sheet batched size color damaged vocabulary_size token_bits join_files max_bytes
             file_splits legacy_files alpha beta devices seed
         """,
         "CSVConfig": "class_weights",
@@ -218,6 +221,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
         "ImageFolderConfig": "class_weights",
         "LabeledTextConfig": "context",
     },
+    READING: {"data": "verbatim"},
     ENCODING: {"data": "inputs ignore problem classes categories scaling dates tokenizer"},
     SCHEMA: {"data": "schema_text"},
     HELD_OUT: {"data": "validation validation_fraction test test_fraction hold_out"},

@@ -163,6 +163,7 @@ def test_a_site_on_two_devices_has_the_update_of_its_simulated_client(name, text
         experiment = replace(experiment, algorithm=FedAvgDPSGD(**alone, **noise))
     if name == "no-adapter":
         data = TextConfig(experiment.data.source, str(texts.base), context=16, batch=4)
+        data = replace(data, column="completion")
         experiment = replace(experiment, data=replace(data, files_are_clients=True), adapter=None)
     setup = research.prepare(experiment)
     training = setup.training
@@ -259,6 +260,19 @@ def test_another_reading_of_the_files_needs_approval(prepared, site, texts):
         Site(own, texts.files[0], policy=Policy(accept_experiments=True))
 
 
+def test_other_fields_of_the_documents_need_approval(texts, tmp_path):
+    data = TextConfig(context=8)
+    model = research.TransformerConfig(layers=1, width=8, heads=1)
+    experiment = research.Experiment(model=model, data=data, algorithm=FedAvg(**OWN))
+    federation = federation_of(texts, tmp_path / "f", experiment)
+    policy = Policy(accept_experiments=True)
+    for name, value in ("column", "patient"), ("verbatim", True):
+        later = replace(experiment, data=replace(data, **{name: value}))
+        own = accept(federation.places["east"], submit(later, federation.path, name))
+        with pytest.raises(NeedsApproval, match="another kind of text"):
+            policy.check_terms(own, later)
+
+
 def test_an_error_tells_the_server_no_text(site, tmp_path):
     file = tmp_path / "wrong.jsonl"
     file.write_text(json.dumps({"messages": [{"role": SECRET, "content": SECRET}]}))
@@ -276,7 +290,7 @@ def test_no_vocabulary_is_learned(tokenizer):
 
 def test_a_site_has_the_sequences_of_its_simulated_client(texts):
     chats = texts.experiment.data
-    text = TextConfig(chats.source, context=8, files_are_clients=True)
+    text = TextConfig(chats.source, context=8, files_are_clients=True, column="completion")
     for config in (text, chats, replace(chats, pack=False)):
         simulated, own = config.load(), read_site(config, texts.files[2])
         rows = read_rows(simulated.train, np.flatnonzero(simulated.clients.train == 2))

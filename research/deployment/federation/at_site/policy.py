@@ -417,12 +417,12 @@ def _new_columns(folder: FederationFolder, experiment: Experiment) -> list[str]:
 
 
 def _reads_anew(folder: FederationFolder) -> bool:
-    """Returns whether no approved experiment has the same kind of data and unit of privacy. As a
-    text, a table would show all its columns."""
+    """Returns whether no approved experiment has the same kind of data, unit of privacy and
+    column of documents. As a verbatim text, a table would show all its columns."""
 
     def reading(experiment: FederationFolder) -> list[object]:
         data = experiment.run.read("config")["data"]
-        return [data.get(name) for name in ("type", "person", "unit")]
+        return [data.get(name) for name in ("type", "person", "unit", "column", "verbatim")]
 
     approved = filter(decision, folder.experiments().values())
     return reading(folder) not in map(reading, approved)
