@@ -30,6 +30,7 @@ from research.models.wrapping.pipeline_stages import large_lists, staged_layers,
 from research.models.wrapping.sharding_annotations import check_collectives, mesh_axes_of
 from research.models.wrapping.tracing import Trace
 from research.optimizers.groups import name_of
+from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.work import Estimate, Staging
@@ -153,6 +154,7 @@ def staging_of(
 
 
 def _missed_rewrites(learner: Learner) -> Iterator[str]:
+    yield from warnings_of(learner.notes)
     for text, (count, lines) in _noted(learner, is_replaced=False).items():
         if text != STAYS_WIDE:
             yield f"{text} (at {lines})"
@@ -203,7 +205,8 @@ def _noted(learner: Learner, is_replaced: bool = True) -> dict[str, _Places]:
     """Returns the number and the lines of the patterns that rewrites replace or leave, by kind."""
     places = defaultdict[str, list[str]](list)
     for note in learner.notes:
-        if note.is_replaced == is_replaced:
+        has_own_warning = not note.is_replaced and warnings_of([note])
+        if note.is_replaced == is_replaced and not has_own_warning:
             places[note.text].append(note.place or "a library")
     return {
         text: _Places(len(lines), listed([*dict.fromkeys(lines)], LISTED, "lines"))

@@ -42,6 +42,7 @@ from research.parallel.kernels.attention_choice import (
     Obstacle,
     Scores,
     choose_attention,
+    has_fused_kernel,
     split_sequence,
 )
 from research.parallel.kernels.attention_trials import Call
@@ -79,8 +80,8 @@ def choose_kernel(
 ) -> KernelName:
     """Returns the kernel for a `call` on the current mesh. See `Facts` for the arguments.
 
-    Warns once if `auto` cannot use a fused kernel for bfloat16 on an accelerator. Raises UserError
-    if the config demands a kernel where it does not apply.
+    Warns once if `auto` cannot use a fused kernel on an accelerator, for bfloat16 or for a long
+    sequence. Raises UserError if the config demands a kernel where it does not apply.
     """
     parts = num_parts("sequence")
     layers = 1 if config.remat in ("attention", *REPEATS_SCORES) else config.layers
@@ -106,7 +107,8 @@ def choose_kernel(
     kernel, obstacle = choose_attention(facts)
     if obstacle and wanted in NAMES:
         raise _error(wanted, obstacle)
-    if obstacle and platform in FUSED and dtype == jnp.bfloat16:
+    is_missed = dtype == jnp.bfloat16 or (scores.is_long and has_fused_kernel(platform))
+    if obstacle and platform in FUSED and is_missed:
         _warn(facts.fused, obstacle)
     return kernel
 

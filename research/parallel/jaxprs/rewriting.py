@@ -35,6 +35,7 @@ from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base import Tree, paths
 from research.errors import user_place
+from research.hosts.group.log import warn_once
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM, LINEAR
 from research.parallel.jaxprs.surroundings import AROUND
@@ -58,6 +59,19 @@ class Note(NamedTuple):
     place: str | None
     """The user's file and line."""
     is_replaced: bool
+
+
+class CostlyNote(Note):
+    """The note of a pattern that is so slow without its kernel that the user must hear of it."""
+
+    warning: str = ""
+    """The cause and the remedy, if the pattern has no such kernel."""
+
+
+def warnings_of(notes: Sequence[Note]) -> list[str]:
+    """Returns the different warnings of some `notes`."""
+    warnings = (note.warning for note in notes if isinstance(note, CostlyNote))
+    return [*dict.fromkeys(filter(None, warnings))]
 
 
 # Applying rewrites
@@ -107,14 +121,28 @@ def with_rewrites(
     if had_closures and not is_changed:
         return function  # which keeps the user's own rules of differentiation
     obstacle = next(_closed_derivatives(original.jaxpr), None)
+    if obstacle is not None and is_changed:
+        # The notes so far report replacements that will not run.
+        notes[:] = [_note_of_closure(obstacle, notes)]
+    for warning in warnings_of(notes):
+        warn_once(warning)
     if obstacle is not None:
-        if is_changed:
-            # The notes so far report replacements that will not run.
-            text = "nothing is rewritten, because a custom derivative closes over a traced array"
-            notes[:] = [Note(text, place_of(obstacle), is_replaced=False)]
         return function
     run = partial(jaxpr_as_fun(program), *inputs)
     return lambda: jax.tree.unflatten(jax.tree.structure(shapes), run())
+
+
+def _note_of_closure(derivative: JaxprEqn, lost: list[Note]) -> Note:
+    """Returns the note that takes the place of the `lost` ones."""
+    cause = "a custom derivative closes over a traced array"
+    place = place_of(derivative)
+    note = CostlyNote(f"nothing is rewritten, because {cause}", place, is_replaced=False)
+    if any(isinstance(each, CostlyNote) for each in lost):
+        note.warning = (
+            f"the model gets no fused kernel, because {cause} at {place or 'a library'}: pass that "
+            "array as an argument"
+        )
+    return note
 
 
 def _with_parameters_as_inputs(

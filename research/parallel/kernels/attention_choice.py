@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from research.base.spelling import setting
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
     LONGEST_WHOLE,
@@ -40,6 +41,10 @@ NAMES = {"cudnn": "cuDNN", "splash": "splash attention"}
 BYTES_PER_SCORE = 12
 """Memory of a stored score: about three copies in float32, such as those of a cap and a softmax."""
 
+ONLY_BAND = "keep only a causal mask or a window, if the data allow it"
+ONE_PRODUCT = "join two products of queries and keys by concatenating their features"
+NO_BIAS = "leave out the bias, for example with rotary positions"
+
 
 class Obstacle(NamedTuple):
     """A reason against a fused kernel."""
@@ -48,6 +53,8 @@ class Obstacle(NamedTuple):
     """The words that follow the kernel's name in a message."""
     remedy: str = ""
     """The words that follow "use" in the advice for our transformer."""
+    edit: str = ""
+    """The advice for a user's own model, as a command ("": it is the `remedy` too)."""
 
 
 class Scores(NamedTuple):
@@ -122,6 +129,11 @@ def choose_attention(facts: Facts) -> Choice:
     return Choice("whole" if scores.fit() else "blocks", obstacle)
 
 
+def has_fused_kernel(platform: str) -> bool:
+    """Returns whether the current devices have a fused kernel for any attention. A T4 has none."""
+    return platform == "tpu" or (platform == "gpu" and widest_head(compute_capability()) > 0)
+
+
 def split_sequence() -> Obstacle:
     """Returns the obstacle of a sequence that the current mesh splits."""
     parts = num_parts("sequence")
@@ -137,7 +149,11 @@ def _misfit(facts: Facts) -> Obstacle | None:
         devices = "NVIDIA GPUs" if facts.fused == "cudnn" else "TPUs"
         return Obstacle(f"does not run on a {facts.platform.upper()}", devices)
     if facts.dtype != jnp.bfloat16:
-        return Obstacle(f"does not compute in {facts.dtype}", "--model.dtype bfloat16")
+        return Obstacle(
+            f"does not compute in {facts.dtype}",
+            "--model.dtype bfloat16",
+            f"round it to bfloat16 with {setting('compute.bfloat16_attention', True)}",
+        )
     if facts.is_split:
         return split_sequence()
     of_kernel = _misfit_of_cudnn(facts.call) if facts.fused == "cudnn" else _misfit_of_splash(facts)
@@ -147,11 +163,22 @@ def _misfit(facts: Facts) -> Obstacle | None:
 def _misfit_of_splash(facts: Facts) -> Obstacle | None:
     call = facts.call
     if call.has_bias or (call.has_mask and not facts.has_documents):
-        return Obstacle("takes no array as its mask or bias", "causal=True or a window instead")
+        return Obstacle(
+            "takes no array as its mask or bias",
+            "causal=True or a window instead",
+            ONLY_BAND,
+        )
     if call.queries != call.keys:
-        return Obstacle("needs as many keys as queries")
+        return Obstacle(
+            "needs as many keys as queries",
+            edit=f"pad or split the queries into parts of {call.keys:,}",
+        )
     if call.width > WIDEST_SPLASH_HEAD:
-        return Obstacle("needs heads of width 256 or less", "--model.head-dim 256")
+        return Obstacle(
+            "needs heads of width 256 or less",
+            "--model.head-dim 256",
+            "use more heads of width 256",
+        )
     return None
 
 
@@ -160,15 +187,21 @@ def _misfit_of_cudnn(call: Call) -> Obstacle | None:
     if not largest:
         return Obstacle("has no flash attention for these GPUs", "NVIDIA GPUs from the A100 on")
     if call.width % 8 or call.width > largest:
+        width = min(largest, call.width + -call.width % 8)
+        edit = f"use more heads of width {width}"
+        if width > call.width:
+            edit = f"pad queries, keys and values with zeros to width {width}, and keep the scale"
         return Obstacle(
             f"needs heads whose width is a multiple of 8, at most {largest} on these GPUs, but it "
             f"is {call.width}",
-            f"--model.head-dim {min(largest, call.width + -call.width % 8)}",
+            f"--model.head-dim {width}",
+            edit,
         )
     if (call.has_mask or call.has_bias) and is_side_by_side():
         return Obstacle(
             "cannot apply a mask or a bias with per-example gradients or --algorithm.schedule vmap",
             "a model without the mask of --model.separator or --model.full-attention-every",
+            ONLY_BAND,
         )
     return None
 
@@ -177,17 +210,17 @@ def _refusal(facts: Facts) -> Obstacle | None:
     call = facts.call
     is_cudnn = facts.fused == "cudnn"
     if is_cudnn and (reason := missing_kernel(call.has_mask or call.has_bias)):
-        return Obstacle(reason, "a model without a mask")
+        return Obstacle(reason, "a model without a mask", ONLY_BAND)
     if facts.wanted != "auto":
         return None
     if call.has_bias and not _has_room_for_bias(call, facts.scores):
-        return Obstacle("would store the gradients of all scores for a bias")
+        return Obstacle("would store the gradients of all scores for a bias", edit=NO_BIAS)
     reason = obstacle_to_cudnn(call) if is_cudnn else obstacle_to_splash(call)
     if reason is None:
         return None
     if reason == FAILED:
         return Obstacle(reason, "other versions of JAX and its libraries")
-    return Obstacle(reason, "smaller microbatches or a larger --mesh.tensor")
+    return Obstacle(reason, f"smaller microbatches or a larger {setting('mesh.tensor')}")
 
 
 def _has_room_for_bias(call: Call, scores: Scores) -> bool:

@@ -20,6 +20,8 @@ An attention has one of four outcomes. Its note says which:
     runs blockwise, with its own operations     the user's equations, `attention_blocks.py`
     stays as it is written                      a near miss, or its scores fit
 
+A long attention without the fused kernel of its accelerator also gets a warning, with a remedy.
+
 `num_parts` and `is_split` take the logical axes of `layout.py`. The mesh axis `context` splits
 "sequence", and `tensor` splits "heads".
 """
@@ -34,17 +36,22 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, jaxprs_in_params
 
+from research.base.spelling import setting
 from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import Part, Program
 from research.parallel.jaxprs.rewriting import JAX, equations_of, shape_of
 from research.parallel.kernels.attention_choice import (
     NAMES,
+    NO_BIAS,
+    ONE_PRODUCT,
     Facts,
     KernelName,
     Obstacle,
     Scores,
     choose_attention,
+    has_fused_kernel,
+    split_sequence,
 )
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
@@ -86,6 +93,7 @@ from research.parallel.rewrites.hidden_rows import (
 from research.parallel.rewrites.masks import repeats
 from research.parallel.rewrites.patterns import (
     Costly,
+    Fallback,
     Graph,
     NearMiss,
     Replacement,
@@ -102,6 +110,7 @@ PRECISIONS = None, (jax.lax.Precision.DEFAULT,) * 2, jax.lax.DotAlgorithmPreset.
 
 WITHOUT_KERNEL = "without a fused kernel, because"
 """The words of a note before its reason, which an inspection repeats in its answer."""
+ABSORBING_MASK = "add `jnp.finfo(dtype).min` to hidden scores, or select with `jnp.where`"
 
 
 class AttentionOptions(NamedTuple):
@@ -215,7 +224,17 @@ def find_attention(
         return None
     region = Region.after(graph, first)
     replace = partial(_replace, graph, region, options)
-    return Costly(replace, "scores", region.gigabytes(_num_devices()))
+    subject = _subject_of_warning(first, options)
+    return Costly(replace, "scores", region.gigabytes(_num_devices()), subject)
+
+
+def _subject_of_warning(first: JaxprEqn, options: AttentionOptions) -> str:
+    """Returns the name of an attention that is slow without a fused kernel, and "" for others."""
+    is_long = _has_more_tokens(first, LONGEST_WHOLE)
+    if options.is_portable or not is_long or not has_fused_kernel(platform()):
+        return ""
+    _, (batch_axes, _) = first.params["dimension_numbers"]
+    return f"attention over {max(shape(first.outvars[0])[len(batch_axes) :]):,} tokens"
 
 
 def _num_devices() -> int:
@@ -240,7 +259,7 @@ def _longest_plain_sequence() -> int:
     return LONGEST_WHOLE if platform() == "cpu" else BLOCK - 1
 
 
-def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
+def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str | Fallback:
     """Replaces the attention in a `region`. Returns the text of its note.
 
     If no kernel takes it and its scores do not fit, its own equations run on blocks of queries.
@@ -251,10 +270,20 @@ def _replace(graph: Graph, region: Region, options: AttentionOptions) -> str:
     except NearMiss as reason:
         if scores.fit():
             raise
-        # A CPU has no fused kernel that the user could miss.
-        cause = "" if platform() == "cpu" else f", {WITHOUT_KERNEL} {reason}"
-    replace_by_blocks(graph, region, BLOCK, _num_devices())
-    return f"runs blockwise, with its own operations{cause}"
+        miss = reason
+    try:
+        replace_by_blocks(graph, region, BLOCK, _num_devices())
+    except NearMiss:
+        if platform() == "cpu":
+            raise
+        raise miss from None  # its remedy gives a fused kernel, which needs no blocks
+    return _without_kernel("runs blockwise, with its own operations", miss)
+
+
+def _without_kernel(text: str, miss: NearMiss) -> str | Fallback:
+    if platform() == "cpu":  # it has no fused kernel that the user could miss
+        return text
+    return Fallback(f"{text}, {WITHOUT_KERNEL} {miss}", miss)
 
 
 def _scores(graph: Graph, region: Region, options: AttentionOptions) -> Scores:
@@ -270,7 +299,7 @@ def _scores(graph: Graph, region: Region, options: AttentionOptions) -> Scores:
 
 def _replace_by_kernel(
     graph: Graph, region: Region, scores: Scores, options: AttentionOptions
-) -> str:
+) -> str | Fallback:
     """Replaces an attention by a kernel, and returns the text of its note. Raises NearMiss."""
     softmax = match_softmax(graph, region.equations[0])
     attention = identify_operands(softmax)
@@ -282,7 +311,7 @@ def _replace_by_kernel(
         copies=_copies_of_heads(graph, attention),
         dtype=_dtype(graph, attention, options),
     )
-    kernel, obstacle = _choose_kernel(graph, match, scores, options)
+    kernel, miss = _choose_kernel(graph, match, scores, options)
 
     inputs = [attention.query.array, attention.key.array, attention.value.array]
     masks = [mask.operand for mask in masking.masks]
@@ -300,11 +329,9 @@ def _replace_by_kernel(
     if masking.bias is not None:
         inputs.append(masking.bias.array)
         text += ", with a bias"
-    if obstacle is not None:
-        text += f", because {obstacle}"
     attend = _in_terms_of_kernel(graph, match, kernel, mask_rows)
     graph.replace(softmax.equations, attend, inputs, [attention.output.array])
-    return text
+    return text if miss is None else _without_kernel(text, miss)
 
 
 class _Match(NamedTuple):
@@ -355,8 +382,8 @@ def _dtype(graph: Graph, attention: Attention, options: AttentionOptions) -> jnp
 
 def _choose_kernel(
     graph: Graph, match: _Match, scores: Scores, options: AttentionOptions
-) -> tuple[Kernel, str | None]:
-    """Returns the best kernel, and the obstacle to an accelerator's fused one, if there is any.
+) -> tuple[Kernel, NearMiss | None]:
+    """Returns the best kernel, and the reason if it is no fused one.
 
     Raises NearMiss if the user's own equations are best. `_replace` may still run them in blocks.
     """
@@ -377,25 +404,57 @@ def _choose_kernel(
     if obstacle is None:
         return Kernel(name, match.softmax.weights.scale, match.masking.band, by_heads), None
 
-    reason = None  # a CPU has no fused kernel that the user could miss
-    if platform() != "cpu":
-        reason = f"{NAMES[facts.fused]} {obstacle.reason}"
-        if match.dtype != jnp.bfloat16:
-            reason += ", which the option `bfloat16_attention` would round"
+    if facts.is_split and obstacle == split_sequence():
+        obstacle = _undivided(num_heads, call)
+    miss = _miss(facts, obstacle)
     needs_kernel = name == "blocks" or by_heads  # only a kernel exchanges tokens for heads
     blocks = _blockwise_kernel(match, by_heads, scores.is_long) if needs_kernel else None
     if blocks is None:
-        raise NearMiss(reason or "no fused kernel is faster for so few tokens")
-    return blocks, reason
+        raise miss
+    return blocks, miss
+
+
+def _miss(facts: Facts, obstacle: Obstacle) -> NearMiss:
+    """Returns an `obstacle` in the words for a user's own model."""
+    if facts.platform == "cpu":
+        return NearMiss("no fused kernel is faster for so few tokens")
+    reason = f"{NAMES[facts.fused]} {obstacle.reason}"
+    if facts.dtype != jnp.bfloat16 and not facts.scores.is_long:  # no warning names the option
+        reason += ", which the option `bfloat16_attention` would round"
+    return NearMiss(reason, obstacle.edit or f"use {obstacle.remedy}")
+
+
+def _undivided(num_heads: int, call: Call) -> Obstacle:
+    """Returns why the devices along `context` cannot exchange their tokens for heads."""
+    parts = num_parts("sequence")
+    needs = f"needs whole sequences, for which `context` = {parts} must divide"
+    for length in (call.queries, call.keys):
+        if length % parts:
+            edit = f"pad them to {length + -length % parts:,} tokens, and mask the padding"
+            return Obstacle(f"{needs} their {length:,} tokens", edit=edit)
+    tensor = num_parts("heads")
+    heads = f"the {num_heads} heads"
+    if tensor > 1:
+        heads += f", together with `tensor` = {tensor}"
+    edit = (
+        f"pad queries, keys and values with zeros to {num_heads + -num_heads % (parts * tensor)} "
+        "heads, after repeating any grouped keys and values, and slice the output"
+    )
+    if num_heads % tensor == 0:
+        edit = f"use {setting('mesh.context', math.gcd(num_heads // tensor, parts))}, or {edit}"
+    return Obstacle(f"{needs} {heads}", edit=edit)
 
 
 def _check_arithmetic(match: _Match) -> None:
     """Raises NearMiss if every kernel would change the precision or the dtype of the matmuls."""
     matmuls = match.softmax.equations[0], match.softmax.equations[-1]
     if not all(matmul.params["precision"] in PRECISIONS for matmul in matmuls):
-        raise NearMiss("it states a precision of its own")
+        raise NearMiss(
+            "it states a precision of its own",
+            "leave out `precision` and `jax_default_matmul_precision` for its matmuls",
+        )
     if match.dtype not in DTYPES:
-        raise NearMiss(f"no kernel computes in {match.dtype}")
+        raise NearMiss(f"no kernel computes in {match.dtype}", "compute it in bfloat16")
 
 
 def _blockwise_kernel(match: _Match, by_heads: bool, is_long: bool) -> Kernel | None:
@@ -433,17 +492,19 @@ def _misfit(
     if masking.bias is not None and (
         masking.masks or by_heads or not is_repeated(graph, masking.bias, match.attention.batch)
     ):
-        return Obstacle("would need a bias as large as the scores")
+        return Obstacle(
+            "would need a bias as large as the scores", edit=f"{ONE_PRODUCT}, or {NO_BIAS}"
+        )
     if masking.absorbed < USUAL_SCORE:
         return Obstacle(
-            f"needs a mask that absorbs hidden scores, but it adds only {masking.fill:.3g}: add "
-            "`jnp.finfo(dtype).min`, or select with `jnp.where`"
+            f"needs a mask that absorbs hidden scores, but it adds only {masking.fill:.3g}",
+            edit=ABSORBING_MASK,
         )
     if masking.absorbed < LARGEST_SCORE:
         # A bound of the scores is not worth memory too. A mask is like the scores of one head.
         heads = max(_call(match).heads // num_parts("heads"), 1)
         if not scores._replace(size=scores.size // heads).fit():
-            return Obstacle("has no room for the whole mask")
+            return Obstacle("has no room for the whole mask", edit=ABSORBING_MASK)
     return None
 
 

@@ -24,6 +24,7 @@ from jax.extend.core import JaxprEqn
 from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import shape_of
+from research.parallel.kernels.attention_choice import NO_BIAS, ONE_PRODUCT
 from research.parallel.rewrites.attention_pattern import HIDDEN, Attention, Labelled, Term
 from research.parallel.rewrites.masks import MOVES, NO_AXES, MaskReader, repeats
 from research.parallel.rewrites.patterns import Graph, NearMiss
@@ -89,7 +90,10 @@ def read_terms(graph: Graph, attention: Attention, terms: tuple[Term, ...]) -> M
     are_learned = (_is_learned_bias(graph, bias.array) for bias in biases)
     if biases[1:] or not all(are_learned):
         # The kernel would round it to bfloat16, which ALiBi's large distances do not survive.
-        raise NearMiss("it adds a bias to its scores that is no learned table or parameter")
+        raise NearMiss(
+            "it adds a bias to its scores that is no learned table or parameter",
+            f"apply a mask as booleans in `jnp.where`, {ONE_PRODUCT}, or {NO_BIAS}",
+        )
     bias = biases[0] if biases else None
     if not masks:
         return Masking(bias=bias)
@@ -105,7 +109,9 @@ def read_terms(graph: Graph, attention: Attention, terms: tuple[Term, ...]) -> M
 
     for mask in masks:
         if not is_repeated(graph, mask.term.operand, attention.heads + attention.group):
-            raise NearMiss("its heads may have different masks")
+            raise NearMiss(
+                "its heads may have different masks", "give the mask size 1 along the heads"
+            )
     sees_itself = bool(must_see[reader.length - 1])  # at distance 0; then no row is wholly hidden
     fill = None if sees_itself else _fill_of_hidden_rows(masks)
     return Masking(band, tuple(mask.term for mask in masks), fill, bias)
@@ -153,7 +159,9 @@ def _fill_of_hidden_rows(masks: list[_Mask]) -> float:
     if first.fill is not None and all(mask.term.fill == first.fill for mask in masks):
         return first.fill
     if first.fill is None or masks[1:]:
-        raise NearMiss("its masks hide keys by different scores")
+        raise NearMiss(
+            "its masks hide keys by different scores", "join them with `&` in one `jnp.where`"
+        )
     return first.fill
 
 

@@ -42,7 +42,12 @@ HIDDEN = -1e8
 DTYPES = jnp.bfloat16, jnp.float32
 """The dtypes that the kernels take."""
 
-NO_PLAIN_FORM = "its keys and values differ in shape, or get no plain softmax"
+NO_PLAIN_FORM = (
+    "its keys and values differ in shape, or get no plain softmax",
+    "write it as `jax.nn.dot_product_attention` does, or call that function",
+)
+IS_READ = "something else reads its scores", "use only its output, not its scores or weights"
+"""Reasons of a `NearMiss`, each with its remedy."""
 
 SOFTMAX_STEPS = {
     ("reduce_max", "scores"): "max",
@@ -156,7 +161,7 @@ def match_softmax(graph: Graph, first: JaxprEqn) -> Softmax:
             break
         operands = [values.get(id(atom)) for atom in equation.invars]
         if not any(operands):  # it reads a further result of an earlier equation
-            raise NearMiss("something else reads its scores")
+            raise NearMiss(*IS_READ)
         result = _step(graph, equation, operands, sizes)
         values[id(equation.outvars[0])] = result
 
@@ -164,10 +169,10 @@ def match_softmax(graph: Graph, first: JaxprEqn) -> Softmax:
     # A kernel returns only the output, so no value between the matmuls may have another reader.
     readers = {id(reader) for variable in values for reader in graph.readers[variable]}
     if not (sums_products(last) and readers <= {*map(id, equations)}):
-        raise NearMiss("something else reads its scores")
+        raise NearMiss(*IS_READ)
     side = 0 if id(last.invars[0]) in values else 1
     if id(last.invars[1 - side]) in values:
-        raise NearMiss(NO_PLAIN_FORM)
+        raise NearMiss(*NO_PLAIN_FORM)
     # `@` squeezes a batch of one example away, and puts it back as a first axis without a label.
     is_one_example = any(value.axes[:1] == [()] for value in values.values())
     return Softmax(equations, values[id(last.invars[side])], side, is_one_example)
@@ -188,7 +193,10 @@ def _step(
     first_known = equation.invars[operands.index(known[0])]
     is_larger = has_size(equation.outvars, math.prod(shape(first_known)) + 1)
     if is_larger:
-        raise NearMiss("it repeats its scores")
+        raise NearMiss(
+            "it repeats its scores or adds further ones, such as sinks",
+            "leave that out if the model allows it",
+        )
     kind = SOFTMAX_STEPS.get((name, *(value.kind for value in known)))
     result: Value | None
     if name == "max" and kind is not None:
@@ -202,8 +210,14 @@ def _step(
         result = _after_softmax(graph, equation, operands)
     else:
         result = _scaled_or_masked(graph, equation, operands)
+    if result is None and name == "convert_element_type":
+        dtype = equation.params["new_dtype"]
+        raise NearMiss(f"no kernel computes in {dtype}", "compute it in bfloat16")
     if result is None:
-        raise NearMiss(f"it has a cap, dropout or another operation on its scores ({name})")
+        raise NearMiss(
+            f"it has a cap, dropout or another operation on its scores ({name})",
+            "keep only a scale, masks in `jnp.where` and the softmax, if the model allows it",
+        )
     if result.kind in ("max", "shift"):
         step = f"{name} to {shape_of(equation.outvars[0]).dtype}"
         return result._replace(shift=(*result.shift, step))
@@ -347,7 +361,7 @@ def identify_operands(softmax: Softmax) -> Attention:
     weights = softmax.weights
     keys = weights.keys
     if weights.kind != "weights" or keys is None:
-        raise NearMiss(NO_PLAIN_FORM)
+        raise NearMiss(*NO_PLAIN_FORM)
 
     # A matmul's result has the shared axes, then the free ones of its left operand, and then those
     # of its right one. The keys have one free axis, and the queries have all others.
@@ -377,12 +391,12 @@ def identify_operands(softmax: Softmax) -> Attention:
     )
     # In "bqde,bkde->bqk", the features would be a grid.
     has_one_axis_of_features = len(shape(query)) == len(sizes)
-    values_are_like_keys = len(shape(value)) == len(paired) + 2 and (
-        math.prod(shape(value)) == math.prod(shape(key))
-    )
+    values_have_one_width = len(shape(value)) == len(paired) + 2
     fits_first = has_one_axis_of_keys and has_one_axis_of_features
-    if not (fits_first and sums_over_keys and keeps_all_axes and values_are_like_keys):
-        raise NearMiss(NO_PLAIN_FORM)
+    if not (fits_first and sums_over_keys and keeps_all_axes and values_have_one_width):
+        raise NearMiss(*NO_PLAIN_FORM)
+    key_width = shape(key)[_matmul_axes(first, key_side).summed[0]]
+    _check_widths(key_width, math.prod(shape(value)) * key_width // math.prod(shape(key)))
 
     query_labels = _in_order_of_operand(first, query_side, shared, FEATURES, rows)
     key_labels = _in_order_of_operand(first, key_side, shared, FEATURES, [keys])
@@ -411,6 +425,17 @@ def identify_operands(softmax: Softmax) -> Attention:
         queries=queries,
         keys=keys,
     )
+
+
+def _check_widths(of_keys: int, of_values: int) -> None:
+    """Raises NearMiss if the heads of keys and values differ, as in DeepSeek's latent attention."""
+    if of_values == of_keys:
+        return
+    if of_values < of_keys:
+        remedy = f"pad the values with zeros to width {of_keys}, and slice the output"
+    else:
+        remedy = f"pad the queries and keys with zeros to width {of_values}, and keep the scale"
+    raise NearMiss(f"its values have width {of_values}, but its keys {of_keys}", remedy)
 
 
 class _MatmulAxes(NamedTuple):

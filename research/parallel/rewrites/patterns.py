@@ -9,6 +9,7 @@ from collections import ChainMap, defaultdict
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,6 +24,7 @@ from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
     JAX,
     PACKAGE,
+    CostlyNote,
     Nesting,
     Note,
     Rewrite,
@@ -44,7 +46,7 @@ SOFTMAX = f"_softmax at {JAX}"
 Origin = Tree
 """The equation that computes a variable, or its constant value, or None for an input."""
 
-Replacement = Callable[[], str]
+Replacement = Callable[[], "str | Fallback"]
 """Replaces a pattern, and returns the words that follow its name in a note."""
 
 Find = Callable[["Graph", JaxprEqn], Replacement | None]
@@ -52,6 +54,18 @@ Find = Callable[["Graph", JaxprEqn], Replacement | None]
 
 class NearMiss(Exception):
     """The reason why a pattern stays as it is. It follows "because" in a note."""
+
+    def __init__(self, reason: str, remedy: str = ""):
+        super().__init__(reason)
+        self.remedy = remedy
+        """What the user can change, as a command. A `Costly` pattern needs it for its warning."""
+
+
+class Fallback(NamedTuple):
+    """The result of a `Replacement` that has used a slower form than the pattern's kernel."""
+
+    text: str
+    miss: NearMiss
 
 
 @dataclass(frozen=True)
@@ -62,8 +76,10 @@ class Costly:
     arrays: str
     """The name of the large arrays, such as "scores"."""
     gigabytes: float
+    subject: str = ""
+    """The name of the pattern in a warning that it gets no fused kernel ("": no warning)."""
 
-    def __call__(self) -> str:
+    def __call__(self) -> str | Fallback:
         return self.replace()
 
     def __str__(self) -> str:
@@ -159,13 +175,17 @@ class Graph:
         inner = {id(result) for equation in old for result in equation.outvars}
         inner -= {*map(id, outputs)}
         if any(id(reader) not in replaced for key in inner for reader in self.readers[key]):
-            raise NearMiss("something else reads one of its intermediate results")
+            raise NearMiss(
+                "something else reads one of its intermediate results", "use only its output"
+            )
         # The new equations take the place of the last old one, where all inputs exist. Equations
         # before it that read an output move behind it.
         between = takewhile(lambda e: e is not old[-1], self.after_any(old) if len(old) > 1 else ())
         moved = [equation for equation in between if id(equation) not in replaced]
         if any(id(equation) in self.edits or equation.effects for equation in (*old, *moved)):
-            raise NearMiss("it is interleaved with another pattern or an effect")
+            raise NearMiss(
+                "it is interleaved with another pattern or an effect", "move those out of it"
+            )
         avals = [atom.aval for atom in inputs]
         traced = jax.make_jaxpr(_with_new_results(new))(*avals).jaxpr
         if traced.constvars:  # such as the tables of a kernel. A call keeps them in its body.
@@ -249,20 +269,47 @@ class _PatternRewrite:
         return graph
 
     def _tried(self, replacement: Replacement, first: JaxprEqn, around: Nesting) -> Note:
-        mesh = jax.sharding.get_abstract_mesh()
-        # Inside of others, such as a custom derivative or a `shard_map`, the user has decided.
-        calls = {call.primitive.name for _, call in around} - {*CALLS, "scan", "cond"}
+        miss = None
         try:
-            if calls:
-                raise NearMiss(f"it is inside a {min(calls)}")
-            if mesh.explicit_axes or jax_internals.mesh_of(first) != mesh:
-                raise NearMiss("it is inside a mesh of its own")
-            return Note(f"{self._name} {replacement()}", place_of(first), is_replaced=True)
+            _check_place(first, around)
+            outcome = replacement()
+            if isinstance(outcome, Fallback):
+                miss = outcome.miss
+                outcome = outcome.text
+            note = Note(f"{self._name} {outcome}", place_of(first), is_replaced=True)
         except NearMiss as reason:
+            miss = reason
             text = f"{self._name} stays as it is written, because {reason}"
             if isinstance(replacement, Costly):
                 text += f"; {replacement}"
-            return Note(text, place_of(first), is_replaced=False)
+            note = Note(text, place_of(first), is_replaced=False)
+        if isinstance(replacement, Costly) and replacement.subject:
+            return _with_warning(note, replacement, miss)
+        return note
+
+
+def _check_place(first: JaxprEqn, around: Nesting) -> None:
+    """Raises NearMiss inside of a custom derivative, a `shard_map` or the like, where the user has
+    decided how to compute."""
+    mesh = jax.sharding.get_abstract_mesh()
+    calls = {call.primitive.name for _, call in around} - {*CALLS, "scan", "cond"}
+    if calls:
+        raise NearMiss(f"it is inside a {min(calls)}", "move it out, or call a kernel there")
+    if mesh.explicit_axes or jax_internals.mesh_of(first) != mesh:
+        raise NearMiss("it is inside a mesh of its own", "move it out, or call a kernel there")
+
+
+def _with_warning(note: Note, pattern: Costly, miss: NearMiss | None) -> CostlyNote:
+    costly = CostlyNote(*note)
+    if miss is not None:
+        # It names no slower form, which depends on the batch. So all traces give one warning.
+        costly.warning = (
+            f"{pattern.subject} at {note.place or 'a library'} gets no fused kernel, and writes "
+            f"all its {pattern.arrays} to memory, because {miss}"
+        )
+        if miss.remedy:
+            costly.warning += f": {miss.remedy}"
+    return costly
 
 
 def is_matmul(equation: JaxprEqn) -> bool:

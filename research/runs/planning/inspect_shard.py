@@ -18,6 +18,7 @@ from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.compiling.excess_traffic import excess_traffic
+from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, restore_static
 from research.parallel.spmd.compilation import compile_program
@@ -125,7 +126,7 @@ def _inspect(
         traffic=tuple(traffic(sent, [*_expected(sharded)])),
         unit="examples" if rows else "steps",
         flops=inspection.flops / (rows or 1),
-        warnings=(*inspection.warnings, *slow),
+        warnings=(*inspection.warnings, *slow, *warnings_of(sharded.notes)),
         passes=_summary(sharded, weights),
         derived=f"rules={sharded._derived_rules}" if sharded._derived_rules else "",
         remat_option="remat",

@@ -91,7 +91,10 @@ def test_a_loss_runs_in_blocks_if_cudnn_is_refused(monkeypatch, capsys):
     w, x = jnp.eye(16), jax.random.normal(jax.random.key(0), (8, 128, 16))
     sharded = research.shard(loss, w, x, mesh={"data": -1}, dtype="bfloat16")
     assert sharded.check(w, x)
-    text = "attention runs in blocks, causal, because cuDNN has failed its trial on these devices"
+    text = (
+        "attention runs in blocks, causal, without a fused kernel, because cuDNN has failed its "
+        "trial on these devices"
+    )
     assert text in [note.text for note in sharded.notes]
     assert "cuDNN's attention (heads of width 8, causal) is refused" in capsys.readouterr().err
 
