@@ -77,7 +77,7 @@ test-newest:  ## the quick tests with Python 3.12 and the newest allowed version
 	@scripts/setup newest
 	build/newest/bin/python -m pytest $(PARALLEL) -m quick $(ARGS)
 
-test-installed:  ## the README's example, from a wheel without the lock, outside the checkout
+test-installed:  ## the README's example and its light installation, from a wheel without the lock, outside the checkout
 	scripts/check_installation
 
 test-rest: $(SETUP)  ## what CI runs besides `make test`; some need root or an extra, and are skipped without it

@@ -236,12 +236,23 @@ importlib.import_module("research.base.user_code.modules").watch_imports()
 def _import(name: str) -> Any:
     """Imports a public name at its first use."""
     if name in _PUBLIC_MODULES:
-        return importlib.import_module(f"research.{name}")
+        return _import_module(f"research.{name}", name)
     if name not in __all__:
         return _old_names.old_attribute("", name)
-    value = getattr(importlib.import_module(_MODULES.get(name, "research.experiment")), name)
+    value = getattr(_import_module(_MODULES.get(name, "research.experiment"), name), name)
     globals()[name] = value
     return value
+
+
+def _import_module(path: str, public_name: str) -> object:
+    try:
+        return importlib.import_module(path)
+    except ModuleNotFoundError as error:
+        from research.base.optional_packages import explain_light_installation
+
+        if explained := explain_light_installation(error, f"research.{public_name}"):
+            raise explained from None
+        raise
 
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name

@@ -1,10 +1,31 @@
-"""The command that installs an optional dependency, however this package was installed."""
+"""Says how to install a missing dependency, however this package was installed."""
 
 import importlib.util
 import re
 import shlex
 import sys
+import traceback
 from importlib import metadata
+
+from research.errors import UserError
+
+
+class NeedsFullInstallation(UserError, ModuleNotFoundError):
+    """A part of this package that was used in an installation for only `shard` and `open_run`."""
+
+
+def explain_light_installation(error: Exception, feature: str) -> NeedsFullInstallation | None:
+    """Returns a sentence if `error` is our own import of a package that requirements/light.txt
+    leaves out. `feature` is what the user has asked for."""
+    if not isinstance(error, ModuleNotFoundError) or importlib.util.find_spec("flax") is not None:
+        return None
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if not frames[-1].f_globals.get("__name__", "").startswith("research."):
+        return None
+    return NeedsFullInstallation(
+        f"{feature} needs the package {error.name}, which the installation for `shard` and "
+        "`open_run` lacks: run `pip install .` in the clone of Reigen"
+    )
 
 
 def install_command(extra: str) -> str:

@@ -117,6 +117,7 @@ def test_a_signal_saves_the_position_of_grain_and_ends_the_script(tmp_path, monk
     with pytest.raises(Preempted) as stopped:
         train(tmp_path, 4, step=step, data=batches)
     assert isinstance(stopped.value, SystemExit) and stopped.value.code == 75
+    assert stopped.value.run == research.load(tmp_path)
     train(tmp_path, 4, step=step, data=(batches := iter(grain.MapDataset.range(9))))
     assert seen == [0, 1, 2, 3]
 

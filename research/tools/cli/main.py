@@ -17,6 +17,7 @@ import traceback
 from pathlib import Path
 
 from research.base.configuration import nearest
+from research.base.optional_packages import explain_light_installation
 from research.base.outages import status_of
 from research.base.plain_text import printable
 from research.base.private_folders import Trust
@@ -245,6 +246,8 @@ def explain(error: BaseException) -> UserError | RunError | None:
     a RunError. Returns None for other errors, which are bugs or come from a library."""
     if isinstance(error, OSError):
         return _explain_system(error)
+    if isinstance(error, ModuleNotFoundError):
+        return explain_light_installation(error, "this command")
     text = " ".join(str(error).split())[:300]
     if isinstance(error, MemoryError) or "out of memory" in text.lower():
         return RunError(

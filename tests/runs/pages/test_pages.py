@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+import research
 from research.errors import UserError
 from research.experiment import Experiment, RunConfig
 from research.run_folder.pages.html_page import content_of
@@ -158,6 +159,32 @@ def test_no_problem_with_a_page_ends_a_run(make_run: Any, capsys: Any) -> None:
     assert "config.json is missing" in capsys.readouterr().err
 
 
+def own_loop(folder: Path) -> Path:
+    """Returns the run of a user's loop that has logged the ε of an ε-greedy policy."""
+    with research.open_run(folder, 1, tensorboard=False) as run:
+        state = run.restore_or(lambda: 0.0)
+        for _ in run:
+            run.record(state, loss=1.0, epsilon=0.1)
+    return folder
+
+
+def test_a_users_loop_keeps_the_entries_of_train_on_the_page_of_all_runs(make_run: Any) -> None:
+    kept, changed = make_run("kept"), make_run("changed", loss=1.0)
+    before = {run["name"]: run for run in content_of(write_index(kept.parent))["runs"]}
+    (changed / "evaluation.json").write_text('{"loss": 7.0}')
+    make_run("unknown")
+    own_loop(kept.with_name("own"))
+    content = page_of(kept.parent)
+    entries = {run["name"]: run for run in content["runs"]}
+    assert entries.pop("own")["scores"]["loss"] == 1.0
+    assert entries == before
+    assert content["damaged"] == ["the run unknown is left out: use `research runs` to add it"]
+
+    entries = {run["name"]: run for run in content_of(write_index(kept.parent))["runs"]}
+    assert entries["changed"]["scores"]["test_loss"] == 7.0
+    assert entries["own"]["settings"]["history"] == "" and "unknown" in entries
+
+
 # Safety -----------------------------------------------------------------------------------------
 
 
@@ -267,3 +294,11 @@ def test_pages_show_the_interval_of_tables_and_the_parent(make_run, tmp_path):
     assert "± 6.35" in open_page(write_pages(parent.parent), tmp_path / "browser")[0]
     text, _ = open_page(branch / "index.html", tmp_path / "browser")
     assert f'Branch of <a href="./../a1/index.html">{parent}</a> at step 10' in text
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium")
+def test_a_browser_draws_a_users_loop_and_claims_no_privacy(tmp_path: Path) -> None:
+    text, messages = open_page(own_loop(tmp_path / "own") / "index.html", tmp_path / "browser")
+    shown = text.rpartition("</script>")[2]
+    assert not messages
+    assert "<canvas" in shown and "epsilon" in shown and "priva" not in shown
