@@ -1,25 +1,16 @@
 """`research.open_run`: the run folder of `train`, for a loop that the user writes.
 
-The lock comes from `opening`, and all else from `OpenRun`. This file only turns their order inside
-out: the user's loop calls the run, where `train` lets the run call an algorithm.
+This is what users call. The lock comes from `opening`, and the run's life from `own_loop`.
 """
 
-import gc
-import json
 import os
-import re
-import shlex
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from copy import copy
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 from jax.typing import ArrayLike
 
 from research.base import Tree
@@ -27,26 +18,15 @@ from research.base.configuration import check, field_types, normalized
 from research.base.paths import expand_home
 from research.base.run_config import RunConfig
 from research.base.spelling import spelled_as_arguments
-from research.errors import Diverged, Interrupted, Preempted, UserError, is_interactive
+from research.errors import UserError
 from research.hosts.group.consistency import check_same_run
-from research.hosts.group.log import log, warn
-from research.hosts.group.processes import count, join_for_run, on_process_0
-from research.hosts.group.stopping import BY_BREAK, StopRequest
+from research.hosts.group.processes import join_for_run
 from research.parallel.spmd.compilation import prepare_process
-from research.run_folder.hooks import attach_folder_features
-from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening, opened_for_loop
+from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_position import OwnPosition
-from research.run_folder.own_tree import NUMBERS, Array, Notes, OwnTree, Recorded, beside_arrays
-from research.run_folder.storage.checkpoints import OtherState
 
 State = TypeVar("State")
-
-TAKEN_NAMES = ("step", "seconds", "steps_per_second")
-"""Metrics that the run logs itself."""
-
-EVALUATIONS = {"validation", "valid", "val", "evaluation", "eval", "test"}
-"""Words that mark a metric as the result of an evaluation, as in `val_loss` or `eval/return`."""
 
 
 @contextmanager
@@ -128,7 +108,7 @@ class OwnRun:
 
     def __init__(self, opening: LoopOpening, position: OwnPosition | None, life: ExitStack):
         self._opening, self._position, self._life = opening, position, life
-        self._restored: _OwnLoop | None = None
+        self._restored: OwnLoop | None = None
         self.path: Path = opening.folder.path
         """The run folder. For an address, it is this host's copy."""
 
@@ -149,7 +129,7 @@ class OwnRun:
                 f"`restore_or` got a {type(create).__name__}, but needs a function that creates "
                 "the state: write `run.restore_or(lambda: ...)`"
             )
-        self._restored = self._life.enter_context(_running(self._opening, self._position, create))
+        self._restored = self._life.enter_context(running(self._opening, self._position, create))
         return self._restored.recorded.state
 
     @property
@@ -186,230 +166,7 @@ class OwnRun:
         self._loop.end_step(state, metrics)
 
     @property
-    def _loop(self) -> "_OwnLoop":
+    def _loop(self) -> OwnLoop:
         if self._restored is None:
             raise UserError("this run has no state yet: call `run.restore_or(...)` before the loop")
         return self._restored
-
-
-class _Exit(Preempted, SystemExit):
-    """A stop that ends a script as it ends the `research` command, without a traceback."""
-
-
-@contextmanager
-def _running(
-    opening: LoopOpening, position: OwnPosition | None, create: Callable[[], Tree]
-) -> Iterator["_OwnLoop"]:
-    """Yields a restored run, and closes it. It is `run_to_end.running` without an algorithm."""
-    folder, config = opening.folder, RunConfig(**opening.settings)
-    # A second call of `create` would advance the user's random generators.
-    first_state = cache(create)
-    tree = OwnTree(first_state())
-    if opening.is_new:
-        opening.record_new()
-    try:
-        with (
-            StopRequest(folder.announce_end) as stop,
-            life_of_run(folder, config, stop, partial(_OwnLoop, config)) as loop,
-        ):
-            attach_folder_features(loop)
-            # Flax leaves cycles that hold weights.
-            loop.on_reading += [first_state.cache_clear, gc.collect]
-            loop.restore_tree(tree, position, first_state, restoring=not opening.is_new)
-            first_state.cache_clear()
-            loop.start_uploads()
-            if loop.is_over:
-                log(f"this run is finished at step {loop.step}: to train longer, raise `steps`")
-                yield loop
-            else:
-                on_process_0(lambda: opening.record_start(loop.step))
-                with loop.taking_steps(was_finished=False):
-                    loop.begin()
-                    yield loop
-                    loop.leave()
-        pass_on_signal(stop, folder, loop.result())
-    except Preempted as stopped:
-        if isinstance(stopped, Interrupted) or is_interactive():
-            raise
-        ending = _Exit(str(stopped), partial(load_run, folder.path))
-        ending.code = Preempted.STATUS if Preempted.is_enabled() else 0
-        raise ending from None
-
-
-class _OwnLoop(OpenRun):
-    """An open run whose steps the user takes. Its `state` has the arrays of the user's tree."""
-
-    is_in_step = False
-    """Whether the user's loop has begun a step, and not recorded it."""
-    is_over = False
-
-    recorded: Recorded
-    """The user's tree, as it was last recorded."""
-
-    @property
-    def state(self) -> dict[str, Array]:
-        return self._tree.arrays(self.recorded)
-
-    @state.setter
-    def state(self, state: Tree) -> None:
-        if state is not None:  # a run has none until it is restored
-            self.recorded = self._tree.recorded(state, self.step)
-
-    def restore_tree(
-        self,
-        tree: OwnTree,
-        position: OwnPosition | None,
-        first_state: Callable[[], Tree],
-        restoring: bool,
-    ) -> None:
-        """Restores the state and the position, or else takes the `first_state`."""
-        self._tree = tree
-        self._position = position
-        self.checkpoints.position = self._beside_arrays
-        self.checkpoints.check_dtypes = tree.check_dtypes
-        try:
-            self.restore(tree.abstract, lambda: tree.started(first_state()), restoring)
-        except OtherState as error:
-            raise UserError(
-                f"{error.cause_for_a_state}: create the state with which the run began, or choose "
-                "another directory"
-            ) from None
-        self.is_over = self.step >= self.end
-
-    def _beside_arrays(self) -> str:
-        """Returns the JSON of a checkpoint. All processes call it."""
-        content = {"state": self._tree.notes(self.recorded).to_json()}
-        if self._position:
-            content["data"] = self._position.saved()
-        return json.dumps(content)
-
-    def _continue_from(self, state: Tree, step: int) -> None:
-        self.step = step
-        beside = beside_arrays(self.saved_position())
-        notes = Notes.from_json(beside["state"]) if "state" in beside else None
-        self.state = self._tree.restored(state, notes)
-        if "data" in beside and self._position:
-            self._position.restore(beside["data"])
-        elif "data" in beside:
-            warn(f"step {step} has a position in its data, which is ignored without `data`")
-        elif self._position:
-            warn(f"step {step} was saved without `data`, so these start at their beginning")
-
-    def begin(self) -> None:
-        """Starts the clock and the progress line."""
-        self._start_recording(self.start_logging(per_step=1))
-        self._first_steps: dict[str, int] = {}  # since which each metric was in every step
-        self._rare_steps: set[int] = set()  # that are logged besides every `log_every`-th
-        self._failure: BaseException | None = None
-
-    def end_step(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
-        """Takes the results of the user's step."""
-        _check_metrics(metrics)
-        if self._failure is not None:
-            raise self._failure
-        self.recorded = self._checked(state)
-        self.step += 1
-        self.is_in_step = False
-        if self._has_evaluation(metrics):
-            self._rare_steps.add(self.step)
-        # Metrics are read later. By then, a step may have overwritten those that the state holds.
-        in_state = set(map(id, self.recorded.leaves.values()))
-        metrics = {name: copy(x) if id(x) in in_state else x for name, x in metrics.items()}
-        try:
-            self.is_over = self.record_step(metrics)
-        except BaseException as error:  # the user's loop may catch it, but nothing is saved now
-            self._failure = error
-            raise
-
-    def _checked(self, state: Tree) -> Recorded:
-        """Returns the state of this step. Before it refuses one, it tries to save the last one."""
-        try:
-            recorded = self._tree.recorded(state, self.step)
-        except UserError as refusal:
-            # Only some of several processes may be here, and the data have moved on.
-            if count() == 1 and not self._position and self._save_last_step():
-                raise UserError(f"{refusal}; step {self.step} is saved") from None
-            raise
-        if self.step == self._start:  # what no save accepts must show now, not in half an hour
-            self._tree.check_first(recorded)
-            if self._position:
-                self._position.saved()
-        return recorded
-
-    def _save_last_step(self) -> bool:
-        """Saves the last recorded step from within the next one, and returns whether it could."""
-        if self.step == self._start or any(map(_may_have_changed, self.recorded.leaves.values())):
-            return False
-        self._read_pending(0)
-        try:
-            self.save(wait=True)
-        except UserError:  # a constant has changed in place
-            return False
-        return True
-
-    def _has_evaluation(self, metrics: dict[str, ArrayLike]) -> bool:
-        """Returns whether the current step has a metric that must be logged whenever it is there.
-
-        A metric counts as regular when `log_every` steps in a row have had it.
-        """
-        self._first_steps = {name: self._first_steps.get(name, self.step) for name in metrics}
-        for name, first_step in self._first_steps.items():
-            is_recent = self.step - first_step < self.config.log_every
-            is_from_start = first_step == self._start + 1
-            if first_step == self.step or (is_recent and not is_from_start) or _is_evaluation(name):
-                return True
-        return False
-
-    def leave(self) -> None:
-        """Saves the last recorded step of a loop that has ended early, as for early stopping."""
-        if self._failure is not None:
-            raise self._failure
-        if self.is_over:
-            return
-        self._rare_steps.add(self.step)
-        self._read_pending(0)
-        if self.is_in_step and any(map(_may_have_changed, self.recorded.leaves.values())):
-            raise UserError(
-                f"the loop has ended within step {self.step + 1}, which may have overwritten the "
-                f"recorded state, so {self._what_is_kept()}: put `break` after `run.record`"
-            )
-        if self.is_in_step and self._position:
-            warn(f"step {self.step + 1} was not recorded, so a resume skips any batch that it took")
-        self.save()
-        self.stop.signal_name = BY_BREAK
-
-    def _is_logged(self, step: int) -> bool:
-        return step >= self.end or step in self._rare_steps or super()._is_logged(step)
-
-    def _diverged(self, step: int, metric: str, values: dict[str, float]) -> Diverged:
-        self._report_divergence({"step": step, **values})
-        return Diverged(
-            f"{metric} is {values[metric]} at step {step}, and {self._what_is_kept()}: lower the "
-            "learning rate or look at that batch, then start the script again"
-        )
-
-    def resume_command(self) -> str:
-        return "open_run" if is_interactive() else shlex.join(["python", *sys.argv])
-
-    def resume_call(self) -> str:
-        return f"research.open_run({self.folder.place!r}, ...)"
-
-
-@cache
-def _is_evaluation(name: str) -> bool:
-    return not EVALUATIONS.isdisjoint(re.split(r"[\W_]", name.lower()))
-
-
-def _may_have_changed(leaf: Tree) -> bool:
-    return isinstance(leaf, np.ndarray) or (isinstance(leaf, jax.Array) and leaf.is_deleted())
-
-
-def _check_metrics(metrics: dict[str, ArrayLike]) -> None:
-    for name, value in metrics.items():
-        if name in TAKEN_NAMES:
-            raise UserError(f"the run logs `{name}` itself: give your metric another name")
-        if isinstance(value, jax.core.Tracer):
-            raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
-        if not isinstance(value, NUMBERS) or np.ndim(value) or jnp.iscomplexobj(value):
-            kind = f"an array {np.shape(value)}" if isinstance(value, Array) else f"{value!r:.40}"
-            raise UserError(f"the metric `{name}` is {kind}: give one real number, such as a mean")
