@@ -42,7 +42,7 @@ from research.hosts.group.log import (
     warn,
 )
 from research.hosts.group.processes import broadcast_from_process_0, count, is_first, on_process_0
-from research.hosts.group.stopping import StopRequest
+from research.hosts.group.stopping import BY_BREAK, StopRequest
 from research.hosts.launcher.supervision import (
     GROWTH,
     dump_stacks_to,
@@ -222,6 +222,11 @@ class OpenRun(Recorder):
         """Whether the last step is taken and evaluated."""
         return self.step >= self.config.steps and not self.lacks_evaluation
 
+    @property
+    def has_ended_early(self) -> bool:
+        """Whether the run has reached its aim before its last step."""
+        return self.stop.is_end
+
     def _agenda(self) -> Agenda:
         stops = self.stop.reached(self.step)
         periods = self.config.checkpoint_every, self.config.keep_every or 0
@@ -347,7 +352,7 @@ def _storing_outcome(run: OpenRun, was_finished: bool) -> Iterator[None]:
         (run.folder.path / OUTCOME).unlink(missing_ok=True)
     try:
         yield
-        state = "ended" if run.stop.is_end else "stopped"
+        state = "ended" if run.has_ended_early else "stopped"
         state = "finished" if run.is_finished else state
     except (BudgetReached, Diverged) as error:
         state = "diverged" if isinstance(error, Diverged) else "stopped"
@@ -372,6 +377,8 @@ def _report_end(run: OpenRun, is_stopped: bool, lacks_upload: bool) -> None:
             log(
                 f"{reason}: {position} is not uploaded; continue on the same hosts with `{command}`"
             )
+        elif reason == BY_BREAK:
+            log(f"{reason}: saved at {position}")
         else:
             log(f"{reason}: saved at {position}; continue with `{command}`")
     if lacks_upload and is_first():

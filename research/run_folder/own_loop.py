@@ -20,6 +20,7 @@ import numpy as np
 from jax.typing import ArrayLike
 
 from research.base import Tree
+from research.base.configuration import nearest
 from research.base.run_config import RunConfig
 from research.errors import Diverged, Interrupted, Preempted, UserError, is_interactive
 from research.hosts.group.log import log, warn
@@ -30,7 +31,11 @@ from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_o
 from research.run_folder.opening import LoopOpening
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import NUMBERS, Array, Notes, OwnTree, Recorded, beside_arrays
-from research.run_folder.storage.checkpoints import OtherState
+from research.run_folder.recorder import Agenda
+from research.run_folder.storage.checkpoints import BestCheckpoint, OtherState
+from research.run_folder.storage.folder import Outcome, RunFolder
+from research.run_folder.storage.kept_steps import AUTO, Criterion
+from research.run_folder.storage.metrics import Record
 
 TAKEN_NAMES = ("step", "seconds", "steps_per_second")
 """Metrics that the run logs itself."""
@@ -65,7 +70,12 @@ def running(
             loop.restore_tree(tree, position, first_state, restoring=not opening.is_new)
             first_state.cache_clear()
             loop.start_uploads()
-            if loop.is_over:
+            if not loop.is_over and on_process_0(lambda: _has_stopped_early(folder, loop)):
+                log(f"this run has stopped early at step {loop.step}: to train on, raise `steps`")
+                loop.is_over = True
+                stop.signal_name = BY_BREAK
+                yield loop
+            elif loop.is_over:
                 log(f"this run is finished at step {loop.step}: to train longer, raise `steps`")
                 yield loop
             else:
@@ -83,12 +93,19 @@ def running(
         raise ending from None
 
 
+def _has_stopped_early(folder: RunFolder, loop: "OwnLoop") -> bool:
+    """Returns whether a loop of the same length was left at the restored step."""
+    return Outcome.read(folder.path) == Outcome("ended", loop.step, loop.planned_steps)
+
+
 class OwnLoop(OpenRun):
     """An open run whose steps the user takes. Its `state` has the arrays of the user's tree."""
 
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
     is_over = False
+    is_exhausted = False
+    """Whether the user's loop has asked for a step after the last one, and so has no `break`."""
 
     recorded: Recorded
     """The user's tree, as it was last recorded."""
@@ -112,6 +129,7 @@ class OwnLoop(OpenRun):
         """Restores the state and the position, or else takes the `first_state`."""
         self._tree = tree
         self._position = position
+        self.criterion = _criterion_of(self.config)
         self.checkpoints.position = self._beside_arrays
         self.checkpoints.check_dtypes = tree.check_dtypes
         try:
@@ -148,6 +166,11 @@ class OwnLoop(OpenRun):
         self._first_steps: dict[str, int] = {}  # since which each metric was in every step
         self._rare_steps: set[int] = set()  # that are logged besides every `log_every`-th
         self._failure: BaseException | None = None
+        self._metric_names: set[str] = set()  # of all steps since this start
+        self._wants_save = False
+        self._is_candidate = False  # whether the current step has the metric of `keep_best`
+        if self.criterion:
+            self._best = BestCheckpoint(self.criterion, self.checkpoints, self.records)
 
     def end_step(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
         """Takes the results of the user's step."""
@@ -162,11 +185,75 @@ class OwnLoop(OpenRun):
         # Metrics are read later. By then, a step may have overwritten those that the state holds.
         in_state = set(map(id, self.recorded.leaves.values()))
         metrics = {name: copy(x) if id(x) in in_state else x for name, x in metrics.items()}
-        try:
+        self._is_candidate = self.criterion is not None and self.criterion.name in metrics
+        self._note_names(metrics)
+        with self._failing_for_good():
             self.is_over = self.record_step(metrics)
-        except BaseException as error:  # the user's loop may catch it, but nothing is saved now
+
+    @contextmanager
+    def _failing_for_good(self) -> Iterator[None]:
+        """Remembers an error. The user's loop may catch it, but nothing is saved after it."""
+        if self._failure is not None:
+            raise self._failure
+        try:
+            yield
+        except BaseException as error:
             self._failure = error
             raise
+
+    def _agenda(self) -> Agenda:
+        agenda = super()._agenda()
+        agenda.evaluates = self._is_candidate
+        agenda.saves |= self._wants_save
+        self._wants_save = False
+        return agenda
+
+    def _carry_out(self, agenda: Agenda, record: Record) -> None:
+        if agenda.evaluates and self.criterion:
+            self.on_record(record)
+            # Each process may have evaluated its own examples, but all must save or none.
+            name = self.criterion.name
+            shared = {"step": self.step, name: on_process_0(lambda: record[name])}
+            agenda.saves |= self._best.is_improved(shared, is_saved=agenda.saves)
+        super()._carry_out(agenda, record)
+
+    def _note_names(self, metrics: dict[str, ArrayLike]) -> None:
+        """Warns at the first evaluation if its best step will not be kept."""
+        new_names = metrics.keys() - self._metric_names
+        if not new_names:
+            return
+        is_first = not any(map(_is_evaluation, self._metric_names))
+        self._metric_names |= new_names
+        if self.config.keep_best == AUTO:
+            if "validation_loss" in new_names and not self.criterion:
+                self.warn(
+                    'several processes keep no best step unless you pass keep_best="validation_'
+                    'loss", and record this metric in all of them'
+                )
+        elif is_first and any(map(_is_evaluation, new_names)):
+            self._warn_of_missing_metric()
+
+    def _warn_of_missing_metric(self) -> None:
+        if self.criterion and self.criterion.name not in self._metric_names:
+            name = self.criterion.name
+            self.warn(
+                f"no step has recorded {name}, so `keep_best` has kept none: "
+                f"{nearest(name, sorted(self._metric_names))}"
+            )
+
+    def ask_for_save(self) -> None:
+        """Saves the last recorded step, or the one that the loop is in when it is recorded."""
+        if self.is_in_step:
+            self._wants_save = True
+        elif not self.is_over and self.step > self._start:
+            self._save_recorded()
+
+    def _save_recorded(self) -> None:
+        """Logs and saves the last recorded step, if the metrics of all steps are finite."""
+        self._rare_steps.add(self.step)
+        with self._failing_for_good():
+            self._read_pending(0)
+        self.save()
 
     def _checked(self, state: Tree) -> Recorded:
         """Returns the state of this step. Before it refuses one, it tries to save the last one."""
@@ -187,11 +274,11 @@ class OwnLoop(OpenRun):
         """Saves the last recorded step from within the next one, and returns whether it could."""
         if self.step == self._start or any(map(_may_have_changed, self.recorded.leaves.values())):
             return False
-        self._read_pending(0)
         try:
-            self.save(wait=True)
+            self._save_recorded()
         except UserError:  # a constant has changed in place
             return False
+        self.checkpoints.wait()
         return True
 
     def _has_evaluation(self, metrics: dict[str, ArrayLike]) -> bool:
@@ -211,7 +298,11 @@ class OwnLoop(OpenRun):
         """Saves the last recorded step of a loop that has ended early, as for early stopping."""
         if self._failure is not None:
             raise self._failure
+        if self.config.keep_best != AUTO and not self._start and not self.stop.signal_name:
+            self._warn_of_missing_metric()
         if self.is_over:
+            if not self.is_exhausted and not self.is_finished:  # a signal came in the same step
+                self.stop.signal_name = BY_BREAK
             return
         self._rare_steps.add(self.step)
         self._read_pending(0)
@@ -224,6 +315,11 @@ class OwnLoop(OpenRun):
             warn(f"step {self.step + 1} was not recorded, so a resume skips any batch that it took")
         self.save()
         self.stop.signal_name = BY_BREAK
+
+    @property
+    def has_ended_early(self) -> bool:
+        # A loop that is left within a step may have caught an error. Otherwise it ends there again.
+        return self.stop.is_end and not self.is_in_step
 
     def _is_logged(self, step: int) -> bool:
         return step >= self.end or step in self._rare_steps or super()._is_logged(step)
@@ -240,6 +336,13 @@ class OwnLoop(OpenRun):
 
     def resume_call(self) -> str:
         return f"research.open_run({self.folder.place!r}, ...)"
+
+
+def _criterion_of(config: RunConfig) -> Criterion | None:
+    # If only process 0 evaluated, the others would not join its save.
+    if config.keep_best is None or (config.keep_best == AUTO and count() > 1):
+        return None
+    return Criterion.of_own_loop(config.keep_best)
 
 
 @cache

@@ -25,6 +25,7 @@ from research.parallel.spmd.compilation import prepare_process
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_position import OwnPosition
+from research.run_folder.storage.kept_steps import Criterion
 
 State = TypeVar("State")
 
@@ -42,6 +43,7 @@ def open_run(
     keep_every: int | None = None,
     tensorboard: bool = True,
     wandb_project: str | None = None,
+    keep_best: str | None = RunConfig.keep_best,
 ) -> Iterator["OwnRun"]:
     """Gives your own training loop a run folder, from which it continues after any interruption.
 
@@ -57,6 +59,8 @@ def open_run(
         keep_every: number of steps between checkpoints that are never deleted (None: none).
         tensorboard: whether the folder also gets TensorBoard events.
         wandb_project: Weights & Biases project that also receives the metrics (None: none).
+        keep_best: metric of `record` whose best step is saved and kept too, such as val_accuracy
+            or max:reward (auto: validation_loss, in a single process; None: none).
 
     Returns:
         A context that locks the folder, and yields an `OwnRun`.
@@ -90,11 +94,13 @@ def open_run(
         "keep_every": keep_every,
         "tensorboard": tensorboard,
         "wandb_project": wandb_project,
+        "keep_best": keep_best,
     }
     types = field_types(RunConfig)
     settings = {name: normalized(types[name], value) for name, value in given.items()}
     with spelled_as_arguments():
         check(RunConfig(**settings), "open_run")
+    Criterion.of_own_loop(keep_best)
     position = None if data is None else OwnPosition(data)
     join_for_run()
     check_same_run(**settings)
@@ -140,6 +146,8 @@ class OwnRun:
     def __iter__(self) -> Iterator[int]:
         """Yields the numbers of the remaining steps, counted from 0, and then closes the run.
 
+        A `break` after `record` ends the run for good, unless a later start has other `steps`.
+
         Raises Preempted after a signal, so that the code after the loop sees only a finished run.
         """
         loop = self._loop
@@ -151,6 +159,7 @@ class OwnRun:
                     f"step {loop.step + 1} was not recorded: call `run.record(state)` at the end "
                     "of every step, also before a `continue`"
                 )
+        loop.is_exhausted = True
         self._life.close()
 
     def record(self, state: Tree, /, **metrics: ArrayLike) -> None:
@@ -164,6 +173,10 @@ class OwnRun:
         if not self._loop.is_in_step:
             raise UserError("`record` ends a step: call it once in each turn of `for _ in run`")
         self._loop.end_step(state, metrics)
+
+    def save(self) -> None:
+        """Saves the current step in the background: at once after `record`, or else in `record`."""
+        self._loop.ask_for_save()
 
     @property
     def _loop(self) -> OwnLoop:

@@ -295,7 +295,7 @@ def read_own_state(folder: RunFolder, step: Step, like: Tree) -> Tree:
     if step is None:
         fetch_checkpoint(folder.path)
     else:
-        only = fetch_chosen(folder, step, "validation_loss")
+        only = fetch_chosen(folder, step, folder.read("config")["run"].get("keep_best"))
     with closing(Checkpoints(folder.checkpoints, identity=folder.known_identity())) as checkpoints:
         checkpoints.check_dtypes = partial(tree.check_dtypes, may_round=True)
         try:

@@ -254,3 +254,48 @@ def test_tables_and_plots_name_the_runs_by_their_folders(tmp_path, capsys):
     assert sorted(labels) == ["long", "short"]
     assert main(["runs", str(tmp_path)]) == 0
     assert "None" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("name", "keep_best", "sign"), [("validation_loss", "auto", 1), ("reward", "max:reward", -1)]
+)
+def test_the_best_step_is_kept_across_a_resume(name, keep_best, sign, tmp_path):
+    for steps in (3, 6):
+        with open_run(tmp_path, steps, keep_best=keep_best, keep_checkpoints=1) as run:
+            run.restore_or(lambda: 0)
+            for number in run:
+                run.record(number + 1, **{name: sign * [3, 1, 4, 2, np.nan, 5][number]})
+    assert saved(tmp_path) == [2, 6]
+    assert research.load(tmp_path, step="best").restore(0) == 2
+
+
+def test_a_best_metric_that_no_evaluation_has_is_reported(tmp_path, capsys):
+    train(tmp_path, 3, keep_best="val_loss")
+    assert "no step has recorded val_loss" in capsys.readouterr().out
+
+
+def test_a_loop_can_ask_for_a_save_before_or_after_its_record(tmp_path):
+    with open_run(tmp_path, 5, keep_checkpoints=9) as run:
+        run.restore_or(lambda: 0)
+        for number in run:
+            if number == 0:
+                run.save()
+            run.record(number + 1)
+            if number == 2:
+                run.save()
+    assert saved(tmp_path) == [1, 3, 5]
+
+
+@pytest.mark.parametrize("has_signal", [False, True])
+def test_an_early_stop_stays_stopped_until_the_length_changes(has_signal, tmp_path):
+    ends = []
+    for steps in (9, 9, 10):
+        with contextlib.suppress(Preempted), open_run(tmp_path, steps) as run:
+            run.restore_or(lambda: 0)
+            for number in run:
+                if has_signal:
+                    signal.raise_signal(signal.SIGTERM)
+                run.record(number)
+                break
+        ends.append(run.step)
+    assert ends == [1, 1, 2]

@@ -13,6 +13,7 @@ A user chooses a checkpoint with `--step`: a number, or `best`.
 """
 
 import math
+import re
 from collections.abc import Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
@@ -135,6 +136,23 @@ class Criterion(NamedTuple):
             )
         return cls(PREFIX + name.removeprefix(PREFIX), 1 if direction == "min" else -1)
 
+    @classmethod
+    def of_own_loop(cls, setting: str | None) -> "Criterion":
+        """Returns the criterion of `open_run`, whose metrics have the names that the user gives."""
+        direction, _, name = str(setting).rpartition(":")
+        if setting in (None, AUTO):
+            name = "validation_loss"
+        last_word = re.split(r"[\W_]", name)[-1]
+        known = [key for key, words in DIRECTIONS.items() if last_word in words]
+        if not direction and known:
+            direction = known[0]
+        if direction not in DIRECTIONS or not name:
+            raise UserError(
+                f'keep_best="{setting}" does not say whether low or high values are better: use '
+                f'"min:{name or "NAME"}" or "max:{name or "NAME"}"'
+            )
+        return cls(name, 1 if direction == "min" else -1)
+
     def comparable(
         self, folder: RunFolder, records: Iterable[Record], step: float | None = None
     ) -> list[Record]:
@@ -169,7 +187,8 @@ def fetch_chosen(folder: RunFolder, step: int | str, keep_best: str | None) -> i
     kept = sorted({*complete_steps(folder.checkpoints), *steps_at_address(folder.path)})
     choices = f"choose one of the steps {', '.join(map(str, kept))}" if kept else "train it first"
     if step == "best":
-        criterion = Criterion.of(keep_best)
+        criterion_of = Criterion.of_own_loop if folder.is_of_own_loop else Criterion.of
+        criterion = criterion_of(keep_best)
         records = criterion.comparable(folder, read(folder.metrics))
         chosen, best = criterion.best(records, kept), criterion.best(records)
         if chosen is None or best is None:
