@@ -10,21 +10,13 @@ import re
 from pathlib import Path
 
 from research.algorithms import ALGORITHMS
-from research.runs.plots.ledger import (
-    HEADINGS,
-    PROGRAM,
-    judge_program,
-    load_paper,
-    markdown_table,
-    read_programs,
-    read_rows,
-    with_numbers,
-    write_rows,
-    write_table,
-)
 from research.tools.comparison.page import read_results, write_page
 from research.tools.comparison.records import load_comparison
 from research.tools.reproduction.catalog import DEFAULT, FULL, with_summary
+from research.tools.reproduction.measurements import read_rows, with_numbers, write_rows
+from research.tools.reproduction.paper import load_paper, read_programs
+from research.tools.reproduction.report import HEADINGS, markdown_table, write_table
+from research.tools.reproduction.verdicts import PROGRAM, judge_program
 
 ROOT = Path(__file__).resolve().parents[1]
 OUTSIDE_CODE = {

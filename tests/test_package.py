@@ -105,7 +105,7 @@ LOAD_ALL = """
 from pathlib import Path
 from research.experiment import Experiment
 from research.base.paths import shipped_configs
-from research.runs.plots.ledger import read_paper
+from research.tools.reproduction.paper import read_paper
 from research.tools.reproduction.catalog import experiments_folder
 from research.base.user_code.modules import load_file
 

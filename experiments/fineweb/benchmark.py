@@ -34,13 +34,13 @@ from research.hosts.group import processes
 from research.hosts.group.log import warn
 from research.run_folder.storage.folder import RunFolder
 from research.runs.planning.inspect import inspect_on
-from research.runs.plots.ledger import markdown_table
 from research.runs.preparation.saved_experiment import identity_of_experiment
 from research.runs.preparation.setup import RunSetup
 from research.runs.sweep import check_same, state_at
 from research.tools.cli.commands import DEVICES
 from research.tools.cli.options import Parser, number, override, path, split_options
 from research.tools.reproduction.cost import duration
+from research.tools.reproduction.report import markdown_table
 
 PROGRAM = "research reproduce fineweb"
 GB = 1e9

@@ -21,10 +21,10 @@ from research.base.configuration import IMPORT
 from research.errors import UserError
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
 from research.run_folder.storage.metrics import read
-from research.runs.plots.ledger import BEGIN, END, markdown_table
 from research.runs.storage.provenance import Identity, identity_of_run
 from research.runs.sweep import state_at
 from research.tools.reproduction.catalog import prepare_output
+from research.tools.reproduction.report import BEGIN, END, markdown_table
 
 TARGET, MARGIN = 3.28, 0.004
 ENDED = ("finished", "diverged")

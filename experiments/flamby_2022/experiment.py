@@ -19,9 +19,9 @@ from research.data import Dataset, Natural, own_dataset
 from research.data.tables.published import HOSPITALS, hospital_files
 from research.experiment import SGD, Adam, Experiment, RunConfig
 from research.models import Specification
-from research.runs.plots.ledger import read_paper
 from research.tools.reproduction.definition import Results, accuracies, paper_setting
 from research.tools.reproduction.network import Dense, Network
+from research.tools.reproduction.paper import read_paper
 
 CHEST_PAIN, ELECTROCARDIOGRAM = 2, 6  # columns
 TRAINING_SHARE, SPLIT_SEED = 0.66, 43

@@ -9,7 +9,8 @@ from research.data.schema import Schema
 from research.errors import UserError
 from research.experiment import Experiment
 from research.run_folder.storage.checkpoints import Step
-from research.runs.results.load import ChosenMesh, Run, TrainedModel
+from research.runs.results.load import ChosenMesh, Run
+from research.runs.results.trained_model import TrainedModel
 
 
 class SiteRun(Run):

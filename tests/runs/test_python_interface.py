@@ -20,7 +20,7 @@ from research.aggregation import Clip
 from research.algorithms import DiLoCo, FedAvg
 from research.errors import Preempted, UserError
 from research.run_folder.pages.live_report import Losses
-from research.runs.results.load import ShortDict
+from research.runs.results.predictions import ShortDict
 
 INPUTS = np.random.default_rng(0).normal(size=(200, 4))
 TINY = Experiment(

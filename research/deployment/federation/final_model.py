@@ -42,7 +42,7 @@ from research.learner.evaluation.scores import describe_scores, score_sums, scor
 from research.run_folder.storage.folder import read_json, write_atomically
 from research.runs.preparation.saved_experiment import SCHEMA, own_source
 from research.runs.results.evaluate import metrics_text, results_of_split
-from research.runs.results.load import TrainedModel
+from research.runs.results.trained_model import TrainedModel
 
 
 def write_model(path: Path, arrays: Mapping[str, np.ndarray]) -> None:

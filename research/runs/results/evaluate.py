@@ -50,14 +50,9 @@ from research.runs.preparation.saved_experiment import (
     with_lost_data,
     with_own_source,
 )
-from research.runs.results.load import (
-    ShortDict,
-    TrainedModel,
-    batch_rows,
-    chosen_step,
-    in_batches,
-    on_mesh,
-)
+from research.runs.results.load import chosen_step, on_mesh
+from research.runs.results.predictions import ShortDict, batch_rows, in_batches
+from research.runs.results.trained_model import TrainedModel
 
 
 @with_own_source

@@ -62,8 +62,9 @@ from research.runs.preparation.pretrained import is_hugging_face, is_run
 from research.runs.preparation.privacy_guarantee import guarantee_of, print_guarantee
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.preparation.saved_experiment import SCHEMA, stored_schema, with_own_source
-from research.runs.results.load import ChosenMesh, TrainedModel, chosen_step, on_mesh
+from research.runs.results.load import ChosenMesh, chosen_step, on_mesh
 from research.runs.results.sample import has_tokenizer, read_tokenizer
+from research.runs.results.trained_model import TrainedModel
 from research.runs.storage.guarantee import GUARANTEE, published_ancestors
 from research.runs.storage.origin import Origin
 

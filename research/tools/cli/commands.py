@@ -435,7 +435,8 @@ def _predict(target: Path, options: argparse.Namespace) -> None:
     from research.hosts.group.processes import is_first
     from research.run_folder.storage.folder import RunFolder
     from research.runs.preparation.saved_experiment import own_source
-    from research.runs.results.load import predict_chunks, write_csv
+    from research.runs.results.predictions import write_csv
+    from research.runs.results.trained_model import predict_chunks
 
     with own_source(RunFolder.existing(target)):
         with contextlib.redirect_stdout(sys.stderr):
@@ -457,7 +458,7 @@ def _predict(target: Path, options: argparse.Namespace) -> None:
 
 def _write_file(destination: Path, parts: Any, kept: list[str]) -> int:
     """Writes all predictions or none, so that a mistake in a late row leaves no half file."""
-    from research.runs.results.load import write_csv
+    from research.runs.results.predictions import write_csv
 
     is_device = destination.exists() and not destination.is_file()
     partial = destination if is_device else Path(f"{destination}.{os.getpid()}.part")

@@ -17,7 +17,6 @@ from matplotlib.ticker import EngFormatter, NullFormatter
 from research.base.plain_text import figure_text
 from research.run_folder.storage.folder import read_json, write_atomically
 from research.runs.plots.curves import half_interval
-from research.runs.plots.ledger import rounded
 from research.runs.plots.picture import SERIES, STYLE, Picture
 from research.tools.comparison.records import Comparison, Network
 from research.tools.comparison.runs import (
@@ -38,6 +37,7 @@ from research.tools.comparison.summary import (
     power_laws,
     rows_of,
 )
+from research.tools.reproduction.verdicts import rounded
 
 RESULTS, PAGE = "results.json", "README.md"
 Table = list[Sequence[str]]

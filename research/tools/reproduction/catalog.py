@@ -11,21 +11,16 @@ from typing import NamedTuple
 
 from research.base.configuration import nearest
 from research.errors import UserError
-from research.runs.plots.ledger import (
-    BEGIN,
+from research.tools.reproduction.measurements import read_rows, with_numbers
+from research.tools.reproduction.paper import is_same_setting, load_paper, read_programs
+from research.tools.reproduction.report import BEGIN, END, markdown_table
+from research.tools.reproduction.verdicts import (
     CLAIM,
-    END,
     NUMBERS,
     PROGRAM,
     Finding,
-    is_same_setting,
     judge,
     judge_program,
-    load_paper,
-    markdown_table,
-    read_programs,
-    read_rows,
-    with_numbers,
 )
 
 SHIPPED = Path(__file__).resolve().parents[2] / "experiments"

@@ -19,9 +19,9 @@ from research.run_folder.storage.environment import environment
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.metrics import Record, read
 from research.runs.plots.curves import draw_curves
-from research.runs.plots.ledger import Measurement, Provenance
 from research.runs.results.evaluate import evaluate
 from research.runs.storage.table import StoredRun
+from research.tools.reproduction.measurements import Measurement, Provenance
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -32,18 +32,6 @@ from research.hosts.system.cpu import create_virtual_devices
 from research.run_folder.storage.folder import write_atomically
 from research.run_folder.storage.remote_runs import read_file
 from research.runs.clean import TEMPORARY_PREFIX
-from research.runs.plots.ledger import (
-    Measurement,
-    Row,
-    compare,
-    judge,
-    load_paper,
-    print_rows,
-    read_rows,
-    with_numbers,
-    write_rows,
-    write_table,
-)
 from research.runs.sweep import Job, check_same, claim_missing, finish, state_at
 from research.tools.reproduction.catalog import (
     DEFAULT,
@@ -64,6 +52,17 @@ from research.tools.reproduction.definition import (
     load_reproduction,
     provenance_of,
 )
+from research.tools.reproduction.measurements import (
+    Measurement,
+    Row,
+    compare,
+    read_rows,
+    with_numbers,
+    write_rows,
+)
+from research.tools.reproduction.paper import load_paper
+from research.tools.reproduction.report import print_rows, write_table
+from research.tools.reproduction.verdicts import judge
 
 __all__ = [
     "Measurement",

@@ -22,7 +22,7 @@ from research.data import Natural
 from research.errors import UserError
 from research.run_folder.pages.html_page import content_of
 from research.runs.results.export import export
-from research.runs.results.load import Predictions, write_csv
+from research.runs.results.predictions import Predictions, write_csv
 from research.tools.cli.main import main
 
 

@@ -18,12 +18,14 @@ from research.data.shapes import shapes_only
 from research.experiment import ImagesConfig, LinearConfig, MeshConfig, TransformerConfig
 from research.models import Specification
 from research.models.wrapping.building import abstract_module
-from research.runs.plots.ledger import compare, load_paper, markdown, read_paper, read_rows
 from research.runs.preparation.setup import RunSetup
 from research.tools.reproduction.catalog import FULL
 from research.tools.reproduction.cost import duration
 from research.tools.reproduction.definition import Results, load_reproduction, provenance_of
+from research.tools.reproduction.measurements import compare, read_rows
 from research.tools.reproduction.network import Convolution, Dense, MaxPool, Network
+from research.tools.reproduction.paper import load_paper, read_paper
+from research.tools.reproduction.report import markdown
 
 EXPERIMENTS = Path(__file__).parents[3] / "experiments"
 FULL_SETTINGS = sorted(EXPERIMENTS.glob("*/full.py"))

@@ -13,24 +13,17 @@ from rich.console import Console
 
 from research.base.paths import source_files
 from research.errors import UserError
-from research.runs.plots.ledger import (
-    BEGIN,
-    END,
+from research.tools.cli.main import main
+from research.tools.reproduction.measurements import (
     Measurement,
-    Number,
-    Paper,
     Provenance,
     compare,
-    load_paper,
-    markdown,
-    print_rows,
-    read_paper,
     read_rows,
-    rounded,
-    statement,
     write_rows,
 )
-from research.tools.cli.main import main
+from research.tools.reproduction.paper import Number, Paper, load_paper, read_paper
+from research.tools.reproduction.report import BEGIN, END, markdown, print_rows, statement
+from research.tools.reproduction.verdicts import rounded
 
 EXPERIMENTS = Path(__file__).parents[3] / "experiments"
 FOLDERS = sorted(path.parent for path in EXPERIMENTS.glob("*/experiment.py"))

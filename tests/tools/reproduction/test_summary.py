@@ -11,23 +11,6 @@ import pytest
 from scipy.stats import ttest_ind
 
 from research.errors import UserError
-from research.runs.plots.ledger import (
-    CLAIM,
-    NUMBERS,
-    PROGRAM,
-    Claim,
-    Measurement,
-    Number,
-    Paper,
-    Provenance,
-    compare,
-    difference_interval,
-    judge,
-    load_paper,
-    markdown,
-    read_rows,
-    write_rows,
-)
 from research.tools.reproduction.catalog import (
     VERDICTS,
     names,
@@ -35,6 +18,16 @@ from research.tools.reproduction.catalog import (
     summary,
     with_summary,
 )
+from research.tools.reproduction.measurements import (
+    Measurement,
+    Provenance,
+    compare,
+    read_rows,
+    write_rows,
+)
+from research.tools.reproduction.paper import Claim, Number, Paper, load_paper
+from research.tools.reproduction.report import markdown
+from research.tools.reproduction.verdicts import CLAIM, NUMBERS, PROGRAM, difference_interval, judge
 
 ROOT = Path(__file__).parents[3]
 EXPERIMENTS = ROOT / "experiments"

@@ -53,7 +53,7 @@ from research.parallel.spmd.compilation import compiler_options
 from research.privacy.keys import KEY_BYTES, NOISE, SimulatedKeys
 from research.runs.preparation.kernels import choose_kernels
 from research.runs.preparation.setup import RunSetup
-from research.runs.results.load import TrainedModel
+from research.runs.results.trained_model import TrainedModel
 
 FROZEN = "frozen.safetensors"
 """File with the last whole model of the server, if later ones lack their frozen parameters."""
