@@ -9,10 +9,13 @@ import json
 import re
 import shlex
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from functools import cache, partial
+from typing import ClassVar
 
 import jax
 import jax.numpy as jnp
@@ -22,10 +25,10 @@ from jax.typing import ArrayLike
 from research.base import Tree
 from research.base.configuration import nearest
 from research.base.run_config import RunConfig
-from research.errors import Diverged, Interrupted, Preempted, UserError, is_interactive
+from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.log import log, warn
 from research.hosts.group.processes import count, on_process_0
-from research.hosts.group.stopping import BY_BREAK, StopRequest
+from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
 from research.run_folder.hooks import attach_folder_features
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
@@ -42,6 +45,9 @@ TAKEN_NAMES = ("step", "seconds", "steps_per_second")
 
 EVALUATIONS = {"validation", "valid", "val", "evaluation", "eval", "test"}
 """Words that mark a metric as the result of an evaluation, as in `val_loss` or `eval/return`."""
+
+WORKERS_FIRST_SECONDS = 0.5
+"""Time for which a loop that has failed waits for a signal, if it has a loader with workers."""
 
 
 class _Exit(Preempted, SystemExit):
@@ -82,8 +88,13 @@ def running(
                 on_process_0(lambda: opening.record_start(loop.step))
                 with loop.taking_steps(was_finished=False):
                     loop.begin()
-                    yield loop
-                    loop.leave()
+                    try:
+                        yield loop
+                    except (Exception, Preempted) as error:
+                        if not loop.stops_after(error):
+                            raise
+                    else:
+                        loop.leave()
         pass_on_signal(stop, folder, loop.result())
     except Preempted as stopped:
         if isinstance(stopped, Interrupted) or is_interactive():
@@ -100,6 +111,9 @@ def _has_stopped_early(folder: RunFolder, loop: "OwnLoop") -> bool:
 
 class OwnLoop(OpenRun):
     """An open run whose steps the user takes. Its `state` has the arrays of the user's tree."""
+
+    open_loops: ClassVar[list["OwnLoop"]] = []
+    """All that take steps now. A script may train two runs in one loop."""
 
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
@@ -169,6 +183,9 @@ class OwnLoop(OpenRun):
         self._metric_names: set[str] = set()  # of all steps since this start
         self._wants_save = False
         self._is_candidate = False  # whether the current step has the metric of `keep_best`
+        self._thread = threading.current_thread()
+        self.open_loops.append(self)
+        self.resources.callback(self.open_loops.remove, self)
         if self.criterion:
             self._best = BestCheckpoint(self.criterion, self.checkpoints, self.records)
 
@@ -189,6 +206,62 @@ class OwnLoop(OpenRun):
         self._note_names(metrics)
         with self._failing_for_good():
             self.is_over = self.record_step(metrics)
+        if self.is_over and self.stop.signal_name:
+            self._stop_other_loops(self.stop.signal_name)
+
+    def _stop_other_loops(self, reason: str) -> None:
+        """Saves the runs that have recorded their step just before the signal came."""
+        for other in self.open_loops:
+            is_between_steps = not (other.is_in_step or other.is_over or other._failure)
+            if is_between_steps and other._thread is self._thread:
+                other._stop_here(reason)
+
+    def _stop_here(self, reason: str) -> None:
+        if self.step > self._start:
+            self._save_recorded()
+        self.stop.signal_name = reason
+        self.is_over = True
+
+    def stops_after(self, error: BaseException) -> bool:
+        """Returns whether a signal has caused an `error` in the user's loop, and the last recorded
+        step is saved. It may have stopped another run, or killed the workers of a loader."""
+        if self._failure is not None or isinstance(error, UserError) or self.is_finished:
+            return False
+        if isinstance(error, Preempted):
+            reason = self.stop.signal_name
+        else:  # only some of several processes may be here
+            reason = self._awaited_signal() if count() == 1 else None
+        if reason is None:
+            return False
+        if not self.is_over:
+            if self.step > self._start and not self._is_intact(error):
+                self.warn(
+                    f"{reason} has ended step {self.step + 1}, which may have changed the recorded "
+                    f"state, so {self._what_is_kept()}"
+                )
+                return False
+            self._stop_here(reason)
+        if not isinstance(error, Preempted):
+            self.warn(f"after {reason}, the loop has ended with {in_one_line(error)}")
+        return True
+
+    def _awaited_signal(self) -> str | None:
+        """Returns the reason of a stop. A scheduler may signal the workers of a loader first."""
+        deadline = time.monotonic() + WORKERS_FIRST_SECONDS
+        while not self.stop.signal_name and has_loader_workers() and time.monotonic() < deadline:
+            time.sleep(0.02)
+        return self.stop.signal_name
+
+    def _is_intact(self, error: BaseException | None = None) -> bool:
+        """Returns whether all that a checkpoint holds is still as it was at the last `record`."""
+        leaves = self.recorded.leaves.values()
+        if any(isinstance(leaf, jax.Array) and leaf.is_deleted() for leaf in leaves):
+            return False
+        if not self.is_in_step:
+            return True
+        if self._position:  # a step begins with its batch, so it has done nothing without one
+            return error is not None and self._position.has_raised(error)
+        return not any(map(_may_have_changed, leaves))
 
     @contextmanager
     def _failing_for_good(self) -> Iterator[None]:
@@ -260,8 +333,7 @@ class OwnLoop(OpenRun):
         try:
             recorded = self._tree.recorded(state, self.step)
         except UserError as refusal:
-            # Only some of several processes may be here, and the data have moved on.
-            if count() == 1 and not self._position and self._save_last_step():
+            if count() == 1 and self._save_last_step():  # of several, only some may be here
                 raise UserError(f"{refusal}; step {self.step} is saved") from None
             raise
         if self.step == self._start:  # what no save accepts must show now, not in half an hour
@@ -272,7 +344,7 @@ class OwnLoop(OpenRun):
 
     def _save_last_step(self) -> bool:
         """Saves the last recorded step from within the next one, and returns whether it could."""
-        if self.step == self._start or any(map(_may_have_changed, self.recorded.leaves.values())):
+        if self.step == self._start or not self._is_intact():
             return False
         try:
             self._save_recorded()

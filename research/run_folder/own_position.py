@@ -1,6 +1,7 @@
 """Keeps the position of a user's own iterator as JSON, for each process. Nothing is pickled."""
 
 import json
+import traceback
 from collections.abc import Callable
 from functools import partial
 
@@ -24,6 +25,7 @@ class OwnPosition:
 
     def __init__(self, data: object):
         """Raises UserError if `data` has no state."""
+        self._data = data
         if isinstance(data, np.random.Generator):
             self._get = partial(getattr, data.bit_generator, "state")
             self._set = partial(setattr, data.bit_generator, "state")
@@ -46,6 +48,15 @@ class OwnPosition:
         if len(set(texts)) == 1:
             texts = texts[:1]
         return [json.loads(text) for text in texts]
+
+    def has_raised(self, error: BaseException) -> bool:
+        """Returns whether an error comes from the data, when the loop has asked for a batch."""
+        iterators = self._data, getattr(self._data, "_iterator", self._data)  # of a DataLoader
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            owner = frame.f_locals.get("self")
+            if frame.f_code.co_name == "__next__" and any(owner is each for each in iterators):
+                return True
+        return False
 
     def restore(self, positions: list[Tree]) -> None:
         """Moves the data to a `saved` position. Raises UserError if it does not fit them."""

@@ -299,3 +299,51 @@ def test_an_early_stop_stays_stopped_until_the_length_changes(has_signal, tmp_pa
                 break
         ends.append(run.step)
     assert ends == [1, 1, 2]
+
+
+@pytest.mark.parametrize("records_before", [0, 1, 2])
+def test_a_signal_saves_two_open_runs(records_before, tmp_path):
+    folders = tmp_path / "a", tmp_path / "b"
+    with pytest.raises(Preempted), open_run(folders[0], 9) as a, open_run(folders[1], 9) as b:
+        counts = [run.restore_or(lambda: np.zeros(())) for run in (a, b)]
+        for number, _ in zip(a, b, strict=True):
+            for position, run in enumerate([a, b, None]):
+                if number == 1 and position == records_before:
+                    signal.raise_signal(signal.SIGTERM)
+                if run:
+                    counts[position] += 1
+                    run.record(counts[position])
+    steps = 3 if records_before == 2 else 2
+    for folder in folders:
+        assert saved(folder) == [steps] and research.load(folder).restore(0.0) == steps
+    assert research.run_table(tmp_path)["state"].tolist() == ["stopped"] * 2
+
+
+def test_the_handlers_of_two_runs_end_with_the_last_one(tmp_path):
+    handler = signal.getsignal(signal.SIGTERM)
+    with open_run(tmp_path / "a", 0) as first, open_run(tmp_path / "b", 0) as second:
+        for run in (first, second):
+            run.restore_or(lambda: 0)
+        assert not list(first) and signal.getsignal(signal.SIGTERM) is not handler
+    assert signal.getsignal(signal.SIGTERM) is handler
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize("is_fetching", [False, True])
+def test_a_signal_that_kills_the_workers_of_a_loader_loses_no_step(is_fetching, tmp_path):
+    torch = pytest.importorskip("torch")
+    batches = iter(torch.utils.data.DataLoader(range(99), num_workers=1))
+
+    def step(count):
+        if count == 2:
+            [worker] = batches._workers
+            signal.raise_signal(signal.SIGTERM)
+            worker.kill()
+            worker.join()
+            if is_fetching:
+                list(batches)
+        return count + 1
+
+    with pytest.raises(Preempted):
+        train(tmp_path, 9, lambda: 0, step)
+    assert saved(tmp_path) == [2 if is_fetching else 3]

@@ -47,6 +47,58 @@ class _Point(NamedTuple):
     """Number of a `stop_point` after this step (0: the end of the step itself)."""
 
 
+class _Listeners:
+    """The handlers of the signals, for all requests that are open at once.
+
+    A script may train two runs in one loop, and close them in any order. Each gets every signal,
+    and the last one gives the program its own handlers back.
+    """
+
+    current: "_Listeners | None" = None
+
+    def __init__(self) -> None:
+        self.functions: list[Callable[[int], None]] = []
+        self.handlers = contextlib.ExitStack()
+        free = [number for number in SIGNALS if number != signal.SIGUSR1 or not dumps_stacks()]
+        self.previous = self.handlers.enter_context(handled(self._on_signal, free))
+        self.installed = signal.getsignal(signal.SIGTERM)
+
+    @classmethod
+    @contextlib.contextmanager
+    def joined(cls, function: Callable[[int], None]) -> Iterator[dict[int, object]]:
+        """Calls `function` at each signal. Yields the handlers that hold when this context ends."""
+        previous: dict[int, object] = {}
+        if threading.current_thread() is not threading.main_thread():
+            yield previous
+            return
+        if cls.current is None or cls.current.installed is not signal.getsignal(signal.SIGTERM):
+            cls.current = cls()
+        listeners = cls.current
+        listeners.functions.append(function)
+        try:
+            yield previous
+        finally:
+            listeners.functions.remove(function)
+            if not listeners.functions:
+                listeners.handlers.close()
+                previous.update(listeners.previous)
+
+    def _on_signal(self, number: int) -> None:
+        # A scheduler signals the workers of a DataLoader too. PyTorch's handler would raise an
+        # error in the middle of the step, which needs no worker to finish.
+        if has_loader_workers():
+            muted = signal.signal(signal.SIGCHLD, lambda *_: None)
+            self.handlers.callback(signal.signal, signal.SIGCHLD, muted)
+        for function in list(self.functions):
+            function(number)
+
+
+def has_loader_workers() -> bool:
+    """Returns whether PyTorch watches the workers of a DataLoader."""
+    handler = signal.getsignal(signal.SIGCHLD)
+    return getattr(handler, "__module__", "").startswith("torch.")
+
+
 class StopRequest:
     """A request to save and stop (a signal in any process), at the same step in all.
 
@@ -90,8 +142,7 @@ class StopRequest:
         self._batches = itertools.count(1)
 
     def __enter__(self) -> "StopRequest":
-        free = [number for number in SIGNALS if number != signal.SIGUSR1 or not dumps_stacks()]
-        self._previous = self._handlers.enter_context(handled(self._on_signal, free))
+        self._previous = self._handlers.enter_context(_Listeners.joined(self._on_signal))
         if processes.count() > 1:
             self._agreement = _Agreement(self)
         return self
@@ -102,7 +153,7 @@ class StopRequest:
             self._agreement.close()
         # The handler of submitit requeues the job. Now its state is saved.
         for number in dict.fromkeys(self.signals):
-            if number in WARNINGS and callable(handler := self._previous[number]):
+            if number in WARNINGS and callable(handler := self._previous.get(number)):
                 handler(number, None)
 
     @property
