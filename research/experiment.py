@@ -326,6 +326,9 @@ class Experiment:
             **settings: as in `replace`, such as `algorithm`, `mesh`, `steps`, or `batch` (default:
                 all `examples`). For a `Stepper`, `optimizer` can be a finished one of optax.
 
+        Returns:
+            An `Experiment` for `train`, a `Stepper` or any other function that takes one.
+
         Raises:
             UserError: if the examples or the arguments of the loss do not fit.
 

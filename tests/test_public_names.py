@@ -13,7 +13,8 @@ import jax
 import pytest
 
 import research
-from scripts.documentation.interface import FIRST_NAMES, arguments, find, interface_page, parameters
+from scripts.documentation.docstrings import arguments, members, parameters
+from scripts.documentation.interface import entries_by_page, find, interface_pages
 from tests.releases import listing
 
 ROOT = Path(__file__).parents[1]
@@ -120,12 +121,20 @@ def test_an_editor_completes_every_name():
 
 # Docstrings ---------------------------------------------------------------------------------------
 
-FIRST = " ".join(FIRST_NAMES.values()).split()
-NOT_ON_THE_PAGE = ["create_virtual_devices", "secure_aggregation.simulate", "rewind"]
-NOT_ON_THE_PAGE += ["export", "prepare", "step_table", "with_modes", "algorithms.side_by_side"]
+
+def names_with_examples():
+    for entry in (entry for entries in entries_by_page().values() for entry in entries):
+        inner = members(entry.value) if inspect.isclass(entry.value) else ()
+        for name in (entry.name, *(f"{entry.name}.{member}" for member in inner)):
+            if not entry.is_constant and ">>> " in (find(name).__doc__ or ""):
+                yield name
+
+
+WITH_EXAMPLES = [*names_with_examples()]
 
 SLOW_EXAMPLES = {
     *("sweep", "compare_runs", "harness_model", "layers.collect_extras", "export", "rewind"),
+    "branch",
 }
 """Each one compiles for seconds. Other tests of CI call the same functions."""
 
@@ -166,14 +175,14 @@ class LastLines(doctest.OutputChecker):
     "name",
     [
         pytest.param(name, marks=[pytest.mark.exhaustive] if name in SLOW_EXAMPLES else [])
-        for name in [*FIRST, *NOT_ON_THE_PAGE]
+        for name in WITH_EXAMPLES
     ],
 )
 def test_the_example_of_a_docstring_runs(name, tmp_path, monkeypatch):
     if name == "harness_model":
         pytest.importorskip("lm_eval", reason="lm_eval is not installed: make setup EXTRA=lm-eval")
     monkeypatch.chdir(tmp_path)
-    if name != "layers.constrain":  # one device compiles faster
+    if name not in ("layers.constrain", "plots.pieces"):  # one device compiles faster
         first = jax.devices()[:1]
         monkeypatch.setattr(jax, "devices", lambda *backend: first)
     example = doctest.DocTestParser().get_doctest(find(name).__doc__, {}, name, None, 0)
@@ -182,16 +191,44 @@ def test_the_example_of_a_docstring_runs(name, tmp_path, monkeypatch):
     assert not doctest.DocTestRunner(LastLines()).run(example, out=report.append).failed, report[0]
 
 
-@pytest.mark.parametrize("name", FIRST)
+@pytest.mark.parametrize("name", WITH_EXAMPLES)
 def test_a_docstring_explains_every_argument_and_the_result(name):
     value = find(name)
     explained = {argument for argument, meaning in arguments(value).items() if meaning}
     assert not parameters(value).keys() - explained
-    assert inspect.isclass(value) or "Returns:" in value.__doc__
+    has_result = not inspect.isclass(value) and value.__annotations__["return"] is not None
+    assert not has_result or "Returns:" in value.__doc__
 
 
-def test_the_page_of_the_interface_has_examples_and_all_names():
-    page = interface_page()
-    assert page.count("```pycon\n>>> ") == len(FIRST)
-    assert "| `name='run'` | start of the folder's name" in page
-    assert all(f"`{path.split('.')[-1]}`" in page for path in public_paths() if path.count(".") > 1)
+# The reference ------------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def sections():
+    """The text below each heading of the reference, by the name in that heading."""
+    text = "\n".join(interface_pages().values())
+    found = re.findall(r"^#{2,3} `(.+?)`\n(.*?)(?=^\(\S+\)=$|^# |\Z)", text, re.M | re.S)
+    headings = [name for name, _ in found if name.startswith("research.")]
+    assert len(headings) == len(set(headings))
+    return dict(found)
+
+
+def test_the_reference_explains_every_public_name(sections):
+    aliases = re.findall(r"^Also (.*)", "\n".join(sections.values()), re.MULTILINE)
+    explained = {name for name, text in sections.items() if re.sub(r"Also .*", "", text).strip()}
+    explained |= set(re.findall(r"`(.+?)`", " ".join(aliases)))
+    modules = {"research", *(f"research.{name}" for name in MODULES)}
+    assert not public_paths() - modules - explained
+
+
+def test_the_reference_has_the_arguments_and_an_example_of_what_users_call(sections):
+    functions = [name for name in research.__all__ if inspect.isfunction(find(name))]
+    assert {"shard", "branch", "export"} <= {*functions}
+    for name in {*functions, *functions_of_the_guides(), "Experiment.from_loss"}:
+        text = sections.get(f"research.{name}") or sections[name]
+        rows = re.findall(r"^\| `\**(\w+).*?` \| \S.* \|$", text, re.MULTILINE)
+        assert rows == [*inspect.signature(find(name)).parameters], name
+        assert "```pycon\n>>> " in text, name
+    assert "| `name='run'` | start of the folder's name" in sections["research.train"]
+    assert "**Returns:** A `Sharded`." in sections["research.shard"]
+    assert "value_and_grad(parameters, batch, *others" in sections["Sharded.value_and_grad"]

@@ -50,6 +50,7 @@ from research.parallel.microbatches.row_sums import RowSums
 from research.parallel.rewrites.precision import pinned
 
 LossFunction = Callable[..., tuple[Any, Any, dict[str, Any]]]
+"""`loss(outputs, batch)`: the sum of the losses, their count, and sums of metrics."""
 PARAMETERS, KEYS = ("parameters", "params"), ("key", "rng")
 WEIGHTS = (
     "weights",

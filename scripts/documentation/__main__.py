@@ -18,7 +18,7 @@ from sphinx.cmd.build import build_main
 from research.errors import UserError
 from scripts.documentation.algorithms import algorithm_pages
 from scripts.documentation.dead_links import dead_links
-from scripts.documentation.interface import interface_page
+from scripts.documentation.interface import interface_pages
 from scripts.documentation.options import Choices, option_pages
 from scripts.documentation.reference import command_page, metric_page
 from scripts.documentation.repository import ROOT, Repository
@@ -30,7 +30,7 @@ def write_sources(folder: Path, notebooks: Path) -> None:
     repository.write(folder)
     choices = Choices()
     pages = algorithm_pages(choices.page_of) | option_pages(choices)
-    pages |= {"commands": command_page(), "metrics": metric_page(), "interface": interface_page()}
+    pages |= {"commands": command_page(), "metrics": metric_page()} | interface_pages()
     for page, text in pages.items():
         path = folder / f"{page}.md"
         path.parent.mkdir(parents=True, exist_ok=True)

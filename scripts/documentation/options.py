@@ -9,8 +9,8 @@ from research.base.configuration import choices_of, field_types
 from research.experiment import Experiment
 from research.tools.cli.help import documentation
 from scripts.documentation.algorithms import contents
+from scripts.documentation.docstrings import prose
 from scripts.documentation.equations import with_equations
-from scripts.documentation.interface import prose
 from scripts.documentation.settings import describe_settings
 
 TITLES = {

@@ -179,8 +179,11 @@ def join_processes() -> None:
         RunError: the processes did not connect.
 
     Example:
+        >>> import jax
         >>> import research
         >>> research.join_processes()  # does nothing in a single process
+        >>> jax.process_count()
+        1
     """
     join(uses_preemption_service=signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)
 

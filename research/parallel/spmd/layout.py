@@ -54,6 +54,7 @@ LAYOUT: dict[str, Rule] = {
     "layers": Rule(("stage",), must_divide=True),
     "expert": Rule(("expert",), must_divide=True, shown_name="experts"),
 }
+"""The mesh axes that split each logical axis."""
 
 Name = str | tuple[str, ...] | None
 """The logical axis or the mesh axes of one dimension (None: it is replicated)."""

@@ -26,6 +26,9 @@ def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
         sharded: a result of `research.shard` with stages.
         path: a file for the figure (.svg, .png, .pdf).
 
+    Returns:
+        The figure of Matplotlib.
+
     Raises:
         UserError: if there are no pieces.
 
@@ -37,6 +40,8 @@ def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
         >>> weights = [jnp.ones((4, 8)), jnp.ones((8, 4))]
         >>> sharded = research.shard(loss, weights, jnp.ones((8, 4)), mesh={"stage": 2})
         >>> figure = research.plots.pieces(sharded)
+        >>> len(figure.axes)
+        3
     """
     from matplotlib.ticker import PercentFormatter
 

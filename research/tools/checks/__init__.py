@@ -36,6 +36,7 @@ from research.tools.checks.training import (
 from research.tools.checks.trial import Trial
 
 Check = Callable[[Trial], Iterator[str]]
+"""A function that yields a sentence for each problem of a `Trial`."""
 
 CHECKS: dict[str, Check] = {
     "data are equal at each start": data_are_equal_at_each_start,
