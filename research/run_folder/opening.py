@@ -25,6 +25,7 @@ from research.hosts.group.processes import (
 from research.hosts.launcher.supervision import ORPHAN_SECONDS, is_elastic, send_report
 from research.hosts.system.cpu import keep_threads, num_threads
 from research.hosts.system.jax_internals import has_backend
+from research.run_folder.own_config import differences
 from research.run_folder.storage.environment import environment, record_repository
 from research.run_folder.storage.folder import (
     OWN_LOOP,
@@ -54,6 +55,22 @@ class LoopOpening(NamedTuple):
     settings: formats.Json
     """The arguments of `open_run` that are fields of `RunConfig`."""
     is_new: bool
+    hyperparameters: formats.Json | None = None
+    """The user's `config` (None: those that the folder has)."""
+
+    def changed_hyperparameters(self) -> list[str]:
+        """Returns a phrase for each hyperparameter that the folder has with another value."""
+        saved = self._saved_hyperparameters()
+        if saved is None or self.hyperparameters is None:
+            return []
+        return differences(saved, self.hyperparameters)
+
+    def _saved_hyperparameters(self) -> formats.Json | None:
+        saved = self.folder.read("config", missing_ok=True)
+        if "config" not in saved:
+            return None
+        seed = {"seed": saved["run"]["seed"]} if "seed" in saved["run"] else {}
+        return dict(saved["config"]) | seed
 
     def record_new(self) -> None:
         """Makes the folder a run. All processes call it."""
@@ -79,7 +96,16 @@ class LoopOpening(NamedTuple):
             folder.write("config", self._config())
 
     def _config(self) -> formats.Json:
-        return {"type": OWN_LOOP, "run": self.settings}
+        run = dict(self.settings)
+        given = self.hyperparameters
+        if given is None:
+            given = self._saved_hyperparameters()
+        if given is None:
+            return {"type": OWN_LOOP, "run": run}
+        others = dict(given)
+        if type(others.get("seed")) is int:  # tables average the runs that differ only in it
+            run["seed"] = others.pop("seed")
+        return {"type": OWN_LOOP, "run": run, "config": others}
 
     def _environment(self) -> formats.Json:
         return formats.RUN.numbered(environment(seed=None))

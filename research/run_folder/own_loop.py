@@ -27,7 +27,7 @@ from research.base.configuration import nearest
 from research.base.run_config import RunConfig
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.log import log, warn
-from research.hosts.group.processes import count, on_process_0
+from research.hosts.group.processes import count, is_first, on_process_0
 from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_workers
 from research.run_folder.hooks import attach_folder_features
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
@@ -80,9 +80,10 @@ def running(
                 log(f"this run has stopped early at step {loop.step}: to train on, raise `steps`")
                 loop.is_over = True
                 stop.signal_name = BY_BREAK
-                yield loop
             elif loop.is_over:
                 log(f"this run is finished at step {loop.step}: to train longer, raise `steps`")
+            _warn_of_other_config(opening, loop)
+            if loop.is_over:
                 yield loop
             else:
                 on_process_0(lambda: opening.record_start(loop.step))
@@ -102,6 +103,16 @@ def running(
         ending = _Exit(str(stopped), partial(load_run, folder.path))
         ending.code = Preempted.STATUS if Preempted.is_enabled() else 0
         raise ending from None
+
+
+def _warn_of_other_config(opening: LoopOpening, loop: "OwnLoop") -> None:
+    changes = ", ".join(opening.changed_hyperparameters()) if is_first() and loop.step else ""
+    if changes:
+        effect = "no step is left" if loop.is_over else f"the run goes on after step {loop.step}"
+        warn(
+            f"`config` has {changes}, but the state was trained with the old values, and {effect}: "
+            "for a new run, choose another directory"
+        )
 
 
 def _has_stopped_early(folder: RunFolder, loop: "OwnLoop") -> bool:

@@ -23,6 +23,7 @@ from research.hosts.group.consistency import check_same_run
 from research.hosts.group.processes import join_for_run
 from research.parallel.spmd.compilation import prepare_process
 from research.run_folder.opening import LoopOpening, opened_for_loop
+from research.run_folder.own_config import hyperparameters
 from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.storage.kept_steps import Criterion
@@ -36,6 +37,7 @@ def open_run(
     steps: int,
     data: object = None,
     *,
+    config: object = None,
     log_every: int = RunConfig.log_every,
     checkpoint_every: int = RunConfig.checkpoint_every,
     checkpoint_minutes: float | None = RunConfig.checkpoint_minutes,
@@ -52,6 +54,8 @@ def open_run(
         steps: number of steps of the whole run.
         data: what knows the position in your data: an iterator of grain, a random generator of
             NumPy, or any object with `state_dict` and `load_state_dict` (None: the step decides).
+        config: your hyperparameters, as a dict, a dataclass or the result of argparse. Tables,
+            plots and W&B show them, and a resume says which ones differ.
         log_every: number of steps from one logged step to the next.
         checkpoint_every: number of steps between checkpoints (0: by time, and at the end).
         checkpoint_minutes: maximum time between two checkpoints (None: only by steps).
@@ -102,11 +106,12 @@ def open_run(
         check(RunConfig(**settings), "open_run")
     Criterion.of_own_loop(keep_best)
     position = None if data is None else OwnPosition(data)
+    values = None if config is None else hyperparameters(config)
     join_for_run()
     check_same_run(**settings)
     with opened_for_loop(settings) as opening, ExitStack() as life:
         prepare_process()
-        yield OwnRun(opening, position, life)
+        yield OwnRun(opening._replace(hyperparameters=values), position, life)
 
 
 class OwnRun:

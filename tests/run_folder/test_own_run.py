@@ -347,3 +347,22 @@ def test_a_signal_that_kills_the_workers_of_a_loader_loses_no_step(is_fetching, 
     with pytest.raises(Preempted):
         train(tmp_path, 9, lambda: 0, step)
     assert saved(tmp_path) == [2 if is_fetching else 3]
+
+
+def test_hyperparameters_reach_tables_and_plots_and_a_change_is_named(tmp_path, capsys):
+    def config(rate, seed):
+        optimizer = {"rate": rate, "schedule": lambda: 0}
+        return SimpleNamespace(seed=seed, optimizer=optimizer, type=1, hf_token="hf_123")
+
+    for name, rate, seed in [("a", 0.1, 1), ("b", 0.1, 2), ("c", 0.2, 1)]:
+        train(tmp_path / name, 1, config=config(rate, seed))
+    table = research.run_table(tmp_path)[["group", "seed", "config.optimizer.rate"]]
+    assert table.values.tolist() == [["a", 1, 0.1], ["a", 2, 0.1], ["c", 1, 0.2]]
+    _, labels = research.plot_runs(tmp_path, "loss").axes[0].get_legend_handles_labels()
+    assert "0.1" in labels[0] and "0.2" in labels[1]
+    assert "hf_123" not in (tmp_path / "a/config.json").read_text()
+    for steps in (1, 2):  # a finished run keeps its values
+        train(tmp_path / "a", steps, config=config(0.3, 1))
+        assert "`config` has optimizer.rate=0.3 (was 0.1), but" in capsys.readouterr().err
+    [history] = research.run_table(tmp_path / "a")["history"]
+    assert "config.optimizer.rate 0.1" in history and "until step 1" in history

@@ -68,7 +68,7 @@ BRANCHING = ".branching.json"
 """File of a branch that still has its parent's settings. It lists what the folder had before."""
 
 OWN_LOOP = "OwnLoop"
-"""The `type` in the config.json of a user's own loop, which has only the section `run`."""
+"""The `type` in the config.json of a user's own loop, with the sections `run` and `config`."""
 
 NUMBERED = {
     "data": formats.DATA,

@@ -166,7 +166,8 @@ def _parents(groups: list[RunGroup], read: Callable[[StoredRun], Any]) -> list[R
 def _variant(group: RunGroup) -> str:
     """Returns the label of a group, or the name of its variant without the values of a sweep."""
     path = group.runs[0]["path"]
-    if RunFolder(path).is_of_own_loop:  # its stored settings do not say what sets it apart
+    has_config = any(name.startswith("config.") for name in group.settings)
+    if RunFolder(path).is_of_own_loop and not has_config:  # nothing else says what sets it apart
         return group.name
     words = [re.escape(n.rpartition(".")[-1].replace("_", "-")) for n in (*group.settings, SEED)]
     value = rf"(^|,)([\w-]+\.)*({'|'.join(words)})-[\d.][^,]*"

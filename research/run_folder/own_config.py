@@ -1,0 +1,106 @@
+"""Turns the hyperparameters of a user's own loop into JSON, and says which ones have changed."""
+
+import dataclasses
+import enum
+import math
+import re
+from collections.abc import Mapping
+
+import jax
+import numpy as np
+
+from research.base import Tree
+from research.base.configuration import IMPORT
+from research.base.formats import Json
+from research.errors import UserError
+
+SECRET = re.compile(
+    r"secret|password|credential|(api|access|wandb)_?key|(^|\.|(hf|hub|auth|access|api)_)token$",
+    re.IGNORECASE,
+)
+"""Names of texts that must not get into a run folder. Scripts pass all their arguments."""
+
+MAX_NUMBERS = 100
+"""Size of the largest array that counts as a hyperparameter."""
+
+
+def hyperparameters(config: object) -> Json:
+    """Returns the values of a `config` by names such as `optimizer.learning_rate`.
+
+    Raises UserError if it has no named values.
+    """
+    if _fields_of(config) is None:
+        raise UserError(
+            f"`config` is a {type(config).__name__}, but needs named values: give a dict, a "
+            "dataclass or the result of argparse"
+        )
+    values = _flattened(config, prefix="")
+    for name in ("type", IMPORT):  # in config.json, these name a class
+        if name in values:
+            values[f"{name}_"] = values.pop(name)
+    return values
+
+
+def differences(saved: Json, given: Json) -> list[str]:
+    """Returns a phrase for each hyperparameter that has changed, such as `lr=0.1 (was 0.2)`."""
+    phrases = []
+    for name in saved | given:
+        if name not in given:
+            phrases.append(f"no {name} (was {saved[name]!r})")
+        elif name not in saved:
+            phrases.append(f"{name}={given[name]!r} (is new)")
+        elif given[name] != saved[name]:
+            phrases.append(f"{name}={given[name]!r} (was {saved[name]!r})")
+    return phrases
+
+
+def _fields_of(config: Tree) -> Mapping[Tree, object] | None:
+    if isinstance(config, Mapping):
+        return config
+    if callable(config):
+        return None
+    if dataclasses.is_dataclass(config):
+        return {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
+    # Of a named tuple, of ml_collections and Hugging Face, and of pydantic.
+    for method in ("_asdict", "to_dict", "model_dump"):
+        if hasattr(config, method):
+            return getattr(config, method)()
+    if type(config).__name__.endswith("Namespace"):
+        return vars(config)
+    return None
+
+
+def _flattened(config: object, prefix: str) -> Json:
+    values: Json = {}
+    for key, value in (_fields_of(config) or {}).items():
+        name = f"{prefix}{key}"
+        if _fields_of(value):
+            values |= _flattened(value, prefix=f"{name}.")
+        elif isinstance(value, str) and SECRET.search(name):
+            values[name] = "(secret)"
+        else:
+            values[name] = _stored(value)
+    return values
+
+
+def _stored(value: Tree) -> Tree:
+    """Returns a value for JSON, which is the same at each start of a script."""
+    if isinstance(value, np.ndarray | np.generic | jax.Array):
+        is_key = jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key)
+        if is_key or value.size > MAX_NUMBERS:
+            return f"{value.dtype}{list(value.shape)}"
+        return _stored(value.tolist())
+    if isinstance(value, enum.Enum):
+        return value.name
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    if isinstance(value, str | int | float | None):
+        return value
+    if isinstance(value, list | tuple):
+        return [_stored(item) for item in value]
+    if isinstance(value, set | frozenset):
+        return sorted(map(str, value))
+    if _fields_of(value):
+        return str(_flattened(value, prefix=""))
+    text = getattr(value, "__name__", None) or str(value)
+    return re.sub(r" at 0x[0-9a-f]+", "", text)
