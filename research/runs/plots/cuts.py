@@ -40,8 +40,8 @@ def pieces(sharded: "Sharded", path: Path | None = None) -> "Picture":
         >>> weights = [jnp.ones((4, 8)), jnp.ones((8, 4))]
         >>> sharded = research.shard(loss, weights, jnp.ones((8, 4)), mesh={"stage": 2})
         >>> figure = research.plots.pieces(sharded)
-        >>> len(figure.axes)
-        3
+        >>> len(sharded.pieces())
+        2
     """
     from matplotlib.ticker import PercentFormatter
 
