@@ -481,6 +481,15 @@ def to_json(config: Any) -> Any:
     return config
 
 
+def has_own_parts(content: Any) -> bool:
+    """Returns whether JSON names a class or function that is not in this package."""
+    if isinstance(content, dict):
+        if ":" in str(content.get("type", "")) or IMPORT in content:
+            return True
+        return any(has_own_parts(value) for value in content.values())
+    return isinstance(content, list) and any(has_own_parts(value) for value in content)
+
+
 def check_storable(content: Any, where: str) -> None:
     """Raises UserError for a value in the output of `to_json` that JSON cannot hold."""
     if isinstance(content, dict | list | tuple):

@@ -132,6 +132,10 @@ class RunConfig:
     """Length of the run in tokens for each parameter, such as 20. Embeddings and frozen weights
     count. The run sets `tokens` from it (None: `steps`)."""
 
+    public_weights: bool = False
+    """Whether you declare that weights without a recorded origin never saw private data: a bare
+    file of weights, arrays given to `from_loss`, and arrays that your code brings along."""
+
     def __post_init__(self) -> None:
         object.__setattr__(self, "batch_schedule", as_texts(self.batch_schedule))
         if isinstance(self.tasks, str):  # one name, not its letters

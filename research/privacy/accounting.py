@@ -484,6 +484,14 @@ SEEN_BY_PARENT = "the initial weights were trained on the same data without nois
 OTHER_UNIT = "the steps of an earlier run protected another unit of privacy"
 UNKNOWN_UNIT = "nothing shows that the steps of an earlier run protected the same unit of privacy"
 UNKNOWN_WEIGHTS = "nothing shows that the initial weights were trained without the private data"
+BROUGHT_WEIGHTS = (
+    "nothing shows that the arrays which you gave to `from_loss`, or which your code brings along, "
+    "were made without the private data"
+)
+UNEXAMINED_CODE = (
+    "an earlier version did not record whether your code brings weights along (`research evaluate` "
+    "checks that)"
+)
 UNKNOWN_TEACHER = "nothing shows how the teacher was trained"
 ONLY_SITES_KNOW = "each site keeps its own ledger: export the model in the folder of a site"
 TRUE_LABELS = "some steps of the student have trained on the private examples"
@@ -499,7 +507,9 @@ UNBOUNDED_INFLUENCE = "the model mixes examples, so that clipping does not bound
 
 OF_STEPS = (BEST_STEP, STOPPED_EARLY, MAYBE_STOPPED_EARLY)
 """Reasons that concern one checkpoint of a run, and not the others."""
-UNKNOWN_ORIGINS = (UNKNOWN_UNIT, UNKNOWN_WEIGHTS, UNKNOWN_TEACHER, ONLY_SITES_KNOW)
+OF_OWN_CODE = (BROUGHT_WEIGHTS, UNEXAMINED_CODE)
+"""Reasons that end when the user declares the weights public."""
+UNKNOWN_ORIGINS = (UNKNOWN_UNIT, UNKNOWN_WEIGHTS, *OF_OWN_CODE, UNKNOWN_TEACHER, ONLY_SITES_KNOW)
 UNPROVEN = (*UNKNOWN_ORIGINS, UNPROVEN_GHOST)
 """Reasons that are a missing proof, and no known fault."""
 OF_ANCESTORS = (PRIVATE_PARENT, SEEN_BY_PARENT, CHOSEN_PARENT, OTHER_UNIT, *UNKNOWN_ORIGINS)

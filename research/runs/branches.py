@@ -45,6 +45,7 @@ from research.run_folder.storage.translation import (
     leaf_name,
     shapes_of,
 )
+from research.runs.preparation.brought_weights import examine
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_weights import misfit_shapes
 from research.runs.preparation.pretrained import chosen_checkpoint, find_start, orbax_weights
@@ -59,6 +60,7 @@ from research.runs.preparation.restore import LoadedRun, loaded_beside, stored_m
 from research.runs.preparation.saved_experiment import CONFIG_FILE, save_experiment, take_over
 from research.runs.preparation.setup import RunSetup, check_trainable
 from research.runs.storage.guarantee import (
+    PUBLIC_ANCESTOR,
     UNKNOWN_ANCESTOR,
     ancestors_of,
     compare_units,
@@ -89,7 +91,7 @@ class Fork(NamedTuple):
 
 
 def origin_of_weights(given: Experiment, run_setup: RunSetup) -> Origin:
-    """Returns the origin of a new run. Random weights and those of the Hub have none."""
+    """Returns the run or the files from which a new run has its weights. The Hub counts as none."""
     if (place := run_setup.experiment.run.initialize_from) is None:
         return Origin()
     if run_setup.training.account is not None:
@@ -100,9 +102,12 @@ def origin_of_weights(given: Experiment, run_setup: RunSetup) -> Origin:
     parent = RunFolder(path.parent if path.is_file() else working_folder(path))
     is_best = find_start(given.run.initialize_from or place).step == "best"
     number = step if isinstance(step, int) else None
-    ancestors = tuple(ancestors_of(parent, number, is_best))
-    origin = Origin(takes="weights", ancestors=ancestors, is_complete=True)
+    brings_weights = examine(parent) if kind == "run" else None
+    ancestors = tuple(ancestors_of(parent, number, is_best, brings_weights))
     is_unknown = kind != "run" and ancestors == (UNKNOWN_ANCESTOR,)
+    if is_unknown and given.run.public_weights:
+        ancestors = (PUBLIC_ANCESTOR,)
+    origin = Origin(takes="weights", ancestors=ancestors, is_complete=True)
     return origin if is_unknown else replace(origin, run=str(path), step=number)
 
 
@@ -115,7 +120,7 @@ def origin_of_branch(parent: RunFolder, step: int, fork: Fork) -> Origin:
         group=identity_of_run(parent.path).group,
         skip_batches=fork.skip_batches,
         offset=Origin.read(parent.path).offset,
-        ancestors=tuple(ancestors_of(parent, step, fork.is_best)),
+        ancestors=tuple(ancestors_of(parent, step, fork.is_best, examine(parent))),
         is_complete=True,
     )
 

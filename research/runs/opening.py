@@ -74,6 +74,7 @@ from research.runs.branches import (
 from research.runs.pages.run_page import changed_options
 from research.runs.planning.inspect import check_measurements
 from research.runs.preparation.autotune import autotune
+from research.runs.preparation.brought_weights import record_brought_weights
 from research.runs.preparation.consumed import Consumed, with_budget
 from research.runs.preparation.evaluated import evaluated_digests, evaluation_settings
 from research.runs.preparation.initial_weights import Fit
@@ -233,6 +234,7 @@ class Opening:
             folder.write("environment", self._environment(setup.experiment) | start)
             record_kernels(setup.kernels, folder)
             origin.write(folder.path)
+            record_brought_weights(folder, setup, has_parent=bool(origin))
             (consumed or Consumed.planned(setup.experiment, setup)).write(folder)
             announce(folder, place)
             remember_config(folder, setup.experiment, self.config)

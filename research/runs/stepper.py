@@ -54,6 +54,7 @@ from research.runs.opening import (
 )
 from research.runs.pages.run_page import RunPage, record_step
 from research.runs.plots.placement import with_places
+from research.runs.preparation.brought_weights import record_brought_weights
 from research.runs.preparation.consumed import Consumed
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.prepare import prepare
@@ -197,6 +198,7 @@ class Stepper:
                     config = json.dumps(self._setup.experiment.to_json(), default=repr)
                     files = {"config": json.loads(config)}
                     self._origin.write(folder.path)
+                    record_brought_weights(folder, self._setup, has_parent=bool(self._origin))
                     for name, content in (files | self._setup.data.files()).items():
                         folder.write(name, content)
                     report_guarantee(account, folder, self._setup.experiment)

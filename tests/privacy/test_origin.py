@@ -147,8 +147,8 @@ def test_steppers_remember_every_ancestor():
 
 
 def test_weights_of_unknown_origin_prove_nothing(tmp_path, capsys):
-    def started_from(start):
-        return Stepper(PRIVATE, initialize_from=start).save()
+    def started_from(start, **settings):
+        return Stepper(PRIVATE, initialize_from=start, **settings).save()
 
     stepper = Stepper(PLAIN, data=OTHER)
     assert stored(started_from(stepper.save())) == []
@@ -162,6 +162,7 @@ def test_weights_of_unknown_origin_prove_nothing(tmp_path, capsys):
     assert "ε may not hold" in capsys.readouterr().err
     assert judge(make_old(run, [])) == (UNKNOWN_WEIGHTS,)
     (tmp_path / "data.json").unlink()
+    assert stored(started_from("w.safetensors", public_weights=True)) == []
     (tmp_path / "parent.json").write_text('{"ancestors": [{"is_public": true}]}')
     assert stored(started_from("w.safetensors")) == []
 

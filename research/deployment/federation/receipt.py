@@ -60,12 +60,14 @@ from research.deployment.federation.folders import FederationFolder
 from research.deployment.federation.members import SERVER
 from research.deployment.federation.messages import digest_of_arrays, read_file, to_arrays
 from research.deployment.federation.secure_sums import read_sums, secure_stage
+from research.deployment.federation.server_setup import setup_of_server
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn
 from research.privacy import Account, Event
 from research.privacy.accounting import ONLY_SITES_KNOW, OTHER_UNIT, UNKNOWN_WEIGHTS, epsilon_of
 from research.run_folder.storage.folder import RunFolder, read_json, write_atomically
+from research.runs.preparation.brought_weights import brings_weights, runs_own_code
 from research.runs.preparation.saved_experiment import SCHEMA, own_source, saved_experiment
 from research.runs.preparation.setup import digest_of_code
 from research.runs.storage.guarantee import as_json, judge, settings_of_unit, warning_for
@@ -403,9 +405,16 @@ def guarantee_of_member(
     base = pins_in(folder.run.read("config")).get(BASE)
     if is_site and base is not None and not base.name:  # only those of the Hub count as public
         found.append(UNKNOWN_WEIGHTS)
+    has_weights = False
+    if runs_own_code(experiment):
+        with own_source(folder.run):
+            has_weights = brings_weights(setup_of_server(experiment, folder.sites))
+    if is_site and has_weights:  # a site does not rely on the coordinator's declaration
+        found.append(UNKNOWN_WEIGHTS)
     found += [PERSONAL_MODEL] * (is_site and (personal or federated(experiment).local_statistics))
     run = folder.run if is_site or folder.evaluates else RunFolder(folder.path / "run")
-    return as_json(budget, step, epsilon, judge(run, step, found=found))
+    verdict = judge(run, step, found=found, brings_weights=has_weights and not is_site)
+    return as_json(budget, step, epsilon, verdict)
 
 
 def _total(folder: FederationFolder) -> TotalLedger:

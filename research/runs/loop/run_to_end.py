@@ -25,6 +25,7 @@ from research.run_folder.storage.metrics import unlogged_record
 from research.runs.loop.hooks import ActiveRun, attach_features
 from research.runs.opening import Opening
 from research.runs.pages.run_page import record_step
+from research.runs.preparation.brought_weights import complete_brought_weights
 from research.runs.preparation.initial_state import new_state
 from research.runs.preparation.prepare import check_devices
 from research.runs.preparation.privacy_faults import note_faults_of_model
@@ -52,6 +53,7 @@ def running(
         attach_features(run)
         _print_introduction(setup)
         if restoring:
+            complete_brought_weights(folder, setup)
             note_faults_of_model(setup, folder)
         report_guarantee(setup.training.account, folder, setup.experiment)
         with naming_changed_state(opening.saved, setup.experiment):

@@ -14,6 +14,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, print_summary, warn
 from research.hosts.group.processes import is_first
 from research.privacy.accounting import (
+    BROUGHT_WEIGHTS,
     CANARIES,
     CHOSEN_PARENT,
     CROSSED_DEVICES,
@@ -25,6 +26,7 @@ from research.privacy.accounting import (
     SEEN_BY_PARENT,
     STOPPED_EARLY,
     UNBOUNDED_INFLUENCE,
+    UNEXAMINED_CODE,
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
     UNPROVEN_GHOST,
@@ -129,7 +131,9 @@ def record_guarantee(
     folder.write(GUARANTEE, content | {"chosen_steps": chosen})
 
 
-def guarantee_of(folder: RunFolder, loaded: LoadedRun, step: Step) -> dict[str, Any] | None:
+def guarantee_of(
+    folder: RunFolder, loaded: LoadedRun, step: Step, brings_weights: bool | None = None
+) -> dict[str, Any] | None:
     """Returns ε, δ, the unit and the verdict for a model, or None if its run is not private.
 
     `step` is the user's choice of the checkpoint. The data are not needed.
@@ -147,7 +151,8 @@ def guarantee_of(folder: RunFolder, loaded: LoadedRun, step: Step) -> dict[str, 
     before = tuple((Event(noise, 1.0), 1) for noise in estimates)
     account.budget = replace(account.budget, unit=unit, before=before)
     account.lost = lost_releases(folder)
-    account.violations = judge(folder, loaded.step, is_best_step(folder, loaded, step))
+    is_best = is_best_step(folder, loaded, step)
+    account.violations = judge(folder, loaded.step, is_best, brings_weights=brings_weights)
     return guarantee_in(account, loaded)
 
 
@@ -222,6 +227,10 @@ FIXES = {
     privacy_units.SHARED_EXAMPLES: "use more data, or a larger --data.validation",
 }
 OF_SCHEMA = (privacy_units.SCALING, privacy_units.CATEGORIES, privacy_units.CLASSES)
+DECLARE_PUBLIC = (
+    "create all weights from a random key, or state --run.public-weights True if these arrays "
+    "never saw the private data"
+)
 FIXES_OF_SETTINGS = {
     PUBLIC_SEED: "leave out --algorithm.seed or --algorithm.privacy.seed",
     CANARIES: "leave out --algorithm.canaries",
@@ -232,6 +241,8 @@ FIXES_OF_SETTINGS = {
     UNKNOWN_UNIT: "train on these data from the first step",
     UNKNOWN_WEIGHTS: "start from a run, its export or a name on the Hub (or declare the weights "
     "public, as docs/differential_privacy.md shows)",
+    BROUGHT_WEIGHTS: DECLARE_PUBLIC,
+    UNEXAMINED_CODE: DECLARE_PUBLIC,
     CROSSED_DEVICES: "train with this version from the first step",
     UNPROVEN_GHOST: "train with this version from the first step",
     UNBOUNDED_INFLUENCE: "let the model compute each example alone",

@@ -12,7 +12,7 @@ from flax import nnx
 
 from research.algorithms import Functions
 from research.base import Tree
-from research.data import shapes_of_run
+from research.data import Dataset, shapes_of_run
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import warn, warn_once
@@ -20,6 +20,7 @@ from research.models.wrapping.any_module import buffers_of
 from research.parallel.jaxprs.rewriting import pruned
 from research.parallel.layer_stacks.rows import Layers, positions
 from research.parallel.spmd.mesh import AXES, MeshConfig, default_devices
+from research.privacy.keys import KEY_BYTES, RunSecret
 from research.run_folder.storage.checkpoints import Checkpoints, Step, fetch_chosen
 from research.run_folder.storage.folder import RunFolder, complete_steps
 from research.run_folder.storage.remote_runs import fetch_checkpoint
@@ -82,14 +83,10 @@ class LoadedRun:
         experiment = with_known_base(change(saved))
         _warn_of_unused_options(saved, experiment)
         self.data = folder.read("data")
-        meshes = _meshes(experiment.mesh, is_chosen=experiment.mesh != saved.mesh)
         shapes = shapes_of_run(self.data, context_at(folder, expected))
         self.specification = shapes.specification
         tune_process(experiment)
-        for mesh in meshes:
-            with contextlib.suppress(*[UserError] * (mesh is not meshes[-1])):
-                run = RunSetup(experiment, mesh, shapes, open_weights=given_weights)
-                break
+        run = _on_fitting_mesh(experiment, shapes, is_chosen=experiment.mesh != saved.mesh)
         self.mesh = run.mesh
         self.experiment, self.functions = run.experiment, run.training.functions
         self.rows_at_once = run.training.rows_at_once
@@ -103,6 +100,25 @@ class LoadedRun:
         self.step: int = restored[0]
         self.state: Tree = restored[1]
         run.read_base()
+
+
+def setup_of_stored(folder: RunFolder, step: int | None) -> RunSetup:
+    """Returns the setup of a run's `step` (None: its next one), to trace and never to train. It
+    reads neither data nor a checkpoint. Raises UserError if the run's code cannot be imported."""
+    experiment = saved_experiment(folder, step, callbacks=False)
+    shapes = shapes_of_run(folder.read("data"), context_at(folder, step))
+    no_secret = RunSecret(bytes(KEY_BYTES))  # a random one would need all processes
+    return _on_fitting_mesh(experiment, shapes, is_chosen=False, secret=no_secret)
+
+
+def _on_fitting_mesh(
+    experiment: Experiment, shapes: Dataset, is_chosen: bool, secret: RunSecret | None = None
+) -> RunSetup:
+    *preferred, last = _meshes(experiment.mesh, is_chosen)
+    for mesh in preferred:
+        with contextlib.suppress(UserError):
+            return RunSetup(experiment, mesh, shapes, secret, given_weights)
+    return RunSetup(experiment, last, shapes, secret, given_weights)
 
 
 def evaluated_arrays(functions: Functions) -> set[str]:

@@ -25,10 +25,10 @@ from typing import Any, ParamSpec, TypeVar
 from research.algorithms import FedDyn, Scaffold
 from research.base import formats
 from research.base.configuration import (
-    IMPORT,
     Readers,
     field_types,
     from_json,
+    has_own_parts,
     import_path,
     module_name,
     normalized,
@@ -108,7 +108,7 @@ def saved_experiment(
 def _from_json(content: dict[str, Any], folder: Path) -> Experiment:
     """Returns an experiment whose arrays are in `folder`, and imports the user's parts."""
     readers: Readers = {InMemory: functools.partial(InMemory.from_json, folder=folder)}
-    finder = find if _has_own_parts(content) else None
+    finder = find if has_own_parts(content) else None
     return from_json(Experiment, content, "experiment", finder, readers)
 
 
@@ -163,9 +163,9 @@ def own_source(folder: RunFolder, for_training: bool = False) -> Iterator[None]:
     Raises UserError if other users can change the folder. Callbacks count only `for_training`.
     """
     configs = [folder.read("config"), *(entry["config"] for entry in folder.earlier_configs())]
-    is_needed = for_training or _has_own_parts([config | {"callbacks": []} for config in configs])
+    is_needed = for_training or has_own_parts([config | {"callbacks": []} for config in configs])
     files: tuple[SourceFile, ...] = ()
-    if _has_own_parts(configs):
+    if has_own_parts(configs):
         with contextlib.nullcontext() if is_needed else contextlib.suppress(UserError):
             check_trust(folder)
             files = read_source(folder.source)
@@ -366,18 +366,9 @@ def report_changes(folder: RunFolder) -> None:
         )
 
 
-def _has_own_parts(content: Any) -> bool:
-    """Returns whether JSON names a class or function that is not in this package."""
-    if isinstance(content, dict):
-        if ":" in str(content.get("type", "")) or IMPORT in content:
-            return True
-        return any(_has_own_parts(value) for value in content.values())
-    return isinstance(content, list) and any(_has_own_parts(value) for value in content)
-
-
 def needs_trust(experiment: Experiment) -> bool:
     """Returns whether a run of `experiment` executes the user's code when it is resumed."""
-    return _has_own_parts(experiment.to_json()) or bool(lost_fields(experiment))
+    return has_own_parts(experiment.to_json()) or bool(lost_fields(experiment))
 
 
 def check_trust(folder: RunFolder) -> None:

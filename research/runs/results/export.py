@@ -58,6 +58,7 @@ from research.run_folder.storage.checkpoints import Step
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RunFolder, write_atomically
 from research.run_folder.storage.translation import as_key, is_key
+from research.runs.preparation.brought_weights import examine
 from research.runs.preparation.pretrained import is_hugging_face, is_run
 from research.runs.preparation.privacy_guarantee import guarantee_of, print_guarantee
 from research.runs.preparation.restore import LoadedRun, stored_modules
@@ -126,7 +127,8 @@ def export(
     folder = RunFolder.existing(path)
     _check_folder(destination)
     loaded = LoadedRun(folder, on_mesh(path, mesh), step, only_weights=True)
-    guarantee = guarantee_of(folder, loaded, step)
+    brings_weights = examine(folder)
+    guarantee = guarantee_of(folder, loaded, step, brings_weights)
     is_free = format == "auto" and not is_named
     experiment = loaded.experiment
     model = TrainedModel.of(loaded, lambda: stored_schema(folder, loaded.step))
@@ -148,7 +150,7 @@ def export(
             on_process_0(lambda: write_tokenizer(read_tokenizer(folder), destination))
     on_process_0(lambda: _write_guarantee(guarantee, destination))
     if not is_run(destination):  # so that a private run from these weights can be judged
-        ancestors = tuple(published_ancestors(folder, loaded.step, step == "best"))
+        ancestors = tuple(published_ancestors(folder, loaded.step, step == "best", brings_weights))
         on_process_0(lambda: Origin(takes="weights", ancestors=ancestors).write(destination))
     log(f"exported step {loaded.step} of {folder.path} to {destination}")
     print_guarantee(guarantee)

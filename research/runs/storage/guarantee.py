@@ -12,6 +12,10 @@ votes                  for PATE: the noise and the number of labels of each vote
 `ancestors` in `parent.json` lists the runs whose training is in the initial weights. So the verdict
 needs none of their folders. Earlier versions could leave some out. Their lists lack
 `is_complete`, and are completed from the folders that still exist.
+
+`brought_weights.json` says whether the user's code has brought weights along (`has_any`), and has
+a declaration that came after the training (`are_public`). Earlier versions did not write it. So
+some functions take `brings_weights` from a caller that has examined the code.
 """
 
 import contextlib
@@ -21,6 +25,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from research.base.configuration import has_own_parts
 from research.base.formats import has_unchecked_groups
 from research.base.paths import is_address
 from research.data.dataset import OF_SITES
@@ -30,9 +35,11 @@ from research.data.schema import Schema
 from research.errors import UserError
 from research.privacy.accounting import (
     BEST_STEP,
+    BROUGHT_WEIGHTS,
     CANARIES,
     CHOSEN_PARENT,
     MAYBE_STOPPED_EARLY,
+    OF_OWN_CODE,
     OF_STEPS,
     ONLY_SITES_KNOW,
     OTHER_UNIT,
@@ -40,6 +47,7 @@ from research.privacy.accounting import (
     PUBLIC_SEED,
     SEEN_BY_PARENT,
     TRUE_LABELS,
+    UNEXAMINED_CODE,
     UNKNOWN_TEACHER,
     UNKNOWN_UNIT,
     UNKNOWN_WEIGHTS,
@@ -60,6 +68,16 @@ UNCHECKED = f"ε may not hold, because {NEVER_CHECKED}: `research evaluate` chec
 
 UNKNOWN_ANCESTOR = {"is_unknown": True}
 """The entry of `ancestors` for training on data that nothing records."""
+PUBLIC_ANCESTOR = {"is_public": True}
+"""The entry for weights that the user has declared public."""
+BROUGHT_ANCESTOR = {"is_brought": True}
+"""The entry for weights that the user's code has brought along."""
+UNEXAMINED_ANCESTOR = {"is_unexamined": True}
+"""The entry for code of which nobody knows whether it has."""
+BROUGHT = "brought_weights"
+"""Name of the JSON file about these weights."""
+CODE = ("model", "loss", "objective", "after_step")
+"""The parts of an experiment that can bring weights along."""
 START = "start.safetensors"
 """File with the initial weights of a federation. The server has it beside its run folder."""
 
@@ -69,6 +87,7 @@ def judge(
     step: int | None = None,
     is_best: bool = False,
     found: Sequence[str] | None = None,
+    brings_weights: bool | None = None,
 ) -> tuple[str, ...]:
     """Returns the reasons why ε does not hold for the model of `step` (None: for any model).
 
@@ -78,7 +97,10 @@ def judge(
     """
     config, recorded = folder.read("config", missing_ok=True), recorded_violations(folder.path)
     reasons = [reason for reason in recorded or () if reason not in OF_STEPS]
-    reasons += [*(found or ()), *violations_of_settings(config), *violations_of_ancestors(folder)]
+    reasons += [*(found or ()), *violations_of_settings(config)]
+    reasons += violations_of_ancestors(folder, brings_weights=brings_weights)
+    if _declares_public(folder):
+        reasons = [reason for reason in reasons if reason not in OF_OWN_CODE]
     if found is None and not _has_checked_data(folder, config, recorded):
         reasons.append(NEVER_CHECKED)
     elif found is None and recorded is None and not config.get("algorithm", {}).get("privacy"):
@@ -106,7 +128,12 @@ def is_private(path: Path) -> bool:
     return (path / f"{GUARANTEE}.json").exists() or (path / "releases.json").exists()
 
 
-def ancestors_of(folder: RunFolder, step: int | None = None, is_best: bool = False) -> list[Any]:
+def ancestors_of(
+    folder: RunFolder,
+    step: int | None = None,
+    is_best: bool = False,
+    brings_weights: bool | None = None,
+) -> list[Any]:
     """Returns the runs whose training is in a model of a run or an export, the oldest first."""
     records = ("environment.json", "parent.json")
     if not is_private(folder.path) and not any((folder.path / name).exists() for name in records):
@@ -114,13 +141,15 @@ def ancestors_of(folder: RunFolder, step: int | None = None, is_best: bool = Fal
     own = _as_ancestor(folder, step, is_best)
     starts = _distillations(folder) if (folder.path / "data.json").exists() else []
     teachers = [run for each in starts if each for run in _runs_of_teacher(each)]
-    return [*_earlier_runs(folder), *teachers, *own] or [UNKNOWN_ANCESTOR]
+    return [*_origins(folder, brings_weights), *teachers, *own] or [UNKNOWN_ANCESTOR]
 
 
-def published_ancestors(folder: RunFolder, step: int, is_best: bool) -> list[Any]:
+def published_ancestors(
+    folder: RunFolder, step: int, is_best: bool, brings_weights: bool | None = None
+) -> list[Any]:
     """Returns `ancestors_of` for an export. That of a private model has no digest of any data,
     because a digest would confirm a guess about a record."""
-    runs = ancestors_of(folder, step, is_best)
+    runs = ancestors_of(folder, step, is_best, brings_weights)
     is_secret = runs[-1].get("is_private")
     return [UNKNOWN_ANCESTOR if is_secret and "data" in run else run for run in runs]
 
@@ -138,10 +167,14 @@ def _as_ancestor(folder: RunFolder, step: int | None, is_best: bool = False) -> 
     return [{"data": _names_of_data(folder)} | ({"has_file_digests": True} if has_digests else {})]
 
 
+def _configs(folder: RunFolder) -> list[dict[str, Any]]:
+    """Returns each config with which a run has trained."""
+    return [*(each["config"] for each in folder.earlier_configs()), folder.read("config", True)]
+
+
 def _distillations(folder: RunFolder) -> list[dict[str, Any]]:
     """Returns the distillation, or {}, of each config with which a run has trained."""
-    configs = [*(each["config"] for each in folder.earlier_configs()), folder.read("config", True)]
-    return [each.get("distillation") or {} for each in configs]
+    return [each.get("distillation") or {} for each in _configs(folder)]
 
 
 def _runs_of_teacher(distillation: Mapping[str, Any]) -> list[Any]:
@@ -149,12 +182,73 @@ def _runs_of_teacher(distillation: Mapping[str, Any]) -> list[Any]:
     with contextlib.suppress(UserError):
         teacher = RunFolder.existing(Path(distillation["teacher"]))
         if not any(_distillations(teacher)):  # folders may be reused, in a circle
-            return _earlier_runs(teacher) if "noise" in distillation else ancestors_of(teacher)
+            return _origins(teacher) if "noise" in distillation else ancestors_of(teacher)
     return [UNKNOWN_ANCESTOR]
 
 
 def _is_of_server(folder: RunFolder) -> bool:
     return bool(read_json(folder.path / "data.json").get("name") == OF_SITES)
+
+
+def _origins(folder: RunFolder, brings_weights: bool | None = None) -> list[Any]:
+    """Returns the earlier runs of a run or an export, and an entry for weights of its own code."""
+    if brings_weights is None:
+        brings_weights = has_brought_weights(folder)
+    origins = _earlier_runs(folder)
+    if brings_weights is None:
+        origins.append(UNEXAMINED_ANCESTOR)
+    elif brings_weights:
+        origins.append(BROUGHT_ANCESTOR)
+    if _is_of_run(folder) and _declares_public(folder):
+        of_code = BROUGHT_ANCESTOR, UNEXAMINED_ANCESTOR
+        return [PUBLIC_ANCESTOR if origin in of_code else origin for origin in origins]
+    return origins
+
+
+def _is_of_run(folder: RunFolder) -> bool:
+    """Returns whether config.json is that of a run. An export has that of another program."""
+    return all((folder.path / f"{name}.json").exists() for name in ("config", "data"))
+
+
+def _declares_public(folder: RunFolder) -> bool:
+    setting = folder.read("config", missing_ok=True).get("run", {}).get("public_weights")
+    return folder.read(BROUGHT, missing_ok=True).get("are_public", setting) is True
+
+
+def has_brought_weights(folder: RunFolder, visited: tuple[Path, ...] = ()) -> bool | None:
+    """Returns whether the user's code has brought weights into a run, or None if only that code can
+    tell. For a run of an earlier version, this includes its parents whose folders still exist."""
+    if not _is_of_run(folder):
+        return False
+    if isinstance(recorded := folder.read(BROUGHT, missing_ok=True).get("has_any"), bool):
+        return recorded
+    configs = _configs(folder)
+    if any(map(has_given_arrays, configs)):
+        return True
+    of_parent: bool | None = False
+    parent = undeclared_parent(folder)
+    if parent is not None and parent.path not in visited:  # folders may be reused, in a circle
+        of_parent = has_brought_weights(parent, (*visited, parent.path))
+    has_code = has_own_parts([config.get(name) for config in configs for name in CODE])
+    return None if has_code and not of_parent else of_parent
+
+
+def has_given_arrays(config: Mapping[str, Any]) -> bool:
+    """Returns whether `from_loss` got arrays as its parameters, its state or its frozen weights."""
+    model = config.get("model", {})
+    kinds = [tree.get("type") for tree in model.values() if isinstance(tree, dict)]
+    return model.get("type") == "TreeModel" and "InMemory" in kinds
+
+
+def undeclared_parent(folder: RunFolder) -> RunFolder | None:
+    """Returns the run from which a run has its first weights. Returns None if there is none, if its
+    folder is gone, or if it declares its own first weights public."""
+    start = folder.read("config").get("run", {}).get("initialize_from")
+    parent = RunFolder(Path(Origin.read(folder.path).run or start or ""))
+    with contextlib.suppress(UserError, OSError):  # a parent that cannot be read proves nothing
+        if parent.path.is_absolute() and _is_of_run(parent):
+            return None if _declares_public(parent) else parent
+    return None
 
 
 def _earlier_runs(folder: RunFolder, visited: tuple[Path, ...] = ()) -> list[Any]:
@@ -249,9 +343,11 @@ def _has_seen(ancestor: Mapping[str, Any], names: set[str], places: list[Any]) -
     return not (names | folders).isdisjoint(ancestor.get("data", ()))
 
 
-def violations_of_ancestors(folder: RunFolder, owner: RunFolder | None = None) -> list[str]:
+def violations_of_ancestors(
+    folder: RunFolder, owner: RunFolder | None = None, brings_weights: bool | None = None
+) -> list[str]:
     """Returns why a run's initial weights break ε for its data, or for those of the run `owner`."""
-    if not (ancestors := _earlier_runs(folder)):
+    if not (ancestors := _origins(folder, brings_weights)):
         return []
     data = {*_names_of_data(owner or folder, only_trained=True)}, _places_of_data(owner or folder)
     applies = {
@@ -261,6 +357,8 @@ def violations_of_ancestors(folder: RunFolder, owner: RunFolder | None = None) -
         OTHER_UNIT: any(run.get("unit") == "other" for run in ancestors),
         UNKNOWN_UNIT: any(run.get("unit") == "unknown" for run in ancestors),
         UNKNOWN_WEIGHTS: UNKNOWN_ANCESTOR in ancestors,
+        BROUGHT_WEIGHTS: BROUGHT_ANCESTOR in ancestors,
+        UNEXAMINED_CODE: UNEXAMINED_ANCESTOR in ancestors,
     }
     return [reason for reason in applies if applies[reason]]
 
