@@ -46,7 +46,9 @@ from research.data import (
 from research.data.loading import check_labels
 from research.data.source import Workers, as_bytes, read_rows, reading
 from research.data.streams import Stream, StreamBatches
+from research.data.texts.client_texts import ClientWindows, ScoredOnce
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from research.hosts.launcher.supervision import expect_slow_steps
 from research.hosts.system.cpu import release_freed_memory
 from research.learner import Batch, Learner, ModelConfig, StepMetrics, num_rows
@@ -54,6 +56,7 @@ from research.learner.evaluation.totals import Sums, evaluate, sums_of
 from research.learner.objectives import Turns, parts_of_evaluation
 from research.learner.stack import replica_at, stack_copies
 from research.losses import CrossEntropy, Objective
+from research.losses.loss import TargetLoss
 from research.optimizers import Optimizer, is_schedule_free, logged_learning_rate
 from research.optimizers.groups import freezes
 from research.optimizers.optimizer import with_learning_rate, with_other_numbers
@@ -596,8 +599,22 @@ class Training:
 
     def evaluate_source(self, state: State, source: Source, limit: int = 0) -> dict[str, float]:
         """Returns the mean of the loss and of its other metrics over the targets of `source`."""
-        batches = self.evaluation_batches(source, limit)
+        batches = self.evaluation_batches(self.scored(source), limit)
         return evaluate(self.call("evaluate"), state, batches, self.has_perplexity)
+
+    def scored(self, source: Source) -> Source:
+        """Returns `source` as evaluations read it: each token of a client's text counts once."""
+        if not isinstance(source, ClientWindows):
+            return source
+        if isinstance(self.setup.loss, TargetLoss):
+            return ScoredOnce(source)
+        if source.repeated_targets:  # a user's function expects no weights for single targets
+            warn_once(
+                f"your loss gets no mask, so {source.repeated_targets:,} of the "
+                f"{len(source) * source.context:,} targets of an evaluation repeat others, where a "
+                "client's text does not fill its last window: the default loss scores each once"
+            )
+        return source
 
     @property
     def has_perplexity(self) -> bool:
@@ -654,7 +671,8 @@ class Training:
         """Returns the sums over the targets of each evaluated example, and the indexes of these
         examples."""
         chosen = evaluated_examples(len(source), self.evaluation_layout.count, limit)
-        sums = sums_of(self.call("evaluate_each"), state, self.evaluation_batches(source, limit))
+        batches = self.evaluation_batches(self.scored(source), limit)
+        sums = sums_of(self.call("evaluate_each"), state, batches)
         return {name: values[: len(chosen)] for name, values in sums.items()}, chosen
 
     def call(self, name: str) -> Callable[[Any, dict[str, jax.Array]], Any]:

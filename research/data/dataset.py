@@ -252,6 +252,11 @@ class Dataset:
         return tuple(dict.fromkeys([*self.couplings, *self.schema.couplings_of_estimates(unit)]))
 
     @property
+    def final_split(self) -> str:
+        """Name of the split that `test` really is: `test`, or `validation`."""
+        return "validation" if self.test_is_validation else "test"
+
+    @property
     def num_clients(self) -> int:
         """Number of clients that share the training examples (0: the data is not federated)."""
         return 0
@@ -300,7 +305,7 @@ class Dataset:
         if content["name"] == OF_SITES != self.name:
             raise UserError(
                 f"the examples of {folder} are at the sites of a federation: evaluation.json in "
-                "that folder has their test results"
+                "that folder has their results"
             )
         if recorded not in (self.digest, self.earlier_digest or self.digest):
             raise UserError(

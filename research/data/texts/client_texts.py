@@ -79,7 +79,7 @@ class ClientWindows(RowSource):
 
     The windows of a client follow each other. The last window ends with its text, so it can overlap
     the previous one. A text that is shorter than a window is repeated. So every client has
-    a window, and all its tokens except the first are predicted.
+    a window, and all its tokens except the first are predicted. Evaluations use `ScoredOnce`.
     """
 
     couplings = (WINDOWS.within_clients(),)
@@ -87,8 +87,10 @@ class ClientWindows(RowSource):
     def __init__(self, texts: list[np.ndarray], context: int):
         """`texts` are the tokens of each client. A client without any has no window."""
         length = context + 1
+        sizes = [len(text) for text in texts]
         texts = [np.resize(text, max(len(text), length)) if len(text) else text for text in texts]
         starts, owners, offset = [], [], 0
+        new_targets = []
         for client, text in enumerate(texts):
             if not len(text):
                 continue
@@ -96,16 +98,27 @@ class ClientWindows(RowSource):
             client_starts = np.append(np.arange(0, last, context), last)
             starts.append(offset + client_starts)
             owners.append(np.full(len(client_starts), client))
+            # The windows before window i have predicted the targets up to i · context.
+            first = np.arange(len(client_starts)) * context - client_starts
+            end = np.minimum(sizes[client] - 1 - client_starts, context)
+            new_targets.append(np.stack([first, end], axis=1))
             offset += len(text)
         self.tokens = np.concatenate(texts)
         self.context = context
         self.starts = np.concatenate(starts)
         self.owners = np.concatenate(owners)
         """Client of each window, int64 `[windows]`."""
+        self.new_targets = np.concatenate(new_targets)
+        """Start and end of the targets in each window that repeat no other, `[windows, 2]`."""
         self._offsets = np.arange(length)
 
     def __len__(self) -> int:
         return len(self.starts)
+
+    @property
+    def repeated_targets(self) -> int:
+        """Number of the targets that repeat another one, in an overlap or in a short text."""
+        return len(self) * self.context - int(np.diff(self.new_targets).sum())
 
     @property
     def targets(self) -> np.ndarray:
@@ -119,6 +132,23 @@ class ClientWindows(RowSource):
             "inputs": windows[:, :-1].astype(np.int32),
             "targets": windows[:, 1:].astype(np.int32),
         }
+
+
+class ScoredOnce(RowSource):
+    """The windows of clients, with `weights` of 0 for the targets that repeat another one."""
+
+    def __init__(self, windows: ClientWindows):
+        self._windows = windows
+
+    def __len__(self) -> int:
+        return len(self._windows)
+
+    def rows(self, indexes: np.ndarray) -> Example:
+        """Returns `inputs`, `targets` and float32 `weights`, `[rows, context]` each."""
+        places = np.arange(self._windows.context)
+        ranges = self._windows.new_targets[indexes]  # [rows, 2]
+        is_new = (ranges[:, :1] <= places) & (places < ranges[:, 1:])
+        return self._windows.rows(indexes) | {"weights": is_new.astype(np.float32)}
 
 
 def client_windows(

@@ -110,7 +110,8 @@ def score_site(
     personal: TrainedModel | None = None,
     metrics: Mapping[str, float] = {},
 ) -> dict[str, np.ndarray]:
-    """Scores a `model` (None: the stored one) on the site's test split, as pooled runs do.
+    """Scores a `model` (None: the stored one) on the site's test split, or else on its validation
+    split, as pooled runs do.
 
     Prints the results beside the known `metrics`, and stores them in the site's folder. Returns the
     `score_sums`, which a server can add up.
@@ -121,13 +122,14 @@ def score_site(
     scores = {} if results is None else scores_of(kind, *results)
     if results is not None and isinstance(kind, Classes):
         metrics = {"accuracy": float(np.mean(results[0].argmax(axis=1) == results[1])), **metrics}
-    lines = [f"test split of {folder.owner}, {len(indexes)} examples: {metrics_text({**metrics})}"]
+    title = f"{data.final_split} split of {folder.owner}, {len(indexes)} examples"
+    lines = [f"{title}: {metrics_text({**metrics})}"]
     lines += describe_scores(scores)
     if personal is not None and (own := results_of_split(personal, data.test, indexes)):
         scores["personal"] = scores_of(kind, *own)
         lines += ["with its personal model:", *describe_scores(scores["personal"])]
     log("\n".join(lines))
-    header = {"step": model.step, "split": "test", "examples": len(indexes)}
+    header = {"step": model.step, "split": data.final_split, "examples": len(indexes)}
     folder.run.write("evaluation", {**header, **scores, **metrics})
     return {} if results is None else score_sums(kind, *results)
 

@@ -16,7 +16,7 @@ from research.data import Cohorts, Dataset, HeldOut, read_rows
 from research.data.federated.clients import NOBODY
 from research.data.federated.cohorts import EMPTY
 from research.data.sampling.batches import evaluated_examples
-from research.data.source import Example
+from research.data.source import Example, Source
 from research.errors import RunError
 from research.hosts.group.stopping import stop_point
 from research.losses import Totals
@@ -227,14 +227,16 @@ def describe_spreads(metrics: dict[str, float]) -> list[str]:
 CHUNK_TOKENS = 2**20
 
 
-def text_metrics(loss: float, data: Dataset, batch: int, limit: int) -> dict[str, float]:
+def text_metrics(
+    loss: float, data: Dataset, batch: int, limit: int, scored: Source | None = None
+) -> dict[str, float]:
     """Returns `bits_per_byte`, `byte_perplexity` and `word_perplexity` of the test split.
 
     `loss` is the mean over its tokens, in nats. `batch` and `limit` are those of the evaluation. A
-    word is everything between two spaces.
+    word is everything between two spaces. `scored` is the split with the evaluation's weights.
     """
     tokens = num_bytes = words = 0
-    for count, text in _texts(data, batch, limit):
+    for count, text in _texts(data, data.test if scored is None else scored, batch, limit):
         tokens += count
         num_bytes += len(text.encode(errors="surrogatepass"))
         words += len(text.split())
@@ -247,12 +249,15 @@ def text_metrics(loss: float, data: Dataset, batch: int, limit: int) -> dict[str
     }
 
 
-def _texts(data: Dataset, batch: int, limit: int) -> Iterator[tuple[int, str]]:
+def _texts(data: Dataset, source: Source, batch: int, limit: int) -> Iterator[tuple[int, str]]:
     """Yields the predicted tokens as text, in large pieces, with their number."""
     assert data.tokenizer is not None
-    indexes = evaluated_examples(len(data.test), batch, limit)
+    indexes = evaluated_examples(len(source), batch, limit)
     examples = max(1, CHUNK_TOKENS // data.specification.shape[0])
     for start in range(0, len(indexes), examples):
-        targets = np.ravel(read_rows(data.test, indexes[start : start + examples])["targets"])
-        targets = targets[targets >= 0]  # the loss ignores the others
+        rows = read_rows(source, indexes[start : start + examples])
+        counts = rows["targets"] >= 0  # the loss ignores the others
+        if np.shape(rows.get("weights")) == counts.shape:
+            counts &= rows["weights"] > 0
+        targets = rows["targets"][counts]
         yield len(targets), data.tokenizer.decode(targets)

@@ -114,14 +114,15 @@ def evaluate(
         raise UserError(f"{error}; `research evaluate RUN FILE` evaluates other records") from None
     check_held_out(loaded.saved.data, run.experiment.data, run.data, folder)
     training, dataset, limit = run.training, run.data, run.experiment.run.evaluate_batches
-    split = "validation" if dataset.test_is_validation else "test"
+    split = dataset.final_split
     schema: Any = dataset.schema
     with jax.set_mesh(run.mesh):
         with spinner("evaluating"):
             metrics: dict[str, Any] = training.evaluate(loaded.state, "test", limit)
             if dataset.tokenizer is not None and isinstance(training.setup.loss, Loss):
                 batch = run.experiment.data.batch
-                metrics |= text_metrics(metrics["loss"], dataset, batch, limit)
+                scored = training.scored(dataset.test)
+                metrics |= text_metrics(metrics["loss"], dataset, batch, limit, scored)
             model = TrainedModel.of(loaded, lambda: schema)
             chosen = evaluated_examples(len(dataset.test), training.evaluation_layout.count, limit)
             scores = scores_of_split(model, dataset.test, np.asarray(chosen))

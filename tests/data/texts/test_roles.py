@@ -5,7 +5,7 @@ import os
 import numpy as np
 import pytest
 
-from research.data.texts.client_texts import ClientWindows, read_speeches, split_texts
+from research.data.texts.client_texts import ClientWindows, ScoredOnce, read_speeches, split_texts
 from research.data.texts.text import TextConfig
 from research.errors import UserError
 
@@ -84,6 +84,15 @@ def test_windows_predict_every_token_except_the_first(length, windows):
     np.testing.assert_array_equal(source.targets, rows["targets"])
     with pytest.raises(IndexError):
         source[windows]
+
+
+def test_an_evaluation_counts_every_token_except_the_first_once():
+    texts = [100 * length + np.arange(length) for length in range(14)]
+    windows = ClientWindows(texts, context=4)
+    rows = ScoredOnce(windows).rows(np.arange(len(windows)))
+    expected = np.concatenate([text[1:] for text in texts])
+    np.testing.assert_array_equal(rows["targets"][rows["weights"] == 1], expected)
+    assert windows.repeated_targets == np.sum(rows["weights"] == 0) > 0
 
 
 def test_a_window_contains_a_single_role_and_short_texts_are_repeated():

@@ -1,5 +1,6 @@
 """Sites tune an adapter of a pretrained language model, each with its own base, texts and mesh."""
 
+import itertools
 import json
 import shutil
 from dataclasses import replace
@@ -260,14 +261,63 @@ def test_another_reading_of_the_files_needs_approval(prepared, site, texts):
         Site(own, texts.files[0], policy=Policy(accept_experiments=True))
 
 
-def test_other_fields_of_the_documents_need_approval(texts, tmp_path):
-    data = TextConfig(context=8)
+@pytest.mark.exhaustive
+def test_sites_score_each_held_out_token_once_and_call_it_validation(tmp_path):
+    """The model reads one token, so the loss of a text does not depend on its windows."""
+    held_out = {"east": "abcdefghijk\n", "north": "xy\n", "south": "\n"}  # 2, 1 and 1 windows
+    files = [tmp_path / f"{name}.txt" for name in NAMES]
+    for file, last_line in zip(files, held_out.values(), strict=False):
+        file.write_text("a line for training\n" * 2 + last_line)
+    experiment = research.Experiment(
+        model=research.TransformerConfig(layers=1, width=8, heads=1, positions="rotary", window=1),
+        data=TextConfig(context=8, batch=2),
+        algorithm=FedAvg(**OWN),
+        run=research.RunConfig(steps=1, tensorboard=False),
+    )
+    federation = Federation(SimpleNamespace(files=files), tmp_path / "f", experiment, SITES)
+    for name in SITES:
+        federation.start(name, mesh=MeshConfig(data=1))
+    federation.serve(round_seconds=300)
+    federation.wait()
+    assert not federation.errors
+
+    tokens = [list(text.encode()) for text in held_out.values()]
+    pairs = np.array([pair for own in tokens for pair in itertools.pairwise(own)])
+    logits = research.load(federation.places["east"]).model(pairs[:, :1])[:, 0]
+    losses = -jax.nn.log_softmax(logits)[np.arange(len(pairs)), pairs[:, 1]]
+    for folder, expected in ("sites/east", losses[:11]), ("server/run", losses):
+        result = json.loads((federation.path / folder / "evaluation.json").read_text())
+        assert result["split"] == "validation"
+        assert result["loss"] == pytest.approx(float(expected.mean()), abs=1e-5)  # float32
+
+
+@pytest.fixture(scope="module")
+def of_documents(texts, tmp_path_factory):
+    """Returns an experiment for the answers in the sites' files, and its federation."""
     model = research.TransformerConfig(layers=1, width=8, heads=1)
+    data = TextConfig(context=4, batch=1, column="completion")
     experiment = research.Experiment(model=model, data=data, algorithm=FedAvg(**OWN))
-    federation = federation_of(texts, tmp_path / "f", experiment)
+    return experiment, federation_of(texts, tmp_path_factory.mktemp("documents") / "f", experiment)
+
+
+def test_a_site_without_a_test_split_says_so_and_counts_no_overlap(of_documents, texts):
+    _, federation = of_documents
+    functions = rehearse(federation.folder("server").experiment(), SITES).functions
+    shapes = sent_to_sites(functions, functions.abstract_state)
+    arrays = to_arrays(jax.tree.map(lambda like: np.zeros(like.shape, like.dtype), shapes))
+    site = Site(federation.folder("east"), texts.files[0], mesh=MeshConfig(data=1))
+    metadata = {"split": "test", "limit": 0, "largest": 1, "state": NEVER}
+    answer = decode(site.answer(SiteMessage("evaluate", metadata, arrays)))
+    assert answer.arrays["server/targets"] == len("east 8\n") - 1  # in two windows of 4
+    assert answer.metadata["split"] == "validation"
+    assert federation.folder("east").run.read("evaluation")["split"] == "validation"
+
+
+def test_other_fields_of_the_documents_need_approval(of_documents):
+    experiment, federation = of_documents
     policy = Policy(accept_experiments=True)
-    for name, value in ("column", "patient"), ("verbatim", True):
-        later = replace(experiment, data=replace(data, **{name: value}))
+    for name, value in ("column", "prompt"), ("verbatim", True):
+        later = replace(experiment, data=replace(experiment.data, **{name: value}))
         own = accept(federation.places["east"], submit(later, federation.path, name))
         with pytest.raises(NeedsApproval, match="another kind of text"):
             policy.check_terms(own, later)

@@ -571,7 +571,8 @@ class FederatedTraining(Training):
         sums = sums_by_client(of_examples, clients.owners[chosen], len(clients))
         if not self.functions.personalizes:
             return ClientSums(of_examples, sums)
-        held_out = HeldOut(source, clients, np.asarray(chosen), self.batches.rows_per_device)
+        rows = self.batches.rows_per_device
+        held_out = HeldOut(self.scored(source), clients, np.asarray(chosen), rows)
         of_personal_models = sums_of_personal_models(
             self.call("evaluate_personal"),
             state,

@@ -314,7 +314,8 @@ def _evaluate(
     names: Sequence[str],
     kind: Targets | None,
 ) -> None:
-    """Lets all sites evaluate a model on their test examples, and prints the results."""
+    """Lets all sites evaluate a model on their test examples, and prints the results. They count as
+    validation results if any site has no test split."""
     step, training.empty_scores = int(state.step), empty_score_sums(kind)
     sizes = training.data.test_clients.sizes  # type: ignore[attr-defined]
 
@@ -331,16 +332,20 @@ def _evaluate(
         final, lines = training.final_evaluation(state, metrics) if metrics else ({}, [])
     shared = {site: sums for site, sums in training.evaluated.items() if sums}
     evaluated = training.evaluated if metrics else shared
+    without_test = [names[site] for site in evaluated if site in training.without_test]
+    split = "validation" if without_test else "test"
     if metrics:
-        log(f"step {step}, test split of {among(evaluated)}: {metrics_text(metrics)}")
-    result = {"step": step, "split": "test", **counted(evaluated), **metrics, **final}
+        log(f"step {step}, {split} split of {among(evaluated)}: {metrics_text(metrics)}")
+    if 0 < len(without_test) < len(evaluated):
+        log(f"these are test results, except at {', '.join(without_test)}, without a test split")
+    result = {"step": step, "split": split, **counted(evaluated), **metrics, **final}
     if shared and kind is not None:
         scores = scores_of_sums(kind, jax.tree.map(lambda *each: sum(each), *shared.values()))
         result = scores | result | {"scored": counted(shared)}
         lines += [f"scores of {result['scored']['examples']:,} examples at {among(shared)}:"]
         lines += describe_scores(scores)
     if len(shared) < len(names):
-        lines += ["each site has its own test results, in evaluation.json of its folder"]
+        lines += ["each site has its own results, in evaluation.json of its folder"]
     for line in lines:
         log(line)
     if evaluated:

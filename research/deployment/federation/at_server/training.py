@@ -205,6 +205,8 @@ class DeployedTraining(FederatedTraining):
         """The `score_sums` of no example, with the shapes that sites may send ({}: none count)."""
         self.evaluated: dict[int, dict[str, np.ndarray]] = {}
         """The `score_sums` of the sites that have answered the last evaluation, or {}."""
+        self.without_test: set[int] = set()
+        """The sites that have evaluated their validation split in place of a test split."""
         self._journal, self._failed = Journal(folder), 0
         self._sites_add_noise = isinstance(self.algorithm, ExamplePrivacy)
         self.gets_losses = not self._sites_add_noise
@@ -446,11 +448,17 @@ class DeployedTraining(FederatedTraining):
             return metrics
         self.evaluated = self._sites.ask(
             self._evaluations(state, split, limit),
-            lambda site, answer: read_scores(self.empty_scores, answer),
+            self._read_scores,
             0,
             self._round_seconds,
         )
         return {}
+
+    def _read_scores(self, site: int, answer: SiteMessage) -> dict[str, np.ndarray]:
+        """Is `read_scores`, and notes which split the site has evaluated."""
+        if answer.metadata.get("split") == "validation":
+            self.without_test.add(site)
+        return read_scores(self.empty_scores, answer)
 
     def _evaluations(self, state: State, split: str, limit: int) -> dict[int, SiteMessage]:
         everybody = np.arange(len(self._sites.names))
@@ -460,7 +468,7 @@ class DeployedTraining(FederatedTraining):
         questions = self._evaluations(state, split, limit)
         both = self._sites.ask(
             questions,
-            lambda site, answer: (read_sums(site, answer), read_scores(self.empty_scores, answer)),
+            lambda site, answer: (read_sums(site, answer), self._read_scores(site, answer)),
             1,
             self._round_seconds,
         )

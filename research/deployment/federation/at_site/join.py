@@ -532,7 +532,9 @@ class Site:
         """Evaluates a split, and returns the answer with the sums that may leave this site."""
         sums, split = self._model_for(question).evaluate(question), str(question.metadata["split"])
         own = {name.removeprefix("server/"): sums[name] for name in sums if "server/" in name}
-        metrics = means({name: np.atleast_1d(value) for name, value in own.items()}, False)
+        metrics = {}
+        if own["targets"]:  # a held-out text of one token has none
+            metrics = means({name: np.atleast_1d(value) for name, value in own.items()}, False)
         sent, what = (
             ({}, []) if self._ledger or self._folder.evaluates else (sums, ["losses and metrics"])
         )
@@ -544,7 +546,9 @@ class Site:
             log(f"{split} split of this site: {metrics_text(metrics)}")
             self._folder.run.write("evaluation", {"split": split, **metrics})
         content = f"sums of {', and of '.join(what)}" if what else "nothing: the results stay here"
-        return self._record(SiteMessage("sums", {}, sent), content)
+        is_validation = split == "test" and self._data.dataset.test_is_validation
+        metadata = {"split": "validation"} if sent and is_validation else {}
+        return self._record(SiteMessage("sums", metadata, sent), content)
 
     def _score(self, question: SiteMessage, metrics: dict[str, float]) -> dict[str, np.ndarray]:
         """Scores the final models on the test split. Returns the sums that the policy allows."""
