@@ -147,10 +147,13 @@ def _examples(batch: Batch) -> Batch:
 
 
 def arranged(module: nnx.Module, batch: Batch) -> Batch:
-    """Returns the part of `batch` that a loss needs, with targets in the order of the outputs."""
+    """Returns the part of `batch` that a loss needs, with the targets and their weights in the
+    order of the outputs."""
     batch = _examples(batch)
     if "targets" in batch:
         batch["targets"] = arrange(module, batch["targets"])
+    if "weights" in batch and batch["weights"].ndim > 1:  # of single tokens
+        batch["weights"] = arrange(module, batch["weights"])
     return batch
 
 
