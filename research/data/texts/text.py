@@ -389,8 +389,8 @@ class TextConfig:
     def _load(self, found: FileSplits | None) -> Dataset:
         if self.unit is not None:
             has_clients = self.files_are_clients or self.source == BY_ROLE
-            texts = _texts_of_files(self.source, found, self._reader)
-            return dataset_of_units(self, texts, has_clients, self._tokenizer, found)
+            contents = _texts_of_files(self.source, found, self._reader)
+            return dataset_of_units(self, contents, has_clients, self._tokenizer, found)
         if self.source == BY_ROLE:
             return self._load_clients({"train": read_speeches()}, found)
         if self.files_are_clients:

@@ -257,7 +257,7 @@ def _texts(data: Dataset, source: Source, batch: int, limit: int) -> Iterator[tu
     for start in range(0, len(indexes), examples):
         rows = read_rows(source, indexes[start : start + examples])
         counts = rows["targets"] >= 0  # the loss ignores the others
-        if np.shape(rows.get("weights")) == counts.shape:
+        if "weights" in rows and rows["weights"].shape == counts.shape:
             counts &= rows["weights"] > 0
         targets = rows["targets"][counts]
         yield len(targets), data.tokenizer.decode(targets)
