@@ -76,29 +76,44 @@ class SaveTimer:
     """
 
     def __init__(self, seconds: float, step: int):
-        self._seconds, self._next = seconds, step + 1
-        self._saved = step, time.monotonic()
+        self._interval = seconds
+        self._step_of_decision = step + 1
+        self._saved_step = step
+        self._saved_time = time.monotonic()
 
     def plan(self, loop: OpenRun, agenda: Agenda) -> None:
         """Adds a save to the `agenda` if it is due."""
-        if loop.step >= self._next and not agenda.saves:
-            steps, passed = loop.step - self._saved[0], time.monotonic() - self._saved[1]
-            left = steps * (self._seconds - passed) / max(passed, 1e-9)
-            wait = 0 if left <= 0 else math.ceil(min(left / 2, steps))
-            wait = int(broadcast_from_process_0("steps to a save", str(wait)))
-            agenda.saves, self._next = wait == 0, loop.step + wait
+        if loop.step >= self._step_of_decision and not agenda.saves:
+            proposal = self._steps_to_wait(loop.step)
+            wait = int(broadcast_from_process_0("steps to a save", str(proposal)))
+            agenda.saves = wait == 0
+            self._step_of_decision = loop.step + wait
         if agenda.saves:
-            self._saved = loop.step, time.monotonic()
+            self._saved_step = loop.step
+            self._saved_time = time.monotonic()
+
+    def _steps_to_wait(self, step: int) -> int:
+        """Returns half the estimated steps until the save, and at most as many as were timed."""
+        steps = step - self._saved_step
+        seconds = time.monotonic() - self._saved_time
+        steps_left = steps * (self._interval - seconds) / max(seconds, 1e-9)
+        return 0 if steps_left <= 0 else math.ceil(min(steps_left / 2, steps))
 
 
 def take_snapshots(run: OpenRun) -> None:
     """Keeps copies of the state in host memory, if a launcher has asked for them."""
-    place, config = (run.identity, run.folder.path), run.config
-    if config.snapshot_every is not None:
-        snapshots = Snapshots.from_environment(*place, config.snapshot_every)
+    every = run.config.snapshot_every
+    if every is not None:
+        snapshots = Snapshots.from_environment(run.identity, run.folder.path, every)
     else:
-        start = {"seconds": config.snapshot_seconds, "state": run.state, "step": run.step}
-        snapshots = TimedSnapshots.from_environment(*place, 0, **start)
+        snapshots = TimedSnapshots.from_environment(
+            run.identity,
+            run.folder.path,
+            every=0,
+            seconds=run.config.snapshot_seconds,
+            state=run.state,
+            step=run.step,
+        )
     if snapshots is not None:
         snapshots.position = run.checkpoints.position
         snapshots.order = run.order

@@ -99,7 +99,9 @@ class OpenRun(Recorder):
     ):
         """`resources` are closed when the run ends, also after an error."""
         super().__init__(config)
-        self.folder, self.checkpoints, self.stop = folder, checkpoints, stop
+        self.folder = folder
+        self.checkpoints = checkpoints
+        self.stop = stop
         self.identity = identity
         self.planned_steps = config.steps
         self.resources = resources or ExitStack()
@@ -129,7 +131,8 @@ class OpenRun(Recorder):
 
         Raises UserError if the run had checkpoints, and they are gone.
         """
-        (folder := self.folder).check_owned()
+        folder = self.folder
+        folder.check_owned()
         address = address_in(folder.path)
         if not restoring or (self.checkpoints.latest() or 0) < self.end:  # or it saves nothing
             check_disk_space(folder.path, abstract, count() if address else 1, restoring)
@@ -167,7 +170,8 @@ class OpenRun(Recorder):
         return state, step
 
     def _continue_from(self, state: Tree, step: int) -> None:
-        self.state, self.step = state, step
+        self.state = state
+        self.step = step
 
     def saved_position(self) -> str:
         """Returns the restored step's position in its data, if any. All processes call it."""
@@ -274,9 +278,9 @@ class OpenRun(Recorder):
 
     def new_progress(self) -> ProgressReport:
         """Returns what shows the steps to the user."""
-        shown = self.step, self.config.steps, self.unit
-        is_live = is_notebook() and is_first()
-        return LiveReport(*shown) if is_live else ProgressReport(*shown, quiet=not is_first())
+        if is_notebook() and is_first():
+            return LiveReport(self.step, self.config.steps, self.unit)
+        return ProgressReport(self.step, self.config.steps, self.unit, quiet=not is_first())
 
     def new_page(self) -> LivePage:
         """Returns the tracker that writes the run's page."""
@@ -337,8 +341,13 @@ def open_checkpoints(
     identity = broadcast_from_process_0("identity", folder.identity() if is_first() else "")
     if address_in(folder.path):
         share(folder.path)
-    kept = config.keep_checkpoints, config.keep_every
-    checkpoints = Checkpoints(folder.checkpoints, *kept, identity, config.compress_checkpoints)
+    checkpoints = Checkpoints(
+        folder.checkpoints,
+        keep=config.keep_checkpoints,
+        keep_every=config.keep_every,
+        identity=identity,
+        compress=config.compress_checkpoints,
+    )
     checkpoints.continue_run(folder)
     resources.callback(checkpoints.close)
     return checkpoints, identity
@@ -347,7 +356,9 @@ def open_checkpoints(
 @contextmanager
 def _storing_outcome(run: OpenRun, was_finished: bool) -> Iterator[None]:
     """Stores how the run ends. A finished run that can take no further step stays finished."""
-    state, text, start = "stopped", None, run.step
+    state = "stopped"
+    text = None
+    start = run.step
     if is_first() and not was_finished:
         (run.folder.path / OUTCOME).unlink(missing_ok=True)
     try:
@@ -370,7 +381,8 @@ def _storing_outcome(run: OpenRun, was_finished: bool) -> Iterator[None]:
 
 def _report_end(run: OpenRun, is_stopped: bool, lacks_upload: bool) -> None:
     """Tells the user and a launcher where the run has ended. Raises Preempted after a stop."""
-    reason, position = run.stop.signal_name or "stopped", f"step {run.step} of {run.config.steps}"
+    reason = run.stop.signal_name or "stopped"
+    position = f"step {run.step} of {run.config.steps}"
     if not run.is_finished and reason != GROWTH:
         command = run.resume_command()
         if lacks_upload:

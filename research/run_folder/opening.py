@@ -74,7 +74,8 @@ class LoopOpening(NamedTuple):
 
     def record_new(self) -> None:
         """Makes the folder a run. All processes call it."""
-        folder, place = self.folder, self.settings["directory"]
+        folder = self.folder
+        place = self.settings["directory"]
         if is_first():
             repository = record_repository(folder, [Path(sys.argv[0]).parent, Path()])
             folder.write("environment", self._environment() | {"repository": repository})
@@ -210,10 +211,12 @@ def restore_threads(folder: RunFolder) -> None:
     All processes call it. Versions up to 0.7 stored no number, and used all cores of a host.
     """
     environment = folder.read("environment", missing_ok=True)
-    threads, before = environment.get("threads"), environment.get("processes")
-    is_same = environment.get("backend") == "cpu" and before == count() > 1
+    threads = environment.get("threads")
+    has_same_processes = (
+        environment.get("backend") == "cpu" and environment.get("processes") == count() > 1
+    )
     # The number is that of process 0. If it fits there, other hosts keep their own numbers.
-    differs = on_process_0(lambda: is_same and threads != num_threads())
+    differs = on_process_0(lambda: has_same_processes and threads != num_threads())
     if differs and not has_backend() and "NPROC" not in os.environ:
         available = num_threads()
         keep_threads(threads)

@@ -26,7 +26,8 @@ class ProgressReport:
     processes but the first."""
 
     def __init__(self, start: int, steps: int, unit: str, quiet: bool = False):
-        self._start, self._steps = start, steps
+        self._start = start
+        self._steps = steps
         self._quiet = quiet
         self._rate = f"{unit}_per_second"
         self._unit = unit

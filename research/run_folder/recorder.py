@@ -8,15 +8,16 @@ finite.
 import math
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, ParamSpec
+from typing import Generic, NamedTuple, ParamSpec
 
 import jax
 import numpy as np
 from jax.typing import ArrayLike
 
+from research.base import Tree
 from research.base.piecewise import Piecewise
 from research.base.run_config import RunConfig
 from research.errors import Diverged, RunError
@@ -35,8 +36,7 @@ FINITE_METRICS = ("loss", "gradient_norm", "parameter_norm")
 """Metrics that must be finite before a state is saved. The error names the first one that is not:
 a loss that is not finite also makes the norms infinite."""
 
-
-State = Any
+State = Tree
 P = ParamSpec("P")
 
 
@@ -63,7 +63,7 @@ class _Dispatched(NamedTuple):
     """A step whose metrics are not read yet."""
 
     step: int
-    metrics: dict[str, ArrayLike]
+    metrics: Mapping[str, ArrayLike]
     time: float
 
     def is_ready(self) -> bool:
@@ -82,9 +82,10 @@ class Recorder:
     def __init__(self, config: RunConfig):
         self.config = config
         self.state: State = None
-        self.step, self.end = 0, config.steps
+        self.step = 0
+        self.end = config.steps
         self.progress = ProgressReport(0, self.end, "", quiet=True)
-        self.on_batch: Hooks[Any] = Hooks()
+        self.on_batch: Hooks[Tree] = Hooks()
         """The next step has its batch, and the state is still the old one."""
         self.on_step: Hooks[Agenda] = Hooks()
         """A step is dispatched. Hooks can change its agenda."""
@@ -99,16 +100,18 @@ class Recorder:
         self._warned: Counter[str] = Counter()
 
     def _start_recording(self, logger: "MetricsLogger") -> None:
-        self._logger, self._start = logger, self.step
+        self._logger = logger
+        self._start = self.step
         self._counts = self._counts if self.step else dict.fromkeys(self.counted, 0.0)
         self._pending: deque[_Dispatched] = deque()
         self._waited_until = -math.inf
 
-    def record_step(self, metrics: dict[str, Any]) -> bool:
+    def record_step(self, metrics: Mapping[str, ArrayLike]) -> bool:
         """Does all that is due after the current step, and returns whether it was the last one."""
         self._pending.append(_Dispatched(self.step, metrics, time.perf_counter()))
         failures.check()
-        self.on_step(agenda := self._agenda())
+        agenda = self._agenda()
+        self.on_step(agenda)
         uses_state = agenda.evaluates or agenda.saves or agenda.tasks
         record = self._read_pending(0 if uses_state else self.in_flight, agenda.evaluates)
         self._carry_out(agenda, record)
@@ -185,7 +188,7 @@ class Recorder:
             self.warn(f"step {step} ({times} such steps so far): {text}")
 
     def _agenda(self) -> Agenda:
-        return Agenda(False, False, False, Hooks())
+        return Agenda(evaluates=False, saves=False, stops=False, tasks=Hooks())
 
     def _carry_out(self, agenda: Agenda, record: Record) -> None:
         agenda.tasks()
@@ -206,7 +209,7 @@ class Recorder:
         raise NotImplementedError
 
 
-def as_floats(metrics: dict[str, Any]) -> dict[str, float]:
+def as_floats(metrics: Mapping[str, ArrayLike]) -> dict[str, float]:
     """Returns the metrics on the host, in the order of their names."""
     if jax.default_backend() != "cpu":  # a CPU has nothing to copy, and small steps notice the call
         metrics = jax.device_get(metrics)
@@ -232,7 +235,8 @@ class MetricsLogger:
         """`per_step` is the number of tokens or examples in a step. The run has already had `start`
         steps, which took `seconds`."""
         self._trackers = trackers
-        self._unit, self._per_step = unit, Piecewise.of(per_step)
+        self._unit = unit
+        self._per_step = Piecewise.of(per_step)
         self._step = start
         self._seconds_before = seconds
         self._began = self._mark = time.perf_counter()
@@ -246,7 +250,9 @@ class MetricsLogger:
             ended = now
         busy = max(ended - self._mark - self._pauses, 1e-9)
         rate = (self._per_step.before(step) - self._per_step.before(self._step)) / busy
-        self._step, self._mark, self._pauses = step, ended, 0.0
+        self._step = step
+        self._mark = ended
+        self._pauses = 0.0
         seconds = self._seconds_before + now - self._began
         return {
             "step": step,

@@ -7,7 +7,6 @@ import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import jax
 
@@ -37,7 +36,7 @@ def from_snapshot(
     abstract: Tree,
     order: LayerOrder,
     before_reading: Callable[[], None],
-) -> tuple[Any, int] | None:
+) -> tuple[Tree, int] | None:
     """Returns the state and the step of the newest snapshot in the memory of the hosts.
 
     Returns None if it is older than the `latest` checkpoint, if the run has abandoned it, or if a
@@ -60,7 +59,7 @@ def from_snapshot(
     if (reason and step == offered) or step <= (latest or 0):
         return None
     before_reading()
-    state: Any = None
+    state: Tree = None
     failure = ""
     try:
         state = host_memory.restore(folder, identity, step, abstract, order, line)
@@ -101,7 +100,7 @@ def remove_abandoned(folder: RunFolder) -> None:
         log(f"removed the incomplete checkpoint of step {steps}")
 
 
-def check_disk_space(folder: Path, state: Any, parts: int = 1, has_begun: bool = False) -> None:
+def check_disk_space(folder: Path, state: Tree, parts: int = 1, has_begun: bool = False) -> None:
     """Checks that every process has disk space in `folder` for a checkpoint of `state`.
 
     `state` has arrays or only their shapes. A resumed run needs the space too, because a new

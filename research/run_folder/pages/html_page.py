@@ -12,7 +12,8 @@ import json
 import os
 import re
 from pathlib import Path
-from typing import Any
+
+from research.base.formats import Json
 
 STATIC = Path(__file__).with_name("static")
 
@@ -22,7 +23,7 @@ GENERATOR = '<meta name="generator" content="Reigen">'
 _CONTENT = re.compile(r'<script type="application/json" id="content">(.*?)</script>', re.DOTALL)
 
 
-def html_page(title: str, kind: str, content: dict[str, Any]) -> str:
+def html_page(title: str, kind: str, content: Json) -> str:
     """Returns a page that needs no other file. `kind` names its script: run or index."""
     script, digest = _script(kind)
     title = html.escape(title.encode(errors="replace").decode())  # a name can be no valid text
@@ -39,7 +40,7 @@ def html_page(title: str, kind: str, content: dict[str, Any]) -> str:
     )
 
 
-def content_of(path: Path) -> dict[str, Any]:
+def content_of(path: Path) -> Json:
     """Returns the content of a page, or an empty one if there is none of our pages."""
     try:
         page = path.read_text(encoding="utf-8")
@@ -77,7 +78,7 @@ def is_index(path: Path) -> bool:
     return GENERATOR in beginning and "<title>Runs" in beginning
 
 
-def _escaped(content: dict[str, Any]) -> str:
+def _escaped(content: Json) -> str:
     """Returns JSON that cannot end the script element around it. NaN and infinity become null."""
     text = json.dumps(content, separators=(",", ":"))
     if "NaN" in text or "Infinity" in text:

@@ -9,13 +9,16 @@ import time
 from collections.abc import Iterator, Sequence
 from html import escape
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from research.errors import Diverged, worded
 from research.run_folder.progress import ProgressReport
 from research.run_folder.storage.metrics import Record
+
+if TYPE_CHECKING:
+    from IPython.display import DisplayHandle
 
 EVERY_SECONDS = 0.5
 """Minimum time between two versions of the live picture."""
@@ -32,10 +35,16 @@ STRETCHES = 150
 COLORS = {"loss": "#2f6690", "validation_loss": "#c4683c"}
 
 
-TEXT, MUTED, GRID = "#24292f", "#6e7781", "#d8dee4"
+TEXT = "#24292f"
+MUTED = "#6e7781"
+GRID = "#d8dee4"
 
-
-WIDTH, LEFT, RIGHT, CHART_HEIGHT = 560, 58, 540, 170  # pixels
+# In pixels
+WIDTH = 560
+LEFT = 58
+RIGHT = 540
+CHART_HEIGHT = 170
+MARGIN = 22  # for the legend above a chart, and for the steps below it
 
 
 class LiveReport(ProgressReport):
@@ -45,9 +54,13 @@ class LiveReport(ProgressReport):
         super().__init__(start, steps, unit)
         self._bar = None  # that of a terminal
         self._losses = Losses()
-        self._output: Any = None
-        self._step, self._phase, self._speed, self._accuracy = start, "first step", "", ""
-        self._time_left, self._next = "", 0.0
+        self._output: DisplayHandle | None = None
+        self._step = start
+        self._phase = "first step"
+        self._speed = ""
+        self._accuracy = ""
+        self._time_left = ""
+        self._due_time = 0.0
 
     def show_earlier(self, records: Sequence[Record]) -> None:
         self._losses = Losses(records)
@@ -65,7 +78,9 @@ class LiveReport(ProgressReport):
         self._phase = "finished" if self._step >= self._steps else "stopped"
         if isinstance(error, Exception):
             self._phase = "diverged" if isinstance(error, Diverged) else "ended by an error"
-        self._speed, self._time_left, self._next = "", "", 0.0
+        self._speed = ""
+        self._time_left = ""
+        self._due_time = 0.0
         self._draw()
 
     def enter(self, phase: str) -> None:
@@ -89,7 +104,7 @@ class LiveReport(ProgressReport):
 
     def _draw(self) -> None:
         """Replaces the picture, if it is old enough."""
-        if (began := time.perf_counter()) < self._next:
+        if (began := time.perf_counter()) < self._due_time:
             return
         from IPython.display import display
 
@@ -114,68 +129,105 @@ class LiveReport(ProgressReport):
         else:
             self._output.update(content, raw=True)
         now = time.perf_counter()
-        self._next = now + max(EVERY_SECONDS, (now - began) / MAX_SHARE)
+        self._due_time = now + max(EVERY_SECONDS, (now - began) / MAX_SHARE)
+
+
+class Curve(NamedTuple):
+    """The points of one loss."""
+
+    steps: list[float]
+    values: list[float]
+
+
+class _Frame(NamedTuple):
+    """The area of a chart, which turns steps and heights into pixels."""
+
+    top: int
+    last_step: float
+    low: float
+    high: float
+
+    @property
+    def bottom(self) -> int:
+        return self.top + CHART_HEIGHT - MARGIN
+
+    def x(self, step: float) -> float:
+        return LEFT + (RIGHT - LEFT) * step / self.last_step
+
+    def y(self, height: float) -> float:
+        share = (height - self.low) / (self.high - self.low)
+        return self.bottom - (self.bottom - self.top - MARGIN) * share
 
 
 class Losses:
     """The finite training and validation losses of a run, with their steps."""
 
     def __init__(self, records: Sequence[Record] = ()):
-        self.curves: dict[str, tuple[list[float], list[float]]] = {n: ([], []) for n in COLORS}
+        self.curves = {name: Curve([], []) for name in COLORS}
         for record in records:
             self.add(record)
 
     def add(self, record: Record) -> None:
         """Adds the losses of a later step."""
-        for name, (steps, values) in self.curves.items():
+        for name, curve in self.curves.items():
             if math.isfinite(record.get(name, math.nan)):
-                steps.append(record["step"])
-                values.append(record[name])
+                curve.steps.append(record["step"])
+                curve.values.append(record[name])
 
     def chart(self, steps: int, top: int) -> Iterator[str]:
         """Yields the SVG elements of a chart from step 0 to `steps`, below the pixel row `top`."""
-        shown = {name: _outline(*curve) for name, curve in self.curves.items() if curve[0]}
+        shown = {name: _outline(curve) for name, curve in self.curves.items() if curve.steps}
         if not shown:
             return
-        low = min(values.min() for _, values in shown.values())
-        high = max(values.max() for _, values in shown.values())
-        is_logarithmic = low > 0 and high > 30 * low
-        scale: Any = np.log10 if is_logarithmic else np.asarray
-        low, high = float(scale(low)), float(scale(high))
-        margin = 0.05 * (max(high - low, 1e-4 * abs(high)) or 1)
-        low, high = low - margin, high + margin
-        bottom, end = top + CHART_HEIGHT - 22, max(steps, 1, *(s[-1] for s, _ in shown.values()))
+        lowest = min(min(curve.values) for curve in shown.values())
+        highest = max(max(curve.values) for curve in shown.values())
+        is_logarithmic = lowest > 0 and highest > 30 * lowest
 
-        def place(step: Any, height: Any) -> tuple[Any, Any]:
-            share = (height - low) / (high - low)
-            return LEFT + (RIGHT - LEFT) * step / end, bottom - (bottom - top - 22) * share
+        def height_of(loss: float) -> float:
+            return math.log10(loss) if is_logarithmic else loss
 
-        for tick in _ticks(low, high, whole=is_logarithmic):
-            _, y = place(0, tick)
-            yield f'<path d="M{LEFT} {y:.1f}H{RIGHT}" stroke="{GRID}"/>'
-            yield _text(f"{10**tick if is_logarithmic else tick:g}", LEFT - 6, y + 4, MUTED, "end")
-        yield f'<path d="M{LEFT} {bottom}H{RIGHT}" stroke="{MUTED}"/>'
-        for tick in _ticks(0, end, whole=True):
-            label = f"{tick:,.0f}" if tick else "step 0"
-            yield _text(label, place(tick, low)[0], bottom + 15, MUTED, "middle")
-        for number, (name, (at, values)) in enumerate(shown.items()):
-            points = [*zip(*place(at, scale(values)), strict=True)]
+        low = height_of(lowest)
+        high = height_of(highest)
+        padding = 0.05 * (max(high - low, 1e-4 * abs(high)) or 1)
+        last_step = max(steps, 1, *(curve.steps[-1] for curve in shown.values()))
+        frame = _Frame(top, last_step, low - padding, high + padding)
+        yield from _axes(frame, is_logarithmic)
+        for number, (name, curve) in enumerate(shown.items()):
+            color = COLORS[name]
+            points = [
+                (frame.x(step), frame.y(height_of(loss)))
+                for step, loss in zip(curve.steps, curve.values, strict=True)
+            ]
             line = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
-            color, label = COLORS[name], f"{name.replace('_', ' ')} {self.curves[name][1][-1]:.4g}"
             yield f'<polyline points="{line}" fill="none" stroke="{color}" stroke-width="1.5"/>'
-            for x, y in points if name != "loss" and len(points) <= 40 else points[-1:]:
+            marks_all = name != "loss" and len(points) <= 40
+            for x, y in points if marks_all else points[-1:]:
                 yield f'<circle cx="{x:.1f}" cy="{y:.1f}" r="2.5" fill="{color}"/>'
+            label = f"{name.replace('_', ' ')} {curve.values[-1]:.4g}"
             yield _text(label, LEFT + 110 * number, top + 12, color)
 
 
-def _outline(steps: list[float], values: list[float]) -> tuple[np.ndarray, np.ndarray]:
+def _axes(frame: _Frame, is_logarithmic: bool) -> Iterator[str]:
+    for tick in _ticks(frame.low, frame.high, whole=is_logarithmic):
+        y = frame.y(tick)
+        yield f'<path d="M{LEFT} {y:.1f}H{RIGHT}" stroke="{GRID}"/>'
+        yield _text(f"{10**tick if is_logarithmic else tick:g}", LEFT - 6, y + 4, MUTED, "end")
+    yield f'<path d="M{LEFT} {frame.bottom}H{RIGHT}" stroke="{MUTED}"/>'
+    for tick in _ticks(0, frame.last_step, whole=True):
+        label = f"{tick:,.0f}" if tick else "step 0"
+        yield _text(label, frame.x(tick), frame.bottom + 15, MUTED, "middle")
+
+
+def _outline(curve: Curve) -> Curve:
     """Returns the points of a curve that are drawn. They include its ends and its spikes."""
-    losses, last = np.array(values, float), len(values) - 1
-    length = math.ceil(len(values) / STRETCHES)
-    stretches = np.pad(losses, (0, -len(values) % length), "edge").reshape(-1, length)
+    count = len(curve.values)
+    length = math.ceil(count / STRETCHES)
+    stretches = np.pad(curve.values, (0, -count % length), "edge").reshape(-1, length)
     starts = length * np.arange(len(stretches))
-    rows = np.unique([0, last, *(starts + stretches.argmin(1)), *(starts + stretches.argmax(1))])
-    return np.array([steps[row] for row in rows], float), losses[rows]
+    minima = starts + stretches.argmin(1)
+    maxima = starts + stretches.argmax(1)
+    rows = np.unique([0, count - 1, *minima, *maxima])
+    return Curve([curve.steps[row] for row in rows], [curve.values[row] for row in rows])
 
 
 def _ticks(low: float, high: float, whole: bool) -> list[float]:

@@ -25,7 +25,6 @@ from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -55,6 +54,7 @@ from research.run_folder.storage.orbax_folders import for_orbax, lacks_index, re
 from research.run_folder.storage.remote_runs import address_in, steps_at_address, steps_to_try
 from research.run_folder.storage.shards import ShardManager, fetch_shards, tree_handler
 from research.run_folder.storage.translation import (
+    Abstract,
     Descriptions,
     Shape,
     Translation,
@@ -89,7 +89,7 @@ class StoredArrays:
         stored = json.loads(file.read_text()) if file.exists() else {}
         self.orders: dict[str, LayerOrder] = {name: tuple(stored[name]) for name in stored}
 
-    def read(self, wanted: dict[str, jax.ShapeDtypeStruct]) -> dict[str, jax.Array]:
+    def read(self, wanted: dict[str, Abstract]) -> dict[str, jax.Array]:
         """Returns the `wanted` arrays by their exact names, with these types and shardings."""
         arguments = restore_arguments(self.tree, wanted)
         with readable(self._folder) as arrays:
@@ -173,7 +173,8 @@ class Checkpoints:
         """
         disk_errors.quiet_orbax()
         disk_errors.hide_closed_loops()
-        self.folder, self._identity = folder, identity
+        self.folder = folder
+        self._identity = identity
         self._skipped: dict[int, Skip] = {}  # by step
         self._saving: int | None = None  # step of the last save
         self.position: Callable[[], str] | None = None
@@ -190,7 +191,7 @@ class Checkpoints:
         self._retention = Retention(keep, keep_every)
         self._address = address_in(folder.parent)
         with disk_errors.failed_stats(folder):
-            self._manager: Any = (
+            self._manager: ShardManager | ocp.CheckpointManager = (
                 ShardManager(folder, compress, self._retention.kept, self._describe, self._explain)
                 if self._address
                 else self._orbax_manager(compress)
@@ -217,13 +218,15 @@ class Checkpoints:
     def continue_run(self, run: RunFolder) -> None:
         """Keeps what `run` has kept for good, and changes no other folder than the one that it has
         locked. Call it before a save."""
-        self._run, self._retention.earlier = run, kept_for_good(run)
+        self._run = run
+        self._retention.earlier = kept_for_good(run)
 
     def keep_as_best(self, step: int, is_extra: bool = False) -> None:
         """Keeps the checkpoint of `step`, instead of the best one so far. `is_extra` says that it
         is saved for no other reason."""
         self._retention.best = step
-        self._retention.extra |= {step} if is_extra else set()
+        if is_extra:
+            self._retention.extra.add(step)
 
     def regular(self) -> set[int]:
         """Returns the steps of the complete checkpoints that were not only saved as the best."""
@@ -269,7 +272,8 @@ class Checkpoints:
         """
         self.wait()
         processes.fail_together("folder", self._run.loss())
-        self._saving, self._position = step, self.position() if self.position else ""
+        self._saving = step
+        self._position = self.position() if self.position else ""
         with self._explained():
             self._find_links()
             while self._skipped:
@@ -360,7 +364,8 @@ class Checkpoints:
                 "`research train`"
             )
         self._skipped.clear()
-        typed, abstract = abstract, jax.tree.map(as_numbers, abstract)
+        typed = abstract
+        abstract = jax.tree.map(as_numbers, abstract)
         for step in steps_to_try(self.folder.parent, steps) if only is None else [only]:
             if step not in steps:  # it was just fetched
                 steps.append(step)
@@ -446,7 +451,7 @@ class Checkpoints:
 
             abstract, rename = as_stored(abstract, stored.tree, report)
 
-        def read(wanted: dict[str, Any]) -> dict[str, Any]:
+        def read(wanted: dict[str, Abstract]) -> dict[str, jax.Array]:
             if self._address:
                 self._check_digests(step, report, dict.fromkeys(shapes) | wanted)
             return stored.read(wanted)
@@ -491,7 +496,10 @@ class Checkpoints:
             self._describe(unnamed, written, digests.write)
 
     def _describe(
-        self, unnamed: Path, written: Any, write: Callable[..., None] = digests.record
+        self,
+        unnamed: Path,
+        written: Mapping[str, str | digests.WrittenFile],
+        write: Callable[..., None] = digests.record,
     ) -> None:
         """Writes the digests that all hosts have `written` into this host's part of a new
         checkpoint."""
@@ -514,7 +522,10 @@ class Checkpoints:
         return disk_errors.matching(self.folder, f"{self._saving}.orbax-checkpoint-tmp*")
 
     def _check_digests(
-        self, step: int, report: Callable[[str], None], arrays: dict[str, Any] | None = None
+        self,
+        step: int,
+        report: Callable[[str], None],
+        arrays: Mapping[str, Abstract | None] | None = None,
     ) -> bool:
         """Returns whether a checkpoint has digests. Each process reads a part of the files: at an
         address, those of `fetch_shards` for `arrays`.
@@ -621,7 +632,8 @@ class BestCheckpoint:
 
     def __init__(self, criterion: Criterion, checkpoints: Checkpoints, records: list[Record]):
         """`records` are those of the steps so far, which only process 0 needs. All must call."""
-        self._criterion, self._checkpoints = criterion, checkpoints
+        self._criterion = criterion
+        self._checkpoints = checkpoints
         kept = {*checkpoints.complete(), *steps_at_address(checkpoints.folder.parent)}
         run = RunFolder(checkpoints.folder.parent)
         so_far = criterion.best(criterion.comparable(run, records), kept)

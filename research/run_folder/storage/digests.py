@@ -19,7 +19,7 @@ import json
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from research.base import formats
 from research.errors import UserError
@@ -215,7 +215,7 @@ def of_arrays(checkpoint: Path) -> dict[str, str]:
     return dict(zip(names, _digests_of(checkpoint, names), strict=True))
 
 
-def _read(checkpoint: Path) -> dict[str, Any]:
+def _read(checkpoint: Path) -> formats.Json:
     """Returns the content of `digests.json`. A newer format raises UserError: it is no damage."""
     return formats.CHECKPOINT.read(json.loads(repeated((checkpoint / NAME).read_text)), checkpoint)
 

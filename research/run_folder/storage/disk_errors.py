@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 Result = TypeVar("Result")
 
@@ -159,6 +159,8 @@ def hide_closed_loops() -> None:
         sys.unraisablehook = partial(_hide_closed_loop, sys.unraisablehook)
 
 
-def _hide_closed_loop(previous: Callable[[Any], Any], unraisable: Any) -> None:
+def _hide_closed_loop(
+    previous: Callable[["sys.UnraisableHookArgs"], object], unraisable: "sys.UnraisableHookArgs"
+) -> None:
     if f"{unraisable.exc_value}" != "Event loop is closed":  # at exit, all global names are gone
         previous(unraisable)

@@ -10,8 +10,8 @@ from datetime import datetime
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import Any
 
+from research.base.formats import Json
 from research.hosts.group.processes import count
 from research.hosts.system.cpu import num_threads
 from research.run_folder.storage.folder import RunFolder
@@ -28,7 +28,7 @@ def versions() -> dict[str, str]:
     return found
 
 
-def environment(seed: int | None) -> dict[str, Any]:
+def environment(seed: int | None) -> Json:
     """Returns versions, devices, commit, command and seed, which are needed to repeat a run."""
     import jax
 
@@ -68,7 +68,7 @@ def _processor() -> str:
     return platform.processor() or platform.machine()
 
 
-def _git_commit() -> dict[str, Any] | None:
+def _git_commit() -> Json | None:
     """Returns the commit of the code, and whether files have changed since. None without git."""
     git = partial(_git, Path(__file__).parent)
     try:
@@ -87,7 +87,7 @@ CODE = ("*.py", "*.toml", "*.yaml", "*.yml", "*.sh", "*.c", "*.cc", "*.cpp", "*.
 """Files whose changes a run keeps. Other files may have private data, or be large."""
 
 
-def record_repository(folder: RunFolder, places: Iterable[Path]) -> dict[str, Any] | None:
+def record_repository(folder: RunFolder, places: Iterable[Path]) -> Json | None:
     """Returns the commit and the changed files of the user's repository, which is the first one
     with one of these folders. Writes the changes of its code to `uncommitted.patch`."""
     for place in dict.fromkeys(places):

@@ -42,11 +42,12 @@ import shutil
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar, overload
 
 from research.base import formats
 from research.base.durable_files import sync
 from research.base.durable_files import write_atomically as write_atomically
+from research.base.formats import Json
 from research.base.outages import may_pass
 from research.base.paths import is_address
 from research.errors import HoldsRun, RunError, UserError
@@ -106,6 +107,13 @@ def _create(folder: Path, exist_ok: bool) -> None:
         ) from error
 
 
+def _remove(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink()
+
+
 def complete_steps(checkpoints: Path) -> list[int]:
     """Returns the steps of the complete checkpoints in a folder, in order."""
     return sorted(int(name) for name in disk_errors.names_in(checkpoints) if name.isdecimal())
@@ -114,24 +122,37 @@ def complete_steps(checkpoints: Path) -> list[int]:
 RESTORE = "restore it from a copy"
 
 
-def read_json(path: Path, kind: type = dict, fix: str = RESTORE) -> Any:
+Parsed = TypeVar("Parsed")
+
+
+@overload
+def read_json(path: Path, *, fix: str = RESTORE) -> Json: ...
+@overload
+def read_json(path: Path, kind: type[Parsed], fix: str = RESTORE) -> Parsed: ...
+def read_json(path: Path, kind: type = dict, fix: str = RESTORE) -> object:
     """Returns the object in a JSON file, or the list if that is its `kind`. It is empty if there is
     no such file. Raises UserError for a damaged file, and later for a key that an object lacks."""
 
-    class Content(dict[str, Any]):
+    class Content(Json):
         def __missing__(self, key: str) -> None:
             raise UserError(f"{path} has no `{key}`: the run folder is damaged, so {fix}")
 
     try:
         text = _text_of(path)
-        return kind() if text is None else _parsed(text, kind, object_hook=Content)
+        return kind() if text is None else _parsed(text, kind, Content)
     except (ValueError, RecursionError) as error:
         raise UserError(f"{path} is not valid JSON ({error}): {fix}") from None
 
 
+@overload
+def read_lines(path: Path, *, keeps_cuts: bool = False) -> list[Json]: ...
+@overload
 def read_lines(
-    path: Path, check: Callable[[Any], Any] = lambda line: line, keeps_cuts: bool = False
-) -> list[Any]:
+    path: Path, check: Callable[[Json], Parsed], keeps_cuts: bool = False
+) -> list[Parsed]: ...
+def read_lines(
+    path: Path, check: Callable[[Json], object] = lambda line: line, keeps_cuts: bool = False
+) -> Sequence[object]:
     """Returns `check` of each object in a file with one per line, and nothing without the file.
 
     Leaves out a last line that is still being written, or that a kill has cut. Raises UserError for
@@ -143,12 +164,15 @@ def read_lines(
     except ValueError as error:
         raise UserError(f"{path} is no text ({error}): {RESTORE}") from None
     # After a power cut, a file can end with zeros in place of the bytes that were not written.
-    lines, objects = (text.rstrip("\0") or text).split("\n"), []
+    lines = (text.rstrip("\0") or text).split("\n")
+    objects = []
     for number, line in enumerate(lines, 1):
         is_open = line.startswith("{") and not line.rstrip().endswith("}")
         is_cut = is_open and (keeps_cuts or number == len(lines))
+        if is_cut or not line.strip():
+            continue
         try:
-            objects += [check(_parsed(line, dict))] if line.strip() and not is_cut else []
+            objects.append(check(_parsed(line, dict)))
         except (ValueError, RecursionError) as error:
             raise UserError(
                 f"{path} is damaged in line {number} ({getattr(error, 'msg', error)}): {RESTORE}, "
@@ -174,8 +198,9 @@ def _text_of(path: Path) -> str | None:
     return content.decode(json.detect_encoding(content)).replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _parsed(text: str, kind: type, **options: Any) -> Any:
-    if not isinstance(content := json.loads(text, **options), kind):
+def _parsed(text: str, kind: type[Parsed], object_type: type[Json] | None = None) -> Parsed:
+    content = json.loads(text, object_hook=object_type)
+    if not isinstance(content, kind):
         raise ValueError(f"it begins with no {json.dumps(kind())[0]}")
     return content
 
@@ -299,14 +324,18 @@ class RunFolder:
         process number if another process still holds the lock after `patience` seconds. The
         folder of a run that `is_new` is created again if that process removes it.
         """
-        path, holder = self.path / ".lock", ""
-        limit, has_said, is_ending = max(patience, PEEK_SECONDS), False, False
+        path = self.path / ".lock"
+        holder = ""
+        limit = max(patience, PEEK_SECONDS)
+        has_said = False
+        is_ending = False
 
         def keeps_waiting(seconds: float) -> bool:
             nonlocal holder, limit, has_said, is_ending
             holder, is_stopping, _ = (read_file(path) or b"").decode().partition(STOPPING)
             if is_stopping and not is_ending:
-                is_ending, limit = True, max(limit, seconds + STOPPING_SECONDS)
+                is_ending = True
+                limit = max(limit, seconds + STOPPING_SECONDS)
                 log(f"waiting for process {holder}, which saves this run and ends")
             if not is_ending and not has_said and 5 < seconds < limit:
                 has_said = True
@@ -333,15 +362,19 @@ class RunFolder:
             try:
                 yield
             finally:
-                held, self._held = self._held, {}
+                held = self._held
+                self._held = {}
                 os.close(held[self.path])
 
     def loss(self) -> str:
         """Returns a sentence if the path no longer leads to the folder that this object has locked,
         or else an empty text. Another run may be there now."""
-        reason = "it or its .lock was replaced" * any(is_replaced(*e) for e in self._held.items())
+        reason = ""
+        if any(is_replaced(path, descriptor) for path, descriptor in self._held.items()):
+            reason = "it or its .lock was replaced"
         with contextlib.suppress(OSError):  # a disk that fails proves no loss
-            reason = os.strerror(errno.ENOENT) if self._held and not self.path.exists() else reason
+            if self._held and not self.path.exists():
+                reason = os.strerror(errno.ENOENT)
         return reason and (
             f"{self.path} is no longer the folder that this run has locked ({reason}): if it was "
             "moved, give its new path to `research resume`"
@@ -358,7 +391,7 @@ class RunFolder:
         for unnamed in disk_errors.matching(self.checkpoints, "*.orbax-checkpoint-tmp*"):
             for path in [] if unnamed.is_symlink() else disk_errors.matching(unnamed, "*"):
                 with contextlib.suppress(OSError):
-                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+                    _remove(path)
         # These are links to the files of an upload.
         for path in disk_errors.matching(self.path, ".copying-*"):
             shutil.rmtree(path, ignore_errors=True)
@@ -367,7 +400,7 @@ class RunFolder:
         """Removes what a branch has added to the names `before` it. Call it under the lock."""
         added = [path for path in self.path.iterdir() if path.name not in before]
         for path in sorted(added, key=lambda path: path.name == BRANCHING):
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
+            _remove(path)
 
     def watch(self) -> None:
         """Lets `loss` work in a process that trains under the lock of another one."""
@@ -422,7 +455,7 @@ class RunFolder:
             earlier = [entry | {"before": min(entry["before"], step + 1)} for entry in history]
             self.write("history", formats.RUN.numbered({"earlier": earlier}))
 
-    def earlier_configs(self) -> list[dict[str, Any]]:
+    def earlier_configs(self) -> list[Json]:
         """Returns each `config` that a resume has replaced, oldest first, in the current format.
         The checkpoints `before` a step were trained with it, or with an earlier one."""
         if not (path := self.path / "history.json").exists():
@@ -437,7 +470,7 @@ class RunFolder:
         except (TypeError, ValueError) as error:
             raise UserError(f"{path} is damaged ({error}): {RESTORE}") from None
 
-    def keep_config(self, config: dict[str, Any], step: int | None = None) -> None:
+    def keep_config(self, config: Json, step: int | None = None) -> None:
         """Keeps the `config` of the steps up to `step` (None: the newest checkpoint). Call it
         before config.json changes."""
         history = self.earlier_configs()
@@ -467,7 +500,7 @@ class RunFolder:
         if is_first():
             path.unlink(missing_ok=True)
 
-    def write(self, name: str, content: dict[str, Any]) -> None:
+    def write(self, name: str, content: Json) -> None:
         """Writes `<name>.json` atomically, in the current format."""
         self.check_owned()
         if name in NUMBERED:
@@ -479,7 +512,7 @@ class RunFolder:
         if name == "config":
             self.write("format", formats.RUN.numbered({}))
 
-    def add_environment(self, environment: dict[str, Any]) -> None:
+    def add_environment(self, environment: Json) -> None:
         """Writes the environment of a resumed run. Earlier environments stay under `earlier`."""
         previous = self.read("environment")
         history = [*previous.pop("earlier", []), previous]
@@ -510,10 +543,11 @@ class RunFolder:
             remove_lock(self.path / ".lock")
             self.path.rmdir()
 
-    def read(self, name: str, missing_ok: bool = False) -> dict[str, Any]:
+    def read(self, name: str, missing_ok: bool = False) -> Json:
         """Returns the content of `<name>.json` in the current format. Raises UserError for a newer
         format, and as `read_as_stored` does. With `missing_ok`, a missing file is empty."""
-        number, file = self.format, name
+        number = self.format
+        file = name
         if name == "tokenizer" and not (self.path / "tokenizer.json").exists():
             file = "vocabulary" if (self.path / "vocabulary.json").exists() else name
         if missing_ok and not (self.path / f"{file}.json").exists():
@@ -527,13 +561,13 @@ class RunFolder:
             return NUMBERED[name].read(content, self.path / f"{file}.json")
         return self._migrated(content, number) if name == "config" else content
 
-    def _migrated(self, config: dict[str, Any], number: int) -> dict[str, Any]:
+    def _migrated(self, config: Json, number: int) -> Json:
         config = formats.RUN.migrate(config, number)
         return formats.with_sampler(
             config, number, lambda: self.read("environment", missing_ok=True)
         )
 
-    def read_as_stored(self, name: str) -> dict[str, Any]:
+    def read_as_stored(self, name: str) -> Json:
         """Returns the content of `<name>.json`. Raises UserError if it is missing or damaged."""
         if not (path := self.path / f"{name}.json").exists():
             if name != "environment":  # a user's own loop has only that and its config
@@ -596,7 +630,7 @@ class Outcome(NamedTuple):
             stored["state"] = "failed" if stored["error"] else "ended"
         return cls(**{name: stored[name] for name in cls._fields if name in stored})
 
-    def write(self, folder: Path, **details: Any) -> None:
+    def write(self, folder: Path, **details: object) -> None:
         write_atomically(folder / OUTCOME, json.dumps(self._asdict() | details) + "\n")
 
 

@@ -17,7 +17,7 @@ import re
 from collections.abc import Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple, Protocol
 
 from research.errors import UserError
 from research.hosts.group.log import warn
@@ -25,6 +25,12 @@ from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import RESTORE, RunFolder, complete_steps
 from research.run_folder.storage.metrics import Record, read
 from research.run_folder.storage.remote_runs import fetch_step, steps_at_address
+
+
+class _Saved(Protocol):
+    """What Orbax tells a preservation policy about a checkpoint."""
+
+    step: int
 
 
 @dataclass
@@ -50,7 +56,7 @@ class Retention:
         chosen = [step for step in ordered if step == self.best or step in self.linked]
         return {*regular[-self.newest :], *multiples, *chosen}
 
-    def should_preserve(self, checkpoints: Sequence[Any], *, context: Any) -> list[bool]:
+    def should_preserve(self, checkpoints: Sequence[_Saved], *, context: object) -> list[bool]:
         """Answers for each checkpoint, as a preservation policy of Orbax."""
         kept = self.kept(checkpoint.step for checkpoint in checkpoints)
         return [checkpoint.step in kept for checkpoint in checkpoints]
@@ -190,7 +196,8 @@ def fetch_chosen(folder: RunFolder, step: int | str, keep_best: str | None) -> i
         criterion_of = Criterion.of_own_loop if folder.is_of_own_loop else Criterion.of
         criterion = criterion_of(keep_best)
         records = criterion.comparable(folder, read(folder.metrics))
-        chosen, best = criterion.best(records, kept), criterion.best(records)
+        chosen = criterion.best(records, kept)
+        best = criterion.best(records)
         if chosen is None or best is None:
             raise UserError(f"no checkpoint of {folder.path} has a {criterion.name}: {choices}")
         if chosen[criterion.name] != best[criterion.name]:

@@ -24,10 +24,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 
+from research.base.formats import Json
 from research.base.optional_packages import install_command
 from research.errors import UserError
 from research.hosts.group.log import errors_as_warnings, warn
@@ -50,13 +51,15 @@ class LogFile:
     attempt, so that a log never costs a checkpoint."""
 
     def __init__(self, path: Path):
-        self._path, self._waiting = path, deque[bytes]()
+        self._path = path
+        self._waiting = deque[bytes]()
         self._file: io.FileIO | None = None
         self.append(b"")
 
     def append(self, entry: bytes) -> None:
         """Writes `entry` at once, so that a crash does not lose it. Warns if that fails."""
-        self._waiting += [entry] if entry else []
+        if entry:
+            self._waiting.append(entry)
         with errors_as_warnings(f"{self._path} is behind, and the run continues"):
             self.flush()
 
@@ -93,7 +96,7 @@ MEDIA = "media"
 """Folder of a run with `NAME/STEP.png` for each image, and `NAME/STEP.txt` for each text."""
 
 
-def as_result(value: Any, origin: str) -> float | Medium:
+def as_result(value: object, origin: str) -> float | Medium:
     """Returns a user's number, text or images. Several images become one grid.
 
     Pixels are floats from 0 to 1, or whole numbers to 255. Raises UserError, which names the
@@ -106,7 +109,8 @@ def as_result(value: Any, origin: str) -> float | Medium:
         is_float = array.dtype.kind in "fVb"  # bfloat16 has the kind V
         array = array.astype(np.float64) if is_float or array.dtype.kind in "iu" else np.empty(0)
     except (TypeError, ValueError):
-        array, is_float = np.empty(0), False
+        array = np.empty(0)
+        is_float = False
     if array.ndim == 0:
         return float(array)
     images = array[..., None] if array.ndim == 2 else array
@@ -145,7 +149,8 @@ class MediaFiles:
         from PIL import Image
 
         with errors_as_warnings(f"`{name}` of step {step} was not written"):
-            (folder := self._folder / name).mkdir(parents=True, exist_ok=True)
+            folder = self._folder / name
+            folder.mkdir(parents=True, exist_ok=True)
             part = folder / f"{step}.part"
             if isinstance(medium, str):
                 part.write_text(medium, encoding="utf-8", errors="replace")
@@ -182,7 +187,9 @@ class TensorBoard(LogFile):
             from tensorboardX import record_writer, summary
             from tensorboardX.proto import event_pb2
 
-        self._summary, self._events, self._crc = summary, event_pb2, record_writer.masked_crc32c
+        self._summary = summary
+        self._events = event_pb2
+        self._crc = record_writer.masked_crc32c
         # A new file each time, because the last one may end with a part of an event.
         super().__init__(Path(folder, f"events.out.tfevents.{time.time():.6f}.{platform.node()}"))
         self._add(file_version="brain.Event:2")
@@ -199,7 +206,7 @@ class TensorBoard(LogFile):
         else:
             self._add(step=step, summary=self._summary.image(name, medium, dataformats="HWC"))
 
-    def _add(self, **fields: Any) -> None:
+    def _add(self, **fields: object) -> None:
         """Appends an event as a TFRecord: its length and its bytes, each with a checksum."""
         event = self._events.Event(wall_time=time.time(), **fields).SerializeToString()
         parts = len(event).to_bytes(8, "little"), event
@@ -207,17 +214,17 @@ class TensorBoard(LogFile):
 
 
 class _ImportedAtUse(ModuleType):
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         if (module := importlib.import_module(self.__name__)) is self:
             raise AttributeError(name)
         return getattr(module, name)
 
 
 @contextmanager
-def _imported_as(modules: dict[str, Any]) -> Iterator[None]:
+def _imported_as(modules: dict[str, ModuleType | None]) -> Iterator[None]:
     """Replaces those `modules` that are not imported yet. None lets an import fail."""
     absent = modules.keys() - sys.modules.keys()
-    sys.modules.update({name: modules[name] for name in absent})
+    sys.modules.update({name: modules[name] for name in absent})  # type: ignore[misc]
     try:
         yield
     finally:
@@ -228,7 +235,7 @@ def _imported_as(modules: dict[str, Any]) -> Iterator[None]:
 class WeightsAndBiases:
     """Logs to a Weights & Biases run that has the name of the run folder."""
 
-    def __init__(self, project: str, folder: Path, config: dict[str, Any]):
+    def __init__(self, project: str, folder: Path, config: Json):
         try:
             import wandb
         except ImportError:
@@ -303,7 +310,8 @@ def _regular_columns(content: bytes) -> list[dict[str, np.ndarray]]:
         raise ValueError("the last line is not one that is still being written")
     if not end:
         return []
-    text, options = np.frombuffer(content, np.uint8, end), pyarrow.json.ReadOptions(end > 2**20)
+    text = np.frombuffer(content, np.uint8, end)
+    options = pyarrow.json.ReadOptions(end > 2**20)
     table = pyarrow.json.read_json(pyarrow.BufferReader(text.data), options)
     kinds = {field.name: str(field.type) for field in table.schema}
     closings = text[np.flatnonzero(text == ord("\n")) - 1]
@@ -316,8 +324,9 @@ def _regular_columns(content: bytes) -> list[dict[str, np.ndarray]]:
     ):
         raise ValueError("the lines are not regular")
 
-    def numbers(name: str, column: Any) -> np.ndarray:  # `to_numpy` would import pandas
-        (mask, values), start = column.buffers(), column.offset
+    def numbers(name: str, column: "pyarrow.Array") -> np.ndarray:  # `to_numpy` would import pandas
+        mask, values = column.buffers()
+        start = column.offset
         found = np.frombuffer(values, kinds[name], len(column), 8 * start)
         found = found.astype(int if name == "step" else float)
         if column.null_count:
@@ -328,7 +337,7 @@ def _regular_columns(content: bytes) -> list[dict[str, np.ndarray]]:
     return [{name: numbers(name, batch[name]) for name in kinds} for batch in table.to_batches()]
 
 
-def _record(line: dict[str, Any]) -> Record:
+def _record(line: Json) -> Record:
     if not {*map(type, _with_step(line).values())} <= {int, float}:
         line = {name: value for name, value in line.items() if value is not None}  # from pandas
         for name in (name for name in line if not isinstance(line[name], int | float)):
@@ -336,7 +345,7 @@ def _record(line: dict[str, Any]) -> Record:
     return line
 
 
-def _with_step(line: dict[str, Any]) -> dict[str, Any]:
+def _with_step(line: Json) -> Json:
     if not isinstance(step := line.get("step"), int | float) or step % 1:
         raise ValueError("it has no whole number as `step`")
     line["step"] = int(step)
@@ -416,7 +425,8 @@ class Curves:
 
     def __init__(self, records: Iterable[Record] = (), max_points: int | None = MAX_POINTS):
         """`columns` thins more than twice `max_points` records (None: never)."""
-        self._max_points, self._count = max_points, 0
+        self._max_points = max_points
+        self._count = 0
         self._columns: dict[str, array[float]] = {}
         self.last: Record = {}
         """The newest record."""
@@ -438,7 +448,7 @@ class Curves:
         columns = {name: np.array(column) for name, column in self._columns.items()}
         return columns | {"step": columns.get("step", np.zeros(0)).astype(np.int64)}
 
-    def columns(self, names: Iterable[str] | None = None) -> dict[str, list[Any]]:
+    def columns(self, names: Iterable[str] | None = None) -> dict[str, list[float | None]]:
         """Returns `page_columns` of each metric, or of those in `names`."""
         chosen = self._columns if names is None else filter(self._columns.__contains__, names)
         return page_columns({n: np.array(self._columns[n]) for n in chosen}, self._max_points)
@@ -446,7 +456,7 @@ class Curves:
 
 def page_columns(
     columns: dict[str, np.ndarray], limit: int | None = MAX_POINTS
-) -> dict[str, list[Any]]:
+) -> dict[str, list[float | None]]:
     """Returns metrics as lists, with None for a value that is missing or not finite.
 
     With a `limit`, values have 5 digits, and more than twice as many records are thinned.

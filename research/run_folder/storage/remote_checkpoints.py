@@ -22,7 +22,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TypeVar, cast
 
 from research.base.object_store import in_parallel
 from research.errors import BudgetReached, Preempted, RunError, UserError
@@ -54,6 +54,8 @@ from research.run_folder.storage.remote_runs import (
     store_of,
     writers_of,
 )
+
+Result = TypeVar("Result")
 
 POLL_SECONDS = 0.5
 """Time between two looks for a new checkpoint."""
@@ -102,7 +104,9 @@ def gather_checkpoints(folder: RunFolder) -> None:
     if not address_in(folder.path):
         return
     fetch_checkpoint(folder.path)
-    path, upload, incomplete = folder.path, _Upload(folder), []
+    path = folder.path
+    upload = _Upload(folder)
+    incomplete = []
     pending = _on_first(lambda: [s for s in local_steps(path) if not is_at_address(path, s)])
     for step in reversed(pending):
         if upload.own_files(step) is None:
@@ -132,7 +136,8 @@ def rewind_address(folder: RunFolder, last: int, aside: Path, removed: Sequence[
     """Repeats at the address of a run, if it has one, what `rewind` has done in its folder."""
     if not address_in(folder.path):
         return
-    store, place = store_of(folder.path), f"checkpoints/{aside.name}"
+    store = store_of(folder.path)
+    place = f"checkpoints/{aside.name}"
     if is_fetched(folder.path):  # or the machine that has trained last would trust its own folder
         store.write(WRITER, b"")
     for file in filter(Path.is_file, aside.iterdir()):
@@ -147,16 +152,18 @@ def rewind_address(folder: RunFolder, last: int, aside: Path, removed: Sequence[
     store.upload([folder.path / name for name in names], names)
 
 
-def _on_first(action: Callable[[], Any]) -> Any:
+def _on_first(action: Callable[[], Result]) -> Result:
     """Is `on_process_0` for the thread that copies. All processes get its errors."""
-    return on_each_process("copy", lambda: action() if is_first() else None)[0]
+    results = on_each_process("copy", lambda: action() if is_first() else None)
+    return cast(Result, results[0])
 
 
 class _Upload:
     """Writes the files of a run to its address. All processes call the public methods together."""
 
     def __init__(self, folder: RunFolder):
-        self._folder, self._store = folder, store_of(folder.path)
+        self._folder = folder
+        self._store = store_of(folder.path)
         self._writers = writers_of(folder.path)
         self._copied: dict[str, tuple[int, int]] = {}  # size and time of each copied file
         self._urgent = -1  # a step for which the uploads of older ones end
@@ -188,14 +195,16 @@ class _Upload:
         """Uploads a checkpoint. Returns False if it is damaged, or if the run has deleted it.
         Raises UserError if it has changed on the way."""
         local = self._folder.checkpoints / str(step)
-        listing, files = read_file(local / digests.NAME) or b"", self.own_files(step)
+        listing = read_file(local / digests.NAME) or b""
+        files = self.own_files(step)
         # With hard links, the files remain if the run deletes the checkpoint in the meantime.
         links = self._folder.path / f".copying-{index()}"
 
         def upload(name: str) -> None:
             if step < self._urgent:
                 raise RunError(f"checkpoint {step} has to wait for a newer one")
-            self._store.upload([links / name], [remote := f"checkpoints/{step}/{name}"])
+            remote = f"checkpoints/{step}/{name}"
+            self._store.upload([links / name], [remote])
             if self._store.digest(remote, (links / name).stat().st_size) != (files or {})[name]:
                 raise UserError(f"checkpoint {step} has arrived damaged at {self._store.address}")
 
@@ -256,7 +265,8 @@ class _Copy(_Upload):
     def __init__(self, folder: RunFolder, retention: Retention, criterion: Criterion | None):
         """Raises UserError if another machine has continued the run."""
         super().__init__(folder)
-        self._retention, self._criterion = retention, criterion
+        self._retention = retention
+        self._criterion = criterion
         self._handled: dict[int, int] = {}  # by step: the version that needs no further upload
         self._is_intact: dict[int, bool] = {}  # by step: what its last upload has found
         self._verified = -1  # the newest step that these processes have copied and read back
@@ -320,12 +330,16 @@ class _Copy(_Upload):
 
     def _lead(self) -> None:
         """Copies each new checkpoint at once, and other changed files every minute."""
-        steps, last, number = [-1], 0.0, 0
+        steps = [-1]
+        last = 0.0
+        number = 0
         while not self._is_ending.wait(POLL_SECONDS):
             with errors_as_warnings("the run continues, but was not copied"):
                 found = local_steps(self._folder.path)
                 if found != steps or time.monotonic() > last + FILES_SECONDS:
-                    steps, last, number = found, time.monotonic(), number + 1
+                    steps = found
+                    last = time.monotonic()
+                    number += 1
                     self._rounds.post(number)
                     try:
                         self._update()
@@ -373,7 +387,8 @@ class _Copy(_Upload):
         """Deletes the checkpoints that are incomplete or not kept, if a new one is verified."""
         if self._verified < 0:
             return
-        complete, local = {*copied_steps(self._store)}, {*local_steps(self._folder.path)}
+        complete = {*copied_steps(self._store)}
+        local = {*local_steps(self._folder.path)}
         older = {step for step in complete if step <= self._verified}
         # A run that has moved here from another machine has its best checkpoint only there.
         if self._criterion is not None:

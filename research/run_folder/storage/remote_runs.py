@@ -41,7 +41,10 @@ from research.hosts.group.processes import count, index, is_first, on_each_proce
 from research.run_folder.storage import digests
 from research.run_folder.storage.disk_errors import files_below, names_in, repeated
 
-ADDRESS, WRITER, WRITERS, SAVED = ".address", ".writer", ".writers", ".saved"
+ADDRESS = ".address"
+WRITER = ".writer"
+WRITERS = ".writers"
+SAVED = ".saved"
 
 GENERATIONS = "generations.jsonl"
 """File that the controller of an elastic launch writes and uploads, on any host."""
@@ -399,7 +402,8 @@ def fetch_files(checkpoint: Path, names: Iterable[str] | None = None) -> None:
     folder = checkpoint.parent.parent
     if not address_in(folder):
         return
-    store, expected = store_of(folder), digests.listed(checkpoint)
+    store = store_of(folder)
+    expected = digests.listed(checkpoint)
 
     def fetch(name: str) -> None:
         file = checkpoint / name

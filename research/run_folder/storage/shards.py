@@ -18,12 +18,12 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 import jax
 import orbax.checkpoint as ocp
 from etils import epath
 
+from research.base import Tree
 from research.errors import RunError
 from research.hosts.group import failures
 from research.hosts.group.processes import barrier, count, index, is_first, on_each_process
@@ -32,6 +32,7 @@ from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import complete_steps
 from research.run_folder.storage.orbax_folders import for_orbax
 from research.run_folder.storage.remote_runs import fetch_files, is_chosen_for
+from research.run_folder.storage.translation import Abstract
 
 ZARR = ".zarray"
 """File of an array with its shape and the shape of its shards."""
@@ -40,7 +41,9 @@ SMALLEST_SLICE = 2**22
 """Minimum number of bytes that a replica writes of an array that several replicas hold."""
 
 
-def tree_handler(**options: Any) -> ocp.PyTreeCheckpointHandler:
+def tree_handler(
+    use_ocdbt: bool = True, use_compression: bool = True
+) -> ocp.PyTreeCheckpointHandler:
     """Returns a handler in which a single replica writes each small array that all replicas hold.
 
     By default every replica writes a slice of it, and Orbax compiles a program for each slice. That
@@ -50,7 +53,9 @@ def tree_handler(**options: Any) -> ocp.PyTreeCheckpointHandler:
     handlers = {kind: kinds.get_type_handler(kind) for kind in kinds.supported_types()}
     handlers[jax.Array] = kinds.ArrayHandler(min_slice_bytes_for_replica_parallel=SMALLEST_SLICE)
     registry = kinds.create_type_handler_registry(*handlers.items())
-    return ocp.PyTreeCheckpointHandler(type_handler_registry=registry, **options)
+    return ocp.PyTreeCheckpointHandler(
+        type_handler_registry=registry, use_ocdbt=use_ocdbt, use_compression=use_compression
+    )
 
 
 class ShardManager:
@@ -69,7 +74,10 @@ class ShardManager:
     ):
         """`kept` chooses the steps that stay after a save. `describe` writes `digests.json` into a
         checkpoint, from the digests of its arrays. `explain` words the error of a save."""
-        self._folder, self._kept, self._describe, self._explain = folder, kept, describe, explain
+        self._folder = folder
+        self._kept = kept
+        self._describe = describe
+        self._explain = explain
         self._handler = tree_handler(use_ocdbt=False, use_compression=compress)
         self._is_chosen = is_chosen_for(folder)
         self._thread: threading.Thread | None = None
@@ -91,7 +99,7 @@ class ShardManager:
         if self._is_chosen:
             self._remove(step)
 
-    def save(self, step: int, args: Any) -> None:
+    def save(self, step: int, args: ocp.args.PyTreeSave) -> None:
         """Copies the shards of this process to the host, and starts to write them."""
         unnamed = self._unnamed(step)
         own = unnamed.with_name(f"{unnamed.name}-{index()}")
@@ -128,7 +136,8 @@ class ShardManager:
         """Waits for the last save. Raises RunError if it has failed."""
         if self._thread is not None:
             self._thread.join()
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is not None:
             raise error
 
@@ -141,7 +150,8 @@ class ShardManager:
         Process 0 is the last to add a step and the first to delete one. So all hosts have their
         shards of the checkpoints in its folder.
         """
-        unnamed, written = self._unnamed(step), digests.of_arrays(own)
+        unnamed = self._unnamed(step)
+        written = digests.of_arrays(own)
         for name in written:
             (unnamed / name).parent.mkdir(parents=True, exist_ok=True)
             os.replace(own / name, unnamed / name)
@@ -177,7 +187,7 @@ def _arrays_in(checkpoint: Path) -> epath.Path:
     return for_orbax(checkpoint / digests.COVERED)
 
 
-def fetch_shards(checkpoint: Path, arrays: Mapping[str, Any] | None) -> None:
+def fetch_shards(checkpoint: Path, arrays: Mapping[str, Abstract | None] | None) -> None:
     """Fetches and verifies the files with this process's shards of `arrays`, by their names.
 
     Without `arrays`, fetches all files that are no shards, which must come first. These are all
@@ -196,7 +206,7 @@ def fetch_shards(checkpoint: Path, arrays: Mapping[str, Any] | None) -> None:
         return
     needed: set[str] = set()
     for array, files in shards.items():
-        like = arrays.get(array.removeprefix(f"{digests.COVERED}/"), ())
+        like: Tree = arrays.get(array.removeprefix(f"{digests.COVERED}/"), ())
         if like is None:  # it is not read
             continue
         if getattr(like, "sharding", None) is None or len(files) == 1:
@@ -207,7 +217,7 @@ def fetch_shards(checkpoint: Path, arrays: Mapping[str, Any] | None) -> None:
     fetch_files(checkpoint, needed)
 
 
-def _overlapping(like: Any, stored: Sequence[int]) -> Iterator[str]:
+def _overlapping(like: jax.ShapeDtypeStruct, stored: Sequence[int]) -> Iterator[str]:
     """Yields the names of the shards of shape `stored` that overlap those of this process."""
     for slices in like.sharding.addressable_devices_indices_map(like.shape).values():
         bounds = [part.indices(size) for part, size in zip(slices, like.shape, strict=True)]

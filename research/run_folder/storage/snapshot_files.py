@@ -29,8 +29,9 @@ import time
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, NamedTuple
 
+from research.base.formats import Json
 from research.base.private_folders import check_private, make_private
 from research.errors import RunError, UserError
 from research.run_folder.storage.disk_errors import files_below, matching, names_in, repeated
@@ -97,7 +98,7 @@ def file_name(generation: int, step: int, rank: int) -> str:
     return f"g{generation}-s{step}-r{rank}.snapshot"
 
 
-def read_header(path: Path) -> tuple[dict[str, Any], int]:
+def read_header(path: Path) -> tuple[Json, int]:
     """Returns the header, and the offset of the arrays in bytes. Raises OSError or ValueError for a
     file that is no snapshot."""
     with open(path, "rb") as file:
@@ -124,7 +125,8 @@ def list_files(folder: Path) -> list[SnapshotFile]:
             generation, step, rank = map(int, match.groups())
             if header["step"] != step:
                 continue
-            parts, identity = tuple(header["parts"]), header["identity"]
+            parts = tuple(header["parts"])
+            identity = header["identity"]
             segments = tuple(header.get("segments", ()))
             found.append(
                 SnapshotFile(

@@ -19,7 +19,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import BinaryIO, NamedTuple, Self
 
 import jax
 import numpy as np
@@ -52,7 +52,8 @@ class Snapshots:
         """Takes a snapshot every `every` steps. `hosts` has the host of each process."""
         self.folder = folder
         self.every = every
-        self._identity, self._generation = identity, generation
+        self._identity = identity
+        self._generation = generation
         self._hosts = hosts or ("",) * processes.count()
         self._rank = processes.index()
         # Processes are at most three steps apart. With this number of snapshots, there is always a
@@ -70,7 +71,9 @@ class Snapshots:
         """The segments of the run so far."""
 
     @classmethod
-    def from_environment(cls, identity: str, run: Path, every: int, **options: Any) -> Self | None:
+    def from_environment(
+        cls, identity: str, run: Path, every: int, **options: object
+    ) -> Self | None:
         """Returns the snapshots of this process, as its supervisor configures them. `run` is the
         run folder, and `options` are those of a subclass.
 
@@ -175,6 +178,13 @@ FIRST_BYTES_PER_SECOND = 2e9
 """Assumed speed of a snapshot, until one has been measured."""
 
 
+class _Moment(NamedTuple):
+    """A step, and the time at which it has ended."""
+
+    step: int
+    time: float
+
+
 class TimedSnapshots(Snapshots):
     """Writes snapshots in the background, one at a time, and at least `seconds` apart.
 
@@ -186,31 +196,46 @@ class TimedSnapshots(Snapshots):
     ask for its decision about three times per snapshot, at steps that it has named.
     """
 
-    def __init__(self, *arguments: Any, seconds: float, state: Tree, step: int):
+    def __init__(
+        self,
+        folder: Path,
+        identity: str,
+        every: int,
+        generation: int = 0,
+        hosts: tuple[str, ...] = (),
+        *,
+        seconds: float,
+        state: Tree,
+        step: int,
+    ):
         """Takes the arguments of `Snapshots`, and the `state` with which `step` has ended."""
-        super().__init__(*arguments)
-        self._keep, self._seconds = 2, seconds  # all have finished one before the next begins
-        self._start = step, time.monotonic()
-        self._last, self._next = self._start, step + 1
+        super().__init__(folder, identity, every, generation, hosts)
+        self._keep = 2  # all have finished one before the next begins
+        self._seconds = seconds
+        self._start = _Moment(step, time.monotonic())
+        self._last = self._start
+        self._step_of_decision = step + 1
         self._costs = processes.Board("snapshots")  # a step, and the seconds of its snapshot
         self._costs.post([step, _Plan(state, self._hosts).bytes / FIRST_BYTES_PER_SECOND])
 
     def due(self, step: int) -> bool:
         """Returns whether a snapshot is taken after `step`. All processes call it at each step."""
-        if step < self._next:
+        if step < self._step_of_decision:
             return False
         wait = self._steps_to_wait(step) if processes.is_first() else 0
         wait = int(processes.broadcast_from_process_0("steps to a snapshot", str(wait)))
-        self._next = step + wait
+        self._step_of_decision = step + wait
         return wait == 0
 
     def save(self, step: int, state: Tree, warn: Callable[[str], None] = lambda line: None) -> None:
         """Copies this process's part of `state` to the host, and starts to write it."""
         self.wait()
-        began, plan = time.monotonic(), self._planned(state)
+        began = time.monotonic()
+        plan = self._planned(state)
         arrays = _copies(plan.pieces(state) if plan.writes else [])
-        self._last = step, time.monotonic()
-        pause, load = self._last[1] - began, self._hosts.count(self._hosts[self._rank]) / cores()
+        self._last = _Moment(step, time.monotonic())
+        pause = self._last.time - began
+        load = self._hosts.count(self._hosts[self._rank]) / cores()
 
         def store() -> None:
             try:
@@ -225,13 +250,15 @@ class TimedSnapshots(Snapshots):
 
     def _steps_to_wait(self, step: int) -> int:
         """Returns the estimated steps until the next snapshot, at most as many as have run."""
-        finished = [cost for at, cost in self._costs.read().values() if at == self._last[0]]
-        now, (first, began) = time.monotonic(), self._start
-        left = max([self._seconds, *(cost / SHARE for cost in finished)]) - (now - self._last[1])
-        if len(finished) < len(self._hosts):
-            left = max(left, self._seconds / 2)
-        steps = step - first
-        return min(max(math.ceil(left * steps / max(now - began, 1e-9)), 0), steps)
+        costs = [cost for at, cost in self._costs.read().values() if at == self._last.step]
+        now = time.monotonic()
+        interval = max([self._seconds, *(cost / SHARE for cost in costs)])
+        seconds_left = interval - (now - self._last.time)
+        if len(costs) < len(self._hosts):  # a process still writes the last one
+            seconds_left = max(seconds_left, self._seconds / 2)
+        steps = step - self._start.step
+        steps_left = math.ceil(seconds_left * steps / max(now - self._start.time, 1e-9))
+        return min(max(steps_left, 0), steps)
 
 
 ANY_LINE = Line()
@@ -281,7 +308,7 @@ def restore(
         raise ValueError("its pipeline stages hold other layers")
     if len(paths) != len(reader.leaves):
         raise ValueError(f"it holds {len(reader.leaves)} arrays instead of {len(paths)}")
-    leaves: list[Any] = []
+    leaves: list[jax.Array | np.ndarray] = []
     for i, (path, like) in enumerate(paths):
         shape, dtype = reader.leaves[i]
         if shape != tuple(like.shape) or dtype != str(like.dtype):
@@ -289,14 +316,10 @@ def restore(
                 f"{jax.tree_util.keystr(path)} is {dtype}{list(shape)} in the snapshot and "
                 f"{like.dtype}{list(like.shape)} in this config"
             )
-
-        def part(index: Any, i: int = i, like: Any = like) -> np.ndarray:
-            return reader.read(i, _box(index, like.shape))
-
         if isinstance(like, np.ndarray):
             leaves.append(reader.read(i, tuple((0, size) for size in shape)))
-            continue
-        leaves.append(jax.make_array_from_callback(like.shape, like.sharding, part))
+        else:
+            leaves.append(reader.read_sharded(i, like.sharding))
     # Waits, because the arrays are copied from files that the next snapshots overwrite.
     return jax.block_until_ready(jax.tree_util.tree_unflatten(tree, leaves))
 
@@ -322,7 +345,7 @@ class _Plan:
         parts_of_hosts = list(zip(hosts, names, strict=True))
         self.writes = parts_of_hosts.index((hosts[rank], self.part)) == rank
         self.boxes = boxes_held[rank]
-        self.leaves: list[dict[str, Any]] = []
+        self.leaves: list[formats.Json] = []
         self.bytes = 0
         for leaf, boxes_of_leaf in zip(leaves, self.boxes, strict=True):
             pieces = []
@@ -333,7 +356,7 @@ class _Plan:
             described = {"shape": leaf.shape, "dtype": str(leaf.dtype), "pieces": pieces}
             self.leaves.append(described)
 
-    def pieces(self, state: Tree) -> Iterator[Any]:
+    def pieces(self, state: Tree) -> Iterator[jax.Array | np.ndarray]:
         """Yields the arrays of `state` that this process writes, in the order of the file."""
         for leaf, boxes in zip(jax.tree.leaves(state), self.boxes, strict=True):
             if isinstance(leaf, np.ndarray):
@@ -372,12 +395,21 @@ class _Reader:
                         raise ValueError(f"{path} is cut short")
                     pieces.append((box, np.frombuffer(raw, dtype).reshape(shape)))
 
+    def read_sharded(self, leaf: int, sharding: jax.sharding.Sharding) -> jax.Array:
+        """Returns a whole array, of which this process reads only its own shards."""
+        shape, _ = self.leaves[leaf]
+
+        def shard(index: tuple[slice, ...] | None) -> np.ndarray:
+            return self.read(leaf, _box(index or (), shape))
+
+        return jax.make_array_from_callback(shape, sharding, shard)
+
     def read(self, leaf: int, box: Box) -> np.ndarray:
         """Returns a box of an array, assembled from the pieces that overlap it."""
-        (_, dtype), pieces = self.leaves[leaf], self._pieces[leaf]
+        _, dtype = self.leaves[leaf]
         result = np.empty([to - begin for begin, to in box], jax.numpy.dtype(dtype))
         copied = 0  # number of elements
-        for corners, piece in pieces:
+        for corners, piece in self._pieces[leaf]:
             lows = [max(a, b) for (a, _), (b, _) in zip(box, corners, strict=True)]
             highs = [min(a, b) for (_, a), (_, b) in zip(box, corners, strict=True)]
             if any(low >= high for low, high in zip(lows, highs, strict=True)):
@@ -395,25 +427,25 @@ class _Reader:
         return result
 
 
-def _boxes_by_process(leaf: Any) -> Iterator[tuple[int, Box]]:
+def _boxes_by_process(leaf: jax.Array | np.ndarray) -> Iterator[tuple[int, Box]]:
     """Yields which process holds which box of an array. Each has all of a NumPy array."""
     if isinstance(leaf, np.ndarray):
         for process in range(processes.count()):
             yield process, tuple((0, size) for size in leaf.shape)
         return
     for device, index in leaf.sharding.devices_indices_map(leaf.shape).items():
-        yield device.process_index, _box(index, leaf.shape)
+        yield device.process_index, _box(index, leaf.shape)  # type: ignore[attr-defined]
 
 
 def _box(index: tuple[slice, ...], shape: tuple[int, ...]) -> Box:
     return tuple(s.indices(n)[:2] for s, n in zip(index, shape, strict=True))
 
 
-def _copies(pieces: Iterable[Any]) -> list[np.ndarray]:
+def _copies(pieces: Iterable[jax.Array | np.ndarray]) -> list[np.ndarray]:
     """Returns arrays on the host that no step changes. On a CPU, NumPy gets only a view."""
     pieces = list(pieces)
 
-    def is_on_accelerator(piece: Any) -> bool:
+    def is_on_accelerator(piece: jax.Array | np.ndarray) -> bool:
         return isinstance(piece, jax.Array) and all(d.platform != "cpu" for d in piece.devices())
 
     return [
@@ -422,7 +454,7 @@ def _copies(pieces: Iterable[Any]) -> list[np.ndarray]:
     ]
 
 
-def _write(file: Any, array: np.ndarray) -> None:
+def _write(file: BinaryIO, array: np.ndarray) -> None:
     rest = memoryview(np.ravel(array).view(np.uint8))  # type: ignore[arg-type]
     while len(rest):
         rest = rest[file.write(rest) :]

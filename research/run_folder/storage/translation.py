@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sized
 from functools import partial
 from itertools import combinations
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -37,6 +37,8 @@ SMALL_BATCH = 2**23
 """Bytes below which it does not pay to read in batches."""
 
 Shape = tuple[int, ...]
+Abstract = jax.ShapeDtypeStruct
+"""The shape, dtype and sharding with which an array is read."""
 Descriptions = Callable[[], Mapping[str, Parameter]]
 """Returns the descriptions of a model's parameters. It is called only if it may matter."""
 
@@ -45,7 +47,7 @@ class Weights(NamedTuple):
     """Arrays by their paths, such as `layers.0.kernel`."""
 
     shapes: dict[str, Shape]
-    read: Callable[[dict[str, Any]], dict[str, Any]]
+    read: Callable[[dict[str, Abstract]], dict[str, jax.Array]]
     """Returns some of the arrays. Those from files get the given types and shardings."""
     orders: Mapping[str, LayerOrder] = {}
     """The order of each stacked parameter that has one, and so of its moments."""
@@ -91,7 +93,9 @@ class Translation:
         stored = _in_chain_of(stored, shapes)
         self.stored_shapes = stored.shapes
         """Shapes of the stored arrays, by the names that `misfits` has for them."""
-        self._stored, self._tree, self._wanted = stored, wanted, by_path(wanted)
+        self._stored = stored
+        self._tree = wanted
+        self._wanted = by_path(wanted)
         self.moves: dict[str, list[Move]] = defaultdict(list)
         is_same = shapes == stored.shapes and not (stored.orders or _has_stages(wanted))
         described = {} if is_same else model()
@@ -106,7 +110,8 @@ class Translation:
         copied = {name.partition(".parameters.")[0] for name in shapes if ".parameters." in name}
         misfits = {place.name for layer, place in sources.items() if layer not in targets}
         for layer, after in targets.items():
-            name, before = after.name, sources.get(layer)
+            name = after.name
+            before = sources.get(layer)
             if before == after and name not in in_parts:
                 self.moves[name] = [Move(name, 0, (), ())]
             elif before and (moves := _moves(before, after, name.split(".")[0] in copied)):
@@ -126,7 +131,8 @@ class Translation:
     def read(self, needed: Collection[str] | None = None, initial: Tree = None) -> Tree:
         """Returns the wanted tree, with None for the arrays that are not `needed` or not stored.
         It uses up `initial`, the first values of stacks of which only some layers are stored."""
-        arrays, needed = by_path(initial), self._wanted if needed is None else needed
+        arrays = by_path(initial)
+        needed = self._wanted if needed is None else needed
         for name in sorted({*needed} - by_path(without_empty(self._tree)).keys()):
             like = self._wanted[name]
             arrays[name] = jnp.zeros(like.shape, like.dtype, device=getattr(like, "sharding", None))
@@ -138,16 +144,20 @@ class Translation:
                 del sources[name]
         return jax.tree.unflatten(jax.tree.structure(self._tree), map(arrays.get, self._wanted))
 
-    def _abstract_source(self, name: str, move: Move) -> Any:
+    def _abstract_source(self, name: str, move: Move) -> Abstract:
         """Returns a stored array as it is read: split over the mesh axes of its target."""
-        like, shape = self._wanted[move.target], self._stored.shapes[name]
+        like = self._wanted[move.target]
+        shape = self._stored.shapes[name]
         if not move.before + move.after:
             return like
-        spec, mesh = [*like.sharding.spec, *[None] * like.ndim][: like.ndim], like.sharding.mesh
+        spec = [*like.sharding.spec, *[None] * like.ndim][: like.ndim]
+        mesh = like.sharding.mesh
         layers = slice(move.axis, move.axis + len(move.after))
-        axes, spec[layers] = axes_of_spec(jax.P(*spec[layers])), [None] * len(move.before)
+        axes = axes_of_spec(jax.P(*spec[layers]))
+        spec[layers] = [None] * len(move.before)
         # Stages have saved whole layers. For a part of each, a process would read the whole stack.
-        last, axis = move.axis + len(move.before) - 1, "stage" if "stage" in axes else "fsdp"
+        last = move.axis + len(move.before) - 1
+        axis = "stage" if "stage" in axes else "fsdp"
         if move.before and axis in (*axes, *spec) and shape[last] % mesh.shape[axis] == 0:
             spec = [None if entry == axis else entry for entry in spec]
             spec[last] = axis
@@ -155,11 +165,11 @@ class Translation:
         sharding = jax.NamedSharding(mesh, spread(spec, shape, others, mesh))
         return jax.ShapeDtypeStruct(shape, like.dtype, sharding=sharding)
 
-    def _batches(self, needed: Collection[str]) -> Iterator[dict[str, Any]]:
+    def _batches(self, needed: Collection[str]) -> Iterator[dict[str, Abstract]]:
         """Yields the arrays to read. Orbax needs buffers, so a batch is a quarter of the share."""
         wanted = [self._wanted[name] for name in needed]
         limit = bytes_per_device([like for like in wanted if hasattr(like, "sharding")]) / 4
-        batch: dict[str, Any] = {}
+        batch: dict[str, Abstract] = {}
         size = 0
         for name, moves in self.moves.items():
             if move := next((move for move in moves if move.target in needed), None):
@@ -168,14 +178,17 @@ class Translation:
                 added = bytes_per_device(like) if is_counted and hasattr(like, "sharding") else 0
                 if size and size + added > limit:
                     yield batch
-                    batch, size = {}, 0
-                batch[name], size = like, size + added
-        yield from [batch] if batch else []
+                    batch = {}
+                    size = 0
+                batch[name] = like
+                size += added
+        if batch:
+            yield batch
 
-    def _apply(self, move: Move, layer: Any, target: Any) -> Any:
+    def _apply(self, move: Move, layer: jax.Array, target: jax.Array | None) -> jax.Array:
         like = self._wanted[move.target]
         if move.before:
-            with jax.set_mesh(layer.sharding.mesh):
+            with jax.set_mesh(layer.sharding.mesh):  # type: ignore[attr-defined]
                 layer = layer_at(layer, move.before, move.axis)
         if not move.after:
             return jax.block_until_ready(moved(layer, like))
@@ -223,7 +236,7 @@ def _in_chain_of(stored: Weights, wanted: Collection[str]) -> Weights:
         match = _IN_CHAIN.match(name)
         stored_names[starts[match[0]] + name[match.end() :] if match else name] = name
 
-    def read(arrays: dict[str, Any]) -> dict[str, Any]:
+    def read(arrays: dict[str, Abstract]) -> dict[str, jax.Array]:
         found = stored.read({stored_names[name]: like for name, like in arrays.items()})
         return {name: found[stored_names[name]] for name in arrays}
 
@@ -231,9 +244,10 @@ def _in_chain_of(stored: Weights, wanted: Collection[str]) -> Weights:
     return stored._replace(shapes=shapes, read=read)
 
 
-def abstract_layer(target: Any, move: Move) -> jax.ShapeDtypeStruct:
+def abstract_layer(target: Abstract, move: Move) -> jax.ShapeDtypeStruct:
     """Returns the shape and the sharding of one layer of an abstract `target`."""
-    start, end = move.axis, move.axis + len(move.after)
+    start = move.axis
+    end = move.axis + len(move.after)
     shape, spec = ((*each[:start], *each[end:]) for each in (target.shape, target.sharding.spec))
     sharding = jax.NamedSharding(target.sharding.mesh, jax.P(*spec))
     return jax.ShapeDtypeStruct(shape, target.dtype, sharding=sharding)
@@ -314,13 +328,8 @@ def _layers(
         found = {name: _Name(path=name if name in known else "") for name in shapes}
     else:
         found = _divided(shapes, known)
+    stacked = own.keys() - _stored_apart(found.values(), stacks)
     result: dict[str, _Place] = {}
-    # A slice leaves out the layers beside it. Elsewhere, an optimizer may keep any layers apart.
-    cuts = {(*prefix, path, *suffix) for prefix, path, suffix in found.values()}
-    slices = [cut for cut in found.values() if "_stack" in cut[1]]
-    beside = {own for a, path, b in slices for own in stacks.get(path, ()) if (*a, own, *b) in cuts}
-    apart = {path for prefix, path, _ in found.values() if slices and "optimizer" not in prefix}
-    stacked = own.keys() - (beside or apart)
     for name, (prefix, path, suffix) in found.items():
         paths = [each for each in stacks.get(path, ()) if path not in own and each in stacked]
         layers = [".".join([*prefix, each, *suffix]) for each in paths]
@@ -328,6 +337,22 @@ def _layers(
         order = orders.get(path, ()) if math.prod(shapes[name]) > 1 else ()
         result |= {layer: place(number, order) for number, layer in enumerate(layers or [name])}
     return result
+
+
+def _stored_apart(names: Collection[_Name], stacks: Mapping[str, Collection[str]]) -> set[str]:
+    """Returns the paths of the layers that a stack of only some of a list's layers leaves out."""
+    partial_stacks = [name for name in names if "_stack" in name.path]
+    if not partial_stacks:
+        return set()
+    stored = {(*name.prefix, name.path, *name.suffix) for name in names}
+    beside_stack = {
+        layer
+        for stack in partial_stacks
+        for layer in stacks.get(stack.path, ())
+        if (*stack.prefix, layer, *stack.suffix) in stored
+    }
+    # An optimizer may keep any layers apart, so its arrays say nothing.
+    return beside_stack or {name.path for name in names if "optimizer" not in name.prefix}
 
 
 class _Place(NamedTuple):
@@ -342,7 +367,8 @@ class _Place(NamedTuple):
 
     def positions(self) -> dict[tuple[Shape, Shape], Position]:
         """Returns the position of the layer for each choice of outer and inner dimensions."""
-        shape, ends = self.shape, range(len(self.shape) + 1)
+        shape = self.shape
+        ends = range(len(self.shape) + 1)
         if not self.layers:
             return {(shape[:axis], shape[axis:]): () for axis in ends}
         rows = rows_of(self.order) or range(len(self.layers))
@@ -357,10 +383,14 @@ class _Place(NamedTuple):
 
 def _moves(before: _Place, after: _Place, has_copies: bool) -> list[Move]:
     """Returns the moves for one array of the module, or none if the shapes disagree."""
-    pairs, shape, moves = [[before, after]], after.parameter.shape, []
+    pairs = [[before, after]]
+    shape = after.parameter.shape
+    moves = []
     is_stack = after.parameter.layers > after.parameter.listed or before.order
     if is_stack and shape and not (before.layers or after.layers):
-        layers, shape = range(shape[0]), shape[1:]  # the module's own stack, in other rounds
+        # The module's own stack may be stored in other rounds, so each layer moves alone.
+        layers = range(shape[0])
+        shape = shape[1:]
         pairs = [[place._replace(layers=layers, number=n) for place in pairs[0]] for n in layers]
     for there, here in (map(_Place.positions, pair) for pair in pairs):
         # Factors of an optimizer or of an exchange lack the dimensions of their parameter.
@@ -370,26 +400,26 @@ def _moves(before: _Place, after: _Place, has_copies: bool) -> list[Move]:
     return moves
 
 
-def is_key(like: Any) -> bool:
+def is_key(like: Abstract | jax.Array) -> bool:
     """Returns whether an array holds random keys, for which files and NumPy have no type."""
     return jax.dtypes.issubdtype(like.dtype, jax.dtypes.prng_key)
 
 
-def as_numbers(like: Any) -> Any:
+def as_numbers(like: Abstract) -> Abstract:
     """Returns the form in which a file stores a leaf. That of a random key has one more axis."""
     if not is_key(like):
         return like
     return jax.eval_shape(jax.random.key_data, like).update(sharding=like.sharding)
 
 
-def as_key(like: Any, leaf: Any) -> Any:
+def as_key(like: Abstract, leaf: jax.Array) -> jax.Array:
     """Returns a stored leaf as random keys, if `like` has them."""
     if leaf is None or leaf.dtype == like.dtype or not is_key(like):
         return leaf
     return jax.random.wrap_key_data(leaf, dtype=like.dtype)
 
 
-def moved(array: Any, like: Any) -> Any:
+def moved(array: jax.Array, like: Abstract) -> jax.Array:
     """Returns an array of any mesh with the type and the sharding of `like`."""
     if not isinstance(array, jax.Array):  # the states of clients may be on the host
         return array
@@ -406,7 +436,7 @@ def moved(array: Any, like: Any) -> Any:
     )
 
 
-def restore_arguments(stored: Tree, wanted: Mapping[str, Any]) -> ocp.args.PyTreeRestore:
+def restore_arguments(stored: Tree, wanted: Mapping[str, Abstract]) -> ocp.args.PyTreeRestore:
     """Returns the arguments with which Orbax reads only the `wanted` arrays of a `stored` tree."""
     types = ocp.checkpoint_utils.construct_restore_args(dict(wanted))
     return ocp.args.PyTreeRestore(
@@ -426,12 +456,12 @@ def without_empty(tree: Tree) -> Tree:
     return jax.tree.map(lambda x: None if 0 in (getattr(x, "shape", None) or ()) else x, tree)
 
 
-def by_path(tree: Tree) -> dict[str, Any]:
+def by_path(tree: Tree) -> dict[str, Tree]:
     """Returns the leaves of a tree by their paths."""
     return {leaf_name(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
 
 
-def leaf_name(path: tuple[Any, ...]) -> str:
+def leaf_name(path: jax.tree_util.KeyPath) -> str:
     """Returns the name of a leaf, such as `parameters.blocks.mlp.up.kernel`."""
     parts = (
         getattr(key, "name", None) or getattr(key, "key", getattr(key, "idx", "")) for key in path

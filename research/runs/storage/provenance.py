@@ -91,7 +91,8 @@ def identity_of_run(path: Path | str, as_given: bool = False) -> Identity:
     config, stored = folder.read("config"), read_json(folder.path / "identity.json")
     history = _history(folder, config)
     given, data = stored.get("given", config), read_json(folder.path / "data.json")
-    digest = data.get("loaded_digest", data.get("digest", ""))
+    digest = data.get("digest", "")
+    digest = data.get("loaded_digest", digest)
     if formats.has_seeded_data(config, folder.format):
         digest = ""
     reading, read_as_given = config.get("data", {}), given.get("data", {})
