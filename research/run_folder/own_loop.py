@@ -32,6 +32,7 @@ from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_work
 from research.run_folder.hooks import attach_folder_features
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
+from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import NUMBERS, Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.recorder import Agenda
@@ -56,7 +57,10 @@ class _Exit(Preempted, SystemExit):
 
 @contextmanager
 def running(
-    opening: LoopOpening, position: OwnPosition | None, create: Callable[[], Tree]
+    opening: LoopOpening,
+    position: OwnPosition | None,
+    objects: OwnObjects,
+    create: Callable[[], Tree],
 ) -> Iterator["OwnLoop"]:
     """Yields a restored run, and closes it. It is `run_to_end.running` without an algorithm."""
     folder, config = opening.folder, RunConfig(**opening.settings)
@@ -73,7 +77,7 @@ def running(
             attach_folder_features(loop)
             # Flax leaves cycles that hold weights.
             loop.on_reading += [first_state.cache_clear, gc.collect]
-            loop.restore_tree(tree, position, first_state, restoring=not opening.is_new)
+            loop.restore_tree(tree, position, objects, first_state, restoring=not opening.is_new)
             first_state.cache_clear()
             loop.start_uploads()
             if not loop.is_over and on_process_0(lambda: _has_stopped_early(folder, loop)):
@@ -129,6 +133,8 @@ class OwnLoop(OpenRun):
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
     is_over = False
+    has_begun = False
+    """Whether the script has reached its loop."""
     is_exhausted = False
     """Whether the user's loop has asked for a step after the last one, and so has no `break`."""
 
@@ -148,12 +154,14 @@ class OwnLoop(OpenRun):
         self,
         tree: OwnTree,
         position: OwnPosition | None,
+        objects: OwnObjects,
         first_state: Callable[[], Tree],
         restoring: bool,
     ) -> None:
         """Restores the state and the position, or else takes the `first_state`."""
         self._tree = tree
         self._position = position
+        self._objects = objects
         self.criterion = _criterion_of(self.config)
         self.checkpoints.position = self._beside_arrays
         self.checkpoints.check_dtypes = tree.check_dtypes
@@ -171,6 +179,8 @@ class OwnLoop(OpenRun):
         content = {"state": self._tree.notes(self.recorded).to_json()}
         if self._position:
             content["data"] = self._position.saved()
+        if self._objects:
+            content["objects"] = self._objects.saved()
         return json.dumps(content)
 
     def _continue_from(self, state: Tree, step: int) -> None:
@@ -178,6 +188,7 @@ class OwnLoop(OpenRun):
         beside = beside_arrays(self.saved_position())
         notes = Notes.from_json(beside["state"]) if "state" in beside else None
         self.state = self._tree.restored(state, notes)
+        self._objects.restore(beside.get("objects", {}))
         if "data" in beside and self._position:
             self._position.restore(beside["data"])
         elif "data" in beside:
@@ -192,6 +203,7 @@ class OwnLoop(OpenRun):
         self._rare_steps: set[int] = set()  # that are logged besides every `log_every`-th
         self._failure: BaseException | None = None
         self._metric_names: set[str] = set()  # of all steps since this start
+        self._lengths: dict[str, int] | None = {}  # of the registered objects, until a warning
         self._wants_save = False
         self._is_candidate = False  # whether the current step has the metric of `keep_best`
         self._thread = threading.current_thread()
@@ -199,6 +211,21 @@ class OwnLoop(OpenRun):
         self.resources.callback(self.open_loops.remove, self)
         if self.criterion:
             self._best = BestCheckpoint(self.criterion, self.checkpoints, self.records)
+
+    def enter_loop(self) -> None:
+        """Tells that the script has reached its loop."""
+        self.has_begun = True
+        self._objects.begin_steps()
+
+    def begin_step(self) -> None:
+        """Tells that the user's loop begins a step."""
+        self.is_in_step = True
+        if self._lengths and self._lengths != (lengths := self._objects.lengths()):
+            name = next(name for name in lengths if lengths[name] != self._lengths[name])
+            self.warn(
+                f"`{name}` has changed after `record`, so a resume may lack that: record last"
+            )
+            self._lengths = None
 
     def end_step(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
         """Takes the results of the user's step."""
@@ -215,6 +242,8 @@ class OwnLoop(OpenRun):
         metrics = {name: copy(x) if id(x) in in_state else x for name, x in metrics.items()}
         self._is_candidate = self.criterion is not None and self.criterion.name in metrics
         self._note_names(metrics)
+        if self._lengths is not None:
+            self._lengths = self._objects.lengths()
         with self._failing_for_good():
             self.is_over = self.record_step(metrics)
         if self.is_over and self.stop.signal_name:
@@ -272,7 +301,7 @@ class OwnLoop(OpenRun):
             return True
         if self._position:  # a step begins with its batch, so it has done nothing without one
             return error is not None and self._position.has_raised(error)
-        return not any(map(_may_have_changed, leaves))
+        return not self._objects and not any(map(_may_have_changed, leaves))
 
     @contextmanager
     def _failing_for_good(self) -> Iterator[None]:
@@ -349,6 +378,7 @@ class OwnLoop(OpenRun):
             raise
         if self.step == self._start:  # what no save accepts must show now, not in half an hour
             self._tree.check_first(recorded)
+            self._objects.saved()
             if self._position:
                 self._position.saved()
         return recorded
@@ -396,6 +426,8 @@ class OwnLoop(OpenRun):
             )
         if self.is_in_step and self._position:
             warn(f"step {self.step + 1} was not recorded, so a resume skips any batch that it took")
+        if self.is_in_step and self._objects:
+            warn(f"step {self.step + 1} was not recorded, but registered objects have its changes")
         self.save()
         self.stop.signal_name = BY_BREAK
 

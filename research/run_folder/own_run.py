@@ -25,6 +25,7 @@ from research.parallel.spmd.compilation import prepare_process
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters
 from research.run_folder.own_loop import OwnLoop, running
+from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.storage.kept_steps import Criterion
 
@@ -118,7 +119,10 @@ class OwnRun:
     """The run of your own loop, as `open_run` yields it. All processes make the same calls."""
 
     def __init__(self, opening: LoopOpening, position: OwnPosition | None, life: ExitStack):
-        self._opening, self._position, self._life = opening, position, life
+        self._opening = opening
+        self._position = position
+        self._life = life
+        self._objects = OwnObjects()
         self._restored: OwnLoop | None = None
         self.path: Path = opening.folder.path
         """The run folder. For an address, it is this host's copy."""
@@ -140,8 +144,24 @@ class OwnRun:
                 f"`restore_or` got a {type(create).__name__}, but needs a function that creates "
                 "the state: write `run.restore_or(lambda: ...)`"
             )
-        self._restored = self._life.enter_context(running(self._opening, self._position, create))
+        self._restored = self._life.enter_context(
+            running(self._opening, self._position, self._objects, create)
+        )
         return self._restored.recorded.state
+
+    def register(self, **objects: object) -> None:
+        """Saves Python objects with each checkpoint. At a resume, it fills them in place.
+
+        An object can be a list, a dict, a deque, an array of NumPy, a random generator, one of the
+        modules `random`, `numpy.random` and `torch`, anything with `state_dict`, or an object of
+        your own class whose attributes are such. Call it before the loop.
+
+        Raises UserError with the path of a part that cannot be saved.
+        """
+        if self._restored is not None and self._restored.has_begun:
+            raise UserError("a resume fills objects before the loop: call `register` there")
+        for name, value in objects.items():
+            self._objects.add(name, value)
 
     @property
     def step(self) -> int:
@@ -156,8 +176,9 @@ class OwnRun:
         Raises Preempted after a signal, so that the code after the loop sees only a finished run.
         """
         loop = self._loop
+        loop.enter_loop()
         while not loop.is_over:
-            loop.is_in_step = True
+            loop.begin_step()
             yield loop.step
             if loop.is_in_step:
                 raise UserError(

@@ -74,7 +74,7 @@ class Notes(NamedTuple):
 
 
 def beside_arrays(text: str | None) -> dict[str, Tree]:
-    """Returns the JSON of a checkpoint: the notes as `state`, and the positions as `data`."""
+    """Returns the JSON of a checkpoint: the notes as `state`, and the loop's other parts."""
     content = json.loads(text or "{}")
     return {"data": content} if isinstance(content, list) else content  # of format 10
 
@@ -114,7 +114,7 @@ class OwnTree:
             if not (callable(leaf) or is_immutable(leaf) or isinstance(leaf, NUMBERS)):
                 raise UserError(
                     f"{name} is a {type(leaf).__name__}, which a checkpoint cannot hold: use a "
-                    "pytree of arrays and numbers, and give an iterator to `open_run` as `data`"
+                    "pytree of arrays and numbers, and give other objects to `run.register`"
                 )
             self._watches += watches(name, leaf, seen)
         if not self._stored:
@@ -247,7 +247,7 @@ class OwnTree:
             if name not in self._stored and name not in self._static:
                 raise UserError(
                     f"{name} is new, so a resume would lose it: let the function of `restore_or` "
-                    "create it too"
+                    "create it too, or give a list that grows to `run.register`"
                 )
         return _Layout(structure, list(leaves), self._nodes.changed_fields(state))
 
@@ -277,7 +277,7 @@ class OwnTree:
             if watch.has_changed():
                 raise UserError(
                     f"{watch.name} has changed in place, but it is no array of the state, so a "
-                    "resume would undo that: keep what changes as arrays in the state"
+                    "resume would undo that: give it to `run.register` instead"
                 )
 
 

@@ -13,7 +13,7 @@ from research.errors import UserError
 from research.hosts.group.processes import to_host
 
 
-def encoded(value: object, name: str) -> Tree:
+def encoded(value: Tree, name: str) -> Tree:
     """Returns `value` for JSON. A type that JSON would lose becomes an object with its name.
 
     Raises UserError for any other type. `name` is what the user calls the value.
@@ -32,6 +32,10 @@ def encoded(value: object, name: str) -> Tree:
         return {"dict": [encoded([*pair], name) for pair in value.items()]}
     if isinstance(value, bytes):
         return {"bytes": base64.b64encode(value).decode()}
+    if isinstance(value, np.ndarray) and _is_raw(value.dtype):
+        dtype = encoded(np.lib.format.dtype_to_descr(value.dtype), name)
+        content = base64.b64encode(value.tobytes()).decode()
+        return {"raw": content, "dtype": dtype, "shape": value.shape}
     if isinstance(value, np.ndarray):
         entries = encoded(value.tolist(), name)
         return {"numpy": entries, "dtype": str(value.dtype), "shape": value.shape}
@@ -44,12 +48,23 @@ def encoded(value: object, name: str) -> Tree:
         return {"weak": encoded(to_host(value).item(), name)}
     if isinstance(value, jax.Array):
         return {"jax": encoded(to_host(value), name)}
-    if "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor):
-        return {"torch": encoded(value.numpy(), name)}
+    if is_tensor(value):
+        return {"torch": encoded(value.numpy(force=True), name)}
     raise UserError(
         f"{name} has a {type(value).__name__}, which is not saved: use only numbers, texts, bytes "
         "and arrays, in lists, tuples and dicts"
     )
+
+
+def is_tensor(value: object) -> bool:
+    """Returns whether a value is a tensor of PyTorch. It does not import that."""
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+
+
+def _is_raw(dtype: np.dtype) -> bool:
+    """Returns whether the bytes of an array and NumPy's description of its dtype say all."""
+    is_of_a_package = dtype.isbuiltin == 2  # as bfloat16 is
+    return not (dtype.hasobject or is_of_a_package)
 
 
 def decoded(value: Tree) -> Tree:
@@ -67,6 +82,11 @@ def decoded(value: Tree) -> Tree:
             return dict(decoded(pairs))
         case {"bytes": text}:
             return base64.b64decode(text)
+        case {"raw": text, "dtype": description, "shape": shape}:
+            dtype = np.lib.format.descr_to_dtype(decoded(description))
+            if dtype.hasobject:
+                raise ValueError("an array has the addresses of objects")
+            return np.ndarray(shape, dtype, buffer=bytearray(base64.b64decode(text)))
         case {"numpy": entries, "dtype": dtype, "shape": shape}:
             return np.array(decoded(entries), dtype).reshape(shape)
         case {"key": numbers, "impl": impl}:

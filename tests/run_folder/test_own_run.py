@@ -96,7 +96,7 @@ class Stateful:
 
 
 def test_a_position_keeps_its_types():
-    arrays = [np.eye(2, dtype="uint8"), jax.random.key(3)]
+    arrays = [np.eye(2, dtype="uint8"), jax.random.key(3), np.ones(1, "f4,?"), np.zeros((0, 2))]
     state = {0: (b"\xff", None), "tuple": arrays, "large": 2**100}
     OwnPosition(restored := Stateful()).restore(OwnPosition(Stateful(state)).saved())
     assert repr(restored.state) == repr(state)
