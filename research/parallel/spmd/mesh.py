@@ -9,12 +9,14 @@ some of the mesh's axes it crashes. So the conversion is made here.
 """
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Annotated
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.experimental import mesh_utils
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
@@ -23,10 +25,12 @@ from research.base.configuration import COUNTABLE, Range, check, normalized
 from research.base.spelling import has_arguments
 from research.errors import UserError, is_interactive
 from research.hosts.group import processes
-from research.hosts.group.log import warn
+from research.hosts.group.log import warn, warn_once
 from research.hosts.system import cpu
 
 AXES = ("replica", "stage", "data", "fsdp", "expert", "context", "tensor")
+BUSY = ("fsdp", "expert", "context", "tensor")
+"""The axes that communicate in every layer."""
 
 AxisSize = Annotated[
     int,
@@ -119,10 +123,54 @@ class MeshConfig:
             _fall_back_to_virtual_devices(self)
             devices = default_devices(self)
         sizes = self.sizes(len(devices))
+        return Mesh(_arranged(sizes, devices), AXES, axis_types=(AxisType.Auto,) * len(AXES))
+
+
+def _arranged(sizes: dict[str, int], devices: Sequence[jax.Device]) -> np.ndarray:
+    """Returns the `devices` with a dimension for each axis, and the last axes on the fastest links.
+
+    Raises UserError for TPU chips that form no equal boxes.
+    """
+    shape = [sizes[axis] for axis in AXES]
+    if devices[0].platform != "tpu":
         # `jax.make_mesh` refuses devices of several machines, each of which counts as a slice.
-        shape = [sizes[axis] for axis in AXES]
-        arranged = mesh_utils.create_device_mesh(shape, [*devices], allow_split_physical_axes=True)
-        return Mesh(arranged, AXES, axis_types=(AxisType.Auto,) * len(AXES))
+        return mesh_utils.create_device_mesh(shape, [*devices])
+    chips = Counter(getattr(device, "slice_index", 0) for device in devices)
+    if len(set(chips.values())) > 1:
+        raise UserError(
+            f"mesh {_product(sizes)} takes {' and '.join(map(str, chips.values()))} chips of its "
+            "TPU slices, but needs equally many of each: use whole slices of one size"
+        )
+    across = _across_slices(sizes, len(chips))
+    within = [size // parts for size, parts in zip(shape, across, strict=True)]
+    try:
+        if len(chips) == 1:
+            return mesh_utils.create_device_mesh(shape, [*devices], allow_split_physical_axes=True)
+        return mesh_utils.create_hybrid_device_mesh(
+            within, across, [*devices], allow_split_physical_axes=True
+        )
+    except AssertionError:  # that is how JAX refuses chips that fill no box of coordinates
+        raise UserError(
+            f"mesh {_product(sizes)} takes {len(devices)} TPU chips that form no rectangular part "
+            "of a slice: let one axis be -1, so that the mesh has all chips"
+        ) from None
+
+
+def _across_slices(sizes: dict[str, int], slices: int) -> list[int]:
+    """Returns over how many TPU `slices` each axis reaches. The first axes send least, so they get
+    the slow network between slices: data 4 × fsdp 8 on two slices has 2 for `data`."""
+    across = []
+    remaining = slices
+    for axis in AXES:
+        across.append(math.gcd(sizes[axis], remaining))
+        remaining //= across[-1]
+    busy = [axis for axis, parts in zip(AXES, across, strict=True) if parts > 1 and axis in BUSY]
+    if busy:
+        warn_once(
+            f"`{busy[0]}` communicates in every layer, but crosses the slow network between the "
+            f"{slices} TPU slices: make `data`, `stage` or `replica` a multiple of {slices}"
+        )
+    return across
 
 
 def default_devices(config: MeshConfig, backend: str | None = None) -> list[jax.Device]:
