@@ -14,6 +14,7 @@ functions, so that the launcher and `--help` start fast.
 """
 
 import atexit
+import functools
 import json
 import os
 import signal
@@ -157,6 +158,21 @@ def count() -> int:
 def is_first() -> bool:
     """Returns whether this is process 0, which prints messages and writes the shared files."""
     return index() == 0
+
+
+@functools.cache
+def _gathered_jax_indices() -> tuple[int, ...]:
+    import jax
+
+    return tuple(map(int, gather_from_processes("JAX's index", str(jax.process_index()))))
+
+
+def jax_indices() -> tuple[int, ...]:
+    """Returns the `jax.process_index()` of each process. All must make the first call together.
+
+    Devices and Orbax use these numbers. On TPU pods they follow the chips, and differ from `index`.
+    """
+    return tuple(range(count())) if rendezvous() is None else _gathered_jax_indices()
 
 
 # Connecting -----------------------------------------------------------------------------------

@@ -200,7 +200,10 @@ class Checkpoints:
                 self._manager.reload()  # Orbax takes a failed `stat` for a missing checkpoint
 
     def _orbax_manager(self, compress: bool) -> ocp.CheckpointManager:
+        # Our process 0 holds the lock of the run folder, so it must complete the checkpoints.
+        primary_host = processes.jax_indices()[0]
         options = ocp.CheckpointManagerOptions(
+            multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host),
             preservation_policy=self._retention,
             enable_async_checkpointing=True,
             async_options=ocp.AsyncOptions(
@@ -212,7 +215,7 @@ class Checkpoints:
             for_orbax(self.folder),
             options=options,
             # Without it, a manager that has not saved yet cannot read the metadata of a checkpoint.
-            item_handlers=tree_handler(use_compression=compress),
+            item_handlers=tree_handler(primary_host, use_compression=compress),
         )
 
     def continue_run(self, run: RunFolder) -> None:

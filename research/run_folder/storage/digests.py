@@ -21,6 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+import jax
+
 from research.base import formats
 from research.errors import UserError
 from research.hosts.group import processes
@@ -63,7 +65,8 @@ class WrittenFile(NamedTuple):
 def written_by(process: int, checkpoint: Path) -> dict[str, WrittenFile]:
     """Returns the files that a process has written into a checkpoint, by their final names.
 
-    Until all processes have written, the folder of the arrays has a longer name.
+    `process` is its `jax.process_index()`. Until all processes have written, the folder of the
+    arrays has a longer name.
     """
     written = {}
     for folder in matching(checkpoint, f"{COVERED}*"):
@@ -79,7 +82,7 @@ def send(checkpoint: Path, step: int | None) -> None:
     """Sends the digests of the files that this process has written to process 0. If they cannot be
     read here, process 0 reads them."""
     with contextlib.suppress(OSError):
-        written = json.dumps(written_by(processes.index(), checkpoint))
+        written = json.dumps(written_by(jax.process_index(), checkpoint))
         name = f"{_name_of_messages(step)}{processes.index()}"
         processes.rendezvous().client.key_value_set(name, written)
 

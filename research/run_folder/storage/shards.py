@@ -26,7 +26,14 @@ from etils import epath
 from research.base import Tree
 from research.errors import RunError
 from research.hosts.group import failures
-from research.hosts.group.processes import barrier, count, index, is_first, on_each_process
+from research.hosts.group.processes import (
+    barrier,
+    count,
+    index,
+    is_first,
+    jax_indices,
+    on_each_process,
+)
 from research.run_folder.storage import digests
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import complete_steps
@@ -42,19 +49,26 @@ SMALLEST_SLICE = 2**22
 
 
 def tree_handler(
-    use_ocdbt: bool = True, use_compression: bool = True
+    primary_host: int = 0, use_ocdbt: bool = True, use_compression: bool = True
 ) -> ocp.PyTreeCheckpointHandler:
     """Returns a handler in which a single replica writes each small array that all replicas hold.
 
     By default every replica writes a slice of it, and Orbax compiles a program for each slice. That
     takes seconds at the first save, even of the smallest model on 8 devices.
+
+    `primary_host` is the `jax.process_index()` of the process that writes the metadata.
     """
     kinds = ocp.type_handlers
     handlers = {kind: kinds.get_type_handler(kind) for kind in kinds.supported_types()}
-    handlers[jax.Array] = kinds.ArrayHandler(min_slice_bytes_for_replica_parallel=SMALLEST_SLICE)
+    handlers[jax.Array] = kinds.ArrayHandler(
+        primary_host=primary_host, min_slice_bytes_for_replica_parallel=SMALLEST_SLICE
+    )
     registry = kinds.create_type_handler_registry(*handlers.items())
     return ocp.PyTreeCheckpointHandler(
-        type_handler_registry=registry, use_ocdbt=use_ocdbt, use_compression=use_compression
+        type_handler_registry=registry,
+        use_ocdbt=use_ocdbt,
+        use_compression=use_compression,
+        multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host),
     )
 
 
@@ -78,7 +92,7 @@ class ShardManager:
         self._kept = kept
         self._describe = describe
         self._explain = explain
-        self._handler = tree_handler(use_ocdbt=False, use_compression=compress)
+        self._handler = tree_handler(jax_indices()[0], use_ocdbt=False, use_compression=compress)
         self._is_chosen = is_chosen_for(folder)
         self._thread: threading.Thread | None = None
         self._error: RunError | None = None

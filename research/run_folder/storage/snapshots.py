@@ -433,8 +433,9 @@ def _boxes_by_process(leaf: jax.Array | np.ndarray) -> Iterator[tuple[int, Box]]
         for process in range(processes.count()):
             yield process, tuple((0, size) for size in leaf.shape)
         return
+    ranks = {of_jax: rank for rank, of_jax in enumerate(processes.jax_indices())}
     for device, index in leaf.sharding.devices_indices_map(leaf.shape).items():
-        yield device.process_index, _box(index, leaf.shape)  # type: ignore[attr-defined]
+        yield ranks[device.process_index], _box(index, leaf.shape)  # type: ignore[attr-defined]
 
 
 def _box(index: tuple[slice, ...], shape: tuple[int, ...]) -> Box:
