@@ -1,13 +1,13 @@
 """Traces the rules of custom derivatives, which a program holds only as Python functions."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import compress
 
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
-from research.hosts.system import jax_internals
-from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of
+from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of, traced_rule
 
 Arrays = list[jax.Array]
 
@@ -28,10 +28,8 @@ def rule_programs(equation: JaxprEqn) -> list[ClosedJaxpr] | None:
     Only `differentiable` operands have tangents and gradients, and only results that are floats.
     """
     trace = _jvp_programs if equation.primitive.name == "custom_jvp_call" else _vjp_programs
-    try:
-        with jax_internals.context_of(equation):
-            programs = trace(equation)
-    except Exception:  # a user's rule may fail in any way, and may never be needed
+    programs = traced_rule(equation, partial(trace, equation))
+    if programs is None:
         return None
     constants = (constant for program in programs for constant in program.consts)
     has_closure = any(isinstance(constant, jax.core.Tracer) for constant in constants)

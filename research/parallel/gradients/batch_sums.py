@@ -215,10 +215,13 @@ class BatchSums:
 
     def cotangents(self, arguments: Tree, totals: Arrays) -> ForParts:
         """Returns the derivative of the loss by each of the `totals`, or None if it has none."""
-        flags = self._has_cotangent
-        found = iter(jax.grad(self._loss)([*compress(totals, flags)], flags, arguments, totals))
+        weights, *_ = arguments
+        varying = [*compress(totals, self._is_varying)]
+        found = iter(jax.grad(self._loss)((varying, weights), arguments, totals)[0])
+        gradients = [next(found) if is_varying else None for is_varying in self._is_varying]
+        pairs = zip(gradients, self._has_cotangent, strict=True)
         forms = [share.form for share in self._shares]
-        return ForParts.of([next(found) if flag else None for flag in flags], forms)
+        return ForParts.of([gradient if flag else None for gradient, flag in pairs], forms)
 
     @property
     def place_of_loss(self) -> str | None:
@@ -234,34 +237,46 @@ class BatchSums:
         return not any(pruned(traced.jaxpr)[1][-len(self._shares) :])
 
     @cached_property
+    def _is_varying(self) -> list[bool]:
+        """Whether each share may have a derivative."""
+        varying = with_derivative(self._plan.parts.steps, self._plan.traced.weights)
+        return [share.variable in varying and share.form not in EXTREMES for share in self._shares]
+
+    @cached_property
     def _has_cotangent(self) -> list[bool]:
         """A cotangent of 0 would not do for the others: their derivative may be infinite."""
-        plan = self._plan
-        varying = with_derivative(plan.parts.steps, plan.traced.weights)
-        flags = [share.variable in varying and share.form not in EXTREMES for share in self._shares]
 
         def tangent(arguments: Tree, totals: Arrays, tangents: Arrays) -> jax.Array:
-            loss = partial(self._loss, flags=flags, arguments=arguments, totals=totals)
-            return jax.jvp(loss, ([*compress(totals, flags)],), (tangents,))[1]
+            weights, *_ = arguments
+            loss = partial(self._loss, arguments=arguments, totals=totals)
+            varying = [*compress(totals, self._is_varying)]
+            # Any tangent of the weights will do, since only the program is read.
+            return jax.jvp(loss, ((varying, weights),), ((tangents, weights),))[1]
 
         totals = jax.eval_shape(self.zeros)
-        traced = jax.make_jaxpr(tangent)(self._request.shapes, totals, [*compress(totals, flags)])
+        tangents = [*compress(totals, self._is_varying)]
+        traced = jax.make_jaxpr(tangent)(self._request.shapes, totals, tangents)
         _, used = pruned(traced.jaxpr)
-        is_read = iter(used[len(used) - sum(flags) :])
-        return [flag and next(is_read) for flag in flags]
+        is_read = iter(used[len(used) - len(tangents) :])
+        return [is_varying and next(is_read) for is_varying in self._is_varying]
 
-    def _loss(
-        self, varying: Arrays, flags: Sequence[bool], arguments: Tree, totals: Arrays
-    ) -> jax.Array:
-        """Returns the loss alone, where the totals with `flags` are replaced by `varying` ones."""
+    def _loss(self, changed: tuple[Arrays, Tree], arguments: Tree, totals: Arrays) -> jax.Array:
+        """Returns the loss alone, with `changed` values for the varying totals and the weights.
+
+        A derivative must vary them all, as that of plain JAX does. The rule of Equinox's loops
+        gives a result no derivative unless the loop's weights or its first state have one.
+        """
+        varying, weights = changed
+        _, *others = arguments
         after = self._plan.after
         program = whole_program(
             after.steps, [after.outputs[0].atom], after.constants, lambda step, value: False
         )
         remaining = iter(varying)
-        pairs = zip(totals, flags, strict=True)
-        totals = [next(remaining) if flag else total for total, flag in pairs]
-        [loss] = run(replace(program, inputs=after.inputs), self._inputs_after(arguments, totals))
+        pairs = zip(totals, self._is_varying, strict=True)
+        totals = [next(remaining) if is_varying else total for total, is_varying in pairs]
+        inputs = self._inputs_after((weights, *others), totals)
+        [loss] = run(replace(program, inputs=after.inputs), inputs)
         return loss
 
     def notes(self) -> list[Note]:

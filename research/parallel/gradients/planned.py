@@ -20,15 +20,18 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn
+from jax.extend.core import JaxprEqn, jaxprs_in_params
 
 from research.base import Tree
+from research.base.plain_text import listed
 from research.base.spelling import has_arguments, setting
 from research.hosts.group.log import warn_once
 from research.parallel.compiling.excess_traffic import SMALL_STEP
+from research.parallel.dimensions.rules import RULES
 from research.parallel.gradients.batch_sums import BatchSums, ForParts
 from research.parallel.gradients.step import add_notes
-from research.parallel.jaxprs.rewriting import Note, place_of
+from research.parallel.jaxprs.primitives import WITH_BODIES
+from research.parallel.jaxprs.rewriting import Note, equations_of, place_of
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.microbatches.phases import Plan, work_of_step
 from research.parallel.microbatches.planning import NoPlan, Request
@@ -134,22 +137,33 @@ def warn_of_whole_batch(finding: NoPlan) -> None:
     """Warns that no matmul may run in parts. That costs memory, but never changes a result."""
     if finding.cause is not None:  # or the loss has no network at all
         warn_once(
-            f"{_place(finding.cause)}: microbatches cannot divide the network from here on, so "
-            "the whole batch runs at once, with the same results but all its memory: compute "
-            "the examples side by side, with `jax.vmap`, and take their number from the batch"
+            f"{_place(finding.cause)}: microbatches cannot divide the network from here on"
+            f"{_unknown_in(finding.cause)}, so the whole batch runs at once, with the same "
+            "results but all its memory: compute the examples side by side, with `jax.vmap`, and "
+            "take their number from the batch"
         )
 
 
 def warn_of_mixing(equation: JaxprEqn) -> None:
     """Warns that the results depend on the microbatches from this `equation` on."""
     warning = (
-        f"{_place(equation)}: the loss may mix examples here, inside of the network, so each "
-        "microbatch computes the layers from here on as if it were the batch: "
+        f"{_place(equation)}: the loss may mix examples here, inside of the network"
+        f"{_unknown_in(equation)}, so each microbatch computes the layers from here on as if it "
+        "were the batch: "
     )
     if has_arguments():
         warn_once(warning + "independent_examples=True keeps these results without this warning")
     else:  # a run's statement is about the whole loss
         warn_once(warning + "--optimizer.microbatches 1 gives the results of the whole batch")
+
+
+def _unknown_in(equation: JaxprEqn) -> str:
+    """Returns a clause that names the primitives in `equation` about which nothing is proven."""
+    inner = (each for body in jaxprs_in_params(equation.params) for each in equations_of(body))
+    names = {each.primitive.name for each in (equation, *inner)} - {*RULES, *WITH_BODIES}
+    if not names:
+        return ""
+    return f" (Reigen has no rule for {listed([f'`{name}`' for name in sorted(names)], 3)})"
 
 
 def with_row_numbers(examples: Tree, num_rows: int) -> Batch:

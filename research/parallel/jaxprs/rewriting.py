@@ -12,11 +12,11 @@ new equations from a Python function. The other functions answer questions about
 
 import operator
 import os
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from functools import partial
 from itertools import compress
-from typing import NamedTuple, cast
+from typing import NamedTuple, TypeVar, cast
 
 import jax
 import jax.numpy as jnp
@@ -37,7 +37,8 @@ from research.base import Tree, paths
 from research.errors import user_place
 from research.hosts.group.log import warn_once
 from research.hosts.system import jax_internals
-from research.parallel.jaxprs.primitives import CALLS, CUSTOM, LINEAR
+from research.parallel.jaxprs.bodies import Body, bodies_of
+from research.parallel.jaxprs.primitives import CALLS, CONTROL_FLOW, CUSTOM, LINEAR
 from research.parallel.jaxprs.surroundings import AROUND
 
 JAX = jax.__path__[0] + os.sep
@@ -46,6 +47,7 @@ PACKAGE = str(paths.PACKAGE) + os.sep
 """The folder of this package's source files."""
 
 Atom = Var | Literal
+Traced = TypeVar("Traced")
 Nesting = tuple[tuple[Jaxpr, JaxprEqn], ...]
 """The programs around an operation, outermost first, each with the equation that leads to it."""
 Rewrite = Callable[[JaxprEqn, Nesting], list[JaxprEqn] | None]
@@ -81,16 +83,20 @@ def call_rewritten(
     function: Callable[[], Tree],
     *rewrites: Rewrite,
     axes: Sequence[tuple[str, int]] | None = None,
+    finish: Callable[[ClosedJaxpr], ClosedJaxpr] | None = None,
 ) -> Tree:
     """Returns `function()`, computed by its program after these `rewrites`, in their order.
 
     The rewrites have to remove any collectives over the further `axes`: pairs of name and size.
+    A pass over the whole program may `finish` it.
     """
-    if not rewrites:
+    if not rewrites and finish is None:
         return function()
     program, shapes = jax.make_jaxpr(function, return_shape=True, axis_env=axes)()
     for rewrite in rewrites:
         program = rewritten_program(program, rewrite)
+    if finish is not None:
+        program = finish(program)
     return jax.tree.unflatten(jax.tree.structure(shapes), jaxpr_as_fun(program)())
 
 
@@ -338,12 +344,34 @@ def derivative_of(equation: JaxprEqn) -> ClosedJaxpr | None:
         gradients = pullback(cotangents)
         return [gradient for gradient in gradients if gradient.dtype != jax.dtypes.float0]
 
+    def trace() -> ClosedJaxpr:
+        cotangents = [shape_of(result) for result in equation.outvars if is_float(result)]
+        make_program = jax.make_jaxpr(derivative, axis_env=_axes_of_collectives())
+        return make_program([*map(shape_of, inputs)], cotangents)
+
+    return traced_rule(equation, trace)
+
+
+_FAILED_RULES: set[Hashable] = set()
+
+
+def traced_rule(equation: JaxprEqn, trace: Callable[[], Traced]) -> Traced | None:
+    """Returns `trace()`, which differentiates a custom derivative by all its floats, or None if
+    its rule fails. That of Diffrax does, since it refuses a derivative by some operands.
+
+    A `custom_vjp` has one record of its residuals, which a failed trace empties. JAX refills it
+    only at the first derivative by the true operands. So no such failure may be repeated.
+    """
+    source = equation.params["call_jaxpr"].jaxpr.debug_info.func_src_info
+    rule = source, *(_type_of(operand).shape for operand in equation.invars)
+    if rule in _FAILED_RULES:
+        return None
     try:
         with jax_internals.context_of(equation):
-            cotangents = [shape_of(result) for result in equation.outvars if is_float(result)]
-            trace = jax.make_jaxpr(derivative, axis_env=_axes_of_collectives())
-            return trace([*map(shape_of, inputs)], cotangents)
-    except Exception:  # a user's rule may raise anything
+            return trace()
+    except Exception:  # a user's rule may raise anything, and may never be needed
+        if equation.primitive.name == "custom_vjp_call" and equation.params["symbolic_zeros"]:
+            _FAILED_RULES.add(rule)
         return None
 
 
@@ -475,14 +503,45 @@ def connected(
         is_reached = _are_among(sources, reached)
         if not any(is_reached) or equation.primitive.name == "stop_gradient":
             continue
-        if equation.primitive.name in CALLS:
-            # A call connects only those operands and results that its body connects.
-            [body] = jaxprs_in_params(equation.params)
-            body_sources, body_targets = _sources_and_targets(body, backward)
-            reached_in_body = connected(body.eqns, compress(body_sources, is_reached), backward)
-            targets = [*compress(targets, _are_among(body_targets, reached_in_body))]
+        if bodies := bodies_of(equation, (*CALLS, *CONTROL_FLOW)):
+            targets = [
+                target
+                for body in bodies
+                for target in _connected_through(equation, body, is_reached, backward)
+            ]
         reached |= _float_variables(targets)
     return reached
+
+
+def _connected_through(
+    equation: JaxprEqn, body: Body, is_reached: list[bool], backward: bool
+) -> list[Atom]:
+    """Returns the results that a `body` connects with the reached operands, or the reverse.
+
+    A scan that carries (x, norm of x) connects the first x with both results. But a gradient flows
+    from the last x only to the first x, and never through the norm.
+    """
+    jaxpr = body.jaxpr
+    first_carry = len(jaxpr.invars) - body.num_stacks - body.num_carried
+    sources, targets = _sources_and_targets(jaxpr, backward)
+    carry = [(first_carry + number, number) for number in range(body.num_carried)]
+    if backward:
+        outside = body.inputs(equation.invars)
+        carry = [(source, target) for target, source in carry]
+    else:
+        outside = [*equation.outvars]
+        is_reached = body.inputs(is_reached)
+    is_reached = [*is_reached]
+    while True:
+        found = _are_among(targets, connected(jaxpr.eqns, compress(sources, is_reached), backward))
+        added = [source for source, target in carry if found[target] and not is_reached[source]]
+        if not added:
+            break
+        for source in added:
+            is_reached[source] = True
+    for source, target in carry:  # a loop may have no iteration
+        found[target] = is_reached[source]
+    return [*compress(outside, found)]
 
 
 def _sources_and_targets(

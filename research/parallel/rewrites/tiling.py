@@ -293,7 +293,7 @@ def in_one_pass(
             return jax.jvp(lambda new: plain(*(inputs | new).values()), (varying,), (changes,))
         loop = partial(_with_gradients, program, tiles, loss=loss, varying=[*changes], wide=wide)
         outputs, gradients = _in_one_piece(loop)(primals)
-        terms = (jnp.sum(wide_array(gradients[n]) * wide_array(changes[n])) for n in changes)
+        terms = (_directional(gradients[number], change) for number, change in changes.items())
         of_outputs = zero_from_primal(outputs, symbolic_zeros=True)
         of_outputs[loss] = jnp.asarray(sum(terms), outputs[loss].dtype)
         return outputs, of_outputs
@@ -301,6 +301,15 @@ def in_one_pass(
     function = jax.custom_jvp(plain)
     function.defjvp(derivative, symbolic_zeros=True)
     return function(*arrays)
+
+
+def _directional(gradient: jax.Array, change: jax.Array) -> jax.Array:
+    """Returns gradient · change. Its transpose is 0 where the `gradient` is, for any cotangent.
+
+    A mean over no tokens has the cotangent 0 / 0, which the mask of plain JAX selects away.
+    """
+    products = wide_array(gradient) * wide_array(change)
+    return jnp.sum(products, where=gradient != 0)
 
 
 def _in_one_piece(function: Callable[..., Tree]) -> Callable[..., Tree]:
