@@ -33,6 +33,7 @@ from research.parallel.weight_rules.derived_rules import (
     Unplaced,
     as_rules,
     unnamed_axes,
+    window_dimensions,
     with_derived_axes,
 )
 from research.parallel.weight_rules.sharding_rules import (
@@ -184,6 +185,7 @@ class Placement:
         columns = [column for layers in lists for column in layers.columns]
         in_first_layer = {number: column[0] for column in columns for number in column}
         listed = {number for layers in lists if not layers.is_stacked for number in layers.leaves}
+        windows = window_dimensions(self.jaxpr)
         arrays: dict[Path, Annotated] = {}
         as_one_layer: dict[Path, Annotated] = {}
         for number in numbers:
@@ -197,7 +199,9 @@ class Placement:
             else:
                 metadata = {"staged": False}
             path = leaf.path or ("parameters",)
-            arrays[path] = shape, {"axes": names, "stated": names is not None, **metadata}
+            stated = {"axes": names, "stated": names is not None}
+            window = windows[self.jaxpr.invars[number]]
+            arrays[path] = shape, {**stated, "window": window, **metadata}
             as_one_layer[path] = arrays[path]
             if number in in_first_layer:
                 as_one_layer[path] = (1, *shape[1:]), arrays[path][1]

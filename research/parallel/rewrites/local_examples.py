@@ -12,10 +12,11 @@ pass, whereas XLA gathers it again there.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cache
 
 import jax
+import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
 
 from research.base import Tree
@@ -27,6 +28,8 @@ from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float, rewritten_program
 from research.parallel.kernels.embedding_lookup import is_in_own_module
+from research.parallel.microbatches.own_draws import draws_in
+from research.parallel.microbatches.phases import work_of
 from research.parallel.spmd.layout import (
     axes_of_dimension,
     constrain_only,
@@ -41,7 +44,7 @@ READ_WEIGHTS = "dot_general", "conv_general_dilated", "gather"
 
 def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
     """Returns `program` with the constraints. The arrays of `batch` are among its constants."""
-    examples = _Examples()
+    examples = _Examples({len(array) for array in jax.tree.leaves(batch) if jnp.ndim(array)})
     of_batch = {*map(id, jax.tree.leaves(batch))}
     known = {
         variable: split
@@ -89,8 +92,9 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
 class _Examples(Propagation):
     """Follows the examples on the current mesh. Those of one device count as a row."""
 
-    def __init__(self) -> None:
+    def __init__(self, batch_sizes: set[int]):
         super().__init__(num_parts("batch"))
+        self._batch_sizes = batch_sizes
         self.mesh = jax.sharding.get_abstract_mesh()
         [entry] = partition_spec(("batch",), (self.count,), self.mesh)
         self._axes = axes_of_dimension(entry)
@@ -100,6 +104,38 @@ class _Examples(Propagation):
         if not sizes or sizes[axis] == 0 or sizes[axis] % self.count:
             return None
         return Split(axis, sizes[axis] // self.count)
+
+    def through(self, program: Jaxpr, known: Places) -> Places:
+        places = super().through(program, known)
+        drawn = self._drawn_examples(program, places)
+        return super().through(program, known | drawn) if drawn else places
+
+    def _drawn_examples(self, program: Jaxpr, places: Places) -> Places:
+        """Returns the noise with a row for each example that a network reads without the batch, as
+        a GAN's generator does. Noise on weights meets the batch in its first matmul instead."""
+        draws_behind: dict[Var, Places] = {}
+        drawn: Places = {}
+        for equation in program.eqns:
+            operands = variables(equation.invars)
+            if any(operand in places for operand in operands):
+                continue
+            draws: Places = {}
+            for operand in operands:
+                draws |= draws_behind.get(operand, {})
+            if draws and work_of(equation):
+                drawn |= draws
+            elif not draws and draws_in([equation]):
+                draws = self._with_rows(filter(is_float, equation.outvars))
+            if draws:
+                draws_behind |= dict.fromkeys(equation.outvars, draws)
+        return drawn
+
+    def _with_rows(self, arrays: Iterable[Var]) -> Places:
+        return {
+            array: split
+            for array in arrays
+            if (split := self.along(0, shape(array))) and shape(array)[0] in self._batch_sizes
+        }
 
     def constrain(self, array: jax.Array, split: Split | None) -> jax.Array:
         return array if split is None else constrain_only(array, {split.axis: "batch"})

@@ -12,7 +12,7 @@ A dimension may also name a mesh axis itself, or a tuple of names.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
@@ -243,6 +243,7 @@ def array_shardings(
 
     A variable with more dimensions than names is stacked over layers. With `split_unnamed`, `fsdp`
     splits the largest free dimension that divides, in variables whose names leave this open.
+    It never splits the `window` of a convolution, whose dimensions count from the end.
 
     Raises UserError if a dimension does not divide as the user has asked.
     """
@@ -259,7 +260,8 @@ def array_shardings(
         if metadata.get("stated") or metadata.get("must_divide"):
             _check_division(path, names, layer_shape, mesh)
         if split_unnamed and leaves_fsdp_open and not _is_depthwise(path, layer_shape):
-            names = _with_fsdp(names, layer_shape, mesh)
+            window = metadata.get("window") or _window_of_flax(path, layer_shape)
+            names = _with_fsdp(names, layer_shape, mesh, window)
         return NamedSharding(mesh, _spec_with_stages(names, shape, metadata, mesh))
 
     return {path: sharding(path, *annotated) for path, annotated in arrays.items()}
@@ -333,17 +335,23 @@ def _is_depthwise(path: ArrayPath, shape: Sequence[int]) -> bool:
     return path[-1] == "kernel" and len(shape) > 2 and shape[-2] == 1 and max(shape[:-1]) < 32
 
 
+def _window_of_flax(path: ArrayPath, shape: Sequence[int]) -> range:
+    """Returns the dimensions of the window, if this looks like Flax's kernel for images."""
+    is_convolution = path[-1] == "kernel" and len(shape) > 3 and max(shape[:-2]) <= 16
+    return range(-len(shape), -2) if is_convolution else range(0)
+
+
 def is_huge_table(shape: Sequence[int]) -> bool:
     """Returns whether a matrix is as tall as the embedding of a large vocabulary, or of a
     recommender's items. A device looks up so few rows that it should not gather the table."""
     return len(shape) == 2 and shape[0] >= max(2**16, 6 * shape[1])
 
 
-def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh) -> Axes:
+def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh, window: Container[int]) -> Axes:
     """Returns `names` with `embed` for the largest dimension that has no name and divides."""
     sizes = [
-        size if name is None and size % mesh.shape["fsdp"] == 0 else 0
-        for name, size in zip(names, shape, strict=True)
+        size if name is None and size % mesh.shape["fsdp"] == 0 and axis not in window else 0
+        for axis, (name, size) in enumerate(zip(names, shape, strict=True), start=-len(shape))
     ]
     if is_huge_table(shape) and sizes[1]:
         sizes[0] = 0  # devices then exchange their features of the rows that they look up

@@ -18,7 +18,7 @@ import glob
 import math
 import re
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import combinations, product
 from statistics import median_low
 from typing import NamedTuple
@@ -111,6 +111,41 @@ def _tensor_dimensions(
             if {*split} != {None}:
                 return split
     return split
+
+
+def window_dimensions(jaxpr: Jaxpr) -> dict[Var, set[int]]:
+    """Returns the dimensions of a program's values that become the window of a convolution.
+
+    They count from the end, so that they also hold for a stack of kernels.
+    """
+    windows: dict[Var, set[int]] = defaultdict(set)
+    for equation in reversed(jaxpr.eqns):
+        for operand, dimensions in _windows_of_operands(equation, windows):
+            if isinstance(operand, Var) and dimensions:
+                windows[operand] |= dimensions
+    return windows
+
+
+def _windows_of_operands(
+    equation: JaxprEqn, windows: Mapping[Var, set[int]]
+) -> Iterator[tuple[Atom, set[int]]]:
+    name = equation.primitive.name
+    for body in bodies_of(equation):
+        inner = window_dimensions(body.jaxpr)
+        for operand, variable in zip(body.inputs(equation.invars), body.jaxpr.invars, strict=True):
+            yield operand, inner[variable]
+    if name == "conv_general_dilated":
+        _, kernel = equation.invars
+        window = equation.params["dimension_numbers"].rhs_spec[2:]
+        yield kernel, {axis - len(shape(kernel)) for axis in window}
+    elif name == "transpose":
+        order = equation.params["permutation"]
+        after = windows.get(equation.outvars[0], ())
+        yield equation.invars[0], {order[axis] - len(order) for axis in after}
+    else:  # such as a conversion, a flip, or the division of spectral normalization
+        for result in filter(windows.get, equation.outvars):
+            alike = (operand for operand in equation.invars if shape(operand) == shape(result))
+            yield from ((operand, windows[result]) for operand in alike)
 
 
 def _nothing_to_split(jaxpr: Jaxpr, weights: Sequence[Unplaced], devices: int) -> UserError:
