@@ -96,6 +96,48 @@ def test_a_scan_over_batches_may_send_the_gradients_of_each(warned):
     assert not warned()
 
 
+def test_a_loop_that_gathers_the_tokens_gets_a_warning_over_context(warned):
+    def loss(weights, x):
+        def turn(state, position):
+            tokens = research.layers.constrain(x * position, "batch", "sequence", None)
+            return state @ weights["w"] + gathered(tokens)[:, position], None
+
+        return jax.lax.scan(turn, x[:, 0], jnp.arange(5))[0].mean()
+
+    x = np.ones((8, 512, 16), "float32")
+    sharded = research.shard(loss, W, x, mesh={"context": 4})
+    sharded.value_and_grad(W, x)
+    assert re.search(r"over `context` in each step.* a loop gathers an array 5 times", warned())
+
+
+@pytest.mark.parametrize("gathers_once", [False, True])
+def test_a_sampler_is_told_to_gather_the_weights_once(warned, gathers_once):
+    stack = {"w": np.ones((2, 16, 16), "float32")}
+
+    def layers(weights, x):
+        def layer(x, w):
+            return research.layers.constrain(jnp.tanh(x @ w), "batch", None), None
+
+        return jax.lax.scan(layer, x, weights["w"])[0]
+
+    sharded = research.shard(lambda w, x: layers(w, x).mean(), stack, X, mesh={"fsdp": 4})
+
+    @sharded.jit
+    def sample(weights, x):
+        if gathers_once:
+            weights = jax.lax.with_sharding_constraint(weights, jax.P())
+        return jax.lax.fori_loop(0, 100, lambda _, x: layers(weights, x), x)
+
+    sample(sharded.place(stack), X)
+    assert ("gather the weights once before the loop" in warned()) != gathers_once
+
+
+def test_a_vmap_over_models_may_send_the_gradients_of_each(warned):
+    sharded = research.shard(plain, W, X, mesh={"data": 4})
+    sharded.jit(jax.vmap(sharded.value_and_grad, (0, None)))({"w": np.stack([W["w"]] * 8)}, X)
+    assert not warned()
+
+
 @dataclass(frozen=True)
 class Classifier:
     gathers: bool

@@ -3,16 +3,15 @@
 Pipeline stages may skip passes, and XLA may compile that into collectives that deadlock. So the
 first call with new shapes takes these steps:
 
-1. It traces the function. The pipeline records the schedules that need a check.
-2. If there are any, it compiles the program and shows its text to the pipeline.
-3. If the pipeline refuses the program, the function is traced again, and the new trace differs.
+1. It traces the function. `OUTERMOST` tells the pipeline that a check will follow.
+2. If stages skip passes that XLA partitions, it compiles the program and shows it to the pipeline.
+3. If the pipeline refuses the program, the function is traced again, without that promise.
 """
 
 import inspect
 import time
-from collections.abc import Callable, Hashable
-from contextlib import AbstractContextManager
-from functools import wraps
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
 import jax
@@ -20,9 +19,11 @@ import jax.numpy as jnp
 from jax.stages import Compiled, Lowered, Traced, Wrapped
 
 from research.base import Tree
+from research.errors import UserError
 from research.hosts.system import jax_internals
+from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
-from research.parallel.spmd.compilation import DETERMINISTIC, compile_program, compiler_options
+from research.parallel.spmd.compilation import DETERMINISTIC, compile_with, compiler_options
 
 Options = dict[str, Any]
 """Options of `jax.jit` or of XLA, by name."""
@@ -55,32 +56,28 @@ class _Accepted(NamedTuple):
 class CheckedProgram:
     """A function that is compiled at its first call, like that of `jax.jit`."""
 
-    _traceable: Callable[..., Tree]
-    """The function. With a pipeline, a trace of it fills `_checks`."""
-    _checks: list[object]
-    """The schedules for which the pipeline has to see the compiled program."""
-    _outermost: Wrapped
-    """The `jax.jit` of `_traceable`, without options of XLA."""
-    _tuned: Wrapped | None
-    """The same with the options of XLA. These depend on the mesh, so the first call sets it."""
-
     def __init__(
         self,
         owner: Compilation,
         function: Callable[..., Tree],
         options: Options,
         before_first_run: Callable[[Traced], None] | None = None,
+        outermost: Outermost | None = None,
     ):
-        """`before_first_run` gets the trace that will run. If it compiles that, JAX reuses it."""
+        """`before_first_run` gets the trace that will run. If it compiles that, JAX reuses it.
+        `outermost` holds for the traces of `function`, unless a transformation is around it."""
         self._before_first_run = before_first_run
         self._owner = owner
         self._function = function
+        self._outermost = outermost or Outermost()
         self._stated_xla_options = options.pop("compiler_options", None)
         self._jit_options = options
         self._plain = jax.jit(function, **options)
-        self._checked_signatures: set[Hashable] = set()
+        """The `jax.jit` for a call inside another program, which may have no options of XLA."""
+        self._tuned: Wrapped | None = None
+        self._checked: dict[Hashable, Outermost] = {}
+        """For each signature, the record with which its trace has passed the check."""
         self._accepted: _Accepted | None = None  # by the last check
-        self._forget_traces()
 
     def xla_options(self) -> Options | None:
         """Returns the options of XLA with which a call compiles for the current mesh."""
@@ -92,76 +89,70 @@ class CheckedProgram:
         return self._owner.tracing(bool(stated.get(DETERMINISTIC)))
 
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
-        with self.tracing():
-            return self._call(arguments, named)
-
-    def _call(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
+        if is_inner((arguments, named)):
+            with self.tracing():
+                return self._plain(*arguments, **named)
         if self._tuned is None:
             self._tuned = self._with_xla_options()
-        # Only the outermost program may have options, and can be checked.
-        if self._tuned is not self._plain and is_traced((arguments, named)):
-            return self._plain(*arguments, **named)
-        if not self._check(arguments, named):
-            return self._call(arguments, named)
-        if self._before_first_run and not jax_internals.is_tracing():
-            self._before_first_run(self._tuned.trace(*arguments, **named))
-            self._before_first_run = None
-        return self._tuned(*arguments, **named)
-
-    def _with_xla_options(self) -> Wrapped:
-        options = self.xla_options()
-        if not options:
-            return self._outermost
-        return jax.jit(self._traceable, compiler_options=options, **self._jit_options)
+        with self._as_outermost(arguments, named):
+            if self._before_first_run:
+                self._before_first_run(self._tuned.trace(*arguments, **named))
+                self._before_first_run = None
+            return self._tuned(*arguments, **named)
 
     def trace(self, /, *arguments: Tree, **named: Tree) -> Traced:
-        """Returns the function, traced for the shapes of `arguments`."""
-        with self.tracing():
-            return self._outermost.trace(*arguments, **named)
+        """Returns the program that a call with the shapes of `arguments` runs."""
+        with self._as_outermost(arguments, named):
+            return self._with_xla_options().trace(*arguments, **named)
 
     def lower(self, /, *arguments: Tree, **named: Tree) -> Any:
-        """Returns the function, lowered for the shapes of `arguments`. Its `compile` takes the
-        options of XLA."""
-        with self.tracing():
-            self._check(arguments, named)
-            lowered = self._outermost.lower(*arguments, **named)
+        """Returns the same program, lowered. Its `compile` takes further options of XLA."""
+        with _hidden_callbacks_explained():
+            lowered = self.trace(*arguments, **named).lower()
         if self._accepted is None:
             return lowered
-        return _Precompiled(lowered, compiler_options(self._owner.deterministic), self._accepted)
+        return _Precompiled(lowered, self.xla_options(), self._accepted)
 
-    def _forget_traces(self) -> None:
-        """Wraps the function anew, because JAX caches its traces by the function's identity."""
+    def _with_xla_options(self) -> Wrapped:
+        """Returns the `jax.jit` for the current mesh, on which the options of XLA depend."""
+        options = self.xla_options()
+        if not options:
+            return self._plain
+        return jax.jit(self._function, compiler_options=options, **self._jit_options)
+
+    @contextmanager
+    def _as_outermost(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Iterator[None]:
+        """Returns the context in which JAX finds a trace for these arguments that cannot hang."""
+        with self.tracing() as target, _hidden_callbacks_explained():
+            outermost = self._outermost._replace(is_deterministic=target.is_deterministic)
+            self._accepted = None
+            if self._owner.pipeline is not None:
+                signature = self.signature(arguments, named)
+                if signature not in self._checked:
+                    self._checked[signature] = self._check(outermost, arguments, named)
+                outermost = self._checked[signature]
+            with OUTERMOST(outermost):
+                yield
+
+    def _check(
+        self, outermost: Outermost, arguments: tuple[Tree, ...], named: dict[str, Tree]
+    ) -> Outermost:
+        """Returns `outermost` with the pipeline, if that may skip passes in this program."""
         pipeline = self._owner.pipeline
-        self._checks = []
-        self._tuned = None
-        if pipeline:
-            self._traceable = _recording_checks(self._function, pipeline, self._checks)
-            self._outermost = jax.jit(self._traceable, **self._jit_options)
-        else:
-            self._traceable = self._function
-            self._outermost = self._plain
-
-    def _check(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> bool:
-        """Returns whether the pipeline accepts the program. If not, the next trace differs."""
-        self._accepted = None
-        pipeline = self._owner.pipeline
-        if pipeline is None:
-            return True
-        signature = self.signature(arguments, named)
-        if signature in self._checked_signatures:
-            return True
-
-        traced = self._outermost.trace(*arguments, **named)
-        if self._checks:
-            lowered = traced.lower()
-            start = time.perf_counter()
-            compiled = compile_program(lowered, self._owner.deterministic)
-            if not pipeline.accepts(compiled.as_text()):
-                self._forget_traces()
-                return False
-            self._accepted = _Accepted(compiled, time.perf_counter() - start)
-        self._checked_signatures.add(signature)
-        return True
+        if not pipeline.schedule.skips_idle:
+            return outermost
+        skipping = outermost._replace(pipeline=pipeline)
+        with OUTERMOST(skipping):
+            traced = self._with_xla_options().trace(*arguments, **named)
+        if not pipeline.needs_check(traced.jaxpr):
+            return skipping
+        lowered = traced.lower()
+        start = time.perf_counter()
+        compiled = compile_with(lowered, None)
+        if not pipeline.accepts(compiled.as_text()):
+            return outermost
+        self._accepted = _Accepted(compiled, time.perf_counter() - start)
+        return skipping
 
     def signature(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Hashable:
         """Returns a key that is equal for calls that run the same program."""
@@ -191,21 +182,20 @@ class CheckedProgram:
         return by_parameter + by_position
 
 
-def _recording_checks(
-    function: Callable[..., Tree], pipeline: Any, checks: list[object]
-) -> Callable[..., Tree]:
-    """Returns `function`, during which the `pipeline` adds its schedules to `checks`."""
-
-    @wraps(function)
-    def recording(*arguments: Tree, **named: Tree) -> Tree:
-        outer_checks = pipeline.checks
-        pipeline.checks = checks
-        try:
-            return function(*arguments, **named)
-        finally:
-            pipeline.checks = outer_checks
-
-    return recording
+@contextmanager
+def _hidden_callbacks_explained() -> Iterator[None]:
+    """Raises UserError for a callback that a library's primitive makes only when it is lowered, as
+    that of Lineax does. `manual_callbacks` cannot see it."""
+    try:
+        yield
+    except NotImplementedError as error:
+        if not str(error).startswith("callbacks are only supported"):
+            raise
+        raise UserError(
+            "a library's own primitive, such as `linear_solve` of Lineax and Optimistix, calls "
+            "back into Python, which JAX cannot compile on a stage or on a part of the batch: "
+            "set EQX_ON_ERROR=nan, or use only `fsdp` and no microbatches"
+        ) from error
 
 
 def _form_of(leaf: Tree) -> Hashable:
@@ -226,7 +216,7 @@ class _Precompiled:
 
     def compile(self, compiler_options: Options | None = None) -> Compiled:
         """Returns the compiled function."""
-        if compiler_options == self._options:
+        if compiler_options in (None, self._options):
             return self._compiled
         return self._lowered.compile(compiler_options)
 
@@ -237,3 +227,8 @@ class _Precompiled:
 def is_traced(arguments: Tree) -> bool:
     """Returns whether a transformation of JAX has any of these arrays."""
     return any(isinstance(leaf, jax.core.Tracer) for leaf in jax.tree.leaves(arguments))
+
+
+def is_inner(arguments: Tree) -> bool:
+    """Returns whether a call with these `arguments` becomes a part of another program."""
+    return jax_internals.is_tracing() or is_traced(arguments)

@@ -56,7 +56,7 @@ from research.parallel.pipelines.piece_stages import Uncut, in_pieces
 from research.parallel.pipelines.pipeline import Batch, on_current_mesh, sums_and_rows, with_rows
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.stages import Stages
-from research.parallel.rewrites.grouped_convolutions import aligned_groups
+from research.parallel.rewrites.grouped_convolutions import aligned_groups, aligned_when_lowered
 from research.parallel.rewrites.local_examples import with_local_examples
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.user_cudnn import local_attention
@@ -390,26 +390,32 @@ def add_notes(kept: list[Note], notes: list[Note]) -> None:
 
 
 def partitionable(function: Callable[..., Tree], may_map: bool = True) -> Callable[..., Tree]:
-    """Returns `function` with the same results, in a form that XLA can partition.
-
-    XLA fails at some callbacks, lookups in tables, grouped convolutions and calls of cuDNN. These
-    rewrites repair that, so they have no switch for the user and leave no note.
-    `may_map` allows a `shard_map` around callbacks, which a single device does not need.
-    """
+    """Returns `function` with the same results, in a form that XLA can partition."""
 
     @wraps(function)
     def guarded(*arguments: Tree) -> Tree:
-        num_split_axes = sum(size > 1 for size in jax.sharding.get_abstract_mesh().axis_sizes)
-        rewrites: list[Rewrite] = []
-        if may_map:
-            rewrites.append(manual_callbacks)
-        if num_split_axes:
-            rewrites.append(aligned_groups)
-        # XLA fails at a lookup in a split table beside one manual and two automatic axes.
-        if num_split_axes >= 3:
-            rewrites.append(whole_tables)
-        if platform() == "gpu":
-            rewrites.append(local_attention)
-        return call_rewritten(partial(function, *arguments), *rewrites)
+        return call_rewritten(partial(function, *arguments), *guards(may_map))
 
     return guarded
+
+
+def guards(may_map: bool, is_finished: bool = True) -> list[Rewrite]:
+    """Returns the rewrites without which XLA may fail on the current mesh, or be wrong.
+
+    It fails at some callbacks, lookups in tables, grouped convolutions and calls of cuDNN. These
+    rewrites repair that, so they have no switch for the user and leave no note.
+    `may_map` allows a `shard_map` around callbacks, which a single device does not need.
+    A program `is_finished` if no `vmap` and no derivative can follow.
+    """
+    devices = jax.sharding.get_abstract_mesh().size
+    rewrites: list[Rewrite] = []
+    if may_map:
+        rewrites.append(manual_callbacks)
+    if devices > 1:
+        rewrites.append(aligned_groups if is_finished else aligned_when_lowered)
+    # XLA fails at a lookup in a split table beside one manual and two automatic axes.
+    if devices >= 2**3:
+        rewrites.append(whole_tables)
+    if platform() == "gpu":
+        rewrites.append(local_attention)
+    return rewrites

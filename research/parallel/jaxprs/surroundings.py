@@ -2,6 +2,8 @@
 
 from typing import NamedTuple
 
+import jax
+
 from research.base.scoped import Scoped
 
 
@@ -19,3 +21,29 @@ class Surroundings(NamedTuple):
 
 
 AROUND = Scoped(Surroundings())
+
+
+class Budget(NamedTuple):
+    """The remat that a budget of memory tries for one model."""
+
+    model: object
+    remat: str | None
+
+
+class Outermost(NamedTuple):
+    """What the outermost `jit` promises and asks. The defaults hold for a user's `jax.jit`."""
+
+    is_guarded: bool = False
+    """Whether it makes its finished program `partitionable`, after any `vmap` inside of it."""
+    pipeline: object = None
+    """The `Stages` that may skip idle passes, because the compiled program will be checked."""
+    budget: Budget | None = None
+    is_deterministic: bool = False
+    """Whether XLA will get deterministic kernels, for which we choose other ones."""
+    is_reference: bool = False
+    """Whether it runs on one device for a comparison, so that a sharded loss is plain JAX."""
+
+
+OUTERMOST = jax.make_user_context(Outermost())
+"""JAX keeps the traces of inner functions, such as the body of a scan. This record is a part of
+their keys, so a trace for one outermost program never serves another kind."""

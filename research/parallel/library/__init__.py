@@ -6,6 +6,8 @@ user_loss.py       the user's function, with its weights in a list    trees.py, 
 placement.py       the sharding of each weight                        frozen_weights.py
 tree_shardings.py  the shardings of other trees, such as an optimizer's state
 sharded_loss.py    the loss as a sum, which `gradients/` computes
+single_examples.py the loss of one example under a `vmap`
 meshes.py          the user's mesh, and the mesh of a caller
+around_loss.py     what a step does around the loss: its calls, and the state that it copies
 comparison.py      `check`, against plain JAX on one device           differences.py
 """

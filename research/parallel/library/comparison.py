@@ -1,26 +1,37 @@
-"""Compares the results of a sharded loss with those of plain JAX on one device.
+"""Compares the results of a sharded step with those of plain JAX on one device.
 
 In a deep model with 16 bits, rounding can change a gradient as much as a lost factor of 2 does. So
 the programs as they run show only gross faults. The verdict comes from both at full precision.
 """
 
+from collections import defaultdict
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
+from functools import partial, wraps
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Jaxpr
+from jax.extend.core import Jaxpr, JaxprEqn, primitives
+from jax.sharding import Mesh
+from jax.tree_util import KeyPath
 
 from research.base import Tree
+from research.errors import UserError, in_one_line
 from research.hosts.group.processes import to_host
-from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, equations_of
+from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.jaxprs.widening import Widening, is_narrow, wide_array
-from research.parallel.library.differences import first_differing_array, undecided_arrays
+from research.parallel.library.differences import distance, first_differing_array, undecided_arrays
+from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings
-from research.parallel.library.user_loss import Arguments, UserLoss
-from research.parallel.spmd.layout import path_text
+from research.parallel.library.tree_shardings import TreeShardings
+from research.parallel.library.trees import ARRAYS, names_of, restore_static
+
+Function = Callable[..., Tree]
+Call = tuple[tuple[Tree, ...], dict[str, Tree]]
+"""The positional and the named arguments of a function."""
 
 
 class Tolerance(NamedTuple):
@@ -37,7 +48,36 @@ IN_16_BITS = Tolerance(share=5e-2, rounding=2**-8)
 """Also for accelerators, whose matmuls round float32 by default."""
 IN_8_BITS = Tolerance(share=0.25, rounding=2**-4)
 
-RESULTS = ("loss", "aux", "gradient")
+FEW_ENTRIES = 0.05
+"""Share of a step's results that may be rounding alone. Adam makes a whole step of a gradient that
+is zero but for its last bits, such as that of the bias of attention's keys."""
+SAMPLED_ENTRIES = 1000
+"""Number of entries by which a result finds its argument. A deep model has many of one shape."""
+FAILURES = RuntimeError, MemoryError, TypeError, ValueError
+"""The errors of JAX for a program that needs a mesh, more devices or more memory."""
+
+
+class Pair(NamedTuple):
+    """Two functions that should return the same for one `call`."""
+
+    on_mesh: Function
+    plain: Function
+    """It runs on one device, where each sharded loss is computed as it is written."""
+    call: Call
+    options: dict[str, Tree]
+    """The options of their `jit`."""
+    updates_state: bool
+    """Whether a result may be an argument after a small change, which is then what counts."""
+
+
+class Model(NamedTuple):
+    """What a comparison needs of a `Sharded`."""
+
+    mesh: Mesh
+    jit: Callable[..., Function]
+    hide_static: Callable[[Tree], Tree]
+    trees: TreeShardings
+    tolerance: Tolerance
 
 
 class Verdict(NamedTuple):
@@ -61,22 +101,21 @@ def tolerance_of(jaxpr: Jaxpr, settings: Settings) -> Tolerance:
     return IN_FLOAT32
 
 
-def compare_with_one_device(
-    loss: UserLoss,
-    arguments: Arguments,
-    sharded: Callable[[Widening | None], Tree],
-    tolerance: Tolerance,
-) -> Verdict:
-    """Judges the results of `value_and_grad` that `sharded` returns, with or without a widening."""
-    as_run = _Comparison(loss, arguments, sharded(None), tolerance.rounding)
+def compare_with_one_device(pair: Pair, model: Model) -> Verdict:
+    """Judges the results on the mesh as they are, and if they round much, at full precision.
+
+    Raises UserError if one device cannot compute them.
+    """
+    tolerance = model.tolerance
+    as_run = _Comparison(pair, model, tolerance.rounding)
     if fault := as_run.difference(tolerance.share):
         return Verdict(fault)
     if tolerance == IN_FLOAT32:
         return Verdict(doubt=as_run.doubt())
-    del as_run  # it holds three copies of the gradients
+    del as_run  # it holds three copies of the results
 
     widening = Widening()
-    wide = _Comparison(loss, arguments, sharded(widening), IN_FLOAT32.rounding, widening)
+    wide = _Comparison(pair, model, IN_FLOAT32.rounding, widening)
     difference = wide.difference(IN_FLOAT32.share)
     if difference is None:
         return Verdict(doubt=wide.doubt())
@@ -84,8 +123,7 @@ def compare_with_one_device(
         cause = f"`{min(widening.kernels)}` always rounds: compare without it, as by kernels=False"
         return Verdict(doubt=f"the {difference}, but {cause}")
     # A constant may have been rounded while the program was traced. That shows in the loss.
-    has_same_loss = wide.difference(IN_FLOAT32.share, names=("loss",)) is None
-    if has_same_loss and (fault := wide.difference(IN_16_BITS.share)):
+    if wide.has_same_loss() and (fault := wide.difference(IN_16_BITS.share)):
         return Verdict(f"{fault}, at full precision")
     cause = "a rounded constant or a kink may explain that: compare in float32 on CPUs"
     return Verdict(doubt=f"at full precision, the {difference}, but {cause}")
@@ -94,63 +132,207 @@ def compare_with_one_device(
 class _Comparison:
     """The sharded results beside those of plain JAX, with exact and with noisy weights."""
 
-    def __init__(
-        self,
-        loss: UserLoss,
-        arguments: Arguments,
-        sharded: Tree,
-        noise: float,
-        widening: Widening | None = None,
-    ):
-        def plain(weights: list[jax.Array], *others: Tree) -> Tree:
-            # The loss is traced with its own dtypes. A widening then undoes this conversion.
-            pairs = zip(weights, arguments.weights, strict=True)
-            weights = [weight.astype(jnp.result_type(given)) for weight, given in pairs]
-            return jax.value_and_grad(loss, has_aux=True)(weights, *others)
-
-        def by_name(result: tuple[jax.Array, Tree], gradients: list[jax.Array]) -> Tree:
-            value, aux = result
-            named = dict(zip(map(path_text, loss.weight_paths), gradients, strict=True))
-            return to_host({"loss": value, "aux": aux, "gradient": named})
-
-        random = np.random.default_rng(0)
-        program = jax.jit(partial(widening.call, plain) if widening else plain)
-        result, gradients = sharded
-        if not loss.has_aux:
-            result = result, None
+    def __init__(self, pair: Pair, model: Model, noise: float, widening: Widening | None = None):
+        self._updates_state = pair.updates_state
+        arguments, named = pair.call
+        on_mesh = pair.on_mesh if widening is None else _widened(pair.on_mesh, model, widening)
+        found = model.jit(on_mesh, **pair.options)(*arguments, **named)
         with jax.set_mesh(None):
-            weights, batch, others = to_host(arguments)
+            self._found = self._in_parts(to_host(model.hide_static(found)))
+            call = jax.tree.map(_on_host, tuple(map(model.hide_static, pair.call)))
             if widening:
-                weights = [*map(wide_array, weights)]
-            noisy = [w * random.normal(1, noise, w.shape).astype(w.dtype) for w in weights]
-            self._expected = by_name(*program(weights, batch, others))
-            self._disturbed = by_name(*program(noisy, batch, others))
-            self._found = by_name(result, jax.tree.leaves(gradients))
+                call = jax.tree.map(wide_array, call)
+            noisy = _with_noisy_weights(call, model.trees, noise)
+            expected, disturbed = _on_one_device(pair, model, widening, [call, noisy])
+            changed = (call, noisy) if pair.updates_state else ((), ())
+            starts, noisy_starts = _starts(expected, *changed)
+            # The noise itself is still in a new weight, and is no effect of rounding.
+            disturbed = jax.tree.map(_without_noise, disturbed, starts, noisy_starts)
+            self._expected = self._in_parts(expected)
+            self._disturbed = self._in_parts(disturbed)
+            self._initial = self._in_parts(starts)
 
-    def difference(self, share: float, names: tuple[str, ...] = RESULTS) -> str | None:
+    def _in_parts(self, results: Tree) -> list[Tree]:
+        """Returns the results that have a scale of their own, such as the loss and the gradients,
+        each under its name."""
+        parts, _ = jax.tree.flatten_with_path(results, lambda node: node is not results)
+        prefix = "result " if self._updates_state else ""
+        return [{f"{prefix}{_text(path)}".strip(): part} for path, part in parts]
+
+    def difference(self, share: float) -> str | None:
         """Describes the first array that differs by more than a `share` and the noise explain."""
-        for name in names:
+        trees = self._found, self._expected, self._initial, self._disturbed
+        for found, expected, initial, disturbed in zip(*trees, strict=True):
             with jax.set_mesh(None):
                 problem = first_differing_array(
-                    found={name: self._found[name]},
-                    expected={name: self._expected[name]},
-                    initial={name: jax.tree.map(jnp.zeros_like, self._expected[name])},
-                    share=share,
-                    disturbed=[{name: self._disturbed[name]}],
-                    are_gradients=name == "gradient",
+                    found, expected, initial, share, [disturbed], are_gradients=True
                 )
             if problem:
-                return problem.replace("right change", "right norm")
+                return problem if self._updates_state else problem.replace("change", "norm")
         return None
 
+    def has_same_loss(self) -> bool:
+        """Returns whether the first result that is a scalar of floats agrees, if there is one."""
+        trees = self._found, self._expected, self._disturbed
+        for found, expected, disturbed in zip(*map(_leaves_of_single_parts, trees), strict=True):
+            if expected.shape == () and jnp.issubdtype(expected.dtype, jnp.floating):
+                start = np.zeros_like(expected)
+                share = IN_FLOAT32.share
+                return not first_differing_array(found, expected, start, share, [disturbed])
+        return True
+
     def doubt(self) -> str | None:
-        """Describes the first gradient that would also have passed with a wrong factor."""
-        expected = {"gradient": self._expected["gradient"]}
-        disturbed = {"gradient": self._disturbed["gradient"]}
-        names = undecided_arrays(expected, jax.tree.map(np.zeros_like, expected), [disturbed])
-        if not names:
+        """Describes the first array that would also have passed with a wrong factor."""
+        parts = [*zip(self._expected, self._initial, self._disturbed, strict=True)]
+        sizes: dict[str, int] = {}
+        names = []
+        for expected, initial, disturbed in parts if self._updates_state else parts[-1:]:
+            sizes |= {_text(path): x.size for path, x in jax.tree.leaves_with_path(expected)}
+            with jax.set_mesh(None):
+                names += undecided_arrays(expected, initial, [disturbed])
+        allowed = FEW_ENTRIES * sum(sizes.values()) if self._updates_state else 0
+        if sum(sizes[name] for name in names) <= allowed:
             return None
         return (
             f"even in plain JAX at full precision, the {names[0]} is NaN or depends on the last "
             "bits of the weights: compare with fewer layers or other weights"
         )
+
+
+def _text(path: KeyPath) -> str:
+    return jax.tree_util.keystr(path, simple=True, separator=".")
+
+
+def _leaves_of_single_parts(parts: list[Tree]) -> list[np.ndarray]:
+    return [leaves[0] for leaves in map(jax.tree.leaves, parts) if len(leaves) == 1]
+
+
+def _on_host(leaf: Tree) -> Tree:
+    """A number stays what it is, since it may be static or have a weak type."""
+    return to_host(leaf) if isinstance(leaf, jax.Array) else leaf
+
+
+def _widened(function: Function, model: Model, widening: Widening) -> Function:
+    """Returns `function` at full precision, for trees that may have static leaves."""
+
+    @wraps(function)
+    def widened(*arguments: Tree, **named: Tree) -> Tree:
+        call = model.hide_static(arguments), model.hide_static(named)
+        return restore_static(widening.call(_called, function, model, call))
+
+    return widened
+
+
+def _called(function: Function, model: Model, call: Call) -> Tree:
+    arguments, named = restore_static(call)
+    return model.hide_static(function(*arguments, **named))
+
+
+def _with_noisy_weights(call: Call, trees: TreeShardings, noise: float) -> Call:
+    """Returns the arguments with relative `noise` on all floats that belong to a weight."""
+    random = np.random.default_rng(0)
+
+    def disturbed(leaf: Tree, sharding: jax.NamedSharding) -> Tree:
+        is_float = isinstance(leaf, ARRAYS) and jnp.issubdtype(leaf.dtype, jnp.inexact)
+        if sharding is trees.unknown or not is_float:
+            return leaf
+        return leaf * random.normal(1, noise, leaf.shape).astype(leaf.dtype)
+
+    def in_tree(tree: Tree) -> Tree:
+        return jax.tree.map(disturbed, tree, trees.of(tree))
+
+    arguments, named = call
+    return tuple(map(in_tree, arguments)), {name: in_tree(tree) for name, tree in named.items()}
+
+
+def _on_one_device(
+    pair: Pair, model: Model, widening: Widening | None, calls: list[Call]
+) -> list[Tree]:
+    """Returns the results of plain JAX for some `calls`, whose arrays may have been widened."""
+    given = tuple(map(model.hide_static, pair.call))
+
+    def as_given(call: Call) -> Tree:
+        # The function is traced with its own dtypes. A widening then undoes this conversion.
+        call = jax.tree.map(_narrowed_like, call, given)
+        return call_rewritten(partial(_called, pair.plain, model, call), _without_placement)
+
+    @wraps(pair.plain)
+    def plain(*arguments: Tree, **named: Tree) -> Tree:
+        call = arguments, named
+        return as_given(call) if widening is None else widening.call(as_given, call)
+
+    static = {name: value for name, value in pair.options.items() if name.startswith("static_")}
+    program = jax.jit(plain, **static)
+
+    def under(mesh: Mesh | None) -> list[Tree]:
+        with jax.set_mesh(mesh), OUTERMOST(Outermost(is_reference=True)):
+            return [to_host(program(*arguments, **named)) for arguments, named in calls]
+
+    # JAX cannot map every convolution under a mesh. So only a function that names axes gets one.
+    with suppress(*FAILURES):
+        return under(None)
+    try:
+        return under(as_mesh({}, model.mesh.local_devices[:1]))
+    except FAILURES as error:
+        raise UserError(
+            f"the step cannot be compared, because it fails on one device ({in_one_line(error)}): "
+            "check a size that fits one device, and name only axes in the step, not devices"
+        ) from error
+
+
+def _narrowed_like(leaf: Tree, given: Tree) -> Tree:
+    is_widened = is_narrow(getattr(given, "dtype", None))
+    return leaf.astype(given.dtype) if is_widened else leaf
+
+
+def _without_placement(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+    """Returns copies in the place of a constraint or a transfer, which may name many devices."""
+    if equation.primitive.name not in ("sharding_constraint", "device_put"):
+        return None
+    return [
+        equation.replace([operand], [result], primitive=primitives.copy_p, params={})
+        for operand, result in zip(equation.invars, equation.outvars, strict=True)
+    ]
+
+
+class _Start(NamedTuple):
+    """The array from which a result has changed, in the exact call and in the noisy one."""
+
+    exact: np.ndarray
+    noisy: np.ndarray
+
+
+def _starts(results: Tree, call: Tree, noisy: Tree) -> tuple[Tree, Tree]:
+    """Returns both trees of the results' starts. That of a result is the nearest one of zeros and
+    of the arguments with its shape and its last name. A wrong update is small beside a weight."""
+    candidates = defaultdict(list)
+
+    def key_of(path: KeyPath, array: np.ndarray) -> tuple[object, ...]:
+        return array.shape, names_of(path)[-1:]
+
+    for (path, leaf), twin in zip(
+        jax.tree.leaves_with_path(call), jax.tree.leaves(noisy), strict=True
+    ):
+        if isinstance(leaf, np.ndarray) and jnp.issubdtype(leaf.dtype, jnp.inexact):
+            candidates[key_of(path[2:], leaf)].append(_Start(leaf, twin))
+
+    def start(path: KeyPath, result: np.ndarray) -> _Start:
+        if not jnp.issubdtype(result.dtype, jnp.inexact):
+            zeros = to_host(jnp.zeros_like(result))  # NumPy has none for keys
+            return _Start(zeros, zeros)
+        # The whole result may be the state, or only one of its entries.
+        keys = dict.fromkeys([key_of(path, result), key_of(path[1:], result)])
+        alike = [each for key in keys for each in candidates[key]]
+        sample = slice(None, None, result.size // SAMPLED_ENTRIES + 1)
+        return min(
+            [_Start(*[np.zeros_like(result)] * 2), *alike],
+            key=lambda each: distance(np.ravel(each.exact)[sample], np.ravel(result)[sample]),
+        )
+
+    starts = [start(path, result) for path, result in jax.tree.leaves_with_path(results)]
+    like_results = partial(jax.tree.unflatten, jax.tree.structure(results))
+    return like_results(s.exact for s in starts), like_results(s.noisy for s in starts)
+
+
+def _without_noise(result: np.ndarray, start: np.ndarray, noisy_start: np.ndarray) -> np.ndarray:
+    return result if noisy_start is start else result - (noisy_start - start)

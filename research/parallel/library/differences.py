@@ -61,11 +61,6 @@ def first_differing_array(
 def undecided_arrays(expected: Tree, initial: Tree, disturbed: Sequence[Tree]) -> list[str]:
     """Returns the names of the arrays for which `first_differing_array` may accept half of the
     right change, or which have NaN."""
-
-    def distance(array: jax.Array, other: jax.Array) -> float:
-        with np.errstate(invalid="ignore"):  # of ∞ - ∞
-            return _norm(_numbers(array) - _numbers(other))
-
     changes = jax.tree.map(distance, expected, initial)
     largest = max(jax.tree.leaves(changes), default=0)
 
@@ -78,6 +73,12 @@ def undecided_arrays(expected: Tree, initial: Tree, disturbed: Sequence[Tree]) -
         return None
 
     return jax.tree.leaves(jax.tree.map_with_path(name, changes, expected, *disturbed))
+
+
+def distance(array: jax.Array | np.ndarray, other: jax.Array | np.ndarray) -> float:
+    """Returns the norm of the finite differences between two arrays."""
+    with np.errstate(invalid="ignore"):  # of ∞ - ∞
+        return _norm(_numbers(array) - _numbers(other))
 
 
 def _norm(numbers: np.ndarray) -> float:

@@ -2,11 +2,10 @@
 
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial, wraps
-from typing import NoReturn
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, use_abstract_mesh
 from jax.stages import Traced
 
@@ -14,16 +13,25 @@ from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import RunError, UserError, located
 from research.hosts.group.log import warn, warn_once
+from research.hosts.system.jax_internals import without_devices
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
 from research.parallel.compiling.memory_budget import BudgetedProgram
 from research.parallel.gradients.planned import ALONE, has_sequence
-from research.parallel.gradients.step import Division, partitionable
-from research.parallel.jaxprs.rewriting import Note
-from research.parallel.jaxprs.widening import Widening
+from research.parallel.gradients.step import Division, guards
+from research.parallel.jaxprs.rewriting import Note, call_rewritten
+from research.parallel.jaxprs.surroundings import OUTERMOST, Budget, Outermost
 from research.parallel.layer_stacks.find import Repeated
+from research.parallel.library.around_loss import (
+    LARGE_COPY,
+    advice_to_donate,
+    calls_of_loss,
+    entering_loss,
+    leaving_loss,
+    static_positions,
+)
 from research.parallel.library.blocks import FoundBlocks, find_blocks
-from research.parallel.library.comparison import compare_with_one_device, tolerance_of
+from research.parallel.library.comparison import Model, Pair, compare_with_one_device, tolerance_of
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_layers import frozen_layers
 from research.parallel.library.frozen_weights import Leaf, Weights, find_weights, leaves_of
@@ -42,6 +50,7 @@ from research.parallel.library.sharded_loss import (
     Outcome,
     ShardedLoss,
 )
+from research.parallel.library.single_examples import on_devices_when_mapped, split_when_mapped
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
 from research.parallel.library.undivided_work import warning_of_undivided_work
@@ -51,15 +60,16 @@ from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages
 from research.parallel.pipelines.work import Estimate, PieceShare
+from research.parallel.rewrites.matrix_owners import with_owners
 from research.parallel.rewrites.order import agree_on_kernels, types_of_weights
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like
 from research.parallel.spmd.layout import (
     LAYOUT,
     SMALL_SHARE,
-    constrain,
     describe_sharding,
     num_parts,
+    path_text,
     shares_of_axes,
     warning_of_fsdp,
 )
@@ -178,14 +188,18 @@ class Sharded:
 
     def _passes_here(self) -> ShardedLoss:
         """Returns the passes for the current trace."""
-        stages = self._passes.stages
+        passes = self._passes
+        stages = passes.stages
         if (
             self._fallback
             and stages
             and not stages.schedule_of_pieces(by_device=True, backward=True)
         ):
-            return self._fallback.with_remat(self._passes.remat)
-        return self._passes
+            passes = self._fallback
+        budget = OUTERMOST.value.budget
+        if budget is not None and budget.model is self._compilation:
+            return passes.with_remat(budget.remat)
+        return passes
 
     def __repr__(self) -> str:
         """Returns what each axis of the mesh splits."""
@@ -237,19 +251,24 @@ class Sharded:
                 self._warned.add(estimate.line)
                 warn_once(estimate.warning)
 
-    def _warn_of_traffic(self, step: Traced) -> None:
-        is_large = self.mesh.size > 1 and sum(map(work_of, step.jaxpr.eqns)) >= SMALL_STEP
-        if is_large and (needs := self._needs(step)):
-            warn_of_traffic(step.lower().compile(), needs)
+    def _warn_of_cost(self, static: set[int], step: Traced) -> None:
+        if sum(map(work_of, step.jaxpr.eqns)) < SMALL_STEP:
+            return
+        if self.mesh.size > 1:
+            warn_of_traffic(step.lower().compile(), self._needs(step))
+        if warning := self._warning_of_copies(step, static):
+            warn_once(warning)
 
-    def _needs(self, step: Traced) -> Needs | None:
-        """Returns the sizes that decide what a `step` sends (None: it does not call the loss)."""
-        calls = _calls_of_loss(step.jaxpr.jaxpr)
-        if not calls:
-            return None
+    def _needs(self, step: Traced) -> Needs:
+        """Returns the sizes that decide what a `step` sends."""
         trained = self._trees.shards
         frozen = [*self._trees.by_name.values()][len(trained) :]
+        calls = calls_of_loss(step.jaxpr.jaxpr)
         return Needs(self.mesh.shape, trained, frozen, self._settings.microbatches, calls)
+
+    def _warning_of_copies(self, step: Traced, static: set[int]) -> str | None:
+        advice = advice_to_donate(step, static, self.shardings, LARGE_COPY)
+        return advice and f"the step holds its old and its new state at once: {advice}"
 
     # The loss -----------------------------------------------------------------------------------
 
@@ -261,7 +280,7 @@ class Sharded:
         A leaf that is no array of floats gets None. Warns under a `jax.set_mesh` in which JAX
         could not apply the gradients.
         """
-        if clash := clash_with_context(self.mesh):
+        if not OUTERMOST.value.is_reference and (clash := clash_with_context(self.mesh)):
             warn_once(clash)
         call = parameters, batch, others, named
         if not is_traced(call):
@@ -291,6 +310,8 @@ class Sharded:
 
     def _in_transformation(self, call: Tree, backward: bool) -> Outcome:
         """Returns the outcome of a traced `call`, inside our `jit` or a user's transformation."""
+        if OUTERMOST.value.is_reference:
+            return self._as_written(backward, *self._loss.arguments(*call))
         if not jax.sharding.get_abstract_mesh().empty:
             return self._run(call, backward)
         # The transformation may be a `vmap` alone, which would run each operation by itself.
@@ -302,10 +323,11 @@ class Sharded:
 
     def _run(self, call: Tree, backward: bool) -> Outcome:
         mesh = mesh_of_step(self.mesh)
-        with spelled_as_arguments(), located(), use_abstract_mesh(mesh):
+        # Libraries such as Diffrax compute constants while they are traced, also on a stage.
+        with spelled_as_arguments(), located(), use_abstract_mesh(mesh), without_devices():
             weights, batch, others = jax.tree.map(jnp.asarray, self._loss.arguments(*call))
             if self._is_single_example(batch):
-                return self._of_single_example(weights, batch, others, backward)
+                return self._of_single_example(Arguments(weights, batch, others), backward)
             replicas = 1 if "replica" in mesh.manual_axes else mesh.shape["replica"]
             self._settings.check_batch(batch, replicas)
             if [w.shape for w in weights] != [w.shape for w in self._trees.stored]:
@@ -314,34 +336,66 @@ class Sharded:
                     "again for another model"
                 )
             others = self._trees.with_frozen_sharded(others)
-            passes = partitionable(
-                partial(self._passes_here(), backward), may_map=self.mesh.size > 1
-            )
-            if self._settings.dtype is not None:
-                passes = with_wide_sums(passes)
-            with self._compilation.tracing():
-                outcome: Outcome = passes(*_undifferentiated((weights, batch, others)))
+            passes = self._passes_here()
+            outcome = self._computed(partial(passes, backward), weights, batch, others)
+            loss, aux = outcome.result
+            outcome = outcome._replace(result=(leaving_loss(loss), aux))
             self._warn_of_idle_context(batch)
             if not backward:
                 return outcome
-            self._remat = self._passes.remat
+            self._remat = passes.remat
             if self._passes.stages and self._passes.layers:  # they may not share the loss
                 self._warn_of_estimates()
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
 
+    def _computed(self, passes: Callable[..., Outcome], *arguments: Tree) -> Outcome:
+        compute = partial(self._guarded, passes)
+        run = compute if self._settings.dtype is None else with_wide_sums(compute)
+        with self._compilation.tracing():
+            return run(*entering_loss(arguments))
+
+    def _guarded(self, function: Callable[..., Outcome], *arguments: Tree) -> Outcome:
+        """Returns the result of `function`, with guards unless our `jit` adds them to the step."""
+        if OUTERMOST.value.is_guarded:
+            return function(*arguments)
+        rewrites = guards(may_map=self.mesh.size > 1, is_finished=False)
+        return call_rewritten(partial(function, *arguments), *rewrites)
+
     def _is_single_example(self, batch: Tree) -> bool:
         """Returns whether `batch` is one example, as under a `jax.vmap`, and cannot be split."""
         sizes = {array.shape[:1] for array in jax.tree.leaves(batch)}
-        return sizes == {(1,)} and num_parts("batch") > 1 and self._settings.stages == 1
+        has_parts = num_parts("batch") * self._settings.microbatches > 1
+        return sizes == {(1,)} and has_parts
 
-    def _of_single_example(
-        self, weights: list[jax.Array], batch: Tree, others: Others, backward: bool
-    ) -> Outcome:
-        """Runs the loss as it is written, so JAX can differentiate it, as `jax_privacy` does."""
-        if self._settings.dtype or self._settings.remat:
+    def _of_single_example(self, arguments: Arguments, backward: bool) -> Outcome:
+        """Without a `backward` pass, it runs the loss as it is written. JAX can then differentiate
+        it, as `jax_privacy` does."""
+        settings = self._settings
+        if settings.stages > 1:
+            warn_once(
+                "a single example fills no pipeline, so the stages send their weights and may "
+                "repeat its work: use `data` or `fsdp` in place of `stage`"
+            )
+
+        def as_written(arguments: Arguments) -> Outcome:
+            weights, batch, others = arguments
+            batch = jax.tree.map(split_when_mapped, batch)
+            others = self._trees.with_frozen_sharded(others)
+            return self._guarded(partial(self._as_written, backward), weights, batch, others)
+
+        def rewritten(arguments: Arguments) -> Outcome:
+            with spelled_as_arguments(), located():
+                return self._computed(self._passes_here().of_example, *arguments)
+
+        if backward:
+            return on_devices_when_mapped(as_written, rewritten)(arguments)
+        if settings.dtype or settings.remat:
             warn_once("a single example runs as it is written: put dtype and remat into the loss")
-        batch = jax.tree.map(_split_when_mapped, batch)
-        others = self._trees.with_frozen_sharded(others)
+        return as_written(arguments)
+
+    def _as_written(
+        self, backward: bool, weights: list[jax.Array], batch: Tree, others: Others
+    ) -> Outcome:
         if not backward:
             return Outcome(self._loss(weights, batch, others), [])
         return Outcome(*jax.value_and_grad(self._loss, has_aux=True)(weights, batch, others))
@@ -362,6 +416,8 @@ class Sharded:
     def init(self, function: Callable[..., Tree], *arguments: Tree) -> Tree:
         """Returns `function(*arguments)`, such as parameters or the state of an optimizer, with its
         `shardings`. Each device computes only its own shards."""
+        if OUTERMOST.value.is_reference:
+            return function(*arguments)
 
         def as_written(*arguments: Tree) -> Tree:
             with user_constraints():
@@ -408,9 +464,14 @@ class Sharded:
     ) -> Callable[..., Tree]:
         """Returns `jax.jit(function, **options)` on the mesh, or without a function a decorator.
 
-        Its results keep their `shardings`. It checks the compiled program for collective-permutes
-        that could deadlock, so that idle stages can skip their passes on every mesh. Its first
-        call warns if the program sends far more than the mesh needs.
+        Its results keep their `shardings`, and the matrices of an optimizer such as Muon get
+        owners. It checks the compiled program for collective-permutes that could deadlock, so that
+        idle stages can skip their passes on every mesh. Its first call warns if the program sends
+        far more than the mesh needs, or if `donate_argnums` would save much memory.
+
+        The step has `lower` and `trace`, as in JAX. Its `check(*arguments)` compares all its
+        results with those of `function` in plain JAX on one device. It has the verdicts of
+        `Sharded.check`, and donates no argument.
         """
         if function is None:
             return partial(self.jit, **options)
@@ -425,6 +486,8 @@ class Sharded:
 
         @wraps(function)
         def step(*arguments: Tree, **named: Tree) -> Tree:
+            if OUTERMOST.value.is_reference:
+                return function(*arguments, **named)
             # A loop that only prints the results, and passes them back, works under any mesh.
             if clash := clash_with_context(self.mesh):
                 warn_once(clash)
@@ -433,6 +496,7 @@ class Sharded:
 
         step.lower = partial(on_mesh, program.lower)  # type: ignore[attr-defined]
         step.trace = partial(on_mesh, program.trace)  # type: ignore[attr-defined]
+        step.check = partial(self._check_step, function, options)  # type: ignore[attr-defined]
         step.sharded = self  # type: ignore[attr-defined]
         step.options = options  # type: ignore[attr-defined]
         return step
@@ -440,22 +504,20 @@ class Sharded:
     def _program(
         self, function: Callable[..., Tree], options: dict[str, Tree]
     ) -> CheckedProgram | BudgetedProgram:
+        static = static_positions(function, options)
+        warn_of_cost = partial(self._warn_of_cost, static)
+
+        def program_for(budget: Budget | None) -> CheckedProgram:
+            outermost = Outermost(is_guarded=True, budget=budget)
+            return CheckedProgram(self._compilation, function, {**options}, warn_of_cost, outermost)
+
         if self._settings.memory_gb is None:
-            return CheckedProgram(self._compilation, function, {**options}, self._warn_of_traffic)
-
-        def program_with(remat: str | None) -> CheckedProgram:
-            @wraps(function)
-            def traced(*arguments: Tree, **named: Tree) -> Tree:
-                usual = self._passes
-                self._passes = usual.with_remat(remat)
-                try:
-                    return function(*arguments, **named)
-                finally:
-                    self._passes = usual
-
-            return CheckedProgram(self._compilation, traced, {**options}, self._warn_of_traffic)
-
-        return BudgetedProgram(self._settings.memory_gb, program_with)
+            return program_for(None)
+        return BudgetedProgram(
+            self._settings.memory_gb,
+            program_with=lambda remat: program_for(Budget(self._compilation, remat)),
+            fix_for=partial(advice_to_donate, static=static, shardings_of=self.shardings),
+        )
 
     def _with_sharded_results(self, function: Callable[..., Tree]) -> Callable[..., Tree]:
         """Returns `function` for trees without static leaves, with constraints on its results."""
@@ -465,13 +527,18 @@ class Sharded:
                 return array
             return jax.lax.with_sharding_constraint(array, sharding)
 
-        @wraps(function)
-        def traced(*arguments: Tree, **named: Tree) -> Tree:
+        def as_written(arguments: tuple[Tree, ...], named: dict[str, Tree]) -> Tree:
             arguments, named = restore_static((arguments, named))
             before = jax.tree.leaves((arguments, named))
             result = self._loss.hide_static(function(*arguments, **named))
             _check_nothing_is_lost(before, jax.tree.leaves((arguments, named)), result)
             return jax.tree.map(constrained, result, self._trees.of(result))
+
+        @wraps(function)
+        def traced(*arguments: Tree, **named: Tree) -> Tree:
+            rewrites = guards(may_map=self.mesh.size > 1, is_finished=OUTERMOST.value.is_guarded)
+            owners = partial(with_owners, self._trees.shards)
+            return call_rewritten(partial(as_written, arguments, named), *rewrites, finish=owners)
 
         return traced
 
@@ -483,14 +550,36 @@ class Sharded:
         Raises RunError with the first array that differs by more than rounding explains.
         """
 
-        def results(widening: Widening | None) -> Tree:
-            function: Callable[..., Tree] = self.value_and_grad
-            if widening:
-                function = self.jit(partial(widening.call, function))
-            return function(parameters, batch, *others, **named)
+        def by_name(result: Tree, gradients: Tree) -> _Results:
+            names = map(path_text, self._loss.weight_paths)
+            loss, aux = result
+            return _Results(loss, aux, dict(zip(names, jax.tree.leaves(gradients), strict=True)))
 
-        arguments = self._loss.arguments(parameters, batch, others, named)
-        verdict = compare_with_one_device(self._loss, arguments, results, self._tolerance)
+        def on_mesh(*arguments: Tree, **named: Tree) -> _Results:
+            result, gradients = self.value_and_grad(*arguments, **named)
+            return by_name(result if self._loss.has_aux else (result, None), gradients)
+
+        def plain(parameters: Tree, batch: Tree, *others: Tree, **named: Tree) -> _Results:
+            arguments = self._loss.arguments(parameters, batch, others, named)
+            return by_name(*self._as_written(True, *arguments))
+
+        call = (parameters, batch, *others), named
+        return self._agrees(Pair(on_mesh, plain, call, options={}, updates_state=False))
+
+    def _check_step(
+        self,
+        function: Callable[..., Tree],
+        options: dict[str, Tree],
+        /,
+        *arguments: Tree,
+        **named: Tree,
+    ) -> bool:
+        kept = {name: value for name, value in options.items() if not name.startswith("donate_")}
+        return self._agrees(Pair(function, function, (arguments, named), kept, updates_state=True))
+
+    def _agrees(self, pair: Pair) -> bool:
+        model = Model(self.mesh, self.jit, self._loss.hide_static, self._trees, self._tolerance)
+        verdict = compare_with_one_device(pair, model)
         mixing = ""
         if places := [note.place for note in self.notes if note.text == ALONE]:
             mixing = f", and from {places[0]} on, {ALONE}: use microbatches=1 to compare"
@@ -499,6 +588,14 @@ class Sharded:
         if verdict.doubt:
             warn(f"`check` cannot decide on {describe(self.mesh)}, because {verdict.doubt}{mixing}")
         return verdict.doubt is None
+
+
+class _Results(NamedTuple):
+    """The results of a loss, under the names that `check` reports."""
+
+    loss: jax.Array
+    aux: Tree
+    gradient: dict[str, jax.Array]
 
 
 def _rounded_weights(loss: UserLoss, example: Arguments, settings: Settings) -> list[int]:
@@ -550,40 +647,3 @@ def _check_nothing_is_lost(before: list[Tree], after: list[Tree], result: Tree) 
             "the function changes its arguments in place, which a `jit` forgets: return "
             "them, such as a model and an optimizer of NNX, and pass them to the next call"
         )
-
-
-def _split_when_mapped(array: jax.Array) -> jax.Array:
-    """Returns `array`. The axis that a `jax.vmap` adds is sharded like a batch, if it divides."""
-    mesh = jax.sharding.get_abstract_mesh()
-    identity = jax.custom_batching.custom_vmap(lambda x: x)
-
-    @identity.def_vmap
-    def split(size: int, _: Tree, rows: jax.Array) -> tuple[jax.Array, bool]:
-        with use_abstract_mesh(mesh):
-            if size % num_parts("batch") == 0:
-                rows = constrain(rows, "batch", *[None] * (rows.ndim - 1))
-        return rows, True
-
-    return identity(array)
-
-
-def _calls_of_loss(step: Jaxpr) -> int:
-    """Returns how often a `step` calls a sharded loss, which may be in a scan over batches."""
-    if step.debug_info.func_name == _undifferentiated.fun.__name__:
-        return 1
-    return sum(
-        equation.params.get("length", 1) * _calls_of_loss(body)
-        for equation in step.eqns
-        for body in jaxprs_in_params(equation.params)
-    )
-
-
-@jax.custom_jvp
-def _undifferentiated(arguments: Tree) -> Tree:
-    """Returns its `arguments`. A user's `jax.grad` around the passes would get zeros in silence."""
-    return arguments
-
-
-@_undifferentiated.defjvp
-def _refuse_derivative(*_: Tree) -> NoReturn:
-    raise UserError("a sharded loss computes its own gradient: call its `value_and_grad` instead")

@@ -147,6 +147,24 @@ class ShardedLoss:
         batch = with_row_numbers(arguments.batch, num_rows)
         return self._sum(model, arguments.weights, batch, backward, is_separable=False)
 
+    def of_example(self, weights: list[jax.Array], batch: Tree, others: Others) -> Outcome:
+        """Returns the outcome for a `batch` that no axis splits, with weights that are whole."""
+
+        def function(weights: Weights, batch: Batch, buffers: Tree) -> Tree:
+            loss, aux = self.loss(weights.trained, batch, others)
+            return (loss, (loss, jax.lax.stop_gradient(aux))), buffers
+
+        model = SummedFunction(
+            function,
+            self.rewrites,
+            frozen=(),
+            notes=self.notes,
+            closed_over=self.frozen_layers(others).weights,
+            remat=self.remat,
+        )
+        gradients, (result, _) = jax.grad(model.objective, has_aux=True)(weights, NO_BUFFERS, batch)
+        return Outcome(result, gradients)
+
     def _request(self, arguments: Arguments) -> Request:
         """Returns the question to `plan_for`. Its `blocks` number the weights of the layers."""
         paths = enumerate(self.nesting.paths)

@@ -33,8 +33,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
+from jax.extend.core import ClosedJaxpr
 
 from research.base import Tree
+from research.hosts.system import jax_internals
+from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.pipelines.kinds import shared_slots
 from research.parallel.pipelines.passes import TwoPasses, delay_weights
 from research.parallel.pipelines.pipeline import (
@@ -117,6 +120,17 @@ def run(model: StagedModel, context: StageContext) -> tuple[Gradients, Tree]:
         carry, _ = jax.lax.scan(partial(loop.tick, ticks, names), carry, numbers)
     gradients = carry.gradients._replace(layers=_moved(carry.gradients.layers, homes.argsort()))
     return gradients, (carry.reports["forward"], carry.reports["loss"], carry.buffers)
+
+
+def skips_partitioned_passes(program: ClosedJaxpr) -> bool:
+    """Returns whether a traced program has a pass that stages skip, and that XLA partitions."""
+    for equation in equations_of(program):
+        is_loop = equation.primitive.name == "while"
+        if is_loop and "alone/runs_" in jax_internals.scopes_of(equation):
+            mesh = jax_internals.mesh_of(equation)
+            if any(mesh.shape[axis] > 1 for axis in mesh.auto_axes):
+                return True
+    return False
 
 
 def may_hang(program: str) -> bool:

@@ -9,11 +9,13 @@ from dataclasses import replace
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 
 from research.base import Tree
 from research.base.spelling import setting
 from research.hosts.group.log import warn_once
+from research.parallel.jaxprs.surroundings import OUTERMOST
 from research.parallel.pipelines import executor
 from research.parallel.pipelines.parts import Layered, joined, on_stage
 from research.parallel.pipelines.pipeline import (
@@ -60,8 +62,6 @@ class Stages:
         stored = schedule.chunks if is_arranged else None
         self.schedule = replace(schedule, stored=stored)
         """The schedule of training. `accepts` may replace it."""
-        self.checks: list[Schedule] | None = None
-        """While a program is traced that will be shown to `accepts`: the schedules that need it."""
         self.shares_loss = not self.has_pieces
         """Whether all stages have computed a part of the loss, in the last trace of training."""
         self.padding = -(count or 0) % (stages * self.schedule.rounds)
@@ -121,6 +121,10 @@ class Stages:
             effect = f"the stages divide only {self._count} equal blocks, and not all pieces"
         warn_once(f"{effect}, because {cause_and_fix}")
 
+    def needs_check(self, program: ClosedJaxpr) -> bool:
+        """Returns whether `accepts` has to see the compiled form of a traced `program`."""
+        return executor.skips_partitioned_passes(program)
+
     def accepts(self, program: str) -> bool:
         """Returns whether stages can skip the passes of a compiled `program`. If not, it warns, and
         later traces are in lockstep."""
@@ -153,10 +157,8 @@ class Stages:
         mesh = jax.sharding.get_abstract_mesh()
         manual_axes = {"stage", "data"} if by_device else {"stage"}
         is_partitioned = any(mesh.shape[axis] > 1 for axis in set(mesh.auto_axes) - manual_axes)
-        if self.schedule.skips_idle and is_partitioned:
-            if self.checks is None:
-                return self._in_lockstep()
-            self.checks.append(self.schedule)
+        if self.schedule.skips_idle and is_partitioned and OUTERMOST.value.pipeline is not self:
+            return self._in_lockstep()
         return self.schedule
 
     def in_rounds(self, stack: jax.Array, stored: jax.ShapeDtypeStruct) -> jax.Array:

@@ -210,6 +210,11 @@ def compile_program(lowered: Lowered, deterministic: bool = False, traced: bool 
     if traced and options is not None and _flag(COMMAND_BUFFERS) is None:
         # CUDA graphs hide operations from a profiler's trace (openxla/xprof, issue 3070).
         options[COMMAND_BUFFERS] = ""
+    return compile_with(lowered, options)
+
+
+def compile_with(lowered: Lowered, options: dict[str, bool | int | str] | None) -> Compiled:
+    """Is `compile_program` with these `options` of XLA, beside those that `lowered` has."""
     try:
         return lowered.compile(options)
     except jax.errors.JaxRuntimeError as error:

@@ -37,7 +37,7 @@ def side_by_side(function: Callable[..., Tree]) -> Callable[..., Tree]:
             try:
                 return jax.vmap(function)(*arguments)
             except NotImplementedError as error:
-                reason = str(error).partition("\n")[0]
+                reason = str(error).partition("\n")[0] or "it gives no reason"
             results = jax.lax.map(lambda row: function(*row), arguments)
         warn_once(
             "examples, clients or models run one after another, with the same results, because "

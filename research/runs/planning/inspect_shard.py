@@ -19,6 +19,7 @@ from research.errors import UserError
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.jaxprs.rewriting import warnings_of
+from research.parallel.library.around_loss import static_positions
 from research.parallel.library.sharded import Sharded
 from research.parallel.library.trees import ARRAYS, restore_static
 from research.parallel.spmd.compilation import compile_program
@@ -106,8 +107,10 @@ def _inspect(
     held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
     parts = passes.stages, settings.zero, sharded._remat == "full", held, seconds
     inspection, program, sent = read_step(compiled, sharded.mesh, weights, *parts)
-    if needs := sharded._needs(step.trace(*restore_static(arguments))):
-        slow += excess_traffic(program, needs)
+    traced = step.trace(*restore_static(arguments))
+    slow += excess_traffic(program, sharded._needs(traced))
+    if warning := sharded._warning_of_copies(traced, static_positions(step, step.options)):
+        slow.append(warning)
 
     rows = _rows_of_batch(sharded, others)
     choices = Choices(
