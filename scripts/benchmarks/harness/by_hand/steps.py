@@ -1,4 +1,4 @@
-"""A workload's step with AdamW: by hand, by `research.shard`, and in a run."""
+"""A workload's step: by hand, by `research.shard`, and in a run."""
 
 import math
 from collections.abc import Callable
@@ -21,7 +21,8 @@ from research.cost.inspect_program import Inspection
 from research.cost.topology import compiling_for
 from research.data import Dataset, own_dataset
 
-OPTIMIZER = optax.adamw(1e-3)
+ADAMW = optax.adamw(1e-3)
+MUON_RATE = 0.02
 WRITE_THE_WIDTH = ("o", "down", "embed", "patch", "time", "text", "lora_b")
 """The weights whose last dimension is the model's width."""
 
@@ -31,13 +32,65 @@ def topology_of(workload: Workload) -> str:
     return f"h100:{math.prod(workload.mesh.values())}"
 
 
-def step_with(gradient: Callable[..., Tree], workload: Workload) -> Callable[..., Tree]:
+def optimizer_of(workload: Workload, by_hand: bool) -> optax.GradientTransformation:
+    """Returns the optimizer. Muon updates the blocks, and Adam the embedding and the head."""
+    if workload.optimizer == "adamw":
+        return ADAMW
+    if workload.optimizer == "average":
+        return with_average(optax.MultiSteps(ADAMW, 4).gradient_transformation())
+    matrices = optax.contrib.MuonDimensionNumbers(reduction_axis=1, output_axis=2)
+
+    def dimensions(weights: Tree) -> Tree:
+        return jax.tree.map(lambda weight: matrices if weight.ndim == 3 else None, weights)
+
+    if not by_hand:
+        return optax.contrib.muon(MUON_RATE, muon_weight_dimension_numbers=dimensions)
+
+    def constraint(specs: Callable[[Tree], Tree]) -> optax.GradientTransformation:
+        return optax.stateless(lambda tree, _: jax.lax.with_sharding_constraint(tree, specs(tree)))
+
+    as_weights = constraint(partial(megatron_specs, workload))
+    by_layers = constraint(lambda _: jax.P("fsdp"))
+    orthogonal = optax.contrib.scale_by_muon(beta=0, weight_dimension_numbers=dimensions)
+    # The momentum stays sharded like its weight. Only the iteration has whole matrices.
+    iteration = optax.stateless(lambda tree, _: orthogonal.update(tree, orthogonal.init(tree))[0])
+    there_and_back = as_weights, by_layers, iteration, by_layers, as_weights
+    muon = optax.chain(optax.trace(0.95, nesterov=True), *there_and_back, optax.scale(-MUON_RATE))
+    labels = partial(jax.tree.map, lambda weight: "muon" if weight.ndim == 3 else "adam")
+    return optax.partition({"muon": muon, "adam": ADAMW}, labels)
+
+
+def with_average(optimizer: optax.GradientTransformation) -> optax.GradientTransformation:
+    """Returns `optimizer`, whose state also has a moving average of the weights."""
+
+    def update(gradients: Tree, state: Tree, weights: Tree) -> Tree:
+        moments, average = state
+        updates, moments = optimizer.update(gradients, moments, weights)
+        average = optax.incremental_update(optax.apply_updates(weights, updates), average, 1e-3)
+        return updates, (moments, average)
+
+    return optax.GradientTransformation(lambda weights: (optimizer.init(weights), weights), update)
+
+
+def clipped(gradient: Callable[..., Tree], weights: Tree, batch: Tree, *others: Tree) -> Tree:
+    """Returns the mean loss, and the mean of the examples' gradients with norms of at most 1."""
+    rows = jax.tree.map(lambda array: array[:, None], batch)
+    (losses, aux), each = jax.vmap(lambda row: gradient(weights, row, *others))(rows)
+    each = optax.tree.cast(each, jnp.float32)  # a norm in 16 bits would be no bound
+    factors = 1 / jnp.maximum(jax.vmap(optax.tree.norm)(each), 1)
+    scaled = jax.vmap(optax.tree.scale)(factors, each)
+    return (losses.mean(), aux), jax.tree.map(partial(jnp.mean, axis=0), scaled)
+
+
+def step_with(
+    gradient: Callable[..., Tree], workload: Workload, optimizer: optax.GradientTransformation
+) -> Callable[..., Tree]:
     """Returns the training step around a function like `jax.value_and_grad`."""
 
     def step(state: Tree, batch: Tree, frozen: Tree, key: jax.Array) -> Tree:
         weights, moments = state
         (loss, aux), gradients = gradient(weights, batch, frozen, key)
-        updates, moments = OPTIMIZER.update(gradients, moments, weights)
+        updates, moments = optimizer.update(gradients, moments, weights)
         if workload.loss == "returned logits":
             aux = aux.argmax(-1)
         return (optax.apply_updates(weights, updates), moments), (loss, aux)
@@ -46,10 +99,13 @@ def step_with(gradient: Callable[..., Tree], workload: Workload) -> Callable[...
 
 
 def arguments_of(
-    problem: Problem, mesh: Mesh | AbstractMesh, shardings: Callable[[Tree], Tree]
+    problem: Problem,
+    optimizer: optax.GradientTransformation,
+    mesh: Mesh | AbstractMesh,
+    shardings: Callable[[Tree], Tree],
 ) -> tuple[Tree, ...]:
     """Returns the sharded shapes that a step takes."""
-    state = problem.weights, jax.eval_shape(OPTIMIZER.init, problem.weights)
+    state = problem.weights, jax.eval_shape(optimizer.init, problem.weights)
     state, frozen = (
         jax.tree.map(lambda leaf, sharding: leaf.update(sharding=sharding), tree, shardings(tree))
         for tree in (state, problem.frozen)
@@ -70,14 +126,19 @@ def by_hand(workload: Workload) -> Inspection:
     def shardings(tree: Tree) -> Tree:
         return jax.tree.map(partial(NamedSharding, mesh), megatron_specs(workload, tree))
 
-    arguments = arguments_of(problem, mesh, shardings)
+    optimizer = optimizer_of(workload, by_hand=True)
+    arguments = arguments_of(problem, optimizer, mesh, shardings)
     gradient = jax.value_and_grad(problem.loss, has_aux=True)
+    if workload.clips_examples:
+        gradient = partial(clipped, gradient)
     if workload.microbatches > 1 and workload.loss != "clip":  # its loss has its own loop
         gradient = partial(accumulated, gradient, workload.microbatches)
     if workload.zero == 1 or workload.fsdp == 1:
         gradient = partial(with_whole_weights, gradient, workload)
     results = megatron_specs(workload, arguments[0]), None
-    step = jax.jit(step_with(gradient, workload), out_shardings=results, donate_argnums=0)
+    step = jax.jit(
+        step_with(gradient, workload, optimizer), out_shardings=results, donate_argnums=0
+    )
     return research.inspect(step, *arguments, topology=topology_of(workload))
 
 
@@ -156,8 +217,13 @@ def by_reigen(workload: Workload) -> Inspection:
             microbatches=workload.microbatches,
             remat=workload.remat,
         )
-        step = sharded.jit(step_with(sharded.value_and_grad, workload), donate_argnums=0)
-        return research.inspect(step, *arguments_of(problem, sharded.mesh, sharded.shardings))
+        gradient = sharded.value_and_grad
+        if workload.clips_examples:
+            gradient = partial(clipped, gradient)
+        optimizer = optimizer_of(workload, by_hand=False)
+        step = sharded.jit(step_with(gradient, workload, optimizer), donate_argnums=0)
+        arguments = arguments_of(problem, optimizer, sharded.mesh, sharded.shardings)
+        return research.inspect(step, *arguments)
 
 
 class Decoder(nnx.Module):

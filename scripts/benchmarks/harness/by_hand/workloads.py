@@ -34,6 +34,10 @@ class Workload:
     lora_rank: int = 0
     sums_exactly: bool = False
     """Whether the hand version with whole weights sends its gradients in float32, as we do."""
+    optimizer: Literal["adamw", "muon", "average"] = "adamw"
+    """`average` is AdamW in `MultiSteps`, with a moving average of the weights."""
+    clips_examples: bool = False
+    """Whether the step clips the gradient of each example, as DP-SGD does."""
     is_run: bool = False
     """Whether our side is an `Experiment`, and not a step of `research.shard`."""
 
@@ -79,4 +83,8 @@ WORKLOADS = {
     "grpo": replace(LARGE_HEAD, loss="grpo"),
     "clip": replace(IMAGES, loss="clip", microbatches=4),
     "diffusion": replace(IMAGES, loss="diffusion", remat=False),
+    "muon": Workload(optimizer="muon", layers=16, fsdp=16),
+    "average": Workload(optimizer="average"),
+    "clipped-examples": Workload(clips_examples=True, data=8, fsdp=1),
+    "clipped-examples-exact": Workload(clips_examples=True, data=8, fsdp=1, sums_exactly=True),
 }
