@@ -13,7 +13,13 @@ from typing import Any
 import optax
 
 from research.algorithms import Algorithm, Synchronous
-from research.algorithms.own_loss import FinishedOptimizer, TreeLoss, TreeModel, arguments_of
+from research.algorithms.own_loss import (
+    CountingTreeLoss,
+    FinishedOptimizer,
+    TreeLoss,
+    TreeModel,
+    arguments_of,
+)
 from research.base import Tree
 from research.base.configuration import (
     IF_ABSENT,
@@ -304,6 +310,7 @@ class Experiment:
         state: Tree = None,
         frozen: Tree = None,
         has_aux: bool = False,
+        has_count: bool = False,
         **settings: object,
     ) -> "Experiment":
         """Returns the experiment that trains any pytree by `loss(parameters, batch)`.
@@ -323,6 +330,9 @@ class Experiment:
             frozen: a pytree of weights that do not train, or its function.
             has_aux: whether the loss also returns metrics, as `loss, metrics` or as
                 `loss, (new_state, metrics)`. These are means over the batch.
+            has_count: whether the loss returns `(mean, count)` in the place of its mean. The count
+                weighs a batch among others. Without it, the traced loss must show its count, as
+                `(losses * mask).sum() / mask.sum()` does.
             **settings: as in `replace`, such as `algorithm`, `mesh`, `steps`, or `batch` (default:
                 all `examples`). For a `Stepper`, `optimizer` can be a finished one of optax.
 
@@ -348,7 +358,7 @@ class Experiment:
         model = TreeModel(parameters, state, frozen)
         trees = [name for name in ("state", "frozen") if getattr(model, name) is not None]
         arguments = tuple(f"{name}={role}" for name, role in arguments_of(loss, trees).items())
-        objective = TreeLoss(loss, arguments, has_aux, form)
+        objective = (CountingTreeLoss if has_count else TreeLoss)(loss, arguments, has_aux, form)
         return cls(model=model, data=data, objective=objective).replace(settings)
 
     @property

@@ -11,10 +11,10 @@ name them. Frozen weights lie between the parameters, so that a block of LoRA in
 import inspect
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from functools import cache, partial, reduce, wraps
+from dataclasses import dataclass, field, replace
+from functools import cache, reduce, wraps
 from operator import getitem
-from typing import NamedTuple, NoReturn
+from typing import ClassVar, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -35,15 +35,16 @@ from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import to_host
 from research.learner import Batch, Learner
-from research.losses.loss import RESERVED
-from research.losses.objective import Context, function_name
+from research.losses.loss import OWN_COUNT, RESERVED, Objective, scaled
+from research.losses.means import Count, Finding, Formulas, find_counts
+from research.losses.objective import Context, FunctionObjective, function_name
 from research.models.frozen import freeze
 from research.models.specification import Specification
 from research.models.wrapping.modes import FLAGS, is_key
 from research.optimizers import Optimizer, OwnOptimizer
 from research.parallel.layer_stacks.paths import Path, nested
 from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
-from research.parallel.library.user_loss import KEY_NAMES, UserLoss
+from research.parallel.library.user_loss import KEY_NAMES, Arguments, UserLoss
 from research.parallel.spmd.layout import path_text
 from research.parallel.weight_rules.axis_names import annotations_of
 
@@ -334,6 +335,19 @@ def arguments_of(loss: Callable[..., Tree], trees: list[str]) -> dict[str, str]:
     )
 
 
+Summed = tuple[jax.Array, jax.Array | int, dict[str, jax.Array]]
+"""The result of an objective: the sum of the losses, their count, and sums of metrics."""
+
+
+class Results(NamedTuple):
+    """What one call of a user's loss has returned."""
+
+    means: dict[str, jax.Array]
+    """The `loss`, and then its metrics."""
+    returned_count: jax.Array | None
+    state: Tree
+
+
 @adapter
 @dataclass(frozen=True)
 class TreeLoss:
@@ -347,14 +361,19 @@ class TreeLoss:
     """Whether it also returns metrics."""
     form: str | None
     """The structure of its batch (None: the dict of a data set)."""
+    has_count: ClassVar[bool] = False
 
     @property
     def __name__(self) -> str:
         return function_name(self.function)
 
-    def __call__(
+    def __call__(self, module: TreeModule, batch: Batch, context: Context) -> Summed:
+        return SummedLoss(self)(module, batch, context)
+
+    def prepared(
         self, module: TreeModule, batch: Batch, context: Context
-    ) -> tuple[jax.Array, int, dict[str, jax.Array]]:
+    ) -> tuple[UserLoss, Arguments]:
+        """Returns the user's loss, in the form that `results` calls, and its arguments."""
         roles = dict(text.split("=") for text in self.arguments)
         trees = tuple(map(module.tree_of, PARTS))
         if any(leaf.role is Role.KEY for leaf in leaves_of(trees)):
@@ -368,36 +387,140 @@ class TreeLoss:
             else:
                 named[name] = context.rngs.loss() if role == "key" else values[role]
 
-        has_state = "state" in roles.values()
-        function = partial(self._checked_call, has_state)
-        loss = UserLoss(function, self.has_aux or has_state, values["parameters"])
+        loss = UserLoss(self._checked_call, self._has_pair or self.has_count, values["parameters"])
         examples = batch if self.form is None else as_tree(batch, self.form)
-        value, aux = loss(*loss.arguments(values["parameters"], examples, (), named))
-        if has_state:
-            state, aux = aux if self.has_aux else (aux, None)
-            if context.training:
-                _store_state(module, state)
-        rows = len(context.keys)
-        return value * rows, rows, {name: mean * rows for name, mean in _metrics(aux).items()}
+        return loss, loss.arguments(values["parameters"], examples, (), named)
 
-    def _checked_call(
-        self, has_state: bool, parameters: Tree, batch: Tree, /, **named: Tree
-    ) -> Tree:
-        def is_pair(value: Tree) -> bool:
-            return isinstance(value, tuple | list) and len(value) == 2
+    @property
+    def has_state(self) -> bool:
+        return any(text.endswith("=state") for text in self.arguments)
 
+    @property
+    def _has_pair(self) -> bool:
+        return self.has_aux or self.has_state
+
+    def _checked_call(self, parameters: Tree, batch: Tree, /, **named: Tree) -> Tree:
         nodes = jax.tree.leaves((parameters, named), lambda node: isinstance(node, nnx.RngCount))
         counters = [(x, x.get_raw_value()) for x in nodes if isinstance(x, nnx.RngCount)]
         result = self.function(parameters, batch, **named)
         for counter, before in counters:  # no change to warn of, since each step has new keys
             counter.set_raw_value(before)
-        if has_state and (not is_pair(result) or (self.has_aux and not is_pair(result[1]))):
+        lacks_state = not _is_pair(result) or (self.has_aux and not _is_pair(result[1]))
+        if self.has_state and lacks_state:
             expected = "loss, (state, metrics)" if self.has_aux else "loss, state"
             raise UserError(
                 f"{self.__name__} gets a state, so it must return `{expected}`: return that, or "
                 "give a tree that never changes as frozen="
             )
-        return result
+        return self._with_count_last(result) if self.has_count else result
+
+    def _with_count_last(self, result: Tree) -> Tree:
+        """Turns `(mean, count), aux` into `mean, (aux, count)`."""
+        first, aux = result if self._has_pair and _is_pair(result) else (result, None)
+        is_complete = _is_pair(first) and (first is not result or not self._has_pair)
+        if not is_complete or not all(map(_is_number, first)):
+            expected = "(mean, count), ..." if self._has_pair else "mean, count"
+            raise UserError(
+                f"{self.__name__} has has_count=True, so it must return `{expected}` with two "
+                "scalars: return that, or leave has_count out"
+            )
+        return first[0], (aux, first[1])
+
+    def results(self, loss: UserLoss, *arguments: Tree) -> Results:
+        """Calls the `prepared` loss."""
+        mean, aux = loss(*arguments)
+        count = state = None
+        if self.has_count:
+            aux, count = aux
+        if self.has_state:
+            state, aux = aux if self.has_aux else (aux, None)
+        return Results({"loss": mean, **_metrics(aux)}, count, state)
+
+
+@adapter
+@dataclass(frozen=True)
+class CountingTreeLoss(TreeLoss):
+    """A `TreeLoss` whose function returns `(mean, count)` in the place of its mean."""
+
+    has_count: ClassVar[bool] = True
+
+
+@dataclass(frozen=True)
+class SummedLoss:
+    """Multiplies the means of a `TreeLoss` by their counts, so that batches can be added up."""
+
+    loss: TreeLoss
+    _findings: dict[bool, dict[str, Finding]] = field(default_factory=dict, compare=False)
+    """What the program shows about each mean, in training and in evaluation."""
+
+    @property
+    def __name__(self) -> str:
+        return self.loss.__name__
+
+    @property
+    def kinds_of_count(self) -> set[Count]:
+        """What the loss has been a mean over, in its calls so far."""
+        if self.loss.has_count:
+            return {Count.COMPUTED}
+        return {findings["loss"].kind for findings in self._findings.values()}
+
+    @property
+    def evaluates_single_examples(self) -> bool:
+        """Whether the sums of an evaluation are proven to be those of its single examples."""
+        return all(finding.is_separable for finding in self._findings[False].values())
+
+    def __call__(self, module: TreeModule, batch: Batch, context: Context) -> Summed:
+        loss, arguments = self.loss.prepared(module, batch, context)
+        means, returned_count, state = self.loss.results(loss, *arguments)
+        if self.loss.has_state and context.training:
+            _store_state(module, state)
+
+        def scalars(*arguments: Tree) -> list[jax.Array]:
+            return [*self.loss.results(loss, *arguments).means.values()]
+
+        if context.training not in self._findings:
+            findings = find_counts(scalars, *arguments)
+            self._findings[context.training] = dict(zip(means, findings, strict=True))
+        kinds = {name: found.kind for name, found in self._findings[context.training].items()}
+        rows = len(context.keys)
+        if returned_count is None and Count.COMPUTED not in kinds.values():
+            sums = {name: mean * rows for name, mean in means.items()}
+            return sums.pop("loss"), rows, sums
+
+        formulas = cache(lambda: Formulas(scalars, *arguments))
+
+        def count_of(name: str) -> jax.Array:
+            count = None
+            if returned_count is not None and (name == "loss" or kinds[name] is Count.UNKNOWN):
+                count = jax.lax.stop_gradient(returned_count)
+            elif kinds[name] is Count.COMPUTED:
+                count = formulas().count_of([*means].index(name), *arguments[1:])
+            # A sum of weights can be negative, but a learner divides only by positive counts.
+            return jnp.abs(jnp.asarray(rows if count is None else count, jnp.float32))
+
+        count = count_of("loss")
+        sums = {}
+        for name, mean in means.items():
+            if name == "loss" or context.training:
+                sums[name] = scaled(count, mean)
+            else:  # an accuracy of whole sequences has another count than a loss of tokens
+                own_count = sums[name + OWN_COUNT] = count_of(name)
+                sums[name] = scaled(own_count, mean)
+        return sums.pop("loss"), count, sums
+
+
+def has_count_of_kind(objective: Objective, kind: Count) -> bool:
+    """Returns whether `objective` is a loss of `from_loss` with this `kind` of count."""
+    function = objective.function if isinstance(objective, FunctionObjective) else None
+    return isinstance(function, SummedLoss) and kind in function.kinds_of_count
+
+
+def _is_pair(value: Tree) -> bool:
+    return isinstance(value, tuple | list) and len(value) == 2
+
+
+def _is_number(value: Tree) -> bool:
+    return isinstance(value, jax.Array | np.number | int | float) and not jnp.ndim(value)
 
 
 def _store_state(module: TreeModule, state: Tree) -> None:

@@ -37,6 +37,10 @@ class Totals(NamedTuple):
 RESERVED = ("loss", "targets", "gradient_norm", "parameter_norm", "learning_rate", "step")
 """Names of other metrics."""
 
+OWN_COUNT = " (count)"
+"""In an evaluation, a metric is divided by the metric of its name with this ending, if there is
+one, and otherwise by the number of targets."""
+
 
 def checked_totals(result: Any, function: str) -> Totals:
     """Returns the totals in the `result` of the user's function that `function` describes.

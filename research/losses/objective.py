@@ -104,6 +104,8 @@ class ObjectiveTraits(NamedTuple):
     """Streams of its Linen modules, in evaluation and in training."""
     switches: tuple[bool, bool] = (False, False)
     """Whether flags in the module's fields are switched, in evaluation and in training."""
+    evaluates_single_examples: bool = False
+    """Whether its sums in evaluation are proven to be those of single examples."""
 
 
 @dataclass(frozen=True)
@@ -130,7 +132,9 @@ class FunctionObjective(Objective):
             return self._of_each(module, batch, context)
         if self.traits.reads_weights or "weights" not in batch:
             return self._call(module, batch, context)
-        if self.compares_examples or (context.training and self.traits.changes_buffers):
+        is_proven = not context.training and self.traits.evaluates_single_examples
+        may_compare = self.compares_examples and not is_proven
+        if may_compare or (context.training and self.traits.changes_buffers):
             return self._without_padding(module, batch, context)
         return jax.tree.map(partial(jnp.sum, axis=0), self._of_each(module, batch, context))
 

@@ -76,7 +76,11 @@ from research.runs.planning.inspect import check_measurements
 from research.runs.preparation.autotune import autotune
 from research.runs.preparation.brought_weights import record_brought_weights
 from research.runs.preparation.consumed import Consumed, with_budget
-from research.runs.preparation.evaluated import evaluated_digests, evaluation_settings
+from research.runs.preparation.evaluated import (
+    evaluated_digests,
+    evaluation_settings,
+    warn_of_means_of_means,
+)
 from research.runs.preparation.initial_weights import Fit
 from research.runs.preparation.kernels import choose_kernels, record_kernels
 from research.runs.preparation.pretrained_inputs import check_tokenizer, with_fixed_start
@@ -196,6 +200,7 @@ class Opening:
         check_held_out(saved.data, experiment.data, setup.data, folder)
         check_storable(experiment.to_json(), "experiment")
         self.evaluated = evaluated_digests(setup)
+        warn_of_means_of_means(setup, folder)
         self.has_same_evaluation = evaluation_settings(saved) == evaluation_settings(experiment)
         print_changes(saved, experiment)
         _warn_of_higher_rate(saved, experiment, step)

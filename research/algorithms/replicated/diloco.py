@@ -134,7 +134,8 @@ def outer_rule(
         return [gradients, exchanges]
 
     on_gradients = at(is_synchronous, average_gradients) if first else unchanged
-    return Rule(init, on_gradients, on_parameters, messages)
+    rule = Rule(init, on_gradients, on_parameters, messages)
+    return rule._replace(is_synchronous=is_synchronous) if first else rule
 
 
 def outer_step(

@@ -3,6 +3,9 @@
     g = average of g_r                  by `exchange`: exact, compressed, or robust
     w_r ← w_r + update(g)               equal on all replicas r, so they stay identical
 
+Except in a robust rule, the average weighs each replica by its number of targets, such as unmasked
+tokens.
+
 With B bytes of parameters and the exact mean, a replica sends 2·(n-1)/n·B bytes per step. Robust
 rules can be combined with worker momentum, as in Karimireddy, He and Jaggi 2021, *Learning from
 History for Byzantine Robust Optimization*, arXiv:2012.10333.
@@ -88,7 +91,10 @@ class GradientAveraging(AveragingAlgorithm):
                 tree, state = apply(tree, state, context)
             return tree, state
 
+        # A robust rule must not let a faulty replica choose its own weight.
+        is_mean = self.combines == "gradients" and not isinstance(self.exchange, RobustRule)
         return Rule(
+            is_synchronous=always if is_mean else None,
             init=average.init,
             on_gradients=exchange if self.combines == "gradients" else unchanged,
             on_updates=exchange if self.combines == "steps" else unchanged,

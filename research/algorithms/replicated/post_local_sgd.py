@@ -56,4 +56,5 @@ class PostLocalSGD(ReplicatedAlgorithm):
             at(is_synchronous, average.apply),
             at(is_exchange, average.apply),
             messages,
+            is_synchronous=is_synchronous,
         )

@@ -20,6 +20,7 @@ from research.data.source import Example, Source
 from research.errors import RunError
 from research.hosts.group.stopping import stop_point
 from research.losses import Totals
+from research.losses.loss import OWN_COUNT
 
 IN_FLIGHT = 8
 """Maximum number of batches that wait on the device. More could fill its memory."""
@@ -76,17 +77,24 @@ def joined(totals: list[Totals]) -> Sums:
 
 def means(sums: Sums, perplexity: bool) -> dict[str, float]:
     """Returns the metrics of `evaluate` from `sums`."""
-    count = sums["targets"].sum()
-    if count == 0:
+    if sums["targets"].sum() == 0:
         raise RunError(
             "the split to evaluate has no examples: give it a larger fraction of the data"
         )
-    result = {
-        name: float(values.sum() / count) for name, values in sums.items() if name != "targets"
-    }
+    names = [name for name in sums if name != "targets" and not name.endswith(OWN_COUNT)]
+    result = {name: float(_quotient(sums[name].sum(), _counts(sums, name).sum())) for name in names}
     if perplexity:
         result["perplexity"] = _perplexity(result["loss"])
     return result
+
+
+def _counts(sums: Sums, name: str) -> np.ndarray:
+    return sums.get(name + OWN_COUNT, sums["targets"])
+
+
+def _quotient(totals: np.ndarray, counts: np.ndarray) -> np.ndarray:
+    """A mean over no targets is 0, as in training."""
+    return totals / np.where(counts == 0, 1, counts)
 
 
 def _perplexity(nats: float) -> float:
@@ -127,7 +135,7 @@ def spread(sums: Sums, prefix: str) -> dict[str, float]:
     for name, sign in (("loss", -1), ("accuracy", 1)):  # the sign sorts the worst clients first
         if name not in sums:
             continue
-        values = sums[name][is_evaluated] / sums["targets"][is_evaluated]  # [clients]
+        values = _quotient(sums[name], _counts(sums, name))[is_evaluated]  # [clients]
         worst = sign * np.sort(sign * values)[:num_worst]
         metrics[f"{prefix}_{name}_mean"] = float(values.mean())
         metrics[f"{prefix}_{name}_deviation"] = float(values.std())
@@ -154,7 +162,8 @@ def results_by_client(
     for prefix, totals in (("", sums), ("personal_", personal_sums or {})):
         for name in ("loss", "accuracy"):
             if name in totals:
-                table[f"{prefix}{name}"] = (totals[name][evaluated] / targets).tolist()
+                counts = totals.get(name + OWN_COUNT, sums["targets"])
+                table[f"{prefix}{name}"] = _quotient(totals[name], counts)[evaluated].tolist()
     return table
 
 

@@ -39,6 +39,11 @@ class Traced:
 def trace(function: BatchFunction, weights: Tree, batch: Tree, others: Tree) -> Traced:
     """Returns the program of a function for arguments of these shapes."""
     program, result = pure_program(function, weights, batch, others)
+    return traced_of(program, result, weights, batch)
+
+
+def traced_of(program: ClosedJaxpr, result: Tree, weights: Tree, batch: Tree) -> Traced:
+    """Returns the `pure_program` of a `BatchFunction`, with the shapes of its `result`."""
     program = with_batched_lookups(program)
     inputs = program.jaxpr.invars
     first = len(jax.tree.leaves(weights))
@@ -55,7 +60,7 @@ def trace(function: BatchFunction, weights: Tree, batch: Tree, others: Tree) -> 
     return opened(as_traced, PLAIN_CALLS)
 
 
-def opened(traced: Traced, calls: Sequence[str]) -> Traced:
+def opened(traced: Traced, calls: Sequence[str], keeps_functions_of_jax: bool = True) -> Traced:
     """Returns the program with the bodies of these `calls` in their place, so that their equations
     can run in different phases. JAX's own functions stay, since the rewrites know them by name."""
     equations: list[JaxprEqn] = []
@@ -70,7 +75,8 @@ def opened(traced: Traced, calls: Sequence[str]) -> Traced:
         for equation in body:
             operands = renamed(equation.invars)
             results: Sequence[Atom]
-            if equation.primitive.name in calls and not is_from(body_of(equation), JAX):
+            is_call = equation.primitive.name in calls
+            if is_call and not (keeps_functions_of_jax and is_from(body_of(equation), JAX)):
                 results = add_call(body_of(equation), operands)
             else:  # two calls of one function share its variables
                 fresh = [Var(result.aval) for result in equation.outvars]

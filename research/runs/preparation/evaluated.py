@@ -6,22 +6,46 @@ A resume refuses other data, but it can change how many of them are evaluated, a
 import hashlib
 import json
 
+from research.algorithms.own_loss import has_count_of_kind
 from research.base.configuration import Json, to_json
 from research.experiment import Experiment
-from research.run_folder.storage.kept_steps import SPLIT
+from research.hosts.group.log import warn
+from research.losses.means import Count
+from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.kept_steps import SPLIT, Evaluated
 from research.runs.preparation.setup import RunSetup
 
 
 def evaluated_digests(setup: RunSetup) -> dict[str, str]:
     """Returns the `digests` of `Evaluated`. They depend on no content of the run's own data."""
-    count = len(setup.data.validation)
-    if limit := setup.experiment.run.evaluate_batches:
-        count = min(count, limit * setup.training.evaluation_layout.count)
     form = _form(setup.experiment)
-    digests = {SPLIT: _digest(count, form)}
+    weighting = ["by targets"] if _counts_targets(setup) else []
+    digests = {SPLIT: _digest(_num_evaluated(setup), form, *weighting)}
     for task in setup.tasks():
         digests |= dict.fromkeys(task.names, _digest(task.digest, form.get("context")))
     return digests
+
+
+def warn_of_means_of_means(setup: RunSetup, folder: RunFolder) -> None:
+    """Warns if the earlier steps of a run have weighed a masked mean by its rows, as 0.10.0 did."""
+    by_rows = _digest(_num_evaluated(setup), _form(setup.experiment))
+    last = [start.digests.get(SPLIT) for start in Evaluated.read(folder)][-1:]
+    if _counts_targets(setup) and last == [by_rows]:
+        warn(
+            f"{setup.training.setup.loss.name} is a mean over the targets that it counts, but "
+            "earlier steps have weighed its batches by their rows: do not compare the earlier "
+            "validation losses with the next ones"
+        )
+
+
+def _counts_targets(setup: RunSetup) -> bool:
+    return has_count_of_kind(setup.training.setup.loss, Count.COMPUTED)
+
+
+def _num_evaluated(setup: RunSetup) -> int:
+    count = len(setup.data.validation)
+    limit = setup.experiment.run.evaluate_batches
+    return min(count, limit * setup.training.evaluation_layout.count) if limit else count
 
 
 def evaluation_settings(experiment: Experiment) -> Json:

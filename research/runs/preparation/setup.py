@@ -21,7 +21,14 @@ from flax import nnx
 
 from research.algorithms import Algorithm, Setup, Training
 from research.algorithms.own_batches import warn_of_short_batches
-from research.algorithms.own_loss import TreeModel, TreeModule, on_user_tree
+from research.algorithms.own_loss import (
+    SummedLoss,
+    TreeLoss,
+    TreeModel,
+    TreeModule,
+    has_count_of_kind,
+    on_user_tree,
+)
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
 from research.base import Tree
 from research.base.cache import cache_folder
@@ -40,6 +47,7 @@ from research.learner.objectives import Turns, totals_of
 from research.losses import CrossEntropy, Loss, Objective, ObjectiveFunction, fitting_loss
 from research.losses.fit import fitting_objective
 from research.losses.function import FunctionLoss, exchanged, random_like
+from research.losses.means import Count
 from research.losses.objective import ROWS, FunctionObjective
 from research.models.decoder.matmuls import with_chosen_matmuls
 from research.models.model import Model
@@ -231,7 +239,13 @@ def _objective_of(experiment: Experiment, model: Any, specification: Specificati
         return _by_microbatch(loss, experiment.optimizer.microbatches) if is_as_stored else loss
 
     def fitted(function: ObjectiveFunction) -> FunctionObjective:
-        return fitting_objective(function, model, specification, bool(stated))
+        if not isinstance(function, TreeLoss):
+            return fitting_objective(function, model, specification, bool(stated))
+        summed = SummedLoss(function)
+        objective = fitting_objective(summed, model, specification, bool(stated))
+        is_proven = summed.evaluates_single_examples
+        traits = objective.traits._replace(evaluates_single_examples=is_proven)
+        return replace(objective, traits=traits)
 
     if isinstance(chosen, tuple):
         return Turns(chosen, tuple(fitted(turn.objective) for turn in chosen))
@@ -253,6 +267,12 @@ def check_trainable(training: Training) -> None:
     such a model still opens."""
     learner, optimizer = training.functions.single, training.setup.optimizer
     check_module(learner)
+    if has_count_of_kind(learner.loss, Count.UNKNOWN):
+        warn_once(
+            f"nothing shows over how many targets {learner.loss.name} is a mean, so evaluations "
+            "and replicas average the losses of their batches, which may depend on the batch size: "
+            "return `mean, count`, and give `from_loss` has_count=True"
+        )
     if isinstance(learner.shapes, TreeModule) and isinstance(training.data, FederatedDataset):
         warn_of_short_batches(training, training.data.train_clients.sizes)
     is_own = learner.has_own_objective or isinstance(learner.loss, FunctionLoss)

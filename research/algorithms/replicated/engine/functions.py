@@ -49,6 +49,7 @@ from research.learner.stack import (
     stack_copies,
     stacked_sharding,
 )
+from research.losses.loss import divisor
 from research.models.parameters import Describe, without_model
 from research.parallel.spmd.layout import axes_of_dimension
 
@@ -278,6 +279,7 @@ class ReplicatedFunctions(Functions):
         key, as_input = self.single.key(step), self.single.inputs.get
         context = StepContext(self.replicas, step, number, key, alive, self._specs, as_input)
         with jax.named_scope("exchange"):
+            gradients = self._weighted(gradients, sums.totals.targets, context)
             gradients, rule_state = self.rule.on_gradients(gradients, replica.exchange, context)
         updates = None
 
@@ -306,6 +308,18 @@ class ReplicatedFunctions(Functions):
         was_dropped = 0 if alive is None else 1 - alive.astype(jnp.int32)
         updated = Replica(parameters, buffers, optimizer, rule_state, replica.dropped + was_dropped)
         return updated, self._metrics(step, sums, gradients, updated, context, can_update)
+
+    def _weighted(self, gradients: Tree, targets: jax.Array, context: StepContext) -> Tree:
+        """Returns a replica's gradient, so that the mean of all is a mean over all their targets.
+        With a mask, some replicas have more targets than others."""
+        if self.rule.is_synchronous is None or self.replicas.count == 1:
+            return gradients
+        total = self.replicas.sum(where(context.alive, targets, jnp.zeros_like(targets)))
+        weight = targets * context.num_alive / divisor(total)
+        weight = jnp.where(self.rule.is_synchronous(context.step), weight, 1)
+        if not self.single.skips:  # a user's mean over no targets has the gradient 0 / 0
+            gradients = where(weight > 0, gradients, jax.tree.map(jnp.zeros_like, gradients))
+        return jax.tree.map(lambda g: (weight * g).astype(g.dtype), gradients)
 
     def _metrics(
         self,

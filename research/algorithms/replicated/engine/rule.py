@@ -63,6 +63,9 @@ class Rule(NamedTuple):
     on_updates: Apply = unchanged
     """`on_updates(updates, state, context)`: the step that a replica takes in place of its
     optimizer's step, and the new state."""
+    is_synchronous: When | None = None
+    """The steps in which the mean of the gradients stands for the gradient of the whole batch. Each
+    replica's gradient is then weighted by its number of targets (None: in no step)."""
 
 
 def on_part(rule: Rule, part: SentPart) -> Rule:
