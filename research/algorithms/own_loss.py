@@ -464,10 +464,9 @@ class SummedLoss:
             return {Count.COMPUTED}
         return {findings["loss"].kind for findings in self._findings.values()}
 
-    @property
-    def evaluates_single_examples(self) -> bool:
-        """Whether the sums of an evaluation are proven to be those of its single examples."""
-        return all(finding.is_separable for finding in self._findings[False].values())
+    def is_separable(self, training: bool) -> bool:
+        """Returns whether its sums in a traced mode are proven to be those of single examples."""
+        return all(finding.is_separable for finding in self._findings[training].values())
 
     def __call__(self, module: TreeModule, batch: Batch, context: Context) -> Summed:
         loss, arguments = self.loss.prepared(module, batch, context)
@@ -513,6 +512,12 @@ def has_count_of_kind(objective: Objective, kind: Count) -> bool:
     """Returns whether `objective` is a loss of `from_loss` with this `kind` of count."""
     function = objective.function if isinstance(objective, FunctionObjective) else None
     return isinstance(function, SummedLoss) and kind in function.kinds_of_count
+
+
+def is_sum_of_examples(objective: Objective) -> bool:
+    """Returns whether `objective` is a loss of `from_loss` that is proven to mix no examples."""
+    function = objective.function if isinstance(objective, FunctionObjective) else None
+    return isinstance(function, SummedLoss) and function.is_separable(training=True)
 
 
 def _is_pair(value: Tree) -> bool:

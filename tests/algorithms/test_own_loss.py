@@ -128,6 +128,45 @@ def test_dp_sgd_states_an_epsilon_only_for_its_own_batches(capsys):
         given.state = first
 
 
+def contrastive(w, batch):
+    scores = (batch[0] * w) @ batch[0].T
+    return -jax.nn.log_softmax(scores).diagonal().mean()
+
+
+def cox(w, batch):
+    """The rows are in the order of falling times. One alone has only rounding errors."""
+    risks = batch[0] @ w
+    return jnp.mean(jnp.log(jnp.cumsum(jnp.exp(risks))) - risks) + 10 * jnp.sum(w**2)
+
+
+def correlation(w, batch):
+    """Is NaN for a single example."""
+    return -jnp.corrcoef(batch[0] @ w, batch[1])[0, 1]
+
+
+def partly_contrastive(w, batch):
+    return squares(Line([w]), batch) + contrastive(w, batch)
+
+
+def private(loss, **settings):
+    algorithm = DPSGD(noise_multiplier=4.0, microbatch=4)
+    experiment = Experiment.from_loss(loss, W, (X, Y), algorithm=algorithm, mesh=ONE, **settings)
+    return research.prepare(experiment).training
+
+
+@pytest.mark.parametrize("loss", [contrastive, cox, correlation])
+def test_dp_sgd_refuses_a_loss_that_learns_nothing_from_one_example(loss):
+    with pytest.raises(UserError, match="ε would be spent on noise"):
+        check_trainable(private(loss))
+
+
+def test_dp_sgd_warns_of_a_contrastive_term_and_refuses_to_call_it_independent(capsys):
+    check_trainable(private(partly_contrastive))
+    assert "a term that compares examples" in capsys.readouterr().err
+    with pytest.raises(UserError, match="needs a loss of single examples"):
+        check_trainable(private(partly_contrastive, independent_examples=True))
+
+
 def test_members_have_their_own_initialization_and_batches():
     stepper = Stepper(experiment_of(new_line, algorithm=DeepEnsemble(members=2)))
     before = [weights_of(stepper, member) for member in range(2)]

@@ -27,6 +27,7 @@ from research.algorithms.own_loss import (
     TreeModel,
     TreeModule,
     has_count_of_kind,
+    is_sum_of_examples,
     on_user_tree,
 )
 from research.algorithms.synchronous.synchronous import SynchronousFunctions
@@ -36,12 +37,13 @@ from research.base.configuration import option_name
 from research.base.paths import source_files
 from research.base.user_code.source import source_of
 from research.data import Dataset, FederatedDataset
+from research.data.privacy_units import UnitExamples
 from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group import processes
 from research.hosts.group.log import warn_once
 from research.hosts.system.cpu import keep_freed_memory, run_in_calling_thread
-from research.learner import ModelConfig
+from research.learner import Batch, Learner, ModelConfig, TrainState
 from research.learner.findings import check_module
 from research.learner.objectives import Turns, totals_of
 from research.losses import CrossEntropy, Loss, Objective, ObjectiveFunction, fitting_loss
@@ -75,6 +77,9 @@ from research.runs.preparation.derived_settings import computing_model, with_der
 from research.runs.preparation.initial_weights import frozen_weights
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
 from research.runs.storage.setting_changes import learning_settings
+
+ROUNDING = 1e-2
+"""A relative change of a gradient above the rounding of bfloat16, which is 2^-8."""
 
 
 class RunSetup:
@@ -243,7 +248,7 @@ def _objective_of(experiment: Experiment, model: Any, specification: Specificati
             return fitting_objective(function, model, specification, bool(stated))
         summed = SummedLoss(function)
         objective = fitting_objective(summed, model, specification, bool(stated))
-        is_proven = summed.evaluates_single_examples
+        is_proven = summed.is_separable(training=False)
         traits = objective.traits._replace(evaluates_single_examples=is_proven)
         return replace(objective, traits=traits)
 
@@ -277,17 +282,7 @@ def check_trainable(training: Training) -> None:
         warn_of_short_batches(training, training.data.train_clients.sizes)
     is_own = learner.has_own_objective or isinstance(learner.loss, FunctionLoss)
     if is_own and training.account is not None and training.account.budget.unit != "client":
-        draw = partial(random_like, np.random.default_rng(0), (0.05, 0.95))  # reveals no record
-        shapes = {k: v for k, v in training.data.specification.batch(8).items() if k != "weights"}
-        with jax.set_mesh(training.setup.mesh):
-            problem = dependence(learner, jax.tree.map(draw, (shapes, shapes)))
-        if problem and not isinstance(learner.shapes, TreeModule):
-            raise UserError(f"{problem}: private training needs a loss of single examples")
-        if problem:
-            warn_once(
-                f"private training calls {learner.loss.name} for each example alone, and the mean "
-                "of these losses differs from that of a batch: check that this is what you want"
-            )
+        _check_single_examples(training)
     parameters = jax.tree.leaves_with_path(learner.abstract_state.parameters)
     if not (names := [learner.lists.names(p)[0] for p, w in parameters if w.dtype.kind == "c"]):
         return
@@ -306,17 +301,77 @@ def check_trainable(training: Training) -> None:
         )
 
 
+def _check_single_examples(training: Training) -> None:
+    """Raises UserError if private training cannot learn a user's loss from single examples."""
+    learner, name = training.functions.single, training.functions.single.loss.name
+    draw = partial(random_like, np.random.default_rng(0), (0.05, 0.95))  # reveals no record
+    shapes = {k: v for k, v in training.data.specification.batch(8).items() if k != "weights"}
+    batches = jax.tree.map(draw, (shapes, shapes))
+    is_of_trees = isinstance(learner.shapes, TreeModule)
+    examples = training.data.train
+    has_larger_units = isinstance(examples, UnitExamples) and examples.size > 1
+    may_mix = is_of_trees and not is_sum_of_examples(learner.loss)
+    with jax.set_mesh(training.setup.mesh):
+        if may_mix and not has_larger_units and _learns_only_from_batches(learner, batches):
+            raise UserError(
+                f"private training calls {name} for each example alone, but its gradient then "
+                "does not depend on the example, as with a contrastive loss, so ε would be spent "
+                "on noise: use a loss of single examples, with any negatives inside the example"
+            )
+        if not (problem := dependence(learner, batches)):
+            return
+    # Without its count, even a mean of independent examples is no sum of theirs.
+    is_stated = learner.analysis.independent_examples
+    if not is_of_trees or (is_stated and not has_count_of_kind(learner.loss, Count.UNKNOWN)):
+        raise UserError(f"{problem}: private training needs a loss of single examples")
+    warn_once(
+        f"private training calls {name} for each example alone, and the mean of these losses "
+        "differs from that of a batch: a term that compares examples would have no effect"
+    )
+
+
+def _summed_gradient(learner: Learner, state: TrainState, batch: Batch) -> Tree:
+    """Returns the gradient of the losses of a `batch` with keys, near the parameters of `state`."""
+
+    def disturbed(leaf: jax.Array) -> jax.Array:  # zeros could hide a part of the model
+        return leaf + 0.01 * jax.random.normal(jax.random.key(0), leaf.shape, leaf.dtype)
+
+    parameters = jax.tree.map(disturbed, state.parameters)
+    return batch_gradient(learner.objective, parameters, state.buffers, batch)[0]
+
+
+def _learns_only_from_batches(learner: Learner, batches: tuple[Batch, Batch]) -> bool:
+    """Returns whether the gradients of two batches of 8 differ, but not those of their single
+    examples. A penalty of the weights is in both gradients, and cancels."""
+
+    def distance(state: TrainState, pair: Batch, keys: jax.Array) -> jax.Array:
+        def gradient(batch: Batch) -> Tree:
+            summed = _summed_gradient(learner, state, batch | {"keys": keys})
+            is_kept = jnp.isfinite(optax.tree.norm(summed))  # private training drops the others
+            return jax.tree.map(lambda leaf: jnp.where(is_kept, leaf, 0), summed)
+
+        both = jax.tree.leaves(jax.lax.map(gradient, pair))
+        return optax.tree.norm([leaf[0] - leaf[1] for leaf in both])
+
+    def distances(state: TrainState, pair: Batch) -> tuple[jax.Array, jax.Array]:
+        keys = jax.random.split(jax.random.key(0), 8)
+        rows = jax.tree.map(lambda leaf: leaf.swapaxes(0, 1)[:, :, None], pair)  # [8, 2, 1, ...]
+        of_rows = jax.lax.map(lambda row: distance(state, *row), (rows, keys[:, None]))
+        return of_rows.sum(), distance(state, pair, keys)
+
+    pair = jax.tree.map(lambda *leaves: np.stack(leaves), *batches)
+    of_examples, of_batches = learner.jit(distances)(learner.init(), pair)
+    # For a sum over examples, the triangle inequality gives of_examples >= of_batches.
+    return bool(of_examples < ROUNDING * of_batches)
+
+
 def dependence(learner: Any, batches: tuple[Any, Any]) -> str:
     """Returns a sentence if the summed gradient changes when two batches of 8 exchange examples."""
 
     def change(state: Any, stacked: Any) -> jax.Array:
-        def disturbed(leaf: jax.Array) -> jax.Array:  # zeros could hide a part of the model
-            return leaf + 0.01 * jax.random.normal(jax.random.key(0), leaf.shape, leaf.dtype)
-
         def gradient(batch: Any) -> Tree:
-            batch = batch | {"keys": jax.random.split(jax.random.key(0), 8)}
-            parameters = jax.tree.map(disturbed, state.parameters)
-            return batch_gradient(learner.objective, parameters, state.buffers, batch)[0]
+            keys = jax.random.split(jax.random.key(0), 8)
+            return _summed_gradient(learner, state, batch | {"keys": keys})
 
         four = jax.tree.leaves(jax.lax.map(gradient, stacked))
         difference = optax.tree.norm([g[0] + g[1] - g[2] - g[3] for g in four])
@@ -326,7 +381,7 @@ def dependence(learner: Any, batches: tuple[Any, Any]) -> str:
     stacked = jax.tree.map(lambda *leaves: np.stack(leaves), *batches, *exchanged(*batches))
     for step in range(sum(turn.steps for turn in getattr(learner.loss, "turns", ())) or 1):
         share = float(compiled(state._replace(step=jnp.int32(step)), stacked))
-        if share > 1e-2:  # above the rounding of bfloat16, which is 2^-8
+        if share > ROUNDING:
             return (
                 f"--independent-examples is True, but the gradient of {learner.loss.name} "
                 f"changes by {share:.1%} when two batches exchange examples"
