@@ -14,9 +14,9 @@ from typing import Any
 
 import jax
 
-from research.cost.hardware import GPUS
 from research.cost.planner.search import Setting, search
 from research.experiment import Experiment
+from research.hosts.system.hardware import GPUS
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.planning.plan import counts_of, setting_of
 from research.tools.cli.options import override

@@ -13,8 +13,8 @@ import jax
 import numpy as np
 
 import research
-from research.cost.hardware import GPUS
 from research.cost.topology import compiling_for
+from research.hosts.system.hardware import GPUS
 from research.learner.objectives import totals_of
 from research.models.sampling.generation import DEFAULT, _Reader
 from research.parallel.layer_stacks.rows import layer_at, with_layer

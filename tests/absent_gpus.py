@@ -4,8 +4,8 @@ from contextlib import contextmanager
 
 import jax
 
-from research.cost.hardware import GPUS
 from research.cost.topology import CUDNN_VERSION
+from research.hosts.system.hardware import GPUS
 from research.hosts.system.jax_internals import assume_cudnn
 from research.parallel.spmd.mesh import AXES
 

@@ -27,11 +27,11 @@ from research import Experiment, resume, train
 from research.algorithms import ReplicatedAlgorithm
 from research.base.configuration import Seed
 from research.base.paths import is_address
-from research.cost.hardware import Hardware, hardware_of
 from research.cost.topology import compiling_for
 from research.errors import Diverged, RunError, UserError
 from research.hosts.group import processes
 from research.hosts.group.log import warn
+from research.hosts.system.hardware import Hardware, hardware_of
 from research.run_folder.storage.folder import RunFolder
 from research.runs.planning.inspect import inspect_on
 from research.runs.preparation.saved_experiment import identity_of_experiment

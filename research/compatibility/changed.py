@@ -42,7 +42,7 @@ MEMBERS = {
     "communication:Replicas": "seats=per_device sum_inside=sum_in_group trade=all_to_all "
     "sum_of_groups=sum_over_groups",
     "communication:StepContext": "each=map_leaves living=num_alive own_key=replica_key",
-    "cost.hardware:Rates": "products=matmuls of_product=of_matmul",
+    "hosts.system.hardware:Rates": "products=matmuls of_product=of_matmul",
     "cost.planner.time:PlannedTime": "products=matmuls",
     "cost.planner.workload:Workload": "attention_products=attention_matmuls "
     "mlp_products=mlp_matmuls",

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from research.base.configuration import divisors
-from research.cost.hardware import Hardware, calibrated
 from research.cost.inspect_program import Choices, Inspection
 from research.cost.planner.time import PlannedTime
+from research.hosts.system.hardware import Hardware, calibrated
 from research.parallel.layer_stacks.remat import REPEATS_MLP
 from research.parallel.spmd.compilation import AMPERE
 from research.parallel.spmd.layout import is_huge_table

@@ -24,9 +24,9 @@ import jax
 from research.base.configuration import is_shipped
 from research.communication.message import Expected
 from research.cost.expected_communication import Traffic, expected, traffic
-from research.cost.hardware import Hardware, hardware_of
 from research.cost.step import Step
 from research.cost.step_time import StepTime, step_time
+from research.hosts.system.hardware import Hardware, hardware_of
 from research.models import TransformerConfig
 from research.parallel.compiling.collectives import Collective, collectives
 from research.parallel.compiling.excess_traffic import excess_traffic

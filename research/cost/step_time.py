@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from research.cost.hardware import Hardware, Rates, best_case, calibrated
+from research.hosts.system.hardware import Hardware, Rates, best_case, calibrated
 from research.parallel.compiling.collectives import KINDS, Collective, collectives_of
 from research.parallel.compiling.flops import flops_of, is_attention, scores_of
 from research.parallel.compiling.hlo import (

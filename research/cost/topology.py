@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from research.base.optional_packages import install_command
-from research.cost.hardware import GPUS, Hardware
 from research.errors import UserError
 from research.hosts.system.accelerators import RAISED_SHARE
+from research.hosts.system.hardware import GPUS, Hardware
 from research.hosts.system.jax_internals import assume_cudnn
 from research.parallel.kernels.choices import TARGET
 from research.parallel.spmd.compilation import AMPERE

@@ -31,8 +31,8 @@ from typing import Any
 
 from harness import REPOSITORY, contestants, results, workers
 
-from research.cost.hardware import peak_flops
 from research.experiment import Experiment
+from research.hosts.system.hardware import peak_flops
 
 PYTORCH = "PyTorch compiled"
 

@@ -4,9 +4,15 @@ import json
 
 import pytest
 
-from research.cost.hardware import HARDWARE, calibrated, hardware_in, peak_flops, reported_hardware
 from research.cost.planner.workload import Division
 from research.errors import UserError
+from research.hosts.system.hardware import (
+    HARDWARE,
+    calibrated,
+    hardware_in,
+    peak_flops,
+    reported_hardware,
+)
 from research.tools.cli.main import main
 
 H100 = HARDWARE["h100"]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from research.cost.hardware import BEST_MATMULS, HARDWARE, best_case
 from research.cost.step_time import SHORTEST, StepTime, step_time, time_at
+from research.hosts.system.hardware import BEST_MATMULS, HARDWARE, best_case
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import flops_by_pass, matrix_flops
 from research.parallel.compiling.hlo import HloProgram, parse

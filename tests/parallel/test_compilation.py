@@ -10,8 +10,8 @@ import jax
 import pytest
 from jax.experimental.custom_partitioning import custom_partitioning
 
-from research.cost.hardware import GPUS
 from research.errors import UserError
+from research.hosts.system.hardware import GPUS
 from research.parallel.spmd import compilation
 from research.parallel.spmd.compilation import GPU_OPTIONS, compiler_options, compute_capability
 from tests.absent_gpus import on_absent_gpu

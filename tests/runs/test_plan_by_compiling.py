@@ -11,9 +11,9 @@ import pytest
 from flax import nnx
 
 from research import Experiment, TextConfig
-from research.cost.hardware import GPUS
 from research.cost.planner.workload import Division
 from research.errors import UserError
+from research.hosts.system.hardware import GPUS
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.planning.plan import plan_experiment, with_options
 from research.runs.planning.plan_by_compiling import CompilingSearch

@@ -11,9 +11,9 @@ import pytest
 
 import research
 from research import ArraysConfig, Experiment, MLPConfig, RunConfig
-from research.cost import hardware
 from research.cost.step_time import TRACED, measured_time
 from research.errors import UserError
+from research.hosts.system import hardware
 from research.parallel.compiling.hlo import parse
 from research.tools.cli.main import main
 

@@ -19,10 +19,10 @@ from typing import Literal, NamedTuple
 
 from research.communication.message import Expected
 from research.cost.expected_communication import LayerRuns
-from research.cost.hardware import Hardware, Rates
 from research.cost.planner.memory import saved_by_layer
 from research.cost.planner.time import PlannedTime
 from research.cost.planner.workload import Matmul, OwnStep
+from research.hosts.system.hardware import Hardware, Rates
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.layer_stacks.remat import REPEATS_PROJECTIONS
 

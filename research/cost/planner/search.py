@@ -19,7 +19,6 @@ from typing import Any, Literal, get_args
 
 from research.base.configuration import divisors
 from research.cost.goodput import METHODS, Assumptions, goodput
-from research.cost.hardware import NETWORK, Hardware, best_case, calibrated
 from research.cost.inspect_program import Memory
 from research.cost.planner.memory import PlannedMemory, memory_like_megatron, planned_memory
 from research.cost.planner.own_time import Counts, OwnCost
@@ -27,6 +26,7 @@ from research.cost.planner.time import PlannedTime, planned_time
 from research.cost.planner.workload import ORDER, Division, OwnStep, Saved, Workload
 from research.cost.step_time import StepTime
 from research.errors import UserError
+from research.hosts.system.hardware import NETWORK, Hardware, best_case, calibrated
 from research.parallel.kernels.cudnn_attention import widest_head
 from research.parallel.kernels.grouped_matmul import LANES
 from research.parallel.pipelines.orders import ORDERS

@@ -11,8 +11,8 @@ which they slow down a little. The device waits for the rest:
 
 from dataclasses import dataclass
 
-from research.cost.hardware import Hardware, Rates
 from research.cost.planner.workload import Division, Matmul, Workload
+from research.hosts.system.hardware import Hardware, Rates
 from research.parallel.compiling.collectives import wire_share
 
 PASSES = 1.4

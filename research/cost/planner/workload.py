@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import Any, Literal
 
-from research.cost.hardware import Hardware
+from research.hosts.system.hardware import Hardware
 from research.models import TransformerConfig
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.kernels.expert_exchange import FURTHER

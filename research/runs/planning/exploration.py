@@ -7,11 +7,11 @@ from typing import Any
 import jax
 
 from research.base.configuration import is_shipped, normalized
-from research.cost.hardware import GPUS
 from research.cost.planner.search import Plan, Planning
 from research.cost.topology import devices_of
 from research.errors import UserError
 from research.experiment import Experiment, MeshConfig
+from research.hosts.system.hardware import GPUS
 from research.parallel.spmd.mesh import AXES
 from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
 from research.runs.planning.inspect_jit import inspect_jit

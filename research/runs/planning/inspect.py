@@ -18,7 +18,6 @@ import jax
 
 from research.algorithms import Synchronous, Training
 from research.base.configuration import is_shipped, short_repr
-from research.cost.hardware import Hardware, hardware_of, peak_flops
 from research.cost.inspect_program import (
     Choices,
     Load,
@@ -34,6 +33,7 @@ from research.errors import UserError
 from research.experiment import Experiment, TokensConfig
 from research.hosts.group.log import errors_as_warnings, spinner, warn
 from research.hosts.group.processes import barrier, is_first
+from research.hosts.system.hardware import Hardware, hardware_of, peak_flops
 from research.learner.findings import doubts_about_modes, unreached
 from research.models.specification import Specification
 from research.parallel.compiling.flops import matrix_flops

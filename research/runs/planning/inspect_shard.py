@@ -12,10 +12,10 @@ import jax
 from research.base import Tree
 from research.communication.message import Expected
 from research.cost.expected_communication import traffic
-from research.cost.hardware import GPUS
 from research.cost.inspect_program import Choices, read_step, slow_types
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
+from research.hosts.system.hardware import GPUS
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.jaxprs.rewriting import warnings_of

@@ -18,7 +18,6 @@ from flax import nnx
 from research.algorithms import Synchronous
 from research.algorithms.algorithm import fits_any_order
 from research.base.optional_packages import install_command
-from research.cost.hardware import GPUS, HARDWARE, Hardware, reported_hardware
 from research.cost.inspect_program import Inspection
 from research.cost.planner.own_time import Counts
 from research.cost.planner.search import (
@@ -46,6 +45,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import spinner
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
+from research.hosts.system.hardware import GPUS, HARDWARE, Hardware, reported_hardware
 from research.models import TransformerConfig
 from research.models.frozen import is_frozen
 from research.models.specification import Specification

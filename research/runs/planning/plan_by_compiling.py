@@ -21,13 +21,13 @@ import jax
 from flax import nnx
 
 from research.base.configuration import divisors, is_shipped
-from research.cost.hardware import Hardware
 from research.cost.inspect_program import Inspection
 from research.cost.planner.search import Plan, compiled_figures, ranked
 from research.cost.planner.workload import Division
 from research.cost.topology import compiling_for
 from research.errors import UserError
 from research.experiment import Experiment
+from research.hosts.system.hardware import Hardware
 from research.models.stacks.blocks import find_blocks
 from research.models.wrapping.building import abstract_module
 from research.models.wrapping.pipeline_stages import repeated_blocks

@@ -11,8 +11,8 @@ from rich.text import Text
 
 from research.base.plain_text import printable
 from research.cost.advice import best_change
-from research.cost.hardware import hardware_of
 from research.cost.inspect_program import Inspection
+from research.hosts.system.hardware import hardware_of
 from research.runs.plots.answer import (
     FrontEnd,
     answer,

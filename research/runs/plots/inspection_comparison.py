@@ -10,9 +10,9 @@ from rich.text import Text
 
 from research.base.plain_text import listed, printable
 from research.cost.advice import limit_of, parts_of_time
-from research.cost.hardware import hardware_of
 from research.cost.inspect_program import Inspection
 from research.errors import UserError
+from research.hosts.system.hardware import hardware_of
 from research.runs.plots.console import Answer, Fold, as_html, size_text, time_text
 from research.runs.plots.placement import PlacedModel, model_placement
 

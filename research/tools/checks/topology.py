@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import jax
 
 from research.algorithms import Training
-from research.cost.hardware import hardware_of
 from research.cost.inspect_program import slow_types
 from research.cost.topology import compiling_for
 from research.data import evaluation_batches
@@ -18,6 +17,7 @@ from research.errors import UserError
 from research.experiment import Experiment
 from research.hosts.group.log import log, warn_once
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
+from research.hosts.system.hardware import hardware_of
 from research.parallel.spmd.compilation import compile_program
 from research.runs.planning.inspect import LESS_MEMORY, data_for_shapes
 from research.runs.preparation.memory_budget import setup_within_budget

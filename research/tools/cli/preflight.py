@@ -10,8 +10,8 @@ import re
 from typing import TYPE_CHECKING
 
 from research.base.configuration import PositiveFloat, PositiveInt
-from research.cost.hardware import GPUS, HARDWARE
 from research.errors import UserError
+from research.hosts.system.hardware import GPUS, HARDWARE
 from research.tools.cli.commands import DEVICES, connected_target, read_target
 from research.tools.cli.options import Parser, number, override
 

@@ -31,10 +31,10 @@ import numpy as np
 from flax.core.spmd import logical_axis_rules
 
 from harness.workers import serve, timed
-from research.cost.hardware import GPUS
 from research.cost.step_time import step_time
 from research.cost.topology import compiling_for
 from research.hosts.system.cpu import keep_freed_memory
+from research.hosts.system.hardware import GPUS
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.flops import matrix_flops
 from research.parallel.compiling.hlo import parse

@@ -22,11 +22,11 @@ from typing import Any
 
 import pytest
 
-from research.cost import hardware as rates
-from research.cost.hardware import HARDWARE, Hardware
 from research.cost.planner.search import Setting, estimate
 from research.cost.planner.time import planned_time
 from research.cost.planner.workload import Division, Workload
+from research.hosts.system import hardware as rates
+from research.hosts.system.hardware import HARDWARE, Hardware
 from research.models import TransformerConfig
 
 CONTENT = json.loads(Path(__file__).with_name("measurements.json").read_text())

@@ -9,8 +9,8 @@ from functools import cache
 
 import pytest
 
-from research.cost.hardware import GPUS
 from research.cost.planner.workload import ORDER
+from research.hosts.system.hardware import GPUS
 from research.runs.planning.plan import configured_plan, setting_of
 from scripts import compile_plans
 from scripts.compile_plans import HELD_OUT, RESULT, SEARCHES, experiment_of, first_choice

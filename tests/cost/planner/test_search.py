@@ -8,7 +8,6 @@ from itertools import pairwise
 import jax
 import pytest
 
-from research.cost.hardware import HARDWARE, USABLE
 from research.cost.inspect_program import Memory
 from research.cost.planner.own_time import Counts
 from research.cost.planner.search import (
@@ -28,6 +27,7 @@ from research.cost.step_time import StepTime
 from research.data import shapes_only
 from research.errors import UserError
 from research.experiment import AdamW, Experiment, MeshConfig, TextConfig, TransformerConfig
+from research.hosts.system.hardware import HARDWARE, USABLE
 from research.runs.planning.plan import setting_of
 from research.runs.preparation.setup import RunSetup
 

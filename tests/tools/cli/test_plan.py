@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from research.cost.hardware import HARDWARE
 from research.experiment import Experiment
+from research.hosts.system.hardware import HARDWARE
 from research.tools.cli.main import main
 from research.tools.cli.options import override
 

@@ -5,8 +5,8 @@ import math
 
 import pytest
 
-from research.cost.hardware import hardware_in
 from research.errors import UserError
+from research.hosts.system.hardware import hardware_in
 from tests.deployment.cluster import Slurm, mpirun
 from tests.deployment.machines import Machines, why_not
 

@@ -7,7 +7,7 @@ import socket
 import jax
 import pytest
 
-from research.cost.hardware import GPUS
+from research.hosts.system.hardware import GPUS
 from research.parallel.gradients import step
 from research.tools.cli.main import main
 from research.tools.doctor import devices, laws
