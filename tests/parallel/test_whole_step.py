@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import linen
 from jax.extend.core import Primitive
 from jax.interpreters import ad, mlir
 
@@ -71,15 +72,18 @@ def test_a_step_that_donates_checks_itself_and_keeps_its_arguments(dtype):
         np.asarray(model["layers"][0])
 
 
-def test_a_check_finds_a_wrong_update_that_is_small_beside_the_weights(monkeypatch):
+@pytest.mark.parametrize("dtype", [None, "bfloat16"])
+def test_a_check_finds_a_wrong_update_that_is_small_beside_the_weights(monkeypatch, dtype):
     right = ShardedLoss.__call__
 
     def wrong(*arguments):
         outcome = right(*arguments)
-        return outcome._replace(gradients=[outcome.gradients[0], 1.05 * outcome.gradients[1]])
+        return outcome._replace(
+            gradients=[outcome.gradients[0], (2 if dtype else 1.05) * outcome.gradients[1]]
+        )
 
     monkeypatch.setattr(ShardedLoss, "__call__", wrong)
-    sharded = research.shard(mean_of_squares, WEIGHTS, X, mesh={"data": 2})
+    sharded = research.shard(mean_of_squares, WEIGHTS, X, mesh={"data": 2}, dtype=dtype)
     optimizer = optax.sgd(1e-3)
     step = sharded.jit(step_with(sharded.value_and_grad, optimizer))
     with pytest.raises(RunError, match=r"on data 2, the result 0\.1 differs"):
@@ -95,6 +99,22 @@ def test_adam_may_make_a_step_of_a_gradient_that_is_only_rounding():
     optimizer = optax.adam(1e-3)
     step = sharded.jit(step_with(sharded.value_and_grad, optimizer))
     assert step.check(weights, optimizer.init(weights), X)
+
+
+def test_rounding_in_attention_is_no_fault():
+    """The bias of the keys has no gradient, and Adam makes whole steps of rounded signs."""
+    attention = linen.MultiHeadDotProductAttention(num_heads=2)
+    x = 3 * new(4, 8, 16)
+    weights = jax.jit(attention.init)(jax.random.key(0), x)
+
+    def loss(weights, x):
+        return (attention.apply(weights, x) ** 2).mean()
+
+    sharded = research.shard(loss, weights, x, mesh={}, dtype="bfloat16")
+    optimizer = optax.adam(1e-3)
+    step = sharded.jit(step_with(sharded.value_and_grad, optimizer))
+    assert sharded.check(weights, x)
+    assert step.check(weights, optimizer.init(weights), x)
 
 
 def test_a_step_that_needs_its_devices_cannot_be_compared():

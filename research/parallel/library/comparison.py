@@ -108,7 +108,9 @@ def compare_with_one_device(pair: Pair, model: Model) -> Verdict:
     """
     tolerance = model.tolerance
     as_run = _Comparison(pair, model, tolerance.rounding)
-    if fault := as_run.difference(tolerance.share):
+    # One rounded sign changes Adam's first update by a whole step, so only a loss can be judged.
+    only_scalars = pair.updates_state and tolerance != IN_FLOAT32
+    if fault := as_run.difference(tolerance.share, only_scalars):
         return Verdict(fault)
     if tolerance == IN_FLOAT32:
         return Verdict(doubt=as_run.doubt())
@@ -134,6 +136,7 @@ class _Comparison:
 
     def __init__(self, pair: Pair, model: Model, noise: float, widening: Widening | None = None):
         self._updates_state = pair.updates_state
+        self._rounding = noise
         arguments, named = pair.call
         on_mesh = pair.on_mesh if widening is None else _widened(pair.on_mesh, model, widening)
         found = model.jit(on_mesh, **pair.options)(*arguments, **named)
@@ -159,13 +162,15 @@ class _Comparison:
         prefix = "result " if self._updates_state else ""
         return [{f"{prefix}{_text(path)}".strip(): part} for path, part in parts]
 
-    def difference(self, share: float) -> str | None:
+    def difference(self, share: float, only_scalars: bool = False) -> str | None:
         """Describes the first array that differs by more than a `share` and the noise explain."""
         trees = self._found, self._expected, self._initial, self._disturbed
         for found, expected, initial, disturbed in zip(*trees, strict=True):
+            if only_scalars and any(array.ndim for array in jax.tree.leaves(expected)):
+                continue
             with jax.set_mesh(None):
                 problem = first_differing_array(
-                    found, expected, initial, share, [disturbed], are_gradients=True
+                    found, expected, initial, share, [disturbed], self._rounding
                 )
             if problem:
                 return problem if self._updates_state else problem.replace("change", "norm")

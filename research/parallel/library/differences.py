@@ -22,7 +22,7 @@ def first_differing_array(
     initial: Tree,
     share: float,
     disturbed: Sequence[Tree] = (),
-    are_gradients: bool = False,
+    gradient_rounding: float = 0,
 ) -> str | None:
     """Describes the first array of `found` that is not as `expected`, or returns None.
 
@@ -30,12 +30,12 @@ def first_differing_array(
     Adam makes a whole step of a gradient that is only rounding, and rounding can choose another
     expert. So the error may also be 4 times that of a right training that is `disturbed` a little.
 
-    If the arrays `are_gradients`, the terms of one may cancel, as for the bias of attention's keys.
-    A disturbance then changes it by more than a `share`, but is no reliable bound of its rounding.
-    Such an array may also differ by the last bits of the largest gradient.
+    The terms of a gradient may cancel, as for the bias of attention's keys. A disturbance then
+    changes it by more than a `share`, but is no reliable bound of its rounding. Such an array may
+    also differ by the share `gradient_rounding` of the largest one.
     """
     largest = 0.0
-    if are_gradients:
+    if gradient_rounding:
         largest = max((_norm(_numbers(array)) for array in jax.tree.leaves(expected)), default=0)
 
     def problem(path: KeyPath, *arrays: jax.Array | np.ndarray) -> str | None:
@@ -48,7 +48,7 @@ def first_differing_array(
         bound = share * change + LAST_BITS * _norm(right) + SPREADS * spread
         is_only_rounding = spread > share * _norm(right)
         if is_only_rounding:
-            bound = max(bound, LAST_BITS * largest)
+            bound = max(bound, gradient_rounding * largest)
         if error <= bound:
             return None
         name = jax.tree_util.keystr(path, simple=True, separator=".")
