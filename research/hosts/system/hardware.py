@@ -188,11 +188,26 @@ def hardware_of(device_kind: str) -> Hardware | None:
     return next((each for each in (*GPUS.values(), *VARIANTS) if each.name == device_kind), None)
 
 
+CPU = Hardware("cpu", "card", 2e11, 16e9, 1e10, link=5e9, network=1e9)
+"""Typical figures of one virtual device. They serve only to order plans."""
+_OTHER_NAMES = {"TPU v5e": "TPU v5 lite", "TPU v5p": "TPU v5", "TPU v6e": "TPU v6 lite"}
+
+
+def _by_name(device_kind: str) -> Hardware | None:
+    name = _OTHER_NAMES.get(device_kind, device_kind)
+    return next((each for each in (*HARDWARE.values(), *VARIANTS) if each.name == name), None)
+
+
+def hardware_like(platform: str, device_kind: str) -> Hardware:
+    """Returns the figures of any device, or those of a typical one of its `platform`."""
+    typical = {"cpu": CPU, "tpu": TPUS["v5e"]}.get(platform, GPUS["a100"])
+    return _by_name(device_kind) or typical
+
+
 def peak_flops(device_kind: str) -> float | None:
     """Returns the FLOPs per second of a GPU or TPU by its name in JAX, or None if it is unknown."""
-    names = {"TPU v5e": "TPU v5 lite", "TPU v5p": "TPU v5", "TPU v6e": "TPU v6 lite"}
-    name = names.get(device_kind, device_kind)
-    return next((each.flops for each in (*HARDWARE.values(), *VARIANTS) if each.name == name), None)
+    hardware = _by_name(device_kind)
+    return None if hardware is None else hardware.flops
 
 
 MATMULS = {"ampere": 0.84, "hopper": 0.61, "blackwell": 0.61, "card": 0.84, "tpu": 0.85}

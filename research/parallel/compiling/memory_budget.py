@@ -1,8 +1,9 @@
-"""Finds the least recomputation with which a compiled step fits into a budget of memory."""
+"""Finds the fastest settings with which a compiled step fits into a budget of memory."""
 
 import math
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from functools import cache
+from typing import NamedTuple, cast
 
 from jax.stages import Compiled, Lowered, Traced
 
@@ -10,6 +11,7 @@ from research.base import Tree
 from research.base.spelling import setting
 from research.errors import UserError
 from research.parallel.compiling.checked_programs import CheckedProgram, is_inner
+from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.layer_stacks.remat import Level
 from research.parallel.spmd.compilation import compile_with
 
@@ -32,42 +34,64 @@ def planned_bytes(compiled: Compiled) -> int:
     return planned.argument_size_in_bytes + results + planned.temp_size_in_bytes
 
 
-def level_within(
-    memory_gb: float,
-    compiled: Callable[[Level | None], Compiled],
+class Limit(NamedTuple):
+    """The memory of a device, and the attempts to fit a step into it, the fastest one first."""
+
+    memory_gb: float
+    attempts: Callable[[], Iterable[Attempt]]
+    is_stated: bool = True
+    """Whether the user has asked for it. Otherwise it is all that the device has."""
+
+
+def level_within(memory_gb: float, compiled: Callable[[Level | None], Compiled]) -> Level | None:
+    """Returns the first of the `LEVELS` that fits. Raises UserError with the least that can."""
+    limit = Limit(memory_gb, lambda: (Attempt(level, microbatches=1) for level in LEVELS))
+    attempt = first_within(limit, lambda attempt: compiled(cast(Level, attempt.remat)))
+    return cast(Level, attempt.remat)
+
+
+def first_within(
+    limit: Limit,
+    compiled: Callable[[Attempt], Compiled],
     first_fix: Callable[[], str | None] = lambda: None,
-) -> Level | None:
-    """Returns the first of the `LEVELS` that fits. Raises UserError with the least that can, and
-    with the `first_fix` if there is one."""
+) -> Attempt:
+    """Returns the first attempt that fits. Raises UserError with the least memory that one needs,
+    and with the `first_fix` if there is one."""
     least = math.inf
-    for level in LEVELS:
-        least = min(least, planned_bytes(compiled(level)) / 1e9)
-        if least <= memory_gb:
-            return level
+    for attempt in limit.attempts():
+        least = min(least, planned_bytes(compiled(attempt)) / 1e9)
+        if least <= limit.memory_gb:
+            return attempt
     unit = 10 ** (math.floor(math.log10(least)) - 2)  # rounded up, so that it can be met
-    fixes = f"allow that much, or use more {setting('optimizer.microbatches')} or devices"
-    if fix := first_fix():
-        fixes = f"{fix}, {fixes}"
+    needs = f"the step needs at least {math.ceil(least / unit) * unit:.3g} GB on a device"
+    fix = first_fix()
+    first = f"{fix}, " if fix else ""
+    if not limit.is_stated:
+        raise UserError(
+            f"{needs}, which has {limit.memory_gb:.3g} GB: {first}use a smaller batch or more "
+            "devices, or give `shard` your `optimizer`, so that it leaves room for its state"
+        )
     raise UserError(
-        f"{setting('compute.memory_gb')} is {memory_gb:g}, but the step needs at least "
-        f"{math.ceil(least / unit) * unit:.3g} GB on a device with any remat: {fixes}"
+        f"{setting('compute.memory_gb')} is {limit.memory_gb:g}, but {needs} with any remat: "
+        f"{first}allow that much, or use more {setting('optimizer.microbatches')} or devices"
     )
 
 
 class BudgetedProgram:
-    """A function that chooses its remat at its first call with new shapes."""
+    """A function that chooses among the attempts of a `limit` at its first call with new shapes."""
 
     def __init__(
         self,
-        memory_gb: float,
-        program_with: Callable[[Level | None], CheckedProgram],
+        limit: Limit,
+        program_with: Callable[[Attempt | None], CheckedProgram],
         fix_for: Callable[[Traced], str | None],
     ):
-        """`fix_for` says how a step that does not fit could save memory, if it knows a way."""
-        self._fix_for = fix_for
-        self._memory_gb = memory_gb
+        """`program_with(None)` serves where nothing can be compiled. `fix_for` says how a step that
+        does not fit could save memory, if it knows a way."""
+        self._limit = limit
         self._program_with = cache(program_with)
-        self._levels: dict[Hashable, Level | None] = {}
+        self._fix_for = fix_for
+        self._attempts: dict[Hashable, Attempt] = {}
 
     def __call__(self, /, *arguments: Tree, **named: Tree) -> Tree:
         return self._chosen(arguments, named)(*arguments, **named)
@@ -79,17 +103,17 @@ class BudgetedProgram:
         return self._chosen(arguments, named).lower(*arguments, **named)
 
     def _chosen(self, arguments: tuple[Tree, ...], named: dict[str, Tree]) -> CheckedProgram:
-        lightest = self._program_with(LEVELS[-1])
+        usual = self._program_with(None)
         if is_inner((arguments, named)):  # only the outermost program can be compiled
-            return lightest
+            return usual
 
-        def compiled(level: Level | None) -> Compiled:
-            return compile_with(self._program_with(level).lower(*arguments, **named), None)
+        def compiled(attempt: Attempt) -> Compiled:
+            return compile_with(self._program_with(attempt).lower(*arguments, **named), None)
 
         def first_fix() -> str | None:
-            return self._fix_for(lightest.trace(*arguments, **named))
+            return self._fix_for(usual.trace(*arguments, **named))
 
-        signature = lightest.signature(arguments, named)
-        if signature not in self._levels:
-            self._levels[signature] = level_within(self._memory_gb, compiled, first_fix)
-        return self._program_with(self._levels[signature])
+        signature = usual.signature(arguments, named)
+        if signature not in self._attempts:
+            self._attempts[signature] = first_within(self._limit, compiled, first_fix)
+        return self._program_with(self._attempts[signature])

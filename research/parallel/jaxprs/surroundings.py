@@ -23,11 +23,18 @@ class Surroundings(NamedTuple):
 AROUND = Scoped(Surroundings())
 
 
+class Attempt(NamedTuple):
+    """The settings with which a step tries to fit into its memory."""
+
+    remat: str | None
+    microbatches: int
+
+
 class Budget(NamedTuple):
-    """The remat that a budget of memory tries for one model."""
+    """An attempt, and the model for which it holds."""
 
     model: object
-    remat: str | None
+    attempt: Attempt
 
 
 class Outermost(NamedTuple):

@@ -1,6 +1,7 @@
 """`research.shard`, from the outside in.
 
 shard.py           the function, which checks its arguments           settings.py
+choice/            the plan for a loss without a mesh
 sharded.py         the object that it returns
 user_loss.py       the user's function, with its weights in a list    trees.py, explicit_axes.py
 placement.py       the sharding of each weight                        frozen_weights.py

@@ -2,8 +2,9 @@
 
 import inspect
 import re
-from collections.abc import Callable, Mapping, Sequence
-from typing import Literal
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Literal, cast
 
 import jax
 import jax.numpy as jnp
@@ -12,6 +13,11 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import UserError
+from research.hosts.group.log import log
+from research.parallel.compiling.memory_budget import LEVELS, Limit
+from research.parallel.jaxprs.surroundings import Attempt
+from research.parallel.library.choice.choosing import Choice, Optimizer, Problem
+from research.parallel.library.choice.ranking import Open
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings, check_choice
 from research.parallel.library.sharded import Sharded
@@ -24,15 +30,22 @@ from research.parallel.spmd.layout import Axes
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
 
+class _Default(int):
+    """A number that the user has not stated."""
+
+
+_ZERO = cast(Literal[3], _Default(3))
+
+
 def shard(
     loss: Callable[..., Tree],
     parameters: Tree,
     batch: Tree,
     *others: Tree,
-    mesh: Mapping[str, int] | Mesh,
+    mesh: Mapping[str, int] | Mesh | None = None,
     has_aux: bool = False,
     rules: Mapping[str, Axes | str | None] | None = None,
-    zero: Literal[1, 2, 3] = 3,
+    zero: Literal[1, 2, 3] = _ZERO,
     microbatches: int | None = None,
     blocks: str | None = None,
     remat: str | bool | None = None,
@@ -45,6 +58,7 @@ def shard(
     skip_idle: bool | None = None,
     independent_examples: bool | None = None,
     memory_gb: float | None = None,
+    optimizer: Optimizer | None = None,
 ) -> Sharded:
     """Returns `loss(parameters, batch, *others)` on a mesh, with the results of one device.
 
@@ -56,7 +70,8 @@ def shard(
             sharded like the parameters. A single key can be left out.
         mesh: the sizes of `data`, `fsdp`, `tensor`, `context`, `expert` and `stage`, and of
             `replica` for a `ReplicatedLoop`. One may be -1 for all remaining devices. Or a
-            `jax.sharding.Mesh` with these names.
+            `jax.sharding.Mesh` with these names. None: Reigen chooses `data`, `fsdp` and `tensor`
+            for all devices, and those of `zero`, `microbatches` and `remat` that you leave out.
         has_aux: as in `jax.value_and_grad`. Return a state that changes in this way.
         rules: mesh axes by the end of a parameter's path, as in `{"up.kernel": (None, "tensor")}`.
             They replace Flax's annotations. Those for `tensor` and `expert` are derived, unless a
@@ -81,6 +96,8 @@ def shard(
             saves its second forward pass.
         memory_gb: a budget for each device, in place of `remat`. A step from `Sharded.jit` gets the
             least recomputation with which it compiles within the budget, and any other gets `full`.
+            Without a `mesh`, it replaces the memory of the devices.
+        optimizer: an optimizer of optax, for whose state a chosen mesh leaves room (None: Adam).
 
     Returns:
         A `Sharded`. Its `value_and_grad` replaces JAX's, and its `init`, `place` and `jit` put your
@@ -102,42 +119,87 @@ def shard(
         >>> round(float(value), 4), gradients[0].shape
         (0.2628, (16, 16))
     """
-    if isinstance(remat, bool):
-        remat = "full" if remat else None
-    if memory_gb is not None:
-        if remat is not None:
-            raise UserError("memory_gb chooses remat, but both are given: leave one of them out")
-        remat = "full"
+    if memory_gb is not None and remat not in (None, False):
+        raise UserError("memory_gb chooses remat, but both are given: leave one of them out")
+    policy = "full" if remat is True else remat or None
     check_choice("zero", zero, [1, 2, 3])
     others = others or _key_for(loss)
     # Shapes suffice, and keep no array alive.
-    shapes = jax.tree.map(_as_shape, (parameters, batch, others))
+    shapes: tuple[Tree, Tree, Tree] = jax.tree.map(_as_shape, (parameters, batch, others))
+
+    def settings_on(built: Mesh) -> Settings:
+        usual = 2 * built.shape["stage"] if built.shape["stage"] > 1 else 1
+        return Settings(
+            mesh=built,
+            rules=ShardingConfig(rules or {}).parsed_rules(),  # type: ignore[arg-type]
+            zero=int(zero) if built.shape["fsdp"] > 1 else 3,  # the stages differ only over `fsdp`
+            microbatches=usual if microbatches is None else microbatches,
+            remat=policy if memory_gb is None else "full",
+            dtype="bfloat16" if dtype is jnp.bfloat16 else dtype,  # type: ignore[arg-type]
+            kernels=kernels,
+            bfloat16_attention=bfloat16_attention,
+            pipeline=PipelineConfig(schedule, rounds, blocks, recompute, skip_idle),  # type: ignore[arg-type]
+            independent_examples=independent_examples,
+            memory_gb=memory_gb,
+        )
+
+    values = Open(
+        zero=[3, 1] if zero is _ZERO else [zero],
+        remat=[None, "full"] if remat is None else [policy],
+        microbatches=microbatches,
+    )
 
     def on_devices(devices: Sequence[jax.Device] | None) -> Sharded:
         with spelled_as_arguments():
-            built = as_mesh(mesh, devices)
-            usual = 2 * built.shape["stage"] if built.shape["stage"] > 1 else 1
-            settings = Settings(
-                mesh=built,
-                rules=ShardingConfig(rules or {}).parsed_rules(),  # type: ignore[arg-type]
-                zero=zero if built.shape["fsdp"] > 1 else 3,  # the stages differ only over `fsdp`
-                microbatches=usual if microbatches is None else microbatches,
-                remat=remat,
-                dtype="bfloat16" if dtype is jnp.bfloat16 else dtype,  # type: ignore[arg-type]
-                kernels=kernels,
-                bfloat16_attention=bfloat16_attention,
-                pipeline=PipelineConfig(schedule, rounds, blocks, recompute, skip_idle),  # type: ignore[arg-type]
-                independent_examples=independent_examples,
-                memory_gb=memory_gb,
-            )
-            sharded = Sharded(UserLoss(loss, has_aux, shapes[0]), settings, *shapes)
+            user_loss = UserLoss(loss, has_aux, shapes[0])
+            if mesh is None:
+                devices = jax.devices() if devices is None else devices
+                settings = settings_on(as_mesh({}, devices[:1]))
+                sharded = _chosen(Problem(user_loss, *shapes, settings, values, optimizer), devices)
+            else:
+                settings = settings_on(as_mesh(mesh, devices))
+                sharded = Sharded(user_loss, settings, *shapes, _limit_of(settings))
         sharded._on_devices = on_devices
-        sharded._takes_all_devices = isinstance(mesh, Mapping) and -1 in mesh.values()
+        has_free_axis = isinstance(mesh, Mapping) and -1 in mesh.values()
+        sharded._takes_all_devices = mesh is None or has_free_axis
         sharded._batch_shapes = shapes[1]
         return sharded
 
     prepare_process()
     return on_devices(None)
+
+
+def _limit_of(settings: Settings) -> Limit | None:
+    """Returns the attempts for a stated budget on a stated mesh, which change only the remat."""
+    if settings.memory_gb is None:
+        return None
+    attempts = [Attempt(level, settings.microbatches) for level in LEVELS]
+    return Limit(settings.memory_gb, lambda: attempts)
+
+
+def _chosen(problem: Problem, devices: Sequence[jax.Device]) -> Sharded:
+    """Returns the loss with the best plan for the `devices`, and says which one that is."""
+    choice = Choice(problem, devices)
+    log(str(choice))
+    best = choice.best.plan
+    settings = replace(
+        problem.settings,
+        mesh=as_mesh(best.mesh, choice.devices),
+        zero=best.zero,
+        microbatches=best.microbatches,
+        remat=best.remat,
+    )
+
+    def attempts() -> Iterator[Attempt]:
+        yield Attempt(best.remat, best.microbatches)
+        for plan in choice.fallbacks():
+            log(f"the compiled step needs more memory, so `shard` tries {plan}")
+            yield Attempt(plan.remat, plan.microbatches)
+
+    limit = None
+    if choice.memory_gb is not None:
+        limit = Limit(choice.memory_gb, attempts, is_stated=settings.memory_gb is not None)
+    return Sharded(problem.loss, settings, problem.parameters, problem.batch, problem.others, limit)
 
 
 def _as_shape(leaf: Tree) -> Tree:

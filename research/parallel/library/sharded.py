@@ -1,6 +1,7 @@
 """The object that `research.shard` returns. It plans once, and traces a step at each new call."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cached_property, partial, wraps
 from typing import NamedTuple
 
@@ -16,11 +17,11 @@ from research.hosts.group.log import warn, warn_once
 from research.hosts.system.jax_internals import without_devices
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
-from research.parallel.compiling.memory_budget import BudgetedProgram
+from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
 from research.parallel.gradients.planned import ALONE, has_sequence
 from research.parallel.gradients.step import Division, guards
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
-from research.parallel.jaxprs.surroundings import OUTERMOST, Budget, Outermost
+from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost
 from research.parallel.layer_stacks.find import Repeated
 from research.parallel.library.around_loss import (
     LARGE_COPY,
@@ -92,6 +93,7 @@ class Sharded:
         parameters: Tree,
         batch: Tree,
         others: tuple[Tree, ...],
+        limit: Limit | None = None,
     ):
         self.mesh: Mesh = settings.mesh
         """The mesh of all arrays. It has every axis of a run, most of them with one device."""
@@ -99,8 +101,9 @@ class Sharded:
         """The patterns that got kernels or fewer bits, and those that did not, with their lines."""
         self._loss = loss
         self._settings = settings
-        self._remat = settings.remat
-        """The policy of the last traced gradient, which a budget may have chosen."""
+        self._limit = limit
+        self._last = Attempt(settings.remat, settings.microbatches)
+        """The settings of the last traced gradient, which the `limit` may have chosen."""
 
         # Trace the loss.
         example = shapes_of(loss.arguments(parameters, batch, others, {}))
@@ -198,7 +201,7 @@ class Sharded:
             passes = self._fallback
         budget = OUTERMOST.value.budget
         if budget is not None and budget.model is self._compilation:
-            return passes.with_remat(budget.remat)
+            return passes.changed(budget.attempt)
         return passes
 
     def __repr__(self) -> str:
@@ -210,18 +213,18 @@ class Sharded:
         }
         batch_axes = [axis for axis in LAYOUT["batch"].mesh_axes if self.mesh.shape[axis] > 1]
         lines["batch"] = f"split over {' × '.join(batch_axes)}" if batch_axes else "replicated"
-        if settings.microbatches > 1:
-            lines["batch"] += f", in {settings.microbatches} microbatches"
+        if self._last.microbatches > 1:
+            lines["batch"] += f", in {self._last.microbatches} microbatches"
         if self.mesh.shape["context"] > 1:
             lines["sequences"] = "split over context"
         if layers := self._passes.layers:
             lines["blocks"] = f"{layers.count} of `{layers.name}`"
             if stages := self._passes.stages:
                 lines["blocks"] += f" on {settings.stages} stages, by {stages.schedule.name}"
-            if self._remat is not None:
-                lines["blocks"] += f", with remat {self._remat}"
+            if self._last.remat is not None:
+                lines["blocks"] += f", with remat {self._last.remat}"
         if settings.memory_gb is not None:
-            lines["budget"] = f"{settings.memory_gb:g} GB, with remat={self._remat!r}"
+            lines["budget"] = f"{settings.memory_gb:g} GB, with remat={self._last.remat!r}"
         lines |= {name: line for name, (line, _) in self._estimates().items() if line}
         return "\n  ".join(["Sharded", *(f"{name}: {line}" for name, line in lines.items())])
 
@@ -243,7 +246,7 @@ class Sharded:
             )
 
     def _estimates(self) -> dict[str, Estimate]:
-        return self._blocks.estimates(self._compilation.pipeline, self._remat)
+        return self._blocks.estimates(self._compilation.pipeline, self._last.remat)
 
     def _warn_of_estimates(self) -> None:
         for estimate in self._estimates().values():
@@ -264,7 +267,7 @@ class Sharded:
         trained = self._trees.shards
         frozen = [*self._trees.by_name.values()][len(trained) :]
         calls = calls_of_loss(step.jaxpr.jaxpr)
-        return Needs(self.mesh.shape, trained, frozen, self._settings.microbatches, calls)
+        return Needs(self.mesh.shape, trained, frozen, self._last.microbatches, calls)
 
     def _warning_of_copies(self, step: Traced, static: set[int]) -> str | None:
         advice = advice_to_donate(step, static, self.shardings, LARGE_COPY)
@@ -329,21 +332,22 @@ class Sharded:
             if self._is_single_example(batch):
                 return self._of_single_example(Arguments(weights, batch, others), backward)
             replicas = 1 if "replica" in mesh.manual_axes else mesh.shape["replica"]
-            self._settings.check_batch(batch, replicas)
+            passes = self._passes_here()
+            settings = replace(self._settings, microbatches=passes.division.microbatches)
+            settings.check_batch(batch, replicas)
             if [w.shape for w in weights] != [w.shape for w in self._trees.stored]:
                 raise UserError(
                     "the parameters have other shapes than those given to `shard`: call `shard` "
                     "again for another model"
                 )
             others = self._trees.with_frozen_sharded(others)
-            passes = self._passes_here()
             outcome = self._computed(partial(passes, backward), weights, batch, others)
             loss, aux = outcome.result
             outcome = outcome._replace(result=(leaving_loss(loss), aux))
             self._warn_of_idle_context(batch)
             if not backward:
                 return outcome
-            self._remat = passes.remat
+            self._last = Attempt(passes.remat, passes.division.microbatches)
             if self._passes.stages and self._passes.layers:  # they may not share the loss
                 self._warn_of_estimates()
             return outcome._replace(gradients=placed_like(outcome.gradients, self._trees.shards))
@@ -440,7 +444,11 @@ class Sharded:
         return restore_static(moved(result, mesh, self.mesh))
 
     def place(self, tree: Tree) -> Tree:
-        """Returns existing arrays with their `shardings`. All processes must have the same ones."""
+        """Returns existing arrays with their `shardings`. All processes must have the same ones.
+
+        As with `jax.device_put`, a result may share its memory with the given array. A step that
+        donates the one then deletes both.
+        """
         return restore_static(self._trees.place(self._loss.hide_static(tree)))
 
     def shardings(self, tree: Tree) -> Tree:
@@ -507,17 +515,15 @@ class Sharded:
         static = static_positions(function, options)
         warn_of_cost = partial(self._warn_of_cost, static)
 
-        def program_for(budget: Budget | None) -> CheckedProgram:
+        def program_with(attempt: Attempt | None) -> CheckedProgram:
+            budget = None if attempt is None else Budget(self._compilation, attempt)
             outermost = Outermost(is_guarded=True, budget=budget)
             return CheckedProgram(self._compilation, function, {**options}, warn_of_cost, outermost)
 
-        if self._settings.memory_gb is None:
-            return program_for(None)
-        return BudgetedProgram(
-            self._settings.memory_gb,
-            program_with=lambda remat: program_for(Budget(self._compilation, remat)),
-            fix_for=partial(advice_to_donate, static=static, shardings_of=self.shardings),
-        )
+        if self._limit is None:
+            return program_with(None)
+        fix_for = partial(advice_to_donate, static=static, shardings_of=self.shardings)
+        return BudgetedProgram(self._limit, program_with, fix_for)
 
     def _with_sharded_results(self, function: Callable[..., Tree]) -> Callable[..., Tree]:
         """Returns `function` for trees without static leaves, with constraints on its results."""

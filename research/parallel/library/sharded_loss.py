@@ -31,6 +31,7 @@ from research.parallel.gradients.step import (
     summed_gradient,
 )
 from research.parallel.jaxprs.rewriting import Note
+from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.layer_stacks.stacks import is_below
 from research.parallel.library.frozen_layers import FrozenLayers
 from research.parallel.library.trees import LAYERS, Nesting, abstract_value
@@ -126,10 +127,11 @@ class ShardedLoss:
         undivided = replace(self, stages=None, division=replace(self.division, microbatches=1))
         return undivided._at_once(arguments, backward)
 
-    def with_remat(self, remat: str | None) -> "ShardedLoss":
-        """Returns the same loss with another policy."""
-        layers = self.layers and replace(self.layers, scan=LayerScan(remat or "auto"))
-        return replace(self, layers=layers, remat=remat)
+    def changed(self, attempt: Attempt) -> "ShardedLoss":
+        """Returns the same loss with another policy of remat, and another number of parts."""
+        layers = self.layers and replace(self.layers, scan=LayerScan(attempt.remat or "auto"))
+        division = replace(self.division, microbatches=attempt.microbatches)
+        return replace(self, layers=layers, remat=attempt.remat, division=division)
 
     def _at_once(self, arguments: Arguments, backward: bool) -> Outcome:
         """Runs the loss as it is written, as a sum over one part."""

@@ -191,6 +191,30 @@ def split_dimensions(
     return [groups.find(weight, chosen) for weight in groups.weights]
 
 
+class TensorSplit(NamedTuple):
+    """The effect of the derived rules for `tensor`, for the whole batch."""
+
+    dimensions: list[int | None]
+    """The split dimension of each weight."""
+    multiplications: int
+    """Number of those in the forward pass that the devices divide."""
+    values_sent: int
+    """Number of the values that they add up or gather, forward and backward."""
+
+
+def tensor_split(jaxpr: Jaxpr, count: int, devices: int) -> TensorSplit:
+    """Returns what `split_dimensions` chooses, with its gain and its cost."""
+    groups = _Groups(jaxpr, count, devices)
+    chosen = _choose_groups(groups, taken=set())
+    divided = (work for work in groups.work if chosen & groups.of_all(work.dimensions))
+    values_sent = _values_sent(groups)
+    return TensorSplit(
+        dimensions=[groups.find(weight, chosen) for weight in groups.weights],
+        multiplications=sum(work.multiplications for work in divided),
+        values_sent=sum(values_sent[group] for group in chosen),
+    )
+
+
 def expert_dimensions(jaxpr: Jaxpr, count: int) -> list[int | None]:
     """Returns the dimension of the experts in those of the first `count` inputs that are their
     matrices. A router and biases have none."""
@@ -664,6 +688,16 @@ def _merits(groups: _Groups, barred: set[int]) -> dict[int, float]:
     for work in groups.work:
         for group in groups.of_all(work.dimensions):
             multiplications[group] += work.multiplications
+    values_sent = _values_sent(groups)
+    return {
+        group: multiplications[group] / max(values_sent[group], 1)
+        for group in map(groups.of, groups.stored)
+        if multiplications[group] and group not in barred
+    }
+
+
+def _values_sent(groups: _Groups) -> defaultdict[int, int]:
+    """Returns the number of values that the split of each group sends."""
     # Operations that need the same array for the same group share one transfer.
     transfers = {
         transfer._replace(dimension=groups.of(transfer.dimension)) for transfer in groups.transfers
@@ -671,11 +705,7 @@ def _merits(groups: _Groups, barred: set[int]) -> dict[int, float]:
     values_sent = defaultdict[int, int](int)
     for transfer in transfers:
         values_sent[transfer.dimension] += transfer.times * groups.size(transfer.array)
-    return {
-        group: multiplications[group] / max(values_sent[group], 1)
-        for group in map(groups.of, groups.stored)
-        if multiplications[group] and group not in barred
-    }
+    return values_sent
 
 
 def _worthwhile(merits: Mapping[int, float]) -> list[int]:

@@ -105,7 +105,7 @@ def _inspect(
     stored, state = bytes_per_device(weights), bytes_per_device(like_weights)
     gathered = bytes_per_device(without_fsdp(passes.stored)) - stored if settings.zero < 3 else 0
     held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
-    parts = passes.stages, settings.zero, sharded._remat == "full", held, seconds
+    parts = passes.stages, settings.zero, sharded._last.remat == "full", held, seconds
     inspection, program, sent = read_step(compiled, sharded.mesh, weights, *parts)
     traced = step.trace(*restore_static(arguments))
     slow += excess_traffic(program, sharded._needs(traced))
@@ -116,9 +116,9 @@ def _inspect(
     choices = Choices(
         section="compute",
         rows=rows if sharded.mesh.shape["replica"] == 1 else None,
-        microbatches=settings.microbatches,
+        microbatches=sharded._last.microbatches,
         zero=settings.zero,
-        remat=sharded._remat,
+        remat=sharded._last.remat,
         may_recompute=True,
         may_narrow=settings.dtype is None,
         has_own_scan=passes.layers is not None and not passes.layers.stack.members,
@@ -150,7 +150,7 @@ def _expected(sharded: Sharded) -> Iterator[Expected]:
     """Yields the messages for the weights and their gradients, as in `expected_communication`.
     With microbatches or stages, XLA decides how often they travel, so there is no formula."""
     settings, mesh = sharded._settings, sharded.mesh.shape
-    if settings.microbatches > 1 or mesh["replica"] > 1:
+    if sharded._last.microbatches > 1 or mesh["replica"] > 1:
         return
     is_narrow = settings.dtype is not None and sharded.mesh.devices.flat[0].platform != "cpu"
 
@@ -182,10 +182,10 @@ def _summary(sharded: Sharded, weights: dict[str, Tree]) -> dict[str, str]:
     passes = sharded._passes
     lines = {"sharding": describe_sharding(weights), "precision": sharded._settings.dtype}
     if layers := passes.layers:
-        scan = f"run in a scan, with remat {sharded._remat or 'auto'}"
+        scan = f"run in a scan, with remat {sharded._last.remat or 'auto'}"
         lines["blocks"] = f"{layers.count} of `{layers.name}` {scan}"
     if (budget := sharded._settings.memory_gb) is not None:
-        lines["budget"] = f"{budget:g} GB, with remat={sharded._remat!r}"
+        lines["budget"] = f"{budget:g} GB, with remat={sharded._last.remat!r}"
     lines |= {name: estimate.line for name, estimate in sharded._estimates().items()}
     lines["rewritten"] = "; ".join(f"{note.text} at {note.place}" for note in sharded.notes)
     return {name: line for name, line in lines.items() if line}
