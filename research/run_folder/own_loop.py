@@ -6,7 +6,6 @@ run, where `train` lets the run call an algorithm.
 
 import gc
 import json
-import re
 import shlex
 import sys
 import threading
@@ -18,12 +17,10 @@ from functools import cache, partial
 from typing import ClassVar
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
 from research.base import Tree
-from research.base.configuration import nearest
 from research.base.run_config import RunConfig
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.log import log, warn
@@ -32,20 +29,14 @@ from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_work
 from research.run_folder.hooks import attach_folder_features
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
+from research.run_folder.own_metrics import MetricNames, check_metrics, criterion_of
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
-from research.run_folder.own_tree import NUMBERS, Array, Notes, OwnTree, Recorded, beside_arrays
+from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.recorder import Agenda
 from research.run_folder.storage.checkpoints import BestCheckpoint, OtherState
 from research.run_folder.storage.folder import Outcome, RunFolder
-from research.run_folder.storage.kept_steps import AUTO, Criterion
 from research.run_folder.storage.metrics import Record
-
-TAKEN_NAMES = ("step", "seconds", "steps_per_second")
-"""Metrics that the run logs itself."""
-
-EVALUATIONS = {"validation", "valid", "val", "evaluation", "eval", "test"}
-"""Words that mark a metric as the result of an evaluation, as in `val_loss` or `eval/return`."""
 
 WORKERS_FIRST_SECONDS = 0.5
 """Time for which a loop that has failed waits for a signal, if it has a loader with workers."""
@@ -162,7 +153,7 @@ class OwnLoop(OpenRun):
         self._tree = tree
         self._position = position
         self._objects = objects
-        self.criterion = _criterion_of(self.config)
+        self.criterion = criterion_of(self.config)
         self.checkpoints.position = self._beside_arrays
         self.checkpoints.check_dtypes = tree.check_dtypes
         try:
@@ -199,10 +190,9 @@ class OwnLoop(OpenRun):
     def begin(self) -> None:
         """Starts the clock and the progress line."""
         self._start_recording(self.start_logging(per_step=1))
-        self._first_steps: dict[str, int] = {}  # since which each metric was in every step
+        self._names = MetricNames(self.config, self.step, self.warn)
         self._rare_steps: set[int] = set()  # that are logged besides every `log_every`-th
         self._failure: BaseException | None = None
-        self._metric_names: set[str] = set()  # of all steps since this start
         self._lengths: dict[str, int] | None = {}  # of the registered objects, until a warning
         self._wants_save = False
         self._is_candidate = False  # whether the current step has the metric of `keep_best`
@@ -229,19 +219,19 @@ class OwnLoop(OpenRun):
 
     def end_step(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
         """Takes the results of the user's step."""
-        _check_metrics(metrics)
+        check_metrics(metrics)
         if self._failure is not None:
             raise self._failure
         self.recorded = self._checked(state)
         self.step += 1
         self.is_in_step = False
-        if self._has_evaluation(metrics):
+        self._names.add(self.step, metrics)
+        if self._names.has_evaluation(self.step):
             self._rare_steps.add(self.step)
         # Metrics are read later. By then, a step may have overwritten those that the state holds.
         in_state = set(map(id, self.recorded.leaves.values()))
         metrics = {name: copy(x) if id(x) in in_state else x for name, x in metrics.items()}
         self._is_candidate = self.criterion is not None and self.criterion.name in metrics
-        self._note_names(metrics)
         if self._lengths is not None:
             self._lengths = self._objects.lengths()
         with self._failing_for_good():
@@ -330,30 +320,6 @@ class OwnLoop(OpenRun):
             agenda.saves |= self._best.is_improved(shared, is_saved=agenda.saves)
         super()._carry_out(agenda, record)
 
-    def _note_names(self, metrics: dict[str, ArrayLike]) -> None:
-        """Warns at the first evaluation if its best step will not be kept."""
-        new_names = metrics.keys() - self._metric_names
-        if not new_names:
-            return
-        is_first = not any(map(_is_evaluation, self._metric_names))
-        self._metric_names |= new_names
-        if self.config.keep_best == AUTO:
-            if "validation_loss" in new_names and not self.criterion:
-                self.warn(
-                    'several processes keep no best step unless you pass keep_best="validation_'
-                    'loss", and record this metric in all of them'
-                )
-        elif is_first and any(map(_is_evaluation, new_names)):
-            self._warn_of_missing_metric()
-
-    def _warn_of_missing_metric(self) -> None:
-        if self.criterion and self.criterion.name not in self._metric_names:
-            name = self.criterion.name
-            self.warn(
-                f"no step has recorded {name}, so `keep_best` has kept none: "
-                f"{nearest(name, sorted(self._metric_names))}"
-            )
-
     def ask_for_save(self) -> None:
         """Saves the last recorded step, or the one that the loop is in when it is recorded."""
         if self.is_in_step:
@@ -394,25 +360,12 @@ class OwnLoop(OpenRun):
         self.checkpoints.wait()
         return True
 
-    def _has_evaluation(self, metrics: dict[str, ArrayLike]) -> bool:
-        """Returns whether the current step has a metric that must be logged whenever it is there.
-
-        A metric counts as regular when `log_every` steps in a row have had it.
-        """
-        self._first_steps = {name: self._first_steps.get(name, self.step) for name in metrics}
-        for name, first_step in self._first_steps.items():
-            is_recent = self.step - first_step < self.config.log_every
-            is_from_start = first_step == self._start + 1
-            if first_step == self.step or (is_recent and not is_from_start) or _is_evaluation(name):
-                return True
-        return False
-
     def leave(self) -> None:
         """Saves the last recorded step of a loop that has ended early, as for early stopping."""
         if self._failure is not None:
             raise self._failure
-        if self.config.keep_best != AUTO and not self._start and not self.stop.signal_name:
-            self._warn_of_missing_metric()
+        if not self._start and not self.stop.signal_name:
+            self._names.check_criterion()
         if self.is_over:
             if not self.is_exhausted and not self.is_finished:  # a signal came in the same step
                 self.stop.signal_name = BY_BREAK
@@ -453,28 +406,5 @@ class OwnLoop(OpenRun):
         return f"research.open_run({self.folder.place!r}, ...)"
 
 
-def _criterion_of(config: RunConfig) -> Criterion | None:
-    # If only process 0 evaluated, the others would not join its save.
-    if config.keep_best is None or (config.keep_best == AUTO and count() > 1):
-        return None
-    return Criterion.of_own_loop(config.keep_best)
-
-
-@cache
-def _is_evaluation(name: str) -> bool:
-    return not EVALUATIONS.isdisjoint(re.split(r"[\W_]", name.lower()))
-
-
 def _may_have_changed(leaf: Tree) -> bool:
     return isinstance(leaf, np.ndarray) or (isinstance(leaf, jax.Array) and leaf.is_deleted())
-
-
-def _check_metrics(metrics: dict[str, ArrayLike]) -> None:
-    for name, value in metrics.items():
-        if name in TAKEN_NAMES:
-            raise UserError(f"the run logs `{name}` itself: give your metric another name")
-        if isinstance(value, jax.core.Tracer):
-            raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
-        if not isinstance(value, NUMBERS) or np.ndim(value) or jnp.iscomplexobj(value):
-            kind = f"an array {np.shape(value)}" if isinstance(value, Array) else f"{value!r:.40}"
-            raise UserError(f"the metric `{name}` is {kind}: give one real number, such as a mean")

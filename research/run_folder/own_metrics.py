@@ -1,0 +1,98 @@
+"""Checks the metrics of a user's own loop, and tells its evaluations from its other steps."""
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from functools import cache
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.typing import ArrayLike
+
+from research.base.configuration import nearest
+from research.base.run_config import RunConfig
+from research.errors import UserError
+from research.hosts.group.processes import count
+from research.run_folder.own_tree import NUMBERS, Array
+from research.run_folder.storage.kept_steps import AUTO, Criterion
+
+TAKEN_NAMES = ("step", "seconds", "steps_per_second")
+"""Metrics that the run logs itself."""
+
+EVALUATIONS = {"validation", "valid", "val", "evaluation", "eval", "test"}
+"""Words that mark a metric as the result of an evaluation, as in `val_loss` or `eval/return`."""
+
+
+def check_metrics(metrics: Mapping[str, ArrayLike]) -> None:
+    """Raises UserError for a metric that cannot be logged."""
+    for name, value in metrics.items():
+        if name in TAKEN_NAMES:
+            raise UserError(f"the run logs `{name}` itself: give your metric another name")
+        if isinstance(value, jax.core.Tracer):
+            raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
+        if not isinstance(value, NUMBERS) or np.ndim(value) or jnp.iscomplexobj(value):
+            kind = f"an array {np.shape(value)}" if isinstance(value, Array) else f"{value!r:.40}"
+            raise UserError(f"the metric `{name}` is {kind}: give one real number, such as a mean")
+
+
+def criterion_of(config: RunConfig) -> Criterion | None:
+    """Returns the metric whose best step the run keeps, if any."""
+    # If only process 0 evaluated, the others would not join its save.
+    if config.keep_best is None or (config.keep_best == AUTO and count() > 1):
+        return None
+    return Criterion.of_own_loop(config.keep_best)
+
+
+class MetricNames:
+    """The names of the metrics that the steps have had since the script began."""
+
+    def __init__(self, config: RunConfig, start: int, warn: Callable[[str], None]):
+        """The run has had `start` steps before."""
+        self._config = config
+        self._criterion = criterion_of(config)
+        self._start = start
+        self._warn = warn
+        self._all: set[str] = set()
+        self._first_steps: dict[str, int] = {}  # since which each metric was in every step
+
+    def add(self, step: int, names: Collection[str]) -> None:
+        """Takes the names of the next step. Warns at an evaluation whose best step is not kept."""
+        self._first_steps = {name: self._first_steps.get(name, step) for name in names}
+        if self._all.issuperset(names):
+            return
+        had_evaluation = any(map(_is_evaluation, self._all))
+        is_unused = self._config.keep_best == AUTO and not self._criterion
+        if is_unused and "validation_loss" in set(names) - self._all:
+            self._warn(
+                'several processes keep no best step unless you pass keep_best="validation_loss", '
+                "and record this metric in all of them"
+            )
+        self._all.update(names)
+        if not had_evaluation and any(map(_is_evaluation, names)):
+            self.check_criterion()
+
+    def check_criterion(self) -> None:
+        """Warns if the user has named a metric for the best step that no step has had."""
+        if self._config.keep_best == AUTO or not self._criterion:
+            return
+        name = self._criterion.name
+        if name not in self._all:
+            hint = nearest(name, sorted(self._all))
+            self._warn(f"no step has recorded {name}, so `keep_best` has kept none: {hint}")
+
+    def has_evaluation(self, step: int) -> bool:
+        """Returns whether the last `step` has a metric that must be logged whenever it is there.
+
+        A metric of another name counts as regular when `log_every` steps in a row have had it.
+        """
+        for name, first_step in self._first_steps.items():
+            is_recent = step - first_step < self._config.log_every
+            is_from_start = first_step == self._start + 1
+            if first_step == step or (is_recent and not is_from_start) or _is_evaluation(name):
+                return True
+        return False
+
+
+@cache
+def _is_evaluation(name: str) -> bool:
+    return not EVALUATIONS.isdisjoint(re.split(r"[\W_]", name.lower()))
