@@ -286,6 +286,10 @@ class OpenRun(Recorder):
         """Returns the tracker that writes the run's page."""
         return LivePage(self.folder, self.records, self.config.steps)
 
+    def place_in_run(self) -> str:
+        """Returns how far the run is, in words."""
+        return f"step {self.step} of {self.config.steps}"
+
     def settings(self) -> Json:
         """Returns the run's settings, in the form of `config.json`."""
         return self.folder.read("config")
@@ -382,7 +386,7 @@ def _storing_outcome(run: OpenRun, was_finished: bool) -> Iterator[None]:
 def _report_end(run: OpenRun, is_stopped: bool, lacks_upload: bool) -> None:
     """Tells the user and a launcher where the run has ended. Raises Preempted after a stop."""
     reason = run.stop.signal_name or "stopped"
-    position = f"step {run.step} of {run.config.steps}"
+    position = run.place_in_run()
     if not run.is_finished and reason != GROWTH:
         command = run.resume_command()
         if lacks_upload:

@@ -57,6 +57,8 @@ class LoopOpening(NamedTuple):
     is_new: bool
     hyperparameters: formats.Json | None = None
     """The user's `config` (None: those that the folder has)."""
+    epochs: int | None = None
+    """The length of the run, if it is not given in steps. Its `steps` are then 0."""
 
     def changed_hyperparameters(self) -> list[str]:
         """Returns a phrase for each hyperparameter that the folder has with another value."""
@@ -98,6 +100,8 @@ class LoopOpening(NamedTuple):
 
     def _config(self) -> formats.Json:
         run = dict(self.settings)
+        if self.epochs is not None:
+            run["epochs"] = self.epochs
         given = self.hyperparameters
         if given is None:
             given = self._saved_hyperparameters()

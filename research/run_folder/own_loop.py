@@ -21,6 +21,7 @@ import numpy as np
 from jax.typing import ArrayLike
 
 from research.base import Tree
+from research.base.formats import Json
 from research.base.run_config import RunConfig
 from research.errors import Diverged, Interrupted, Preempted, UserError, in_one_line, is_interactive
 from research.hosts.group.log import log, warn
@@ -35,7 +36,7 @@ from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
 from research.run_folder.recorder import Agenda
 from research.run_folder.storage.checkpoints import BestCheckpoint, OtherState
-from research.run_folder.storage.folder import Outcome, RunFolder
+from research.run_folder.storage.folder import Outcome
 from research.run_folder.storage.metrics import Record
 
 WORKERS_FIRST_SECONDS = 0.5
@@ -52,6 +53,7 @@ def running(
     position: OwnPosition | None,
     objects: OwnObjects,
     create: Callable[[], Tree],
+    kind: Callable[..., "OwnLoop"],
 ) -> Iterator["OwnLoop"]:
     """Yields a restored run, and closes it. It is `run_to_end.running` without an algorithm."""
     folder, config = opening.folder, RunConfig(**opening.settings)
@@ -63,7 +65,7 @@ def running(
     try:
         with (
             StopRequest(folder.announce_end) as stop,
-            life_of_run(folder, config, stop, partial(OwnLoop, config)) as loop,
+            life_of_run(folder, config, stop, partial(kind, config)) as loop,
         ):
             attach_folder_features(loop)
             # Flax leaves cycles that hold weights.
@@ -71,12 +73,13 @@ def running(
             loop.restore_tree(tree, position, objects, first_state, restoring=not opening.is_new)
             first_state.cache_clear()
             loop.start_uploads()
-            if not loop.is_over and on_process_0(lambda: _has_stopped_early(folder, loop)):
-                log(f"this run has stopped early at step {loop.step}: to train on, raise `steps`")
+            advice = f"raise `{loop.length_name}`"
+            if not loop.is_over and on_process_0(lambda: _has_stopped_early(opening, loop)):
+                log(f"this run has stopped early at step {loop.step}: to train on, {advice}")
                 loop.is_over = True
                 stop.signal_name = BY_BREAK
             elif loop.is_over:
-                log(f"this run is finished at step {loop.step}: to train longer, raise `steps`")
+                log(f"this run is finished at step {loop.step}: to train longer, {advice}")
             _warn_of_other_config(opening, loop)
             if loop.is_over:
                 yield loop
@@ -110,9 +113,12 @@ def _warn_of_other_config(opening: LoopOpening, loop: "OwnLoop") -> None:
         )
 
 
-def _has_stopped_early(folder: RunFolder, loop: "OwnLoop") -> bool:
+def _has_stopped_early(opening: LoopOpening, loop: "OwnLoop") -> bool:
     """Returns whether a loop of the same length was left at the restored step."""
-    return Outcome.read(folder.path) == Outcome("ended", loop.step, loop.planned_steps)
+    folder = opening.folder
+    has_same_epochs = folder.read("config")["run"].get("epochs") == opening.epochs
+    outcome = Outcome("ended", loop.step, loop.planned_steps)
+    return has_same_epochs and Outcome.read(folder.path) == outcome
 
 
 class OwnLoop(OpenRun):
@@ -120,6 +126,9 @@ class OwnLoop(OpenRun):
 
     open_loops: ClassVar[list["OwnLoop"]] = []
     """All that take steps now. A script may train two runs in one loop."""
+
+    length_name = "steps"
+    """The argument of `open_run` that gives the run's length."""
 
     is_in_step = False
     """Whether the user's loop has begun a step, and not recorded it."""
@@ -163,29 +172,37 @@ class OwnLoop(OpenRun):
                 f"{error.cause_for_a_state}: create the state with which the run began, or choose "
                 "another directory"
             ) from None
-        self.is_over = self.step >= self.end
+        self.is_over = self.is_finished
 
     def _beside_arrays(self) -> str:
         """Returns the JSON of a checkpoint. All processes call it."""
-        content = {"state": self._tree.notes(self.recorded).to_json()}
+        notes = self._tree.notes(self.recorded)
+        return json.dumps({"state": notes.to_json()} | self._saved_parts())
+
+    def _saved_parts(self) -> Json:
+        """Returns what a checkpoint has of the loop besides its state. All processes call it."""
+        parts: Json = {}
         if self._position:
-            content["data"] = self._position.saved()
+            parts["data"] = self._position.saved()
         if self._objects:
-            content["objects"] = self._objects.saved()
-        return json.dumps(content)
+            parts["objects"] = self._objects.saved()
+        return parts
 
     def _continue_from(self, state: Tree, step: int) -> None:
         self.step = step
         beside = beside_arrays(self.saved_position())
         notes = Notes.from_json(beside["state"]) if "state" in beside else None
         self.state = self._tree.restored(state, notes)
-        self._objects.restore(beside.get("objects", {}))
-        if "data" in beside and self._position:
-            self._position.restore(beside["data"])
-        elif "data" in beside:
-            warn(f"step {step} has a position in its data, which is ignored without `data`")
+        self._restore_parts(beside)
+
+    def _restore_parts(self, parts: Json) -> None:
+        self._objects.restore(parts.get("objects", {}))
+        if "data" in parts and self._position:
+            self._position.restore(parts["data"])
+        elif "data" in parts:
+            warn(f"step {self.step} has a position in its data, which is ignored without `data`")
         elif self._position:
-            warn(f"step {step} was saved without `data`, so these start at their beginning")
+            warn(f"step {self.step} was saved without `data`, so these start at their beginning")
 
     def begin(self) -> None:
         """Starts the clock and the progress line."""
@@ -194,6 +211,7 @@ class OwnLoop(OpenRun):
         self._rare_steps: set[int] = set()  # that are logged besides every `log_every`-th
         self._failure: BaseException | None = None
         self._lengths: dict[str, int] | None = {}  # of the registered objects, until a warning
+        self._open_metrics: dict[str, ArrayLike] | None = None  # of a step that is not finished
         self._wants_save = False
         self._is_candidate = False  # whether the current step has the metric of `keep_best`
         self._thread = threading.current_thread()
@@ -207,9 +225,16 @@ class OwnLoop(OpenRun):
         self.has_begun = True
         self._objects.begin_steps()
 
-    def begin_step(self) -> None:
-        """Tells that the user's loop begins a step."""
-        self.is_in_step = True
+    def turns(self) -> Iterator[int]:
+        """Yields the numbers of the remaining steps."""
+        self.enter_loop()
+        while not self.is_over:
+            self.is_in_step = True
+            self._warn_of_late_change()
+            yield self.step
+            self.check_recorded()
+
+    def _warn_of_late_change(self) -> None:
         if self._lengths and self._lengths != (lengths := self._objects.lengths()):
             name = next(name for name in lengths if lengths[name] != self._lengths[name])
             self.warn(
@@ -217,23 +242,48 @@ class OwnLoop(OpenRun):
             )
             self._lengths = None
 
+    def check_recorded(self) -> None:
+        """Raises UserError if the loop asks for a step without having recorded the one before."""
+        if self.is_in_step:
+            raise UserError(
+                f"step {self.step + 1} was not recorded: call `run.record(state)` at the end of "
+                "every step, also before a `continue`"
+            )
+
     def end_step(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
-        """Takes the results of the user's step."""
+        """Takes the results of the user's step, and does all that is due after it."""
+        if not self.is_in_step:
+            raise UserError("`record` ends a step: call it once in each turn of `for _ in run`")
+        self.take_results(state, metrics)
+        if self._lengths is not None:
+            self._lengths = self._objects.lengths()
+        self.finish_step()
+
+    def take_results(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
+        """Counts a step, or adds to the results of one that is not finished."""
         check_metrics(metrics)
         if self._failure is not None:
             raise self._failure
         self.recorded = self._checked(state)
-        self.step += 1
+        if self._open_metrics is None:
+            self._open_metrics = {}
+            self.step += 1
         self.is_in_step = False
+        # Metrics are read later. By then, a step may have overwritten those that the state holds.
+        in_state = set(map(id, self.recorded.leaves.values()))
+        for name, value in metrics.items():
+            self._open_metrics[name] = copy(value) if id(value) in in_state else value
+        self._is_candidate = (
+            self.criterion is not None and self.criterion.name in self._open_metrics
+        )
+
+    def finish_step(self) -> None:
+        """Logs and saves the last recorded step, when these are due."""
+        metrics = self._open_metrics or {}
+        self._open_metrics = None
         self._names.add(self.step, metrics)
         if self._names.has_evaluation(self.step):
             self._rare_steps.add(self.step)
-        # Metrics are read later. By then, a step may have overwritten those that the state holds.
-        in_state = set(map(id, self.recorded.leaves.values()))
-        metrics = {name: copy(x) if id(x) in in_state else x for name, x in metrics.items()}
-        self._is_candidate = self.criterion is not None and self.criterion.name in metrics
-        if self._lengths is not None:
-            self._lengths = self._objects.lengths()
         with self._failing_for_good():
             self.is_over = self.record_step(metrics)
         if self.is_over and self.stop.signal_name:
@@ -243,7 +293,7 @@ class OwnLoop(OpenRun):
         """Saves the runs that have recorded their step just before the signal came."""
         for other in self.open_loops:
             is_between_steps = not (other.is_in_step or other.is_over or other._failure)
-            if is_between_steps and other._thread is self._thread:
+            if is_between_steps and other._thread is self._thread and other._is_intact():
                 other._stop_here(reason)
 
     def _stop_here(self, reason: str) -> None:
@@ -344,9 +394,7 @@ class OwnLoop(OpenRun):
             raise
         if self.step == self._start:  # what no save accepts must show now, not in half an hour
             self._tree.check_first(recorded)
-            self._objects.saved()
-            if self._position:
-                self._position.saved()
+            self._saved_parts()
         return recorded
 
     def _save_last_step(self) -> bool:

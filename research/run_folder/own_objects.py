@@ -9,6 +9,7 @@ named tuples and dataclasses. Every other object must exist when it is registere
 """
 
 import dataclasses
+import json
 import logging
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -74,6 +75,13 @@ class OwnObjects:
             warn(f"the checkpoint has `{name}`, which is not registered, so later ones lack it")
         self.restore(self._saved)
         self._saved = None
+
+    def return_to(self, saved: dict[str, list[Tree]]) -> None:
+        """Fills the objects that differ from their `saved` contents."""
+        for name in self._registered.keys() & saved.keys():
+            contents = of_this_process(saved[name], f"`{name}`")
+            if json.dumps(contents) != json.dumps(self._registered[name].captured()):
+                self._registered[name].fill(contents)
 
     def lengths(self) -> dict[str, int]:
         """Returns the lengths of the containers, which tell most changes at no cost."""

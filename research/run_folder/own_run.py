@@ -4,7 +4,7 @@ This is what users call. The lock comes from `opening`, and the run's life from 
 """
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ from research.hosts.group.processes import join_for_run
 from research.parallel.spmd.compilation import prepare_process
 from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters
+from research.run_folder.own_epochs import Batch, EpochLoop
 from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
@@ -35,9 +36,10 @@ State = TypeVar("State")
 @contextmanager
 def open_run(
     directory: str | os.PathLike[str],
-    steps: int,
+    steps: int | None = None,
     data: object = None,
     *,
+    epochs: int | None = None,
     config: object = None,
     log_every: int = RunConfig.log_every,
     checkpoint_every: int = RunConfig.checkpoint_every,
@@ -52,9 +54,10 @@ def open_run(
 
     Args:
         directory: the folder, or an address such as s3://BUCKET/run. A run that is there continues.
-        steps: number of steps of the whole run.
+        steps: number of steps of the whole run (None: it has `epochs`).
         data: what knows the position in your data: an iterator of grain, a random generator of
             NumPy, or any object with `state_dict` and `load_state_dict` (None: the step decides).
+        epochs: number of epochs of the whole run, for a loop over `OwnRun.batches` in each.
         config: your hyperparameters, as a dict, a dataclass or the result of argparse. Tables,
             plots and W&B show them, and a resume says which ones differ.
         log_every: number of steps from one logged step to the next.
@@ -89,9 +92,15 @@ def open_run(
     """
     if not isinstance(directory, str | os.PathLike) or not os.fspath(directory):
         raise UserError(f"`directory` is {directory!r:.60}, but must be a path such as runs/mine")
+    if (steps is None) == (epochs is None):
+        raise UserError("a run needs one length: give `open_run` either `steps` or `epochs`")
+    if epochs is not None:
+        epochs = normalized(int, epochs)
+        if type(epochs) is not int or epochs < 0:
+            raise UserError(f"`epochs` is {epochs!r:.60}, but must be a whole number of 0 or more")
     given = {
         "directory": expand_home(os.fspath(directory)),
-        "steps": steps,
+        "steps": steps if epochs is None else 0,
         "log_every": log_every,
         "checkpoint_every": checkpoint_every,
         "checkpoint_minutes": checkpoint_minutes,
@@ -109,10 +118,10 @@ def open_run(
     position = None if data is None else OwnPosition(data)
     values = None if config is None else hyperparameters(config)
     join_for_run()
-    check_same_run(**settings)
+    check_same_run(**settings, epochs=epochs)
     with opened_for_loop(settings) as opening, ExitStack() as life:
         prepare_process()
-        yield OwnRun(opening._replace(hyperparameters=values), position, life)
+        yield OwnRun(opening._replace(hyperparameters=values, epochs=epochs), position, life)
 
 
 class OwnRun:
@@ -144,9 +153,10 @@ class OwnRun:
                 f"`restore_or` got a {type(create).__name__}, but needs a function that creates "
                 "the state: write `run.restore_or(lambda: ...)`"
             )
-        self._restored = self._life.enter_context(
-            running(self._opening, self._position, self._objects, create)
-        )
+        epochs = self._opening.epochs
+        kind = OwnLoop if epochs is None else partial(EpochLoop, epochs)
+        loop = running(self._opening, self._position, self._objects, create, kind)
+        self._restored = self._life.enter_context(loop)
         return self._restored.recorded.state
 
     def register(self, **objects: object) -> None:
@@ -169,23 +179,32 @@ class OwnRun:
         return self._loop.step
 
     def __iter__(self) -> Iterator[int]:
-        """Yields the numbers of the remaining steps, counted from 0, and then closes the run.
+        """Yields the numbers of the remaining steps or epochs, from 0, and then closes the run.
 
-        A `break` after `record` ends the run for good, unless a later start has other `steps`.
+        A `break` after `record` ends the run for good, unless a later start has another length.
 
         Raises Preempted after a signal, so that the code after the loop sees only a finished run.
         """
+        yield from self._loop.turns()
+        self._close()
+
+    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+        """Yields the training batches of an epoch, one for each step. It needs `epochs`.
+
+        A resume runs the beginning of the epoch again, with the random numbers that it had, and
+        skips the batches that were trained. It warns if the next batch is another one.
+
+        Raises Preempted after a signal.
+        """
         loop = self._loop
-        loop.enter_loop()
-        while not loop.is_over:
-            loop.begin_step()
-            yield loop.step
-            if loop.is_in_step:
-                raise UserError(
-                    f"step {loop.step + 1} was not recorded: call `run.record(state)` at the end "
-                    "of every step, also before a `continue`"
-                )
-        loop.is_exhausted = True
+        if not isinstance(loop, EpochLoop):
+            raise UserError("`run.batches` is for a loop over epochs: give `open_run` `epochs`")
+        yield from loop.batches(loader)
+        if loop.is_over:
+            self._close()
+
+    def _close(self) -> None:
+        self._loop.is_exhausted = True
         self._life.close()
 
     def record(self, state: Tree, /, **metrics: ArrayLike) -> None:
@@ -193,11 +212,10 @@ class OwnRun:
 
         It waits for the device only before a save, and the next step may donate `state`. Each
         evaluation is logged: a metric such as `validation_loss`, or one that other steps lack.
+        After the `batches` of an epoch, one more call adds to its last step.
 
         Raises UserError if a resume could not bring `state` back.
         """
-        if not self._loop.is_in_step:
-            raise UserError("`record` ends a step: call it once in each turn of `for _ in run`")
         self._loop.end_step(state, metrics)
 
     def save(self) -> None:

@@ -50,7 +50,7 @@ class ProgressReport:
             )
             figures = " " * len(self._figures(0.0, 0.0))
             self._task = self._bar.add_task(
-                "first step", total=steps, completed=start, figures=figures
+                "first step", total=steps or None, completed=start, figures=figures
             )
 
     def show_earlier(self, records: Sequence[Record]) -> None:
@@ -70,6 +70,12 @@ class ProgressReport:
         if self._bar is not None:
             self._bar.stop()
 
+    def plan(self, steps: int) -> None:
+        """Takes the number of steps of a run that began without one, as 0."""
+        self._steps = steps
+        if self._bar is not None:
+            self._bar.update(self._task, total=steps)
+
     def enter(self, phase: str) -> None:
         """Names what the run is doing now, in front of the live bar. Does nothing in a log."""
         if self._bar is not None:
@@ -88,6 +94,8 @@ class ProgressReport:
         """Shows the metrics of a logged step."""
         step = int(record["step"])
         position = f"step {step}/{self._steps}".ljust(len(f"step {self._steps}/{self._steps}"))
+        if not self._steps:
+            position = f"step {step}"
         loss = record.get("loss")  # a skipped batch has none
         figures = self._figures(loss, record[self._rate])
         validation = ""
@@ -99,7 +107,7 @@ class ProgressReport:
             self.line(f"{position}  {figures}  {self._left(step):<12}{validation}".rstrip())
             return
         self._bar.update(self._task, completed=step, figures=figures)
-        if validation or step - self._last_line >= (self._steps - self._start) / LINES:
+        if validation or 0 < self._steps - self._start <= (step - self._last_line) * LINES:
             self._last_line = step
             # The bar has the speed and the time left. Without them, the line fits 80 columns.
             self.line(f"{position}  {self._loss_text(loss)}{validation}".rstrip())
@@ -115,7 +123,7 @@ class ProgressReport:
     def _left(self, step: int) -> str:
         """Returns the time left after `step`, or an empty text if it is the first logged step."""
         now = time.perf_counter()
-        if self._measured is None:
+        if self._measured is None or not self._steps:
             self._measured = step, now
             return ""
         first, then = self._measured

@@ -110,12 +110,16 @@ class Recorder:
         """Does all that is due after the current step, and returns whether it was the last one."""
         self._pending.append(_Dispatched(self.step, metrics, time.perf_counter()))
         failures.check()
-        agenda = self._agenda()
-        self.on_step(agenda)
+        agenda = self._plan_step()
         uses_state = agenda.evaluates or agenda.saves or agenda.tasks
         record = self._read_pending(0 if uses_state else self.in_flight, agenda.evaluates)
         self._carry_out(agenda, record)
         return agenda.stops or self.lacks_evaluation or self.step >= self.end
+
+    def _plan_step(self) -> Agenda:
+        agenda = self._agenda()
+        self.on_step(agenda)
+        return agenda
 
     def batches_of(self, step: int) -> Sequence[int]:
         """Returns the numbers of the batches that have led to `step`. A push can have several."""

@@ -18,6 +18,7 @@ import shutil
 import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -193,6 +194,21 @@ class Lock:
         self.close()
 
 
+_LOCKED_FILES: weakref.WeakSet[IO[str]] = weakref.WeakSet()
+
+
+def _leave_locks_to_parent() -> None:
+    """Keeps a forked process from holding its parent's locks. A DataLoader's workers are forked,
+    and may outlive the run or its killed process."""
+    with open(os.devnull) as nothing:
+        for file in _LOCKED_FILES:
+            if not file.closed:
+                os.dup2(nothing.fileno(), file.fileno(), inheritable=False)
+
+
+os.register_at_fork(after_in_child=_leave_locks_to_parent)
+
+
 def try_lock(path: Path, mode: int = 0o666) -> Lock | None:
     """Locks the file `path`, or returns None if another process holds it. A new file gets `mode`.
 
@@ -212,6 +228,7 @@ def try_lock(path: Path, mode: int = 0o666) -> Lock | None:
             if lock.lease is None:
                 return None
         stack.pop_all()
+        _LOCKED_FILES.add(lock.file)
         return lock
 
 

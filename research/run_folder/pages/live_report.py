@@ -75,7 +75,7 @@ class LiveReport(ProgressReport):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._phase = "finished" if self._step >= self._steps else "stopped"
+        self._phase = "finished" if self._step >= self._steps > 0 else "stopped"
         if isinstance(error, Exception):
             self._phase = "diverged" if isinstance(error, Diverged) else "ended by an error"
         self._speed = ""
@@ -108,9 +108,11 @@ class LiveReport(ProgressReport):
             return
         from IPython.display import display
 
-        title = f"{self._phase}: step {self._step:,} of {self._steps:,}"
+        title = f"{self._phase}: step {self._step:,}"
+        if self._steps:
+            title += f" of {self._steps:,}"
         pace = ", ".join(filter(None, (self._speed, self._time_left)))
-        done = (RIGHT - LEFT) * min(self._step / max(self._steps, 1), 1)
+        done = (RIGHT - LEFT) * min(self._step / (self._steps or math.inf), 1)
         elements = [
             _text(title, LEFT, 16),
             _text(pace, RIGHT, 16, MUTED, "end"),

@@ -42,14 +42,15 @@ function heading() {
 }
 
 function progressText() {
-  const text = `step ${step.toLocaleString("en")} of ${steps.toLocaleString("en")}`;
+  // A loop over epochs does not know its number of steps.
+  const text = `step ${step.toLocaleString("en")}${steps ? ` of ${steps.toLocaleString("en")}` : ""}`;
   const silence = Date.now() / 1000 - content.written;
   const pace = (last.seconds ?? 0) / Math.max(columns.step?.length ?? 1, 1);
   if (state !== "running") return text;
   if (silence > 60 + 5 * pace) {
     return `${text}. No news for ${formatSeconds(silence)}: the run may have been killed.`;
   }
-  return step ? `${text}, ${formatSeconds((last.seconds / step) * (steps - step))} left` : text;
+  return step && steps ? `${text}, ${formatSeconds((last.seconds / step) * (steps - step))} left` : text;
 }
 
 const [verdict] = content.privacy_warning.split(",");
