@@ -61,6 +61,8 @@ def running(
     first_state = cache(create)
     tree = OwnTree(first_state())
     if opening.is_new:
+        if position:
+            position.check_start()
         opening.record_new()
     try:
         with (
@@ -255,6 +257,8 @@ class OwnLoop(OpenRun):
         if not self.is_in_step:
             raise UserError("`record` ends a step: call it once in each turn of `for _ in run`")
         self.take_results(state, metrics)
+        if self._position:
+            self._position.follow_step()
         if self._lengths is not None:
             self._lengths = self._objects.lengths()
         self.finish_step()

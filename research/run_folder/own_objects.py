@@ -26,7 +26,12 @@ from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.hosts.group.log import warn
 from research.run_folder.own_constants import attributes_of, is_same
-from research.run_folder.own_position import accessors_of, of_all_processes, of_this_process
+from research.run_folder.own_position import (
+    accessors_of,
+    is_library_loader,
+    of_all_processes,
+    of_this_process,
+)
 from research.run_folder.own_values import decoded, encoded, is_tensor
 
 FUNCTIONS = (FunctionType, MethodType, BuiltinFunctionType, partial, np.ufunc, type, ModuleType)
@@ -107,6 +112,11 @@ class _Registered:
             )
         if _is_constant(value) and not accessors_of(value):
             raise UserError(f"`{name}` is {value!r:.40}, which has nothing to save: leave it out")
+        if is_library_loader(value):
+            raise UserError(
+                f"`{name}` is a loader, whose position holds only within one pass: give it to "
+                "`run.batches`, or to `open_run` as `data`"
+            )
         capture = _Capture(existing=None)
         capture.of(value, name)
         self._existing = capture.found

@@ -2,8 +2,10 @@
 
 import json
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -11,6 +13,7 @@ import numpy as np
 from research.base import Tree
 from research.base.outages import may_pass
 from research.errors import UserError, in_one_line
+from research.hosts.group.log import warn
 from research.hosts.group.processes import count, gather_from_processes, index
 from research.run_folder.own_values import decoded, encoded
 
@@ -20,6 +23,11 @@ METHODS = (
     ("getstate", "setstate"),  # Python's `random`
     ("get_rng_state", "set_rng_state"),  # the module `torch`
 )
+
+SKIP_INSTEAD = "leave `data` out and skip batches with `itertools.islice(batches, run.step, None)`"
+
+FIRST_STEPS = 8
+"""Number of steps whose positions are compared. A prefetcher has filled its queue by then."""
 
 
 class Accessors(NamedTuple):
@@ -71,11 +79,52 @@ class OwnPosition:
         if accessors is None:
             raise UserError(
                 f"`data` is a {type(data).__name__}, which cannot save its position: give an "
-                "iterator with get_state or state_dict, such as `iter(dataset)` of grain, or leave "
-                "`data` out and skip batches with `itertools.islice(batches, run.step, None)`"
+                "iterator with get_state or state_dict, such as `iter(dataset)` of grain, or "
+                + SKIP_INSTEAD
             )
         self._data = data
         self._accessors = accessors
+        self._counters: list[dict[str, int]] = []  # at the start, and after each of the first steps
+        if _has_shuffle_buffer(data):
+            warn(
+                "the position of a shuffled stream of Hugging Face lacks its buffer, so a resume "
+                f"would skip examples and give other batches: {SKIP_INSTEAD}"
+            )
+
+    def check_start(self) -> None:
+        """Raises UserError if the data of a new run refuse their own position."""
+        self._counters = [{}]
+        if is_library_loader(self._data):  # it accepts anything, and would fix where it begins
+            return
+        try:
+            position = self._accessors.get()
+        except Exception:  # of the user's code, which may have no position before its first batch
+            return
+        self._counters = [_counters_in(position)]
+        text = json.dumps(encoded(position, "the state of `data`"))
+        try:
+            self._accessors.set(decoded(json.loads(text)))
+        except Exception as error:  # of the user's code
+            if may_pass(error):
+                raise
+            raise UserError(
+                f"`data` refuses its own position ({in_one_line(error)}), so no resume could "
+                f"continue: let it accept plain tuples and dicts, or {SKIP_INSTEAD}"
+            ) from error
+
+    def follow_step(self) -> None:
+        """Warns if the first steps of a new run show that something reads ahead of the loop.
+
+        With a prefetcher, a counter in the position goes 0, 3, 4, 5 where it should go 0, 1, 2, 3.
+        """
+        if not 0 < len(self._counters) <= FIRST_STEPS:
+            return
+        self._counters.append(_counters_in(self._accessors.get()))
+        if len(self._counters) > FIRST_STEPS and (lead := _steps_ahead(self._counters)):
+            warn(
+                f"the position of `data` is {lead} steps ahead of the loop, so a resume would skip "
+                f"their batches: remove the prefetcher around it, or {SKIP_INSTEAD}"
+            )
 
     def saved(self) -> list[Tree]:
         """Returns the positions of all processes, or one if they agree. All processes call it."""
@@ -102,3 +151,51 @@ class OwnPosition:
                 f"`data` refuses its saved position ({in_one_line(error)}): give the data with "
                 "which the run began, or choose another directory"
             ) from error
+
+
+def is_library_loader(value: object) -> bool:
+    """Returns whether a value is a StatefulDataLoader or a stream of Hugging Face. Their position
+    is that of their last pass, and takes effect in their next one."""
+    packages = {kind.__module__.partition(".")[0] for kind in type(value).__mro__}
+    return not packages.isdisjoint({"torchdata", "datasets"})
+
+
+def _steps_ahead(history: list[dict[str, int]]) -> int:
+    """Returns the number of steps by which a counter that now grows evenly is ahead, or 0."""
+    for name in history[-1]:
+        values = [counters.get(name, 0) for counters in history]
+        rate, *other_rates = {after - before for before, after in pairwise(values[-5:])}
+        if rate > 0 and not other_rates:
+            lead = (values[-1] - values[0]) // rate - (len(values) - 1)
+            if lead > 0:
+                return lead
+    return 0
+
+
+def _counters_in(position: Tree, name: str = "") -> dict[str, int]:
+    """Returns the whole numbers in a position, by their paths."""
+    if isinstance(position, bytes):  # a loader of grain gives its position as JSON
+        with suppress(ValueError):
+            position = json.loads(position)
+    if isinstance(position, int | np.integer):
+        return {name: int(position)}
+    if isinstance(position, list | tuple):
+        position = dict(enumerate(position))
+    counters: dict[str, int] = {}
+    for key, part in position.items() if isinstance(position, Mapping) else ():
+        counters |= _counters_in(part, f"{name}.{key}")
+    return counters
+
+
+def _has_shuffle_buffer(data: object) -> bool:
+    """Returns whether the data are a stream of Hugging Face with `shuffle`, or a loader of one."""
+    stream = getattr(data, "dataset", data)
+    sources: list[Tree] = [getattr(stream, "_ex_iterable", None)]
+    while sources:
+        source = sources.pop()
+        if hasattr(source, "buffer_size"):
+            return True
+        sources += getattr(source, "ex_iterables", [])
+        if hasattr(source, "ex_iterable"):
+            sources.append(source.ex_iterable)
+    return False

@@ -27,7 +27,7 @@ from research.run_folder.own_config import hyperparameters
 from research.run_folder.own_epochs import Batch, EpochLoop
 from research.run_folder.own_loop import OwnLoop, running
 from research.run_folder.own_objects import OwnObjects
-from research.run_folder.own_position import OwnPosition
+from research.run_folder.own_position import OwnPosition, accessors_of, is_library_loader
 from research.run_folder.storage.kept_steps import Criterion
 
 State = TypeVar("State")
@@ -98,6 +98,11 @@ def open_run(
         epochs = normalized(int, epochs)
         if type(epochs) is not int or epochs < 0:
             raise UserError(f"`epochs` is {epochs!r:.60}, but must be a whole number of 0 or more")
+        if is_library_loader(data) or (data is not None and not accessors_of(data)):
+            raise UserError(
+                f"`data` is a {type(data).__name__}, but with `epochs`, `run.batches(loader)` "
+                "finds the position: leave `data` out"
+            )
     given = {
         "directory": expand_home(os.fspath(directory)),
         "steps": steps if epochs is None else 0,

@@ -366,3 +366,40 @@ def test_hyperparameters_reach_tables_and_plots_and_a_change_is_named(tmp_path, 
         assert "`config` has optimizer.rate=0.3 (was 0.1), but" in capsys.readouterr().err
     [history] = research.run_table(tmp_path / "a")["history"]
     assert "config.optimizer.rate 0.1" in history and "until step 1" in history
+
+
+def test_data_that_refuse_their_own_position_begin_no_run(tmp_path):
+    class Picky(Stateful):
+        def load_state_dict(self, state):
+            self.state = state.index
+
+    with pytest.raises(UserError, match="refuses its own position"):
+        train(tmp_path / "run", 1, data=Picky({}))
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize("ahead", [0, 2])
+def test_a_prefetcher_around_the_data_is_reported(ahead, tmp_path, capsys):
+    data = iter(grain.MapDataset.range(99).batch(3))
+    batches = prefetch_to_host(data, ahead)
+    train(tmp_path, 8, step=lambda _: next(batches), create=lambda: np.arange(3), data=data)
+    assert ("is 2 steps ahead of the loop" in capsys.readouterr().err) == bool(ahead)
+
+
+def prefetch_to_host(batches, ahead):
+    queue = []
+    for batch in batches:
+        queue.append(batch)
+        if len(queue) > ahead:
+            yield queue.pop(0)
+
+
+def test_a_shuffled_stream_of_hugging_face_is_reported(capsys):
+    datasets = pytest.importorskip("datasets")
+    stream = datasets.Dataset.from_dict({"x": range(4)}).to_iterable_dataset()
+    OwnPosition(stream.map(dict))
+    assert not capsys.readouterr().err
+    OwnPosition(stream.shuffle(seed=0).map(dict))
+    assert "lacks its buffer" in capsys.readouterr().err
+    with pytest.raises(UserError, match="finds the position: leave `data` out"):
+        train("unused", None, data=stream, epochs=1)
