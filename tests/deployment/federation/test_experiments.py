@@ -5,11 +5,12 @@ import shutil
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import dp_accounting
 import numpy as np
 import pytest
+from flax import nnx
 from safetensors.numpy import save_file
 
 pytest.importorskip("grpc", reason="gRPC is not installed: make setup EXTRA=federate")
@@ -181,6 +182,26 @@ def test_a_site_traces_initial_weights_to_its_own_ledger(finished, tmp_path):
     fedavg = research.algorithms.FedAvg(partition=Natural(), clients_per_round=2)
     joining.Site(site("plain", algorithm=fedavg), federation.files["east"])._charge()
     assert "without differential privacy" in guarantee_of_site(known.path, 2)["violations"][0]
+
+
+@dataclass(frozen=True)
+class OwnLinear:
+    has_trained_bias: bool
+
+    def build(self, specification, rngs):
+        layer = nnx.Linear(specification.shape[-1], specification.outputs, rngs=rngs)
+        if self.has_trained_bias:
+            layer.bias[...] += np.linspace(0.3, 0.7, specification.outputs)
+        return layer
+
+
+def test_a_site_vouches_for_no_weights_in_the_code_of_a_model(finished, tmp_path):
+    federation, experiment = finished
+    copy = shutil.copytree(federation.path, tmp_path / "copy")
+    for name, expected in ("random", []), ("trained", [UNKNOWN_WEIGHTS]):
+        changed = experiment.replace(model=OwnLinear(name == "trained"), public_weights=True)
+        site = accept(copy / "sites/east", submit(changed, copy, name))
+        assert guarantee_of_site(site.path, 2)["violations"] == expected
 
 
 def test_verify_counts_the_ledger_of_a_policy_elsewhere(finished, tmp_path, capsys):
