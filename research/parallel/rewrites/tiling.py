@@ -29,7 +29,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero, zero_from_primal
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import JaxprEqn, Primitive, Var
+from jax.interpreters import ad, batching, mlir
 
 from research.base import Tree
 from research.parallel.dimensions.execution import bind, run
@@ -293,9 +294,10 @@ def in_one_pass(
             return jax.jvp(lambda new: plain(*(inputs | new).values()), (varying,), (changes,))
         loop = partial(_with_gradients, program, tiles, loss=loss, varying=[*changes], wide=wide)
         outputs, gradients = _in_one_piece(loop)(primals)
-        terms = (_directional(gradients[number], change) for number, change in changes.items())
+        terms = (jnp.sum(wide_array(gradients[n]) * wide_array(changes[n])) for n in changes)
         of_outputs = zero_from_primal(outputs, symbolic_zeros=True)
-        of_outputs[loss] = jnp.asarray(sum(terms), outputs[loss].dtype)
+        tangent = jnp.asarray(sum(terms), outputs[loss].dtype)
+        of_outputs[loss] = _TANGENT_OF_SUM.bind(tangent, outputs[loss] == 0)
         return outputs, of_outputs
 
     function = jax.custom_jvp(plain)
@@ -303,13 +305,37 @@ def in_one_pass(
     return function(*arrays)
 
 
-def _directional(gradient: jax.Array, change: jax.Array) -> jax.Array:
-    """Returns gradient · change. Its transpose is 0 where the `gradient` is, for any cotangent.
+_TANGENT_OF_SUM = Primitive("tangent_of_sum")
+"""Returns the tangent of a sum, given whether that is 0. Only its transpose does something.
 
-    A mean over no tokens has the cotangent 0 / 0, which the mask of plain JAX selects away.
-    """
-    products = wide_array(gradient) * wide_array(change)
-    return jnp.sum(products, where=gradient != 0)
+A mean over no tokens gives their sum the cotangent 0 / 0. In plain JAX, the mask then selects that
+away. Here it would multiply the finished gradients, so an empty sum takes only finite cotangents.
+Selecting entries of the gradients would cost a pass over them, and `linear_call` has no `vmap`.
+"""
+
+
+def _finite_if_empty(cotangent: jax.Array, _: object, is_empty: jax.Array) -> list[Tree]:
+    cotangent = ad.instantiate_zeros(cotangent)
+    return [jnp.where(is_empty & ~jnp.isfinite(cotangent), 0, cotangent), None]
+
+
+def _mapped_tangent(
+    data: Tree, operands: Arrays, axes: Sequence[int | None]
+) -> tuple[jax.Array, int | None]:
+    if all(axis is None for axis in axes):
+        return _TANGENT_OF_SUM.bind(*operands), None
+    pairs = zip(operands, axes, strict=True)
+    return _TANGENT_OF_SUM.bind(
+        *(batching.bdim_at_front(x, axis, data.size) for x, axis in pairs)
+    ), 0
+
+
+_TANGENT_OF_SUM.def_impl(lambda tangent, _: tangent)
+_TANGENT_OF_SUM.def_abstract_eval(lambda tangent, _: tangent)
+mlir.register_lowering(_TANGENT_OF_SUM, lambda context, tangent, _: [tangent])
+batching.fancy_primitive_batchers[_TANGENT_OF_SUM] = _mapped_tangent
+ad.primitive_transposes[_TANGENT_OF_SUM] = _finite_if_empty
+ad.defjvp(_TANGENT_OF_SUM, lambda change, _, is_empty: _TANGENT_OF_SUM.bind(change, is_empty), None)
 
 
 def _in_one_piece(function: Callable[..., Tree]) -> Callable[..., Tree]:
