@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from research.base import Tree
+from research.parallel.gradients.accumulation import batch_gradient
 from research.parallel.gradients.planned import (
     OfPart,
     PlannedLoss,
@@ -32,7 +33,7 @@ from research.parallel.gradients.step import (
 )
 from research.parallel.jaxprs.rewriting import Note
 from research.parallel.jaxprs.surroundings import Attempt
-from research.parallel.layer_stacks.stacks import is_below
+from research.parallel.layer_stacks.stacks import is_below, join_at, split_at
 from research.parallel.library.frozen_layers import FrozenLayers
 from research.parallel.library.trees import LAYERS, Nesting, abstract_value
 from research.parallel.library.user_loss import Arguments, Others, UserLoss
@@ -43,7 +44,7 @@ from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.pipeline import Batch
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import RewriteSettings, types_of_weights
-from research.parallel.spmd.fsdp import placed_like
+from research.parallel.spmd.fsdp import placed_like, whole_parameters
 from research.parallel.spmd.layout import num_parts
 
 NO_BUFFERS = ()
@@ -106,14 +107,20 @@ class ShardedLoss:
         division = self.division.in_dtypes_of(own)
         if division.zero == 3:
             return division
-        in_use = types_of_weights(self.rewrites, self.loss, *shapes)
-        by_path = dict(zip(self.nesting.paths, in_use, strict=True))
-        dtypes = self.nesting.stack.common_dtypes(by_path, division.sent)
+        dtypes = self._dtypes_in_use(arguments)
 
         def sent(shard: Tree, stored: Tree, dtype: jnp.dtype) -> jax.ShapeDtypeStruct:
             return shard.update(dtype=dtype) if "fsdp" in stored.sharding.spec else shard
 
         return replace(division, sent=jax.tree.map(sent, division.sent, division.stored, dtypes))
+
+    def _dtypes_in_use(self, arguments: Arguments) -> Tree:
+        """Returns the dtypes in which the loss reads the stacked weights."""
+        shapes = jax.tree.map(abstract_value, arguments)
+        in_use = types_of_weights(self.rewrites, self.loss, *shapes)
+        by_path = dict(zip(self.nesting.paths, in_use, strict=True))
+        own = jax.eval_shape(self.nesting.stacked, shapes.weights)
+        return self.nesting.stack.common_dtypes(by_path, own)
 
     def _run(self, arguments: Arguments, backward: bool) -> Outcome:
         if self.division.microbatches == 1:
@@ -151,21 +158,38 @@ class ShardedLoss:
 
     def of_example(self, weights: list[jax.Array], batch: Tree, others: Others) -> Outcome:
         """Returns the outcome for a `batch` that no axis splits, with weights that are whole."""
+        frozen = self.frozen_layers(others)
+        # The `vmap` stores these stacks for each example, so their gradients keep their 16 bits.
+        has_scan = self.layers is not None and self.stages is None and not frozen.stored
+        layers = replace(self.layers, are_rounded=True) if self.layers and has_scan else None
+        nesting = self.nesting if has_scan else Nesting.of(None, len(weights))
+        parameters = nesting.stacked(weights)
+        shards = nesting.stacked(self.stored)
+        if has_scan:
+            dtypes = self._dtypes_in_use(Arguments(weights, batch, others))
+            stacks, shared = split_at(parameters, LAYERS)
+            narrow = jax.tree.map(jnp.astype, stacks, split_at(dtypes, LAYERS).layers)
+            parameters = join_at(narrow, shared, LAYERS)
+            shards = self.division.in_dtypes_of(nesting.stacked(weights)).shards
 
         def function(weights: Weights, batch: Batch, buffers: Tree) -> Tree:
-            loss, aux = self.loss(weights.trained, batch, others)
+            loss, aux = self.loss(nesting.flattened(weights.trained), batch, others)
             return (loss, (loss, jax.lax.stop_gradient(aux))), buffers
 
         model = SummedFunction(
             function,
             self.rewrites,
-            frozen=(),
+            frozen={},
+            layers=layers,
+            shards=Weights(shards, {}) if has_scan else Weights(None, None),
             notes=self.notes,
-            closed_over=self.frozen_layers(others).weights,
+            closed_over=frozen.weights,
             remat=self.remat,
         )
-        gradients, (result, _) = jax.grad(model.objective, has_aux=True)(weights, NO_BUFFERS, batch)
-        return Outcome(result, gradients)
+        with whole_parameters():
+            stacked, (result, _) = batch_gradient(model.objective, parameters, NO_BUFFERS, batch)
+        gradients = nesting.flattened(nesting.stack.listed(stacked))
+        return Outcome(result, [g.astype(w.dtype) for g, w in zip(gradients, weights, strict=True)])
 
     def _request(self, arguments: Arguments) -> Request:
         """Returns the question to `plan_for`. Its `blocks` number the weights of the layers."""
