@@ -48,6 +48,13 @@ class Counts:
         return sum(matmul.times * matmul.activation_bytes for matmul in self.matmuls)
 
     @property
+    def scanned_share(self) -> float:
+        """The share of the activations that lie in loops."""
+        in_loops = (each for each in self.matmuls if each.times > 1)
+        scanned = sum(each.times * each.activation_bytes for each in in_loops)
+        return scanned / max(self.activation_bytes, 1)
+
+    @property
     def num_matmuls(self) -> int:
         return sum(matmul.times for matmul in self.matmuls)
 

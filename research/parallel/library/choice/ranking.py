@@ -17,11 +17,15 @@ import jax
 from research.hosts.system.hardware import Hardware, calibrated
 from research.parallel.library.choice.counts import Counts
 
-# These three are read from compiled steps of a transformer, in units of a matmul's activation.
+# These are read from compiled steps of a transformer, in units of a matmul's activation.
 SAVED_COPIES = 5
 """Arrays that the backward pass saves for each matmul."""
-MOVED_COPIES = 20
+MOVED_COPIES = 15
 """Arrays that a step reads or writes for each matmul."""
+COPIED_IN_SCANS = 15
+"""Further ones in a scan without remat, which copies what it saves into stacks and back."""
+RECOMPUTED = 0.7
+"""Share of the forward pass that full remat repeats. It skips the last matmul of each block."""
 MATMULS_PER_BLOCK = 8
 """Full remat saves one array for so many matmuls, and then computes their arrays again."""
 
@@ -40,6 +44,10 @@ class Plan(NamedTuple):
     def mesh(self) -> dict[str, int]:
         sizes = {"data": self.data, "fsdp": self.fsdp, "tensor": self.tensor}
         return {axis: size for axis, size in sizes.items() if size > 1}
+
+    @property
+    def recomputes(self) -> bool:
+        return self.remat not in (None, "none")
 
     def __str__(self) -> str:
         arguments = [f"mesh={self.mesh}"]
@@ -116,6 +124,7 @@ class Formulas:
         self._flops = counts.flops
         self._activations = counts.activation_bytes
         self._num_matmuls = counts.num_matmuls
+        self._scanned_share = counts.scanned_share
         self._is_narrow = counts.is_narrow
         self._weights = cache(self._weights_on_device)
 
@@ -170,20 +179,21 @@ class Formulas:
 
     def _saved(self, plan: Plan) -> float:
         activations = self._activations_of_device(plan) / plan.microbatches
-        if plan.remat in (None, "none"):
+        if not plan.recomputes:
             return SAVED_COPIES * activations
         blocks = max(self._num_matmuls / MATMULS_PER_BLOCK, 1)
         return activations / MATMULS_PER_BLOCK + SAVED_COPIES * activations / blocks
 
     def _computing(self, plan: Plan, trained: _Weights) -> float:
         """Returns the seconds of a step without its messages."""
-        passes = 3 if plan.remat in (None, "none") else 4
+        passes = 3 + RECOMPUTED if plan.recomputes else 3
+        copies = MOVED_COPIES + (0 if plan.recomputes else COPIED_IN_SCANS * self._scanned_share)
         flops = passes * self._flops * self._split_share(plan) / (plan.data * plan.fsdp)
         rate = self._rates.matmuls if self._is_narrow else self._rates.matmuls / 2
         # Each microbatch reads the weights in each pass, and adds to their gradients.
         of_microbatch = passes * self._sent(trained) + 2 * trained.whole
         of_optimizer = (3 + 2 * self._counts.state_factor) * trained.shard
-        moved = MOVED_COPIES * self._activations_of_device(plan)
+        moved = copies * self._activations_of_device(plan)
         moved += plan.microbatches * of_microbatch + of_optimizer
         return flops / rate + moved / self._rates.memory
 
@@ -192,7 +202,7 @@ class Formulas:
         if plan.tensor == 1:
             return 0
         values = self._counts.splits[plan.tensor].values_sent / (plan.data * plan.fsdp)
-        passes = 1 if plan.remat in (None, "none") else 1.5  # the count has two of them
+        passes = 1.5 if plan.recomputes else 1  # the count has two of them
         size = 2 * values * (2 if self._is_narrow else 4)
         return passes * self._ring(size, plan.tensor, spacing=1, rounds=plan.microbatches)
 
@@ -202,15 +212,17 @@ class Formulas:
         gathered = self._sent(trained) + self._sent(frozen)
         once = self._ring(2 * trained.shard, plan.data, plan.fsdp * plan.tensor, rounds=2)
         in_every_pass = 0.0
+        at_start = 0.0
         if plan.zero == 3:
             size = plan.microbatches * (2 * gathered + self._sent(trained))
             in_every_pass = self._ring(size, plan.fsdp, plan.tensor, 3 * plan.microbatches)
         else:
-            once += self._ring(gathered + trained.whole, plan.fsdp, plan.tensor, rounds=2)
+            at_start = self._ring(gathered, plan.fsdp, plan.tensor, rounds=1)
+            once += self._ring(trained.whole, plan.fsdp, plan.tensor, rounds=1)
         # Only the backward pass of the last microbatch can hide a message that is sent once.
         last_backward = computing / plan.microbatches / 2
         exposed = max(once - last_backward, 0) + max(in_every_pass - computing, 0)
-        return max(exposed, self._rates.slowdown * (once + in_every_pass))
+        return at_start + max(exposed, self._rates.slowdown * (once + in_every_pass))
 
     def _ring(self, size: float, devices: int, spacing: int, rounds: int) -> float:
         """Returns the seconds in which `size` bytes go around `devices` that are `spacing` apart.
