@@ -274,7 +274,7 @@ class OwnLoop(OpenRun):
             self.step += 1
         self.is_in_step = False
         # Metrics are read later. By then, a step may have overwritten those that the state holds.
-        in_state = set(map(id, self.recorded.leaves.values()))
+        in_state = set(map(id, self.recorded.leaves))
         for name, value in metrics.items():
             self._open_metrics[name] = copy(value) if id(value) in in_state else value
         self._is_candidate = (
@@ -338,7 +338,7 @@ class OwnLoop(OpenRun):
 
     def _is_intact(self, error: BaseException | None = None) -> bool:
         """Returns whether all that a checkpoint holds is still as it was at the last `record`."""
-        leaves = self.recorded.leaves.values()
+        leaves = self.recorded.leaves
         if any(isinstance(leaf, jax.Array) and leaf.is_deleted() for leaf in leaves):
             return False
         if not self.is_in_step:
@@ -424,7 +424,7 @@ class OwnLoop(OpenRun):
             return
         self._rare_steps.add(self.step)
         self._read_pending(0)
-        if self.is_in_step and any(map(_may_have_changed, self.recorded.leaves.values())):
+        if self.is_in_step and any(map(_may_have_changed, self.recorded.leaves)):
             raise UserError(
                 f"the loop has ended within step {self.step + 1}, which may have overwritten the "
                 f"recorded state, so {self._what_is_kept()}: put `break` after `run.record`"

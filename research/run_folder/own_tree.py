@@ -47,9 +47,14 @@ class Recorded(NamedTuple):
     """A state from which a run can go on."""
 
     state: Tree
-    leaves: dict[str, Tree]
-    """Its leaves by name. NNX changes a tree in place, but these stay those of their step."""
+    leaves: list[Tree]
+    """NNX changes a tree in place, but these leaves stay those of their step."""
+    names: list[str]
     fields: Fields
+
+    def by_name(self) -> dict[str, Tree]:
+        """Returns the leaves by their names."""
+        return dict(zip(self.names, self.leaves, strict=True))
 
 
 class Notes(NamedTuple):
@@ -176,18 +181,21 @@ class OwnTree:
         if not _is_equal(structure, self._layout.structure):
             self._layout = self._layout_of(state, structure)
             self._forms = []
-        leaves = dict(zip(self._layout.names, flat, strict=True))
+        recorded = Recorded(state, flat, self._layout.names, self._layout.fields)
         forms = _forms_of(flat)
         if forms != self._forms:
+            leaves = recorded.by_name()
             for name in self._stored:
                 self._check_stored(name, leaves[name])
             self._forms = forms
-        for name, first in self._static.items():
-            if leaves[name] is not first:
-                _check_constant(name, first, leaves[name])
+        if self._static:
+            leaves = recorded.by_name()
+            for name, first in self._static.items():
+                if leaves[name] is not first:
+                    _check_constant(name, first, leaves[name])
         if step % self._watch_every == 0:
             self._check_watches()
-        return Recorded(state, leaves, self._layout.fields)
+        return recorded
 
     def check_first(self, recorded: Recorded) -> None:
         """Raises UserError for what is too slow to look for in each step. All processes call it."""
@@ -198,9 +206,10 @@ class OwnTree:
         """Returns the arrays of a checkpoint. All processes call it."""
         self._check_watches()
         values = self._changed_values(recorded)
+        leaves = recorded.by_name()
         arrays = {}
         for name, stored in self._stored.items():
-            leaf = recorded.leaves[name]
+            leaf = leaves[name]
             self._check_stored(name, leaf)  # the code after a `break` may have donated it
             if name in values and not np.can_cast(_numbers(leaf).dtype, stored.like.dtype):
                 leaf = np.zeros((), stored.like.dtype)  # the notes have its value
@@ -217,16 +226,17 @@ class OwnTree:
     def notes(self, recorded: Recorded) -> Notes:
         """Returns what a checkpoint needs besides the `arrays`."""
         values = self._changed_values(recorded)
+        leaves = recorded.by_name()
         dtypes = {}
         for name, stored in self._stored.items():
-            dtype = _numbers(recorded.leaves[name]).dtype
+            dtype = _numbers(leaves[name]).dtype
             if stored.like.shape and dtype != stored.like.dtype:
                 dtypes[name] = str(dtype)
         return Notes(self._nodes.identities(recorded.state), recorded.fields, values, dtypes)
 
     def _changed_values(self, recorded: Recorded) -> dict[str, Tree]:
         values = {}
-        for name, leaf in recorded.leaves.items():
+        for name, leaf in recorded.by_name().items():
             if name in self._static:
                 has_changed = is_plain(leaf) and not is_same(leaf, self._static[name])
             else:
