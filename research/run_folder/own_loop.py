@@ -396,6 +396,8 @@ class OwnLoop(OpenRun):
             if count() == 1 and self._save_last_step():  # of several, only some may be here
                 raise UserError(f"{refusal}; step {self.step} is saved") from None
             raise
+        if self._objects:
+            self._objects.check_growth()
         if self.step == self._start:  # what no save accepts must show now, not in half an hour
             self._tree.check_first(recorded)
             self._saved_parts()

@@ -48,6 +48,7 @@ class OwnObjects:
     def __init__(self) -> None:
         self._registered: dict[str, _Registered] = {}
         self._saved: dict[str, list[Tree]] | None = None  # from a resume until its first step
+        self._checked_lengths: dict[str, int] = {}
 
     def __bool__(self) -> bool:
         return bool(self._registered)
@@ -92,6 +93,16 @@ class OwnObjects:
         """Returns the lengths of the containers, which tell most changes at no cost."""
         values = {name: each.value for name, each in self._registered.items()}
         return {name: len(x) for name, x in values.items() if isinstance(x, CONTAINERS)}
+
+    def check_growth(self) -> None:
+        """Raises UserError if a container has got items that no save accepts.
+
+        It looks whenever a length has grown eightfold, so first at the first item.
+        """
+        for name, length in self.lengths().items():
+            if length > 8 * self._checked_lengths.get(name, 0):
+                self._registered[name].captured()
+                self._checked_lengths[name] = length
 
     def _fill(self, name: str) -> None:
         if self._saved and name in self._saved:

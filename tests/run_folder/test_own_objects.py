@@ -113,3 +113,14 @@ def test_a_change_after_the_record_is_reported_once(tmp_path, capsys):
             run.record(0)
             history.append(number)
     assert capsys.readouterr().out.count("`history` has changed after `record`") == 1
+
+
+def test_the_first_item_that_no_save_accepts_is_refused_in_its_step(tmp_path):
+    with pytest.raises(UserError, match="cannot create"), open_run(tmp_path, 99) as run:
+        run.restore_or(lambda: 0)
+        run.register(history=(history := []))
+        for number in run:
+            if number == 3:
+                history.append(Agent())
+            run.record(0)
+    assert run.step == 3
