@@ -92,6 +92,12 @@ class EpochLoop(OwnLoop):
         self._before_fetch: Json | None = None  # Python's side then, if a save needs it
         self._next_batch: object = _END
         self._failed_fetch: BaseException | None = None
+        self.resources.callback(self._release_loader)
+
+    def _release_loader(self) -> None:
+        """Lets its workers end. If the garbage collector frees a DataLoader, it waits seconds."""
+        self._loader = None
+        self._failed_fetch = None
 
     @property
     def is_finished(self) -> bool:

@@ -74,9 +74,12 @@ def test_a_shuffled_loop_resumes_within_an_epoch_and_at_its_end(tmp_path, capsys
 def test_a_loader_of_pytorch_has_the_same_order_after_a_resume(options, tmp_path):
     torch = pytest.importorskip("torch")
 
+    loaders = []
+
     def new_loader():
         torch.manual_seed(0)
-        return torch.utils.data.DataLoader(range(5), shuffle=True, **options(torch))
+        loaders.append(torch.utils.data.DataLoader(range(5), shuffle=True, **options(torch)))
+        return loaders[-1]
 
     loader = new_loader()
     expected = [int(batch) for _ in range(3) for batch in loader]
@@ -92,6 +95,9 @@ def test_a_loader_of_pytorch_has_the_same_order_after_a_resume(options, tmp_path
                     if run.step in (5, 7):
                         signal.raise_signal(signal.SIGTERM)
     assert seen == expected
+    for loader in loaders:  # their workers have outlived the runs, and so must not hold the lock
+        if loader.persistent_workers:
+            loader._iterator._shutdown_workers()
 
 
 @pytest.mark.parametrize("signals", [[], [2]])
