@@ -133,6 +133,19 @@ def test_a_lowered_step_has_the_options_of_its_jit():
         step.lower(WEIGHTS, X).compile()
 
 
+@pytest.mark.parametrize("options", [{"memory_gb": 1}, {"mesh": {"stage": 2, "fsdp": 2}}], ids=str)
+def test_the_program_that_was_judged_is_not_compiled_again(options, caplog):
+    sharded = research.shard(mean_of_squares, WEIGHTS, X, **options)
+
+    @sharded.jit(compiler_options={"xla_cpu_enable_fast_math": False})
+    def gradient(weights, x):
+        return sharded.value_and_grad(weights, x)
+
+    with jax.log_compiles():
+        gradient(WEIGHTS, X)
+    assert caplog.text.count("Finished XLA compilation of jit(gradient)") == 1
+
+
 # Whole matrices -----------------------------------------------------------------------------------
 
 

@@ -107,11 +107,18 @@ class CheckedProgram:
 
     def lower(self, /, *arguments: Tree, **named: Tree) -> Any:
         """Returns the same program, lowered. Its `compile` takes further options of XLA."""
-        with _hidden_callbacks_explained():
-            lowered = self.trace(*arguments, **named).lower()
+        with self._as_outermost(arguments, named):
+            lowered = self._with_xla_options().lower(*arguments, **named)
         if self._accepted is None:
             return lowered
         return _Precompiled(lowered, self.xla_options(), self._accepted)
+
+    def compile(self, /, *arguments: Tree, **named: Tree) -> Compiled:
+        """Returns the same program, compiled. JAX reuses it for a call, whose context it had."""
+        with self._as_outermost(arguments, named):
+            if self._accepted is not None:
+                return self._accepted.compiled
+            return compile_with(self._with_xla_options().lower(*arguments, **named), None)
 
     def _with_xla_options(self) -> Wrapped:
         """Returns the `jax.jit` for the current mesh, on which the options of XLA depend."""
@@ -144,11 +151,11 @@ class CheckedProgram:
         skipping = outermost._replace(pipeline=pipeline)
         with OUTERMOST(skipping):
             traced = self._with_xla_options().trace(*arguments, **named)
-        if not pipeline.needs_check(traced.jaxpr):
-            return skipping
-        lowered = traced.lower()
-        start = time.perf_counter()
-        compiled = compile_with(lowered, None)
+            if not pipeline.needs_check(traced.jaxpr):
+                return skipping
+            lowered = traced.lower()
+            start = time.perf_counter()
+            compiled = compile_with(lowered, None)
         if not pipeline.accepts(compiled.as_text()):
             return outermost
         self._accepted = _Accepted(compiled, time.perf_counter() - start)

@@ -13,7 +13,6 @@ from research.errors import UserError
 from research.parallel.compiling.checked_programs import CheckedProgram, is_inner
 from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.layer_stacks.remat import Level
-from research.parallel.spmd.compilation import compile_with
 
 LEVELS: tuple[Level | None, ...] = (
     None,
@@ -108,7 +107,7 @@ class BudgetedProgram:
             return usual
 
         def compiled(attempt: Attempt) -> Compiled:
-            return compile_with(self._program_with(attempt).lower(*arguments, **named), None)
+            return self._program_with(attempt).compile(*arguments, **named)
 
         def first_fix() -> str | None:
             return self._fix_for(usual.trace(*arguments, **named))
