@@ -1,5 +1,5 @@
 """Reads what a user's traced step does around its loss: how often it calls the loss, and which
-arguments it replaces without donating them.
+arguments it changes in place, or replaces without donating them.
 
 Two marks show where the loss is, after any `scan` or `vmap`. They compute nothing:
 
@@ -56,6 +56,17 @@ def calls_of_loss(step: Jaxpr) -> int:
         for body in jaxprs_in_params(equation.params):
             calls += equation.params.get("length", 1) * calls_of_loss(body)
     return calls
+
+
+def check_nothing_is_lost(before: list[Tree], after: list[Tree], result: Tree) -> None:
+    """Raises UserError if a step has put new arrays into its arguments, and has not returned them.
+    The leaves of the arguments are given `before` and `after` it."""
+    kept = {id(leaf) for leaf in (*before, *jax.tree.leaves(result))}
+    if any(isinstance(leaf, jax.Array) and id(leaf) not in kept for leaf in after):
+        raise UserError(
+            "the function changes its arguments in place, which a `jit` forgets: return "
+            "them, such as a model and an optimizer of NNX, and pass them to the next call"
+        )
 
 
 def static_positions(function: Callable[..., Tree], options: dict[str, Tree]) -> set[int]:

@@ -27,6 +27,7 @@ from research.parallel.library.around_loss import (
     LARGE_COPY,
     advice_to_donate,
     calls_of_loss,
+    check_nothing_is_lost,
     entering_loss,
     leaving_loss,
     static_positions,
@@ -537,7 +538,7 @@ class Sharded:
             arguments, named = restore_static((arguments, named))
             before = jax.tree.leaves((arguments, named))
             result = self._loss.hide_static(function(*arguments, **named))
-            _check_nothing_is_lost(before, jax.tree.leaves((arguments, named)), result)
+            check_nothing_is_lost(before, jax.tree.leaves((arguments, named)), result)
             return jax.tree.map(constrained, result, self._trees.of(result))
 
         @wraps(function)
@@ -642,14 +643,3 @@ def _names_in_annotations(leaves: list[Leaf]) -> list[str]:
             stated = name_parts(leaf.annotation.names)
             names.update(stated, name_parts(tuple(map(leaf.annotation.rules.get, stated))))
     return sorted(names)
-
-
-def _check_nothing_is_lost(before: list[Tree], after: list[Tree], result: Tree) -> None:
-    """Raises UserError if a step has put new arrays into its arguments, and has not returned them.
-    The leaves of the arguments are given `before` and `after` it."""
-    kept = {id(leaf) for leaf in (*before, *jax.tree.leaves(result))}
-    if any(isinstance(leaf, jax.Array) and id(leaf) not in kept for leaf in after):
-        raise UserError(
-            "the function changes its arguments in place, which a `jit` forgets: return "
-            "them, such as a model and an optimizer of NNX, and pass them to the next call"
-        )

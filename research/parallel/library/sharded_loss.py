@@ -102,8 +102,7 @@ class ShardedLoss:
 
         Stages 1 and 2 of ZeRO gather a weight with 16 bits if the loss would round it anyway.
         """
-        shapes = jax.tree.map(abstract_value, arguments)
-        own = jax.eval_shape(self.nesting.stacked, shapes.weights)
+        own = jax.eval_shape(self.nesting.stacked, jax.tree.map(abstract_value, arguments.weights))
         division = self.division.in_dtypes_of(own)
         if division.zero == 3:
             return division
@@ -159,37 +158,33 @@ class ShardedLoss:
     def of_example(self, weights: list[jax.Array], batch: Tree, others: Others) -> Outcome:
         """Returns the outcome for a `batch` that no axis splits, with weights that are whole."""
         frozen = self.frozen_layers(others)
-        # The `vmap` stores these stacks for each example, so their gradients keep their 16 bits.
         has_scan = self.layers is not None and self.stages is None and not frozen.stored
-        layers = replace(self.layers, are_rounded=True) if self.layers and has_scan else None
         nesting = self.nesting if has_scan else Nesting.of(None, len(weights))
-        parameters = nesting.stacked(weights)
-        shards = nesting.stacked(self.stored)
-        if has_scan:
-            dtypes = self._dtypes_in_use(Arguments(weights, batch, others))
-            stacks, shared = split_at(parameters, LAYERS)
-            narrow = jax.tree.map(jnp.astype, stacks, split_at(dtypes, LAYERS).layers)
-            parameters = join_at(narrow, shared, LAYERS)
-            shards = self.division.in_dtypes_of(nesting.stacked(weights)).shards
 
         def function(weights: Weights, batch: Batch, buffers: Tree) -> Tree:
             loss, aux = self.loss(nesting.flattened(weights.trained), batch, others)
             return (loss, (loss, jax.lax.stop_gradient(aux))), buffers
 
+        parameters = nesting.stacked(weights)
         model = SummedFunction(
             function,
             self.rewrites,
             frozen={},
-            layers=layers,
-            shards=Weights(shards, {}) if has_scan else Weights(None, None),
             notes=self.notes,
             closed_over=frozen.weights,
             remat=self.remat,
         )
+        if self.layers is not None and has_scan:
+            # The `vmap` stores the stacks' gradients for each example, so they keep their 16 bits.
+            layers = replace(self.layers, are_rounded=True)
+            shards = self.division.in_dtypes_of(parameters).shards
+            model = replace(model, layers=layers, shards=Weights(shards, {}))
+            stacks, shared = split_at(parameters, LAYERS)
+            dtypes, _ = split_at(self._dtypes_in_use(Arguments(weights, batch, others)), LAYERS)
+            parameters = join_at(jax.tree.map(jnp.astype, stacks, dtypes), shared, LAYERS)
         with whole_parameters():
             stacked, (result, _) = batch_gradient(model.objective, parameters, NO_BUFFERS, batch)
-        gradients = nesting.flattened(nesting.stack.listed(stacked))
-        return Outcome(result, [g.astype(w.dtype) for g, w in zip(gradients, weights, strict=True)])
+        return Outcome(result, _as_list(nesting, stacked, weights))
 
     def _request(self, arguments: Arguments) -> Request:
         """Returns the question to `plan_for`. Its `blocks` number the weights of the layers."""
@@ -276,8 +271,12 @@ class ShardedLoss:
         summed = summed_gradient(
             model.objective, on_stages, division, parameters, NO_BUFFERS, batch
         )
-        # Back to the user's form: stacks -> a dict with each layer -> the flat list of the weights
         stacked = placed_like(summed.gradients, division.shards)
-        gradients = self.nesting.flattened(self.nesting.stack.listed(stacked))
-        pairs = zip(gradients, weights, strict=True)
-        return Outcome(summed.report, [gradient.astype(weight.dtype) for gradient, weight in pairs])
+        return Outcome(summed.report, _as_list(self.nesting, stacked, weights))
+
+
+def _as_list(nesting: Nesting, stacked: Tree, weights: list[jax.Array]) -> list[jax.Array]:
+    """Returns `stacked` gradients in the user's form: a flat list, in the `weights`' dtypes."""
+    gradients = nesting.flattened(nesting.stack.listed(stacked))
+    pairs = zip(gradients, weights, strict=True)
+    return [gradient.astype(weight.dtype) for gradient, weight in pairs]
