@@ -21,8 +21,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-import jax
-
 from research.base import formats
 from research.errors import UserError
 from research.hosts.group import processes
@@ -82,6 +80,8 @@ def send(checkpoint: Path, step: int | None) -> None:
     """Sends the digests of the files that this process has written to process 0. If they cannot be
     read here, process 0 reads them."""
     with contextlib.suppress(OSError):
+        import jax  # launchers and the doctor import this module, and must not load JAX
+
         written = json.dumps(written_by(jax.process_index(), checkpoint))
         name = f"{_name_of_messages(step)}{processes.index()}"
         processes.rendezvous().client.key_value_set(name, written)
