@@ -85,8 +85,12 @@ from research.runs.preparation.saved_experiment import own_source, save_experime
 
 FILES = {"key": KEY, "certificate": "certificate.pem", "authority": "authority.pem"}
 MIN_SITES = 2
-LATER_SETTINGS = (("run", "tokens_per_parameter"), ("compute", "memory_gb"))
-"""Settings that a site of release 3a5eaf52 would refuse. `config.json` omits them if None."""
+LATER_SETTINGS = (
+    ("run", "tokens_per_parameter"),
+    ("run", "public_weights"),
+    ("compute", "memory_gb"),
+)
+"""Settings that a site of release 3a5eaf52 would refuse. `config.json` omits unused ones."""
 
 
 @dataclass(frozen=True)
@@ -315,7 +319,7 @@ def _omit_later_settings(folder: RunFolder, sees_whole_batch: bool) -> None:
     if config["loss"] is None or not sees_whole_batch:
         del config["loss_by_microbatch"]
     for part, name in LATER_SETTINGS:
-        if config[part].get(name) is None:
+        if not config[part].get(name):
             config[part].pop(name, None)
     folder.write("config", config)
 
