@@ -62,7 +62,7 @@ class Pair(NamedTuple):
 
     on_mesh: Function
     plain: Function
-    """It runs on one device, where each sharded loss is computed as it is written."""
+    """The function for one device, where each sharded loss is computed as it is written."""
     call: Call
     options: dict[str, Tree]
     """The options of their `jit`."""

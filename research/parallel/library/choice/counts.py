@@ -37,7 +37,7 @@ class Counts:
     """Bytes of the optimizer's state for each byte of the trained weights."""
     matmuls: Sequence[Matmul]
     splits: dict[int, TensorSplit]
-    """What `tensor` would do, for each of its sizes that splits anything."""
+    """The effect of `tensor`, for each of its sizes that splits anything."""
 
     @property
     def flops(self) -> int:

@@ -80,7 +80,7 @@ class Open(NamedTuple):
     zero: Sequence[int]
     remat: Sequence[str | None]
     microbatches: int | None
-    """None: any number that divides the rows of a device."""
+    """Number of microbatches (None: any that divides the rows of a device)."""
 
 
 def divisors(number: int) -> list[int]:
