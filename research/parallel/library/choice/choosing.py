@@ -11,7 +11,7 @@ import jax
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base import Tree
-from research.base.configuration import multiples_near
+from research.base.configuration import divisors, multiples_near
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.hosts.group.processes import gather_from_processes
@@ -22,7 +22,6 @@ from research.parallel.library.choice.ranking import (
     Formulas,
     Open,
     Plan,
-    divisors,
     plans_for,
 )
 from research.parallel.library.frozen_weights import find_weights, leaves_of
@@ -70,17 +69,16 @@ class Choice:
         self._example = shapes_of(
             problem.loss.arguments(problem.parameters, problem.batch, problem.others, {})
         )
-        self._available = len(devices)
         self._hardware = _hardware_of(devices)
         self.memory_gb = problem.settings.memory_gb or _memory_gb(devices, self._hardware)
         """The memory of each device (None: unknown, as on CPUs)."""
-        self._counts = self._count()
-        self._formulas = Formulas(self._counts, self._hardware)
+        self._counts = self._count(len(devices))
         self.devices = devices[: self._usable(devices)]
-        self.ranking = self._ranked(len(self.devices))
+        plans = plans_for(self._counts, len(self.devices), problem.values)
+        self.ranking = Formulas(self._counts, self._hardware).ranked(plans)
         self.best = self._choose()
 
-    def _count(self) -> Counts:
+    def _count(self, devices: int) -> Counts:
         problem = self._problem
         loss = problem.loss
         settings = problem.settings
@@ -92,7 +90,7 @@ class Choice:
         )
         shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in weights.leaves]
         trained = shapes[: len(weights.trained)]
-        sizes = [size for size in range(2, LARGEST_TENSOR + 1) if self._available % size == 0]
+        sizes = [size for size in range(2, LARGEST_TENSOR + 1) if devices % size == 0]
         return Counts(
             rows=jax.tree.leaves(self._example.batch)[0].shape[0],
             trained=trained,
@@ -113,9 +111,6 @@ class Choice:
             )
         parameters = restore_static(self._problem.loss.like_parameters(trained), as_none=True)
         return _bytes(jax.eval_shape(optimizer.init, parameters)) / max(_bytes(trained), 1)
-
-    def _ranked(self, devices: int) -> list[Estimate]:
-        return self._formulas.ranked(plans_for(self._counts, devices, self._problem.values))
 
     def _usable(self, devices: Sequence[jax.Device]) -> int:
         """Returns the number of `devices` that can share the work, and warns if others idle."""

@@ -6,7 +6,6 @@ The formulas only order the plans. The compiled step decides what fits, and `res
 estimates its time far better.
 """
 
-import math
 from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import product
@@ -14,6 +13,7 @@ from typing import NamedTuple
 
 import jax
 
+from research.base.configuration import divisors
 from research.hosts.system.hardware import Hardware, calibrated
 from research.parallel.library.choice.counts import Counts
 
@@ -81,12 +81,6 @@ class Open(NamedTuple):
     remat: Sequence[str | None]
     microbatches: int | None
     """Number of microbatches (None: any that divides the rows of a device)."""
-
-
-def divisors(number: int) -> list[int]:
-    """Returns the divisors of a positive `number`, in ascending order."""
-    small = [each for each in range(1, math.isqrt(number) + 1) if number % each == 0]
-    return sorted({*small, *(number // each for each in small)})
 
 
 def plans_for(counts: Counts, devices: int, values: Open) -> Iterator[Plan]:
