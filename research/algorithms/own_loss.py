@@ -459,7 +459,7 @@ class SummedLoss:
 
     @property
     def kinds_of_count(self) -> set[Count]:
-        """What the loss has been a mean over, in its calls so far."""
+        """The kinds of count by which the loss has divided, in its calls so far."""
         if self.loss.has_count:
             return {Count.COMPUTED}
         return {findings["loss"].kind for findings in self._findings.values()}

@@ -48,7 +48,7 @@ the mean of a small batch."""
 
 
 class Count(Enum):
-    """What a result is a mean over."""
+    """The things over which a result is a mean."""
 
     ROWS = auto()
     """The examples, or equally many targets of each."""

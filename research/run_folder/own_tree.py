@@ -58,7 +58,7 @@ class Recorded(NamedTuple):
 
 
 class Notes(NamedTuple):
-    """What a checkpoint has of a state besides its arrays."""
+    """The parts of a state that a checkpoint has besides its arrays."""
 
     identities: Identities
     fields: Fields

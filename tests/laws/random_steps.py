@@ -178,7 +178,7 @@ class Draw(NamedTuple):
     model: str
     layout: dict
     around: tuple[str, ...] = ()
-    """From the inside out."""
+    """The names of the wrappers of the loss, from the inside out."""
     optimizer: str = "sgd"
     habits: tuple[str, ...] = ()
     jit: str = "sharded"

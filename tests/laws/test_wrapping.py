@@ -39,7 +39,7 @@ def problem(model):
 
 
 def test_jax_may_differentiate_and_map_the_loss_of_one_example():
-    """As `jax_privacy` does, under a `jit` that Reigen never sees."""
+    """`jax_privacy` does so, under a `jit` that Reigen never sees."""
     loss, weights, x = problem(convolutional)
     sharded = research.shard(loss, weights, x, mesh={"data": 2})
     found, expected = (

@@ -38,7 +38,7 @@ class Budget(NamedTuple):
 
 
 class Outermost(NamedTuple):
-    """What the outermost `jit` promises and asks. The defaults hold for a user's `jax.jit`."""
+    """The decisions of the outermost `jit`. The defaults hold for a user's `jax.jit`."""
 
     is_guarded: bool = False
     """Whether it makes its finished program `partitionable`, after any `vmap` inside of it."""

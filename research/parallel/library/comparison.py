@@ -71,7 +71,7 @@ class Pair(NamedTuple):
 
 
 class Model(NamedTuple):
-    """What a comparison needs of a `Sharded`."""
+    """The parts of a `Sharded` that a comparison needs."""
 
     mesh: Mesh
     jit: Callable[..., Function]

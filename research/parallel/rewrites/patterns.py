@@ -58,7 +58,7 @@ class NearMiss(Exception):
     def __init__(self, reason: str, remedy: str = ""):
         super().__init__(reason)
         self.remedy = remedy
-        """What the user can change, as a command. A `Costly` pattern needs it for its warning."""
+        """The user's remedy, as a command. A `Costly` pattern needs it for its warning."""
 
 
 class Fallback(NamedTuple):
