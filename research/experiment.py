@@ -96,6 +96,7 @@ from research.optimizers import (
     Optax,
     Optimizer,
     OwnOptimizer,
+    OwnScheduledOptimizer,
     Shampoo,
     Yogi,
     as_optimizer,
@@ -220,9 +221,9 @@ class Experiment:
     algorithm: Algorithm = Synchronous()
     """Training algorithm."""
 
-    optimizer: Optimizer | OwnOptimizer = AdamW()
-    """Optimizer and its learning rate. In Python, it can also be a function of the number of steps
-    that returns any optimizer of optax."""
+    optimizer: Optimizer | OwnOptimizer | OwnScheduledOptimizer = AdamW()
+    """Optimizer and its learning rate. In Python, it can also be a function of `learning_rate`, or
+    of the number of steps, that returns any optimizer of optax."""
 
     run: RunConfig = RunConfig()
     """Length of the run, logging, evaluation and checkpoints."""
@@ -419,6 +420,8 @@ class Experiment:
                 f"a change must give an Experiment, but gives {changed!r:.60}: name the settings, "
                 "as in steps=150"
             )
+        if callable(settings.get("optimizer")):  # other settings may be those of its record
+            settings["optimizer"] = as_optimizer(settings["optimizer"])
         named = settings | (dict(run) if isinstance(run := settings.get("run"), Mapping) else {})
         changed = changed.ready_for(str(name) for name in named if named[name] is not None)
         return with_settings(changed, settings, "experiment", first="run") if settings else changed

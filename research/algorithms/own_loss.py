@@ -41,7 +41,7 @@ from research.losses.objective import Context, FunctionObjective, function_name
 from research.models.frozen import freeze
 from research.models.specification import Specification
 from research.models.wrapping.modes import FLAGS, is_key
-from research.optimizers import Optimizer, OwnOptimizer
+from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer
 from research.parallel.layer_stacks.paths import Path, nested
 from research.parallel.library.trees import ARRAYS, hide_static, names_of, restore_static
 from research.parallel.library.user_loss import KEY_NAMES, Arguments, UserLoss
@@ -594,7 +594,7 @@ def on_user_tree(optimizer: Optimizer, module: TreeModule) -> Optimizer:
 
     Its state is stored as nested dicts, so that it is sharded and stacked like the parameters.
     """
-    if not isinstance(optimizer, OwnOptimizer):
+    if not isinstance(optimizer, OwnOptimizer | OwnScheduledOptimizer):
         return optimizer
     places = module.places_of("parameters")
     trains = [isinstance(variable, nnx.Param) for variable in module.variables_of("parameters")]
@@ -612,8 +612,8 @@ def on_user_tree(optimizer: Optimizer, module: TreeModule) -> Optimizer:
         return call
 
     @wraps(optimizer.function, updated=())
-    def function(*steps: int) -> Tree:
-        built = optimizer.function(*steps)
+    def function(*steps_or_rate: int | optax.Schedule, **arguments: float) -> Tree:
+        built = optimizer.function(*steps_or_rate, **arguments)
         if not isinstance(built, optax.GradientTransformation | optax.MultiSteps):
             return built  # `OwnOptimizer` refuses it
         if not isinstance(built, optax.MultiSteps):

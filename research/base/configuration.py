@@ -174,6 +174,8 @@ def with_settings(record: Any, settings: Mapping[str, Any], where: str, first: s
             values[name] = value
     parts = {name: field_types(type(value)) for name, value in values.items() if _is_record(value)}
     for name in [name for name in settings if name not in values]:
+        if fix := fix_for_missing(record, str(name)):
+            raise UserError(f"{where} has no setting `{name}`: {fix}")
         part, _, rest = str(name).partition(".")
         if part not in parts:
             part, rest = _owner(str(name), parts, values, where, first), name
@@ -207,6 +209,9 @@ def _owner(
     if field in values:
         raise UserError(f"{where}.{field} is {values[field]!r:.60}, so it has no `{name}` to set")
     if not owners:
+        for part in values.values():
+            if fix := fix_for_missing(part, field):
+                raise UserError(f"{where} has no setting `{field}`: {fix}")
         inner = [each for names in parts.values() for each in names]
         hint = nearest(field, [*values, *inner])
         hint = hint if hint.startswith("did") else f"it has {', '.join(values)}"
@@ -215,6 +220,12 @@ def _owner(
         paths = " or ".join(f'{{"{part}.{name}": ...}}' for part in owners)
         raise UserError(f"{where} has several settings `{name}`: write {paths}")
     return first if first in owners else owners[0]
+
+
+def fix_for_missing(record: object, name: str) -> str | None:
+    """Returns how a `record` around a user's function can get the setting `name`, if it says so."""
+    explain = getattr(record, "fix_for_missing", None) if _is_record(record) else None
+    return explain(name) if explain else None
 
 
 def normalized(annotation: Any, value: Any) -> Any:

@@ -34,7 +34,7 @@ from research.models.decoder.transformer import Transformer
 from research.models.model import Extras, Model, add_extras, inputs_of, num_rows
 from research.models.wrapping.any_module import arrange, forward
 from research.models.wrapping.compute import compute_of
-from research.optimizers import Optimizer, OwnOptimizer, as_optimizer
+from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer, as_optimizer
 from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import check_patterns, first_match, name_of, names_in
 from research.parallel.layer_stacks.paths import NO_LISTS, Path, StackedLists
@@ -196,7 +196,7 @@ class Turn:
     parameters: str | tuple[str, ...]
     """Names of the parameters that it trains, such as `generator` or `blocks/*/attention`."""
 
-    optimizer: Optimizer | OwnOptimizer | None = None
+    optimizer: Optimizer | OwnOptimizer | OwnScheduledOptimizer | None = None
     """The turn's optimizer, whose schedule counts only its steps (None: as the experiment's)."""
 
     steps: PositiveInt = 1

@@ -6,7 +6,13 @@ an experiment can also be a function that returns any optimizer of optax.
 """
 
 from research.base.configuration import choices
-from research.optimizers.any_optax import Optax, OwnOptimizer, as_optimizer, logged_learning_rate
+from research.optimizers.any_optax import (
+    Optax,
+    OwnOptimizer,
+    OwnScheduledOptimizer,
+    as_optimizer,
+    logged_learning_rate,
+)
 from research.optimizers.groups import groups_by_name
 from research.optimizers.matrix_parameters import (
     describe_groups,
@@ -47,6 +53,7 @@ __all__ = [
     "Optax",
     "Optimizer",
     "OwnOptimizer",
+    "OwnScheduledOptimizer",
     "ScheduledOptimizer",
     "Shampoo",
     "Yogi",

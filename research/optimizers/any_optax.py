@@ -1,9 +1,12 @@
 """Any optimizer of optax and optax.contrib: by its name there, or from the user's own function.
 
-    def my_optimizer(steps):
-        return optax.contrib.muon(optax.cosine_decay_schedule(0.02, steps))
+    def my_optimizer(learning_rate):
+        return optax.contrib.muon(learning_rate)
 
     Experiment(optimizer=my_optimizer)
+
+A function of `learning_rate` gets the run's schedule, behind its clipping. A function of `steps`
+states both itself.
 
 Checked against nothing else, because these optimizers are optax's own code. Departures: in one that
 is chosen by name, only matrices decay, if it has a mask for that.
@@ -12,7 +15,7 @@ is chosen by name, only matrices decay, if it has a mask for that.
 import inspect
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
 
 import jax
@@ -23,11 +26,16 @@ import optax.contrib
 
 from research.base import Tree
 from research.base.configuration import IF_ABSENT, nearest
-from research.errors import UserError
+from research.errors import UserError, in_one_line
 from research.optimizers.by_layer import by_layer
 from research.optimizers.matrix_parameters import MatrixChoice, matrix_dimensions
 from research.optimizers.optimizer import MatrixOptimizer, Optimizer
 from research.optimizers.standard import matrices
+
+_TAKE_THE_RATE = (
+    "let the optimizer's function take `learning_rate` in the place of `steps`, or write a "
+    "subclass of ScheduledOptimizer"
+)
 
 
 @dataclass(frozen=True)
@@ -50,40 +58,109 @@ class OwnOptimizer(_LayerChoice, MatrixChoice, Optimizer):
     """Whether the schedules of federated clients count the local steps of each round from 0, as in
     runs of versions up to 0.10. Otherwise they count the rounds."""
 
+    def fix_for_missing(self, name: str) -> str | None:
+        """Returns how to get a setting that only other optimizers have, such as `clip`."""
+        is_scheduled = name in {setting.name for setting in fields(OwnScheduledOptimizer)}
+        return _TAKE_THE_RATE if is_scheduled else None
+
     def build(self, steps: int, rate: optax.Schedule | None = None) -> optax.GradientTransformation:
         """Returns the optimizer. Raises UserError if the function returns something else, or if the
         algorithm has to replace the learning rate by `rate`."""
-        name = getattr(self.function, "__name__", str(self.function))
         if rate is not None:
             raise UserError(
-                f"this algorithm has its own schedule of learning rates, which `{name}` cannot "
-                "follow: use an optimizer such as --optimizer adamw"
+                "this algorithm has its own schedule of learning rates, which "
+                f"`{_name_of(self.function)}` cannot follow: {_TAKE_THE_RATE}"
             )
         optimizer = self.function(steps) if _has_parameter(self.function) else self.function()
-        if isinstance(optimizer, optax.MultiSteps):
-            optimizer = optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
-        if not isinstance(optimizer, optax.GradientTransformation):
+        return self.with_settings(by_layer(_checked(optimizer, self.function), self.joins_layers))
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnScheduledOptimizer(MatrixOptimizer):
+    """The optimizer that a function of the user returns for a schedule of learning rates. It has
+    the settings of the built-in optimizers, such as `warmup_steps` and `clip`.
+
+    Example:
+        >>> import optax
+        >>> import research
+        >>> def signum(learning_rate, decay=0.9):
+        ...     return optax.chain(optax.ema(decay), optax.sign_sgd(learning_rate))
+        >>> experiment = research.Experiment(optimizer=signum)
+        >>> experiment.replace(learning_rate=0.01, arguments={"decay": 0.8}).optimizer.learning_rate
+        0.01
+    """
+
+    function: Any
+    """`function(learning_rate, **arguments)` returns an optimizer of optax. It gets a schedule."""
+
+    arguments: dict[str, float] = field(default_factory=dict, hash=False)
+    """Further arguments of the function, by their names."""
+
+    @property
+    def knows_stacks(self) -> bool:
+        return super().knows_stacks and not self.rate_factors  # optax gets no frozen layer
+
+    def fix_for_missing(self, name: str) -> str | None:
+        """Returns how to set a further argument of the function."""
+        if name not in [*inspect.signature(self.function).parameters][1:]:
+            return None
+        return (
+            f"it is an argument of `{_name_of(self.function)}`, so write "
+            f'{{"optimizer.arguments": {{"{name}": ...}}}}, or --optimizer.arguments "{name} ..."'
+        )
+
+    def transformation(self, rate: optax.Schedule) -> optax.GradientTransformation:
+        """Returns the optimizer. Raises UserError if the function does not take these arguments."""
+        name = _name_of(self.function)
+        try:
+            optimizer = self.function(rate, **self.arguments)
+        except TypeError as error:
             raise UserError(
-                f"the optimizer function `{name}` returns a {type(optimizer).__name__}: return an "
-                "optimizer of optax, such as optax.adamw(0.001)"
-            )
-        optimizer = _with_slow_weights(with_clear_errors(optimizer, f"`{name}`"))
-        return self.with_settings(by_layer(optimizer, self.joins_layers))
+                f"the optimizer function `{name}` fails with {in_one_line(error)}: it gets a "
+                "schedule, as optax.scale_by_learning_rate takes one, and --optimizer.arguments"
+            ) from error
+        return by_layer(_checked(optimizer, self.function))
 
 
-def as_optimizer(value: Any) -> Any:
+def _checked(optimizer: object, function: Callable[..., object]) -> optax.GradientTransformation:
+    """Returns the `optimizer` of a user's `function`. Raises UserError if it is none of optax."""
+    name = _name_of(function)
+    if isinstance(optimizer, optax.MultiSteps):
+        optimizer = optax.GradientTransformationExtraArgs(optimizer.init, optimizer.update)
+    if not isinstance(optimizer, optax.GradientTransformation):
+        raise UserError(
+            f"the optimizer function `{name}` returns a {type(optimizer).__name__}: return an "
+            "optimizer of optax, such as optax.adamw(0.001)"
+        )
+    return _with_slow_weights(with_clear_errors(optimizer, f"`{name}`"))
+
+
+def _name_of(function: Callable[..., object]) -> str:
+    return getattr(function, "__name__", str(function))
+
+
+RATE_NAMES = ("learning_rate", "lr", "rate")
+"""Names of a function's first parameter that ask for the schedule, and not for the steps."""
+
+
+def as_optimizer(value: Any, where: str = "experiment.optimizer") -> Any:
     """Returns `value`, or the optimizer that it makes if it is a function.
 
     Raises UserError for a finished optimizer of optax, which `config.json` could not name.
     """
     if isinstance(value, optax.GradientTransformation | optax.MultiSteps):
         raise UserError(
-            "experiment.optimizer is a finished optimizer of optax, which cannot be saved with the "
-            "run: write a function that returns it, `def my_optimizer(steps): return ...`"
+            f"{where} is a finished optimizer of optax, which cannot be saved with the run: write "
+            "a function that returns it, `def my_optimizer(learning_rate): return ...`"
         )
-    if callable(value) and not isinstance(value, type | Optimizer):
+    if not callable(value) or isinstance(value, type | Optimizer):
+        return value
+    first = next(iter(inspect.signature(value).parameters.values()), None)
+    if first is None or first.name not in RATE_NAMES:
         return OwnOptimizer(function=value)
-    return value
+    if isinstance(first.default, int | float):
+        return OwnScheduledOptimizer(function=value, learning_rate=first.default)
+    return OwnScheduledOptimizer(function=value)
 
 
 def _has_parameter(function: Any) -> bool:

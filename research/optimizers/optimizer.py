@@ -93,7 +93,8 @@ class Optimizer:
 
 @dataclass(frozen=True)
 class ScheduledOptimizer(Optimizer):
-    """Base of the optimizers that this package provides, with their common settings."""
+    """Base of the optimizers with a learning rate, a schedule and clipping. A subclass adds its
+    own settings as fields, and defines `transformation`."""
 
     learning_rate: NonNegativeFloat = 1e-3
     """Peak learning rate."""
@@ -210,7 +211,7 @@ def with_learning_rate(optimizer: Any) -> ScheduledOptimizer:
         raise UserError(
             "this algorithm computes with the learning rate of the optimizer, which "
             f"{option_name(optimizer)} does not tell: use an optimizer such as --optimizer adamw, "
-            "or write a subclass of ScheduledOptimizer"
+            "a function of `learning_rate`, or a subclass of ScheduledOptimizer"
         )
     return optimizer
 

@@ -1,6 +1,7 @@
 """Optimizers from the user's own function, groups of parameters, Muon, and schedule-free ones."""
 
 import functools
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -11,11 +12,13 @@ import optax
 import pytest
 from optax.contrib import MuonDimensionNumbers
 
+from research import Stepper
 from research.algorithms import DPSGD, DeepEnsemble, DiLoCo, FedAvg, LocalSGD, SlowMo
 from research.errors import UserError
 from research.experiment import SGD, Experiment, MeshConfig
 from research.optimizers import Muon, Optax, OwnOptimizer, matrix_dimensions
 from research.optimizers.groups import groups_by_name, name_of
+from research.tools.cli.options import override
 from tests.laws.algorithms import BUDGET, EPOCHS
 from tests.laws.models import MODELS, SMALL
 from tests.laws.run import Run
@@ -211,3 +214,48 @@ def test_a_schedule_free_optimizer_evaluates_the_average_of_its_iterates() -> No
     assert np.abs(found - trace[-1].state.parameters["output"]["kernel"]).max() > 1e-4
     with pytest.raises(UserError, match="a schedule-free optimizer evaluates other parameters"):
         run(config, algorithm=LocalSGD(replicas=2))
+
+
+# A function of the learning rate ------------------------------------------------------------------
+
+
+def heavy_ball(learning_rate=0.5, decay=0.9):
+    only_w = {"w": True, "b": False}  # a mask of the user's own tree
+    return optax.chain(optax.masked(optax.trace(decay), only_w), optax.sgd(learning_rate))
+
+
+def linear_loss(weights, x):
+    return jnp.mean(x @ weights["w"] + weights["b"])
+
+
+def test_a_function_of_the_rate_gets_the_schedule_and_the_clipping() -> None:
+    x, weights = np.float32([[2, 2]] * 8), {"w": np.zeros(2, "f4"), "b": np.zeros((), "f4")}
+    settings = {"optimizer.schedule": "linear", "clip": 1.5}
+    settings["optimizer.arguments"] = {"decay": 0.25}
+    experiment = Experiment.from_loss(linear_loss, weights, x, optimizer=heavy_ball, **settings)
+    stepper = Stepper(experiment, steps=2)
+    assert [stepper.step(x)["learning_rate"] for _ in range(2)] == [0.5, 0.25]
+    # The gradient (2, 2, 1) has the norm 3, so clipping halves it. Only w has momentum.
+    trained = stepper.trees().parameters
+    assert trained["w"] == pytest.approx([-0.5 - 0.25 * 1.25] * 2)
+    assert trained["b"] == pytest.approx(-0.5 * (0.5 + 0.25))
+    stored = Experiment(optimizer=experiment.optimizer)
+    assert Experiment.from_json(stored.to_json(), lambda _: heavy_ball) == stored
+
+
+@pytest.mark.parametrize(
+    ("function", "name", "fix"),
+    [
+        (adam_with_a_known_rate, "learning_rate", "take `learning_rate` in the place of `steps`"),
+        (heavy_ball, "decay", '{"optimizer.arguments": {"decay": ...}}'),
+    ],
+)
+def test_a_setting_that_a_function_hides_names_the_way_to_it(function, name, fix) -> None:
+    experiment = Experiment(optimizer=function)
+    for change in (
+        lambda: experiment.replace({name: 0.1}),
+        lambda: experiment.replace({f"optimizer.{name}": 0.1}),
+        lambda: override(experiment, [f"--optimizer.{name}", "0.1"], "research sweep"),
+    ):
+        with pytest.raises(UserError, match=re.escape(fix)):
+            change()

@@ -60,7 +60,7 @@ from research.models import MLPConfig
 from research.models.model import override_dropout
 from research.models.small.linear_and_mlp import mask_hidden_units
 from research.models.wrapping.own_collectives import without_manual_axes
-from research.optimizers import Optax, Optimizer, with_learning_rate
+from research.optimizers import Optax, Optimizer, OwnScheduledOptimizer, with_learning_rate
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.weight_rules.optimizer_sharding import placed_state
@@ -125,7 +125,7 @@ def member_hyperparameters(
 
 
 def _with_weight_decay(optimizer: Any, decay: Any) -> Optimizer:
-    if isinstance(optimizer, Optax):
+    if isinstance(optimizer, Optax | OwnScheduledOptimizer):
         return replace(optimizer, arguments={**optimizer.arguments, "weight_decay": decay})
     if not hasattr(optimizer, "weight_decay"):
         raise UserError(

@@ -22,6 +22,7 @@ from research.base.configuration import (
     choices_of,
     common_settings,
     field_types,
+    fix_for_missing,
     nearest,
     record_to_text,
     shorten,
@@ -289,6 +290,8 @@ def _hint(flag: str, experiment: "Experiment", known: list[str]) -> str:
     section, or similar to a known option.
     """
     owner, _, name = flag.removeprefix("--").rpartition(".")
+    if fix := fix_for_missing(_value_at(experiment, _path_of(owner)), name.replace("-", "_")):
+        return fix
     owner = f"--{owner}"
     # For each option that takes a name, such as --algorithm: the choices that have this setting.
     settings = {
