@@ -58,6 +58,7 @@ from research.learner.stack import check_divides, stacked_sharding
 from research.models.parameters import depths_in_lists, without_model
 from research.optimizers import Optimizer
 from research.parallel.compiling.checked_programs import is_traced
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.library.meshes import OtherMesh, on_mesh, with_axes
 from research.parallel.library.tree_shardings import LARGE_MATRIX
@@ -210,7 +211,7 @@ class ReplicatedLoop:
             warn_of_legacy_keys(own, "replicas")
         with jax.sharding.use_abstract_mesh(self._mesh.abstract_mesh):
             # A new function, since a cached trace would keep the arrays that `init` once read.
-            start = jax.make_jaxpr(partial(self._start))(parameters)
+            start = make_jaxpr(partial(self._start))(parameters)
         of_own, _ = self._with_placements(start, shardings_of(shapes))
         first = select(own[0], *TRAINED) if _is_wrapped(own, parameters) else own[0]
         of_rule = shardings_of(placed_state(self._start_rule, first, self._mesh))

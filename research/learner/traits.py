@@ -21,6 +21,7 @@ from research.models.wrapping.effects import (
 from research.models.wrapping.tracing import Trace
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 
 class Traits(NamedTuple):
@@ -128,7 +129,7 @@ def never_updated(optimizer: optax.GradientTransformation, state: TrainState) ->
         update = optax.with_extra_args_support(optimizer).update
         return update(parameters, of_optimizer, parameters, value=jnp.float32(1))[0]
 
-    jaxpr = jax.make_jaxpr(updates)(*without_shardings((state.parameters, state.optimizer))).jaxpr
+    jaxpr = make_jaxpr(updates)(*without_shardings((state.parameters, state.optimizer))).jaxpr
     # JAX traces `zeros_like` as a broadcast of the literal 0.
     sources = {
         equation.outvars[0]: equation.invars[0]

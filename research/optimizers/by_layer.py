@@ -21,6 +21,7 @@ from jax.extend.core import ClosedJaxpr, Literal, Var, jaxpr_as_fun
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import Rows, StackedLists, keys_of
 from research.parallel.layer_stacks.rows import Position, arranged, layer_at
 from research.parallel.weight_rules.optimizer_sharding import lists_in_use, with_layer_shardings
@@ -93,7 +94,7 @@ def _stack(rows: Rows, *layers: Any) -> Any:
 def _on_layers(function: Callable[..., Any], trees: Tree, lists: StackedLists) -> Tree:
     """Returns `function(*trees)`, computed for the layers of the `lists`."""
     trees = lists.listed(trees, lambda rows, position, x: _Layer(position, rows.sizes, x))
-    program, shapes = jax.make_jaxpr(function, return_shape=True)(*jax.tree.map(_array, trees))
+    program, shapes = make_jaxpr(function, return_shape=True)(*jax.tree.map(_array, trees))
     results = _run(program, jax.tree.leaves(trees), {})
     results = jax.tree.unflatten(jax.tree.structure(shapes), results)
     return with_layer_shardings(jax.tree.map(_array, lists.stacked(results, _stack)))

@@ -8,7 +8,7 @@ JAX is imported only inside functions, so that launchers start without it.
 import functools
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -215,6 +215,20 @@ def unbound_axes(names: Sequence[str]) -> Iterator[None]:
         yield
     finally:
         core.trace_ctx.set_axis_env(outside)
+
+
+@contextmanager
+def without_flags(names: Sequence[str]) -> Iterator[None]:
+    """Returns a context in which these flags of JAX are off, as far as its version has them.
+    `jax.config.update` would also change them for other threads."""
+    from jax._src import config
+
+    with ExitStack() as contexts:
+        for name in names:
+            flag = config.config._value_holders.get(name)
+            if isinstance(flag, config.State) and flag.value:
+                contexts.enter_context(flag(False))
+        yield
 
 
 def is_tracing() -> bool:

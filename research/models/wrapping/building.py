@@ -71,6 +71,7 @@ from research.models.wrapping.sharding_annotations import (
     translating_constraints,
 )
 from research.models.wrapping.tuple_parameters import unpack_parameters
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.mesh import AXES
 from research.parallel.weight_rules.own_meshes import NO_MESH, names_in
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
@@ -253,7 +254,7 @@ def _effects(module: Any, inputs: Any, flags: dict[str, bool]) -> tuple[int, int
     def trace(streams: tuple[str, ...]) -> None:
         keys = jax.eval_shape(lambda: jax.random.split(jax.random.key(0)))
         with collecting_names():
-            program = jax.make_jaxpr(partial(call, streams))(state, inputs, keys)
+            program = make_jaxpr(partial(call, streams))(state, inputs, keys)
         effects.append((count_draws(program.jaxpr), changes[-1]))
 
     find_streams(trace, train=True)
@@ -356,7 +357,7 @@ class ShardedModel:
                 return forward(nnx.merge(graph, state, copy=True), inputs, train=True)[0]
 
             with collecting_names() as names, use_abstract_mesh(NO_MESH):
-                program = jax.make_jaxpr(call)(state, inputs_of(module, specification.batch(2)))
+                program = make_jaxpr(call)(state, inputs_of(module, specification.batch(2)))
             return program, names
 
         def plain() -> nnx.Module:

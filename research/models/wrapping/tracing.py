@@ -16,6 +16,7 @@ from research.models.wrapping.any_module import Structure, buffers_of, check_sam
 from research.models.wrapping.effects import recording_layers
 from research.models.wrapping.sharding_annotations import collecting_names
 from research.parallel.jaxprs.rewriting import pruned
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.layer_stacks.paths import keys_of
 from research.parallel.pipelines.work import Work
@@ -100,7 +101,7 @@ def trace_of(
     given = Inputs(*states, batch | {"keys": keys}, jax.ShapeDtypeStruct((), jnp.int32))  # type: ignore[call-arg]
     inputs = jax.tree.map(lambda x: jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), given)
     with on_one_device(mesh) if mesh else nullcontext(), collecting_names() as names:
-        program, (_, outputs) = jax.make_jaxpr(traced, return_shape=True)(inputs)
+        program, (_, outputs) = make_jaxpr(traced, return_shape=True)(inputs)
     (changes, paths, layers), results = facts, program.jaxpr.outvars
     if paths:
         program = ClosedJaxpr(program.jaxpr.replace(outvars=results[len(paths) :]), program.consts)

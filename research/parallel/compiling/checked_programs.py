@@ -22,6 +22,7 @@ from research.base import Tree
 from research.errors import UserError
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
+from research.parallel.jaxprs.tracing import known_primitives
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
 from research.parallel.spmd.compilation import DETERMINISTIC, compile_with, compiler_options
 
@@ -40,10 +41,13 @@ class Compilation:
     def __init__(self) -> None:
         self.kernels = KernelChoices()
 
-    def tracing(self, deterministic: bool = False) -> AbstractContextManager[Target]:
+    @contextmanager
+    def tracing(self, deterministic: bool = False) -> Iterator[Target]:
         """Returns the context for a trace of the model. An outer program may be `deterministic`."""
         is_asked = deterministic or self.deterministic or TARGET.now.is_deterministic
-        return TARGET.changed(choices=self.kernels, is_deterministic=is_asked)
+        changed = TARGET.changed(choices=self.kernels, is_deterministic=is_asked)
+        with changed as target, known_primitives():
+            yield target
 
 
 class _Accepted(NamedTuple):

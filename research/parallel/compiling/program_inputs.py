@@ -21,6 +21,7 @@ from jax.typing import DTypeLike
 
 from research.base import Tree
 from research.parallel.jaxprs.rewriting import Atom
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 SLOTS = 64
 """Number of inputs of a program. Further numbers stay constants."""
@@ -80,11 +81,11 @@ class ProgramInputs:
             if self.traced is None:
                 return function(*arguments, **options)
             bound = partial(function, *arguments, **options)
-            program, shapes = jax.make_jaxpr(bound, return_shape=True)()
+            program, shapes = make_jaxpr(bound, return_shape=True)()
             operands = _operands(program.jaxpr)
             counterparts: Sequence[Atom | None] = [None] * len(operands)
             with suppress(Exception):  # a user's optimizer may depend on its exact settings
-                varied = jax.make_jaxpr(partial(make(vary(settings)), *arguments, **options))()
+                varied = make_jaxpr(partial(make(vary(settings)), *arguments, **options))()
                 varied_operands = _operands(varied.jaxpr)
                 if len(varied_operands) == len(operands):
                     counterparts = varied_operands
@@ -157,7 +158,7 @@ def _with_constants_as_inputs(
     `constants` has one entry for each of the program's `_operands`. It is None for those that stay.
     """
     # A trace of an empty function gives variables with the types of the inputs.
-    variables = jax.make_jaxpr(lambda *_: ())(*inputs.values()).jaxpr.invars
+    variables = make_jaxpr(lambda *_: ())(*inputs.values()).jaxpr.invars
     variable_of: dict[_Constant, Var] = dict(zip(inputs, variables, strict=True))
     remaining = iter(constants)
 

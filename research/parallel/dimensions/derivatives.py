@@ -8,6 +8,7 @@ import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
 from research.parallel.jaxprs.rewriting import as_function, is_float, shape_of, traced_rule
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 Arrays = list[jax.Array]
 
@@ -43,7 +44,7 @@ def _jvp_programs(equation: JaxprEqn) -> list[ClosedJaxpr]:
         return results, tangents
 
     shapes = [*map(shape_of, equation.invars)]
-    return [jax.make_jaxpr(pushforward)(shapes, [*compress(shapes, differentiable(equation))])]
+    return [make_jaxpr(pushforward)(shapes, [*compress(shapes, differentiable(equation))])]
 
 
 def _vjp_programs(equation: JaxprEqn) -> list[ClosedJaxpr]:
@@ -54,10 +55,10 @@ def _vjp_programs(equation: JaxprEqn) -> list[ClosedJaxpr]:
     def backward(pullback: Callable[[Arrays], tuple[Arrays]], cotangents: Arrays) -> tuple[Arrays]:
         return pullback(cotangents)
 
-    trace = jax.make_jaxpr(forward, return_shape=True)
+    trace = make_jaxpr(forward, return_shape=True)
     first, (_, pullback) = trace([*map(shape_of, equation.invars)])
     cotangents = [*map(shape_of, filter(is_float, equation.outvars))]
-    return [first, jax.make_jaxpr(backward)(pullback, cotangents)]
+    return [first, make_jaxpr(backward)(pullback, cotangents)]
 
 
 def _of_floats(

@@ -24,6 +24,7 @@ from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Fact, Part, variables, whole_program, with_derivative
 from research.parallel.jaxprs.rewriting import Note, place_of, pruned
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.microbatches.phases import Plan, work_of
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pipeline import ByExample, on_current_mesh
@@ -233,7 +234,7 @@ class BatchSums:
     def is_linear(self) -> bool:
         """Returns whether the `cotangents` are the same for all totals, unlike those of a root."""
         shapes = self._request.shapes, jax.eval_shape(self.zeros)
-        traced = jax.make_jaxpr(lambda *both: self.cotangents(*both))(*shapes)
+        traced = make_jaxpr(lambda *both: self.cotangents(*both))(*shapes)
         return not any(pruned(traced.jaxpr)[1][-len(self._shares) :])
 
     @cached_property
@@ -255,7 +256,7 @@ class BatchSums:
 
         totals = jax.eval_shape(self.zeros)
         tangents = [*compress(totals, self._is_varying)]
-        traced = jax.make_jaxpr(tangent)(self._request.shapes, totals, tangents)
+        traced = make_jaxpr(tangent)(self._request.shapes, totals, tangents)
         _, used = pruned(traced.jaxpr)
         is_read = iter(used[len(used) - len(tangents) :])
         return [is_varying and next(is_read) for is_varying in self._is_varying]

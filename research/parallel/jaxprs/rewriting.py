@@ -40,6 +40,7 @@ from research.hosts.system import jax_internals
 from research.parallel.jaxprs.bodies import Body, bodies_of
 from research.parallel.jaxprs.primitives import CALLS, CONTROL_FLOW, CUSTOM, LINEAR
 from research.parallel.jaxprs.surroundings import AROUND
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 JAX = jax.__path__[0] + os.sep
 """The folder of JAX's source files."""
@@ -92,7 +93,7 @@ def call_rewritten(
     """
     if not rewrites and finish is None:
         return function()
-    program, shapes = jax.make_jaxpr(function, return_shape=True, axis_env=axes)()
+    program, shapes = make_jaxpr(function, return_shape=True, axis_env=axes)()
     for rewrite in rewrites:
         program = rewritten_program(program, rewrite)
     if finish is not None:
@@ -113,7 +114,7 @@ def with_rewrites(
     """
     if not rewrites and finish is None:
         return function
-    traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    traced, shapes = make_jaxpr(function, return_shape=True)()
     self_contained = without_closures(traced)
     original, inputs = _with_parameters_as_inputs(self_contained, parameters)
     program = original
@@ -346,7 +347,7 @@ def derivative_of(equation: JaxprEqn) -> ClosedJaxpr | None:
 
     def trace() -> ClosedJaxpr:
         cotangents = [shape_of(result) for result in equation.outvars if is_float(result)]
-        make_program = jax.make_jaxpr(derivative, axis_env=_axes_of_collectives())
+        make_program = make_jaxpr(derivative, axis_env=_axes_of_collectives())
         return make_program([*map(shape_of, inputs)], cotangents)
 
     return traced_rule(equation, trace)
@@ -410,7 +411,7 @@ def inlined(
     of `equation`. Without `outputs`, the results are new variables."""
     with jax_internals.context_of(equation):
         # JAX caches traces by function. A new lambda gets variables that no other call shares.
-        trace = jax.make_jaxpr(lambda *x: function(*x))
+        trace = make_jaxpr(lambda *x: function(*x))
         jaxpr = trace(*(atom.aval for atom in inputs)).jaxpr
     outer_atoms = dict(zip([*jaxpr.invars, *jaxpr.outvars], [*inputs, *outputs], strict=False))
 
@@ -428,7 +429,7 @@ def inlined(
 def as_call(equation: JaxprEqn, function: Callable[..., Tree]) -> JaxprEqn:
     """Returns an equation that computes the results of `equation` by `function`."""
     with jax_internals.context_of(equation):
-        trace = jax.make_jaxpr(jax.jit(function))
+        trace = make_jaxpr(jax.jit(function))
         [call] = trace(*(operand.aval for operand in equation.invars)).eqns
     return equation.replace(primitive=call.primitive, params=call.params)
 

@@ -27,6 +27,7 @@ from research.errors import UserError
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.primitives import CUSTOM
 from research.parallel.jaxprs.rewriting import Nesting, as_call, place_of, without_closures
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 PRINTS = ("debug_print", "debug_callback")
 KERNELS = ("pallas_call", "mpmd_map")
@@ -43,8 +44,12 @@ def pure_program(
 
     Raises UserError for an unknown effect, unless its primitive is `allowed` (None: all are).
     """
-    program, shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
-    _check_inner_refs(program)
+    program, shapes = make_jaxpr(function, return_shape=True)(*arguments)
+    for equation in _derivatives_with_refs(program):
+        raise UserError(
+            "a loop or call of the model gets a ref and has a custom derivative, which a scan "
+            "or stage would lose: pass it the ref's value, and return the new one"
+        ).at(place_of(equation))
     program = without_refs(without_closures(program))
     for equation in with_effects(program.eqns):
         if allowed is not None and equation.primitive.name not in (*PRINTS, *allowed):
@@ -71,6 +76,17 @@ def without_refs(program: Parameter) -> Parameter:
     return program
 
 
+def checkpoint_without_refs(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
+    """Returns a `jax.checkpoint` with values in the place of its own refs. Only JAX's new remat can
+    differentiate what is written to such a ref, and `make_jaxpr` switches that remat off."""
+    if equation.primitive.name != "remat2" or _gets_ref(equation):
+        return None
+    body = equation.params["jaxpr"]
+    if not _creates_refs(body) or any(_derivatives_with_refs(body)):
+        return None
+    return [_without_inner_refs(equation)]
+
+
 def _discharged(jaxpr: Jaxpr, constants: Sequence[jax.Array]) -> ClosedJaxpr:
     # If JAX discharged the inner programs, they would lose their custom derivatives.
     equations = [*map(_without_inner_refs, jaxpr.eqns)]
@@ -95,8 +111,10 @@ def _gets_ref(equation: JaxprEqn) -> bool:
     return any(isinstance(operand.aval, jax.ref.AbstractRef) for operand in equation.invars)
 
 
-def _check_inner_refs(program: Jaxpr | ClosedJaxpr, gets_ref: bool = False) -> None:
-    """Raises UserError for a custom derivative in a loop or call that gets a ref."""
+def _derivatives_with_refs(
+    program: Jaxpr | ClosedJaxpr, gets_ref: bool = False
+) -> Iterator[JaxprEqn]:
+    """Yields the custom derivatives in loops and calls that get a ref. They need that ref."""
     if not (gets_ref or _creates_refs(program)):
         return
     for equation in program.eqns:
@@ -104,12 +122,9 @@ def _check_inner_refs(program: Jaxpr | ClosedJaxpr, gets_ref: bool = False) -> N
             continue
         has_ref = gets_ref or _gets_ref(equation)
         if has_ref and equation.primitive.name in CUSTOM:
-            raise UserError(
-                "a loop or call of the model gets a ref and has a custom derivative, which a scan "
-                "or stage would lose: pass it the ref's value, and return the new one"
-            ).at(place_of(equation))
+            yield equation
         for body in jaxprs_in_params(equation.params):
-            _check_inner_refs(body, has_ref)
+            yield from _derivatives_with_refs(body, has_ref)
 
 
 def as_scan_body(function: Callable[..., Tree], repeats: bool) -> Callable[..., Tree]:

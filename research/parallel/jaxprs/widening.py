@@ -30,6 +30,7 @@ from jax.extend.core import (
 from research.base import Tree
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.jaxprs.rewriting import Atom, inlined, shape_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 _PUBLIC = [*vars(jax.lax).values(), *vars(primitives).values()]
 _FOR_ANY_FLOAT = {
@@ -76,7 +77,7 @@ class Widening:
 
     def call(self, function: Callable[..., Tree], /, *arguments: Tree, **named: Tree) -> Tree:
         """Returns the results of `function` at full precision."""
-        trace = jax.make_jaxpr(partial(function, *arguments, **named), return_shape=True)
+        trace = make_jaxpr(partial(function, *arguments, **named), return_shape=True)
         program, shapes = trace()
         results = jaxpr_as_fun(self._program(program))()
         return jax.tree.unflatten(jax.tree.structure(shapes), results)

@@ -35,6 +35,7 @@ from jax.sharding import PartitionSpec as P
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
 from research.parallel.jaxprs.rewriting import Atom, Nesting, as_call
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.sharded_head import (
     added_at_labels,
     entries_at_labels,
@@ -241,7 +242,7 @@ def _with_whole_table(equation: JaxprEqn) -> list[JaxprEqn]:
         dimensions = range(len(shape(array)))
         spec = P(*(None if is_whole(dimension) else P.UNCONSTRAINED for dimension in dimensions))
         with jax_internals.context_of(equation):
-            traced = jax.make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, spec))(array.aval)
+            traced = make_jaxpr(lambda x: jax.lax.with_sharding_constraint(x, spec))(array.aval)
         return traced.eqns[0]
 
     # Dimensions of examples may stay split: no index points along them.

@@ -21,6 +21,7 @@ from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.bodies import Body, bodies_of
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import Atom, as_call, inlined, shape_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 Values = Sequence[np.ndarray | None]
 Known = dict[Var, np.ndarray | None]
@@ -114,7 +115,7 @@ def _taking_row(jaxpr: Jaxpr, number: int, inputs: Values) -> Jaxpr | None:
     stack = jaxpr.invars[number]
     if stack in variables(jaxpr.outvars):
         return None
-    row = Var(jax.make_jaxpr(lambda array: array[0])(stack.aval).out_avals[0])
+    row = Var(make_jaxpr(lambda array: array[0])(stack.aval).out_avals[0])
     known = _evaluated(jaxpr, inputs, is_in_loop=True)
 
     def renamed(atoms: Sequence[Atom]) -> list[Atom]:

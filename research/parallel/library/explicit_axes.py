@@ -18,6 +18,7 @@ from research.base import Tree
 from research.parallel.dimensions import execution
 from research.parallel.dimensions.proof import as_steps
 from research.parallel.dimensions.steps import Part
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.library.trees import abstract_value
 from research.parallel.weight_rules.own_meshes import entered, moved_to, with_names
 
@@ -44,7 +45,7 @@ def _translated(
     inputs = jax.tree.leaves(arguments)
     # The axes have the size 1, which JAX then leaves out of all types. So no type has to fit.
     with entered(ours, dict.fromkeys(names)) as back, jax.remove_size_one_mesh_axis_from_type(True):
-        trace = jax.make_jaxpr(lambda *own: function(*moved_to(None, own)), return_shape=True)
+        trace = make_jaxpr(lambda *own: function(*moved_to(None, own)), return_shape=True)
         traced, shapes = trace(*jax.tree.map(abstract_value, arguments))
         program = as_steps(traced)
         if program is None:  # it has an operation that only JAX can repeat

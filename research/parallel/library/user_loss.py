@@ -17,6 +17,7 @@ from jax.sharding import AbstractMesh, Mesh, use_abstract_mesh
 from research.base import Tree
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.library.explicit_axes import call_with_explicit_axes
@@ -146,7 +147,7 @@ class UserLoss:
 
         # A mesh can only replace one of its own size, or none.
         with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
-            program = jax.make_jaxpr(scalar)(*shapes)
+            program = make_jaxpr(scalar)(*shapes)
             return with_scanned_stacks(program, program.jaxpr.invars).jaxpr
 
 

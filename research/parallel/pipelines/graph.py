@@ -36,6 +36,7 @@ from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import is_float, shape_of
 from research.parallel.jaxprs.side_effects import pure_program, with_effects
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.counters import with_scanned_stacks
 
@@ -213,7 +214,7 @@ class LayerGraph:
         self, function: Callable[..., jax.Array], inputs: Sequence[Var], scope: int | None
     ) -> Var:
         """Adds the operations of `function(*inputs)`, and returns its result."""
-        traced = jax.make_jaxpr(function)(*map(shape_of, inputs))
+        traced = make_jaxpr(function)(*map(shape_of, inputs))
         return self._add_program(traced, inputs, scope, is_model=False)[0]
 
     def _constant(self, aval: AbstractValue, value: ArrayLike) -> Var:

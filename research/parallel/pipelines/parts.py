@@ -28,6 +28,7 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, shape_of_part, unfolded
 from research.parallel.dimensions.steps import Fact, Part, Program, Value, variables
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.layer_stacks.stacks import Stack
 from research.parallel.pipelines.cutting import Cut, cut
@@ -287,7 +288,7 @@ def _by_tokens(whole: Cut, context: StageContext) -> Leave | None:
     inputs = [Var(jax.typeof(jnp.arange(size)))]
     for atom, form in program.inputs:
         inputs.append(Var(atom.aval.update(shape=shape_of_part(shape(atom), form, size, length))))
-    traced = jax.make_jaxpr(of_stage)(*(variable.aval for variable in inputs))
+    traced = make_jaxpr(of_stage)(*(variable.aval for variable in inputs))
     operations, outputs = whole.graph.operations_of(traced, inputs)
     read = variables(value.atom for value in program.inputs)
 

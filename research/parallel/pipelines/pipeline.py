@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 from jax.tree_util import KeyPath
 
 from research.base import Tree
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.jaxprs.widening import wide_dtype
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.spmd.layout import constrain, from_microbatches, into_microbatches
@@ -247,7 +248,7 @@ def unless_dummy(is_real: jax.Array, function: Callable[[], Tree]) -> Tree:
 
     A cotangent of 0 would not do: a `custom_vjp` may add to it, and 0 · ∞ is NaN.
     """
-    traced, shapes = jax.make_jaxpr(function, return_shape=True)()
+    traced, shapes = make_jaxpr(function, return_shape=True)()
     # The arrays that the function closes over become inputs, so that each can be guarded.
     program = traced.jaxpr.replace(constvars=[], invars=traced.jaxpr.constvars)
     inputs = (

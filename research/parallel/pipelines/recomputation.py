@@ -25,6 +25,7 @@ from research.parallel.jaxprs.bodies import Body, bodies_of, scan_inputs
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.jaxprs.rewriting import equations_of, is_float, is_linear
 from research.parallel.jaxprs.side_effects import PRINTS, pure_program, with_effects
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import Policy
 from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened, reads
@@ -93,7 +94,7 @@ def _with_remat_inside(equation: JaxprEqn, program: FlatProgram, remat: Remat) -
         return with_remat(partial(jaxpr_as_fun(body), *inputs), data, inner)
 
     with jax_internals.context_of(equation):
-        new_body = jax.make_jaxpr(iteration)(*body.in_avals)
+        new_body = make_jaxpr(iteration)(*body.in_avals)
     return equation.replace(params={**equation.params, "jaxpr": new_body})
 
 
@@ -108,7 +109,7 @@ def _with_remat_in_branches(cond: JaxprEqn, program: FlatProgram, remat: Remat) 
 
     with jax_internals.context_of(cond):
         bodies = cond.params["branches"]
-        branches = tuple(jax.make_jaxpr(partial(branch, body))(*body.in_avals) for body in bodies)
+        branches = tuple(make_jaxpr(partial(branch, body))(*body.in_avals) for body in bodies)
     return cond.replace(params={**cond.params, "branches": branches})
 
 

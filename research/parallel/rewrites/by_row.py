@@ -20,6 +20,7 @@ from research.hosts.system.jax_internals import context_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Forms, Split, divide, parameters_of_part
 from research.parallel.jaxprs.rewriting import JAX, as_function, is_from, shape_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 Arrays = list[jax.Array]
 Override = Callable[[JaxprEqn, Sequence[jax.Array]], jax.Array | None]
@@ -128,7 +129,7 @@ def _with_derivative(call: Callable[..., Arrays], equation: JaxprEqn) -> Callabl
         primal_types = [variable.aval for variable in inputs]
         tangent_types = [primal.to_tangent_aval() for primal in primal_types]
         with context_of(equation):
-            traced = jax.make_jaxpr(partial(jax.jvp, as_written))(primal_types, tangent_types)
+            traced = make_jaxpr(partial(jax.jvp, as_written))(primal_types, tangent_types)
         results = call(traced.jaxpr, *primals, *tangents)
         return results[: len(body.outvars)], results[len(body.outvars) :]
 

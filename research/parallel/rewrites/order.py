@@ -11,6 +11,8 @@ from research.base import Tree
 from research.parallel.compiling.checked_programs import Compilation
 from research.parallel.jaxprs.conversions import types_in_use
 from research.parallel.jaxprs.rewriting import Note, Rewrite, with_rewrites
+from research.parallel.jaxprs.side_effects import checkpoint_without_refs
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.rewrites.attention import AttentionOptions, find_attention
 from research.parallel.rewrites.embeddings import sharded_embeddings
 from research.parallel.rewrites.experts import with_local_experts
@@ -53,6 +55,10 @@ Build = Callable[[RewriteSettings, list[Note]], Rewrite | None]
 def pattern(name: str, find: Find) -> Build:
     """Returns the builder of a rewrite without settings. Its notes begin with `name`."""
     return lambda settings, notes: replacing(name, find, notes) if settings.has_kernels else None
+
+
+def _refs(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
+    return checkpoint_without_refs if settings.has_kernels else None
 
 
 def _bfloat16(settings: RewriteSettings, notes: list[Note]) -> Rewrite | None:
@@ -109,7 +115,8 @@ def _devices_along(axis: str) -> int:
 
 
 REWRITES: tuple[Build, ...] = (
-    # Precision comes first, because the choice of a kernel depends on the dtypes.
+    _refs,
+    # Precision comes before the kernels, because their choice depends on the dtypes.
     _bfloat16,
     _float8,
     _attention,
@@ -136,7 +143,7 @@ def types_of_weights(settings: RewriteSettings, loss: Callable[..., Tree], *shap
         call = partial(loss, weights, *others)
         return with_rewrites(call, weights, rewrites_for(precision, []), [])()
 
-    return types_in_use(jax.make_jaxpr(forward)(*shapes).jaxpr, shapes[0])
+    return types_in_use(make_jaxpr(forward)(*shapes).jaxpr, shapes[0])
 
 
 def agree_on_kernels(

@@ -34,6 +34,7 @@ from research.parallel.jaxprs.rewriting import (
     place_of,
     shape_of,
 )
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.rewrites.footprint import Footprint
 from research.parallel.rewrites.roles import RoleFinder, Roles
 
@@ -187,9 +188,9 @@ class Graph:
                 "it is interleaved with another pattern or an effect", "move those out of it"
             )
         avals = [atom.aval for atom in inputs]
-        traced = jax.make_jaxpr(_with_new_results(new))(*avals).jaxpr
+        traced = make_jaxpr(_with_new_results(new))(*avals).jaxpr
         if traced.constvars:  # such as the tables of a kernel. A call keeps them in its body.
-            traced = jax.make_jaxpr(jax.jit(_with_new_results(new)))(*avals).jaxpr
+            traced = make_jaxpr(jax.jit(_with_new_results(new)))(*avals).jaxpr
         found, expected = ([*map(_shape_and_dtype, atoms)] for atoms in (traced.outvars, outputs))
         if found != expected:
             raise TypeError(f"the replacement returns {found}, but the pattern has {expected}")

@@ -31,6 +31,7 @@ import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec, use_abstract_mesh
 
 from research.base import Tree
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import NO_LISTS, Path, StackedLists, ends_of, keys_of
 from research.parallel.spmd.layout import abstract, axes_of_dimension, sharding_of_array
 
@@ -209,7 +210,7 @@ def placed_state(init: Callable[[Tree], Tree], parameters: Tree, mesh: Mesh) -> 
     shapes = jax.tree.map(lambda w: jax.ShapeDtypeStruct(w.shape, w.dtype), parameters)
     # A mesh can only replace one of its own size, or none.
     with use_abstract_mesh(AbstractMesh((), ())), use_abstract_mesh(mesh.abstract_mesh):
-        traced, state = jax.make_jaxpr(lambda tree: init(tree), return_shape=True)(shapes)
+        traced, state = make_jaxpr(lambda tree: init(tree), return_shape=True)(shapes)
     stated = {
         id(equation.outvars[0]): NamedSharding(mesh, equation.params["sharding"].spec)
         for equation in traced.eqns

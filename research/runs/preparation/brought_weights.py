@@ -33,6 +33,7 @@ from research.models.wrapping.building import ONE_DEVICE, traced_module
 from research.models.wrapping.concrete_values import NeedsValues
 from research.models.wrapping.tracing import on_one_device
 from research.parallel.jaxprs.rewriting import equations_of, needed_for
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.restore import setup_of_stored
 from research.runs.preparation.saved_experiment import own_source
@@ -120,7 +121,7 @@ def _starts_from_arrays(setup: RunSetup) -> bool:
         return nnx.state(traced_module(model, specification, key, ONE_DEVICE))
 
     try:
-        program = jax.make_jaxpr(variables)(0)
+        program = make_jaxpr(variables)(0)
     except NeedsValues:  # NumPy has computed a part of it, from whatever source
         return True
     needed = needed_for(program.jaxpr.eqns, program.jaxpr.outvars)
@@ -155,7 +156,7 @@ def _program_after_step(learner: Learner) -> ClosedJaxpr:
     state = learner.abstract_model
     shapes = without_shardings((learner.frozen.abstract, state.parameters, state.buffers))
     with on_one_device(learner.mesh):
-        return jax.make_jaxpr(changed)(*shapes)
+        return make_jaxpr(changed)(*shapes)
 
 
 def _constants(program: Jaxpr | ClosedJaxpr) -> Iterator[jax.Array | np.ndarray]:

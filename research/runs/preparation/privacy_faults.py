@@ -25,6 +25,7 @@ from research.hosts.group.processes import on_process_0
 from research.learner import Batch, Learner, TrainState
 from research.parallel.gradients.accumulation import batch_gradient
 from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.spmd.mesh import AXES
 from research.privacy.accounting import CROSSED_DEVICES, UNBOUNDED_INFLUENCE, UNPROVEN_GHOST
 from research.run_folder.storage.folder import RunFolder, complete_steps
@@ -133,7 +134,7 @@ def _reaches(learner: Learner, axes: set[str]) -> bool:
     example = learner.specification.batch(1)
     # What is refused inside these axes, such as a `shard_map` over them, has taken no step there.
     with jax.set_mesh(learner.mesh), suppress(UserError):
-        program = jax.make_jaxpr(traced)(learner.frozen.abstract, learner.abstract_model, example)
+        program = make_jaxpr(traced)(learner.frozen.abstract, learner.abstract_model, example)
         named = [
             [each.params.get("axes"), each.params.get("axis_name")]
             for each in equations_of(program.jaxpr)

@@ -18,6 +18,7 @@ from research.experiment import Experiment
 from research.hosts.group.log import warn, warn_once
 from research.models.wrapping.any_module import buffers_of
 from research.parallel.jaxprs.rewriting import pruned
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.rows import Layers, positions
 from research.parallel.spmd.mesh import AXES, MeshConfig, default_devices
 from research.privacy.keys import KEY_BYTES, RunSecret
@@ -138,7 +139,7 @@ def evaluated_arrays(functions: Functions) -> set[str]:
         return not is_kept and ("optimizer" in fields or name.endswith(ends))
 
     ends = tuple(f".{name}" for name in by_path(functions.single.shards))
-    jaxpr, names = jax.make_jaxpr(trained)(frozen.abstract, state).jaxpr, by_path(state)
+    jaxpr, names = make_jaxpr(trained)(frozen.abstract, state).jaxpr, by_path(state)
     used = pruned(jaxpr)[1][-len(names) :]
     return {name for name, is_used in zip(names, used, strict=True) if is_used or not is_copy(name)}
 

@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import jax
 import jax.numpy as jnp
@@ -153,6 +154,17 @@ def test_a_program_without_refs_has_the_same_result_and_no_effect():
     program = jax_internals.discharged(traced)
     assert jax_internals.effect_of_new_refs() in traced.effects and not program.effects
     assert jax.core.eval_jaxpr(program.jaxpr, program.consts, x)[0].tolist() == [0, 1, 2]
+
+
+def test_a_flag_is_off_only_in_the_context_and_its_thread():
+    def is_on():
+        return jax.config.jax_threefry_partitionable
+
+    with ThreadPoolExecutor(1) as other_thread:
+        with jax_internals.without_flags(["jax_threefry_partitionable", "jax_of_another_version"]):
+            assert not is_on()
+            assert other_thread.submit(is_on).result()
+        assert is_on()
 
 
 def test_a_mesh_without_devices_keeps_its_axes():

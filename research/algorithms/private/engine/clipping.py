@@ -62,6 +62,7 @@ from research.parallel.dimensions.proof import follow
 from research.parallel.dimensions.splits import Split, rows_first
 from research.parallel.dimensions.steps import Value
 from research.parallel.gradients.accumulation import Objective, scattered_once
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.paths import NO_LISTS, StackedLists
 from research.parallel.spmd.layout import LAYOUT, into_microbatches
 from research.parallel.spmd.side_by_side import side_by_side
@@ -437,7 +438,7 @@ def traced_layers(
 
     model = parameters, buffers
     count = num_rows(rows)
-    program, shapes = jax.make_jaxpr(forward, return_shape=True)(model, rows)
+    program, shapes = make_jaxpr(forward, return_shape=True)(model, rows)
     uses = shapes[1]
     if count == 1:  # every entry belongs to the one example
         return LinearLayers(uses, dict.fromkeys(uses, Split(0)))
