@@ -94,6 +94,8 @@ class Setup(NamedTuple):
     independent_examples: bool | None = None
     """The user's statement about the examples of a batch, if there is one."""
     loss_by_microbatch: bool = False
+    shard_over_context: bool = False
+    """Whether `context` shards the weights together with `fsdp`."""
 
     def learning_rate_schedule(self) -> optax.Schedule:
         """Returns the optimizer's learning rate by step. Raises UserError if it is not known."""
@@ -142,6 +144,7 @@ class Setup(NamedTuple):
             self.after_step,
             self.zero,
             any_order,
+            self.shard_over_context,
         )
         learner.inputs, learner.batch_size = inputs, self.batch_size
         learner.analysis.independent_examples = self.independent_examples

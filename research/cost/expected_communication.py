@@ -100,8 +100,11 @@ def _parameters(step: Step, passes: Passes) -> Iterator[Expected]:
         step.single.zero < 3,
         dict(jax.tree.leaves_with_path(step.single.sent_shards)),
     )
+    sharding = step.among("fsdp", "context") if step.single.shard_over_context else ("fsdp",)
+    shards = math.prod(step.mesh[axis] for axis in sharding)
     for path, leaf in jax.tree_util.tree_leaves_with_path(step.weights):
         split = axes_of_spec(leaf.sharding.spec)
+        is_sharded = any(axis in split for axis in sharding)
         size = leaf.size // math.prod(step.mesh[axis] for axis in split)  # on one device
         is_layer = step.is_of_layers(path)
         is_embedding, is_head = path[0].key == "embedding", _computes_logits(step, path)
@@ -122,25 +125,25 @@ def _parameters(step: Step, passes: Passes) -> Iterator[Expected]:
             late += ("fsdp",) * (adds_whole and "fsdp" not in split)
             over = tuple(axis for axis in over if axis not in late)
             summed[late] = summed.get(late, 0) + size * 4 * is_trained
-        if "fsdp" in split and gathers_once:
+        if is_sharded and gathers_once:
             itemsize = max(sent[path].dtype.itemsize, 4 * (step.platform == "cpu"))
-            gathered += size * step.mesh["fsdp"] * itemsize
-        if "fsdp" in split and adds_whole:
-            size *= step.mesh["fsdp"]
+            gathered += size * shards * itemsize
+        if is_sharded and adds_whole:
+            size *= shards
             scattered += size * 4
-        elif "fsdp" in split:
+        elif is_sharded:
             count = passes.gathers / passes.layers
             if not is_layer and step.platform == "gpu":
                 count = uses  # for each use; other backends keep the gathered parameter
             elif not is_layer:
                 count = passes.gathers_of_ends * (is_embedding or not is_head)
                 count += (passes.gathers_of_head - is_embedding) * is_head
-            gathered_size = size * step.mesh["fsdp"] * step.itemsize
+            gathered_size = size * shards * step.itemsize
             gathered += gathered_size * count * (not gathers_once)
             if path[0].key == "position" and "data" in over:
                 # XLA sums this gradient over all axes at once, and then splits it.
-                size *= step.mesh["fsdp"]
-                over = tuple(axis for axis in step.mesh if axis in (*over, "fsdp"))
+                size *= shards
+                over = tuple(axis for axis in step.mesh if axis in (*over, *sharding))
             else:
                 scattered += gathered_size * times
         # Gradients of matmuls are first summed over `context`, and then over the other
@@ -155,8 +158,9 @@ def _parameters(step: Step, passes: Passes) -> Iterator[Expected]:
         ):
             summed[axes] = summed.get(axes, 0) + size * itemsize * count
     formula = "P' (n-1)/n" if gathers_once else "P' (n-1)/n per pass"
-    yield _along(step.mesh, "fsdp", "all-gather", "parameters", formula, gathered)
-    yield _along(step.mesh, "fsdp", "reduce-scatter", "gradients", "P' (n-1)/n", scattered)
+    share = wire_share("all-gather", shards)
+    yield Expected("all-gather", sharding, "parameters", formula, share * gathered, 1)
+    yield Expected("reduce-scatter", sharding, "gradients", "P' (n-1)/n", share * scattered, 1)
     for axes, total in summed.items():
         yield expected_sum(step.mesh, axes, "gradients", "2 P (n-1)/n", total)
 

@@ -45,7 +45,12 @@ from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.ticks import Ticks
 from research.parallel.spmd.compilation import compute_capability, is_deterministic, lacks_bfloat16
 from research.parallel.spmd.fsdp import without_fsdp
-from research.parallel.spmd.layout import axes_of_dimension, axes_of_spec, bytes_per_device
+from research.parallel.spmd.layout import (
+    axes_of_dimension,
+    axes_of_spec,
+    bytes_per_device,
+    fsdp_axes,
+)
 
 UNCHANGED = ("bitcast", "copy", "reshape", "convert", "transpose", "broadcast", "reduce-precision")
 """Instructions that do not compute what they return."""
@@ -400,7 +405,7 @@ def _held(step: Step) -> Held:
             *map(jax.tree.leaves, (single.sent_shards, single.abstract_state.parameters)),
             strict=True,
         )
-        sent = [each for each, stored in pairs if "fsdp" in stored.sharding.spec]
+        sent = [each for each, stored in pairs if fsdp_axes(stored)]
         gathered = bytes_per_device(without_fsdp(sent))
     return parameters + frozen, gathered, gradients, optimizer, bytes_per_device(state) + frozen
 

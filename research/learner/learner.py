@@ -79,7 +79,7 @@ from research.parallel.jaxprs.rewriting import Note
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.fsdp import gather_once, placed_like
-from research.parallel.spmd.layout import constrain
+from research.parallel.spmd.layout import constrain, fsdp_axes
 from research.parallel.weight_rules.optimizer_sharding import placed_state
 
 
@@ -111,6 +111,7 @@ class Learner(PlacedModel):
         after_step: Callable[..., None] | None = None,
         zero: int = 3,
         any_order: bool = False,
+        shard_over_context: bool = False,
     ):
         """`learning_rate` is only logged (None: unknown). `outside` are the mesh axes that the
         algorithm uses outside the model. `loss` is cross-entropy if it is None. `is_fixed` says by
@@ -124,7 +125,18 @@ class Learner(PlacedModel):
         chunks = None
         if any_order and stages > 1 and not pipeline.stores_in_order:
             chunks = partial(pipeline.chunks, stages, microbatches)
-        PlacedModel.__init__(self, model, specification, mesh, seed, rounds, outside, zero, chunks)
+        PlacedModel.__init__(
+            self,
+            model,
+            specification,
+            mesh,
+            seed,
+            rounds,
+            outside,
+            zero,
+            chunks,
+            shard_over_context,
+        )
 
         self.microbatches = microbatches
         self.loss = loss or CrossEntropy()
@@ -570,7 +582,7 @@ class Learner(PlacedModel):
             types = self.stack.common_dtypes(in_use, self.shards)
 
         def sent(shard: Tree, dtype: jnp.dtype) -> jax.ShapeDtypeStruct:
-            return shard.update(dtype=dtype) if "fsdp" in shard.sharding.spec else shard
+            return shard.update(dtype=dtype) if fsdp_axes(shard) else shard
 
         return jax.tree.map(sent, self.shards, types)
 

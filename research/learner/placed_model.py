@@ -55,7 +55,14 @@ from research.parallel.layer_stacks.rows import LayerOrder, across_stages, order
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.rewrites.precision import with_wide_sums
 from research.parallel.spmd.fsdp import placed_like, whole_on_stages, without_fsdp
-from research.parallel.spmd.layout import abstract, over_stages, partition_spec, unused_axes
+from research.parallel.spmd.layout import (
+    abstract,
+    over_stages,
+    partition_spec,
+    sharding_over_context,
+    unused_axes,
+    zero_stage,
+)
 from research.parallel.spmd.mesh import describe
 
 
@@ -174,11 +181,12 @@ class PlacedModel:
         outside: Sequence[str],
         zero: int = 3,
         chunks: Callable[[], np.ndarray] | None = None,
+        shard_over_context: bool = False,
     ):
         """`rounds` are those of a pipeline. The algorithm uses the mesh axes `outside` itself.
         With the `chunks()` of a schedule, each stage stores the layers that it computes."""
-        self.zero = zero if mesh.shape["fsdp"] > 1 else 3
-        """Stage of ZeRO. Without the axis `fsdp`, all stages have the program of stage 3."""
+        self.zero = zero_stage(zero, mesh, shard_over_context)
+        self.shard_over_context = shard_over_context
         self.mesh = mesh
         self.specification = specification
         self.seed = seed
@@ -206,11 +214,12 @@ class PlacedModel:
 
         if self.is_uneven or self.has_pieces:  # `stage` splits no layers, and still is not unused
             outside = (*outside, "stage")
-        shards, frozen = place(module, self._stored_states(), specification, mesh, outside)
-        if self.has_pieces:
-            shards, frozen = jax.tree.map(
-                lambda w: w.update(sharding=over_stages(w.sharding, w.shape)), (shards, frozen)
-            )
+        with sharding_over_context(shard_over_context):
+            shards, frozen = place(module, self._stored_states(), specification, mesh, outside)
+            if self.has_pieces:
+                shards, frozen = jax.tree.map(
+                    lambda w: w.update(sharding=over_stages(w.sharding, w.shape)), (shards, frozen)
+                )
         self.shards: Tree = shards
         """Shapes and shardings of the gradients, and of the parameters in an update."""
         self.frozen.abstract = without_fsdp(frozen) if self.zero < 3 else frozen
@@ -233,6 +242,7 @@ class PlacedModel:
 
     def _new_compiler(self, outside: Sequence[str]) -> Compiler:
         compiler = Compiler(self.frozen)
+        compiler.shard_over_context = self.shard_over_context
         compiler.has_own_module = not self.structure.is_model
         has_convolution = any(isinstance(node, nnx.Conv) for _, node in nnx.iter_graph(self.shapes))
         compiler.splits_convolutions = has_convolution and self.mesh.size > 1
@@ -316,7 +326,8 @@ class PlacedModel:
             return
         state = self.abstract_model
         variables = nnx.filter_state(self.structure.buffers, nnx.Variable)
-        split = dict(jax.tree.leaves_with_path(parameter_shardings(variables, self.mesh, True)))
+        with sharding_over_context(self.shard_over_context):
+            split = dict(jax.tree.leaves_with_path(parameter_shardings(variables, self.mesh, True)))
 
         def placed(path: Path, leaf: jax.ShapeDtypeStruct, is_chosen: bool) -> Tree:
             return leaf.update(sharding=split[path]) if is_chosen and path in split else leaf

@@ -41,6 +41,7 @@ class Run:
         microbatches: int = 1,
         pipeline: PipelineConfig | None = None,
         zero: int | None = None,
+        shard_over_context: bool | None = None,
     ):
         """Raises UserError where they do not fit each other."""
         self.case, mesh = case, mesh or MeshConfig()
@@ -53,7 +54,7 @@ class Run:
             run=RunConfig(steps=100, seed=3, compilation_cache=False),
             mesh=mesh,
             pipeline=pipeline or PipelineConfig(),
-            sharding=ShardingConfig(zero=zero),
+            sharding=ShardingConfig(zero=zero, shard_over_context=shard_over_context),
         )
         self.setup = prepare(experiment, mesh.build(jax.devices("cpu")[: mesh.named_devices]))
         self.mesh, self.training = self.setup.mesh, self.setup.training

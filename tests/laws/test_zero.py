@@ -295,7 +295,28 @@ def test_what_cannot_work_is_refused_or_said():
     assert "shards nothing" in describe_zero(Run(CASES["own"], zero=1).setup)
 
 
+@pytest.mark.parametrize(
+    ("mesh", "zero", "microbatches"),
+    [
+        (MeshConfig(data=1, fsdp=2, context=2), 3, 1),
+        rarely(MeshConfig(data=1, context=2), 3, 1),
+        rarely(MeshConfig(data=1, context=2), 1, 2),
+        rarely(MeshConfig(data=2, context=2), 2, 2),
+        rarely(MeshConfig(data=1, fsdp=2, context=2, tensor=2), 2, 2),
+    ],
+)
+def test_context_can_shard_the_state_as_fsdp_does(mesh, zero, microbatches):
+    run = Run(CASES["text"], mesh, microbatches=microbatches, zero=zero, shard_over_context=True)
+    alone = on_one_device(CASES["text"])
+    assert_equal_traces(run.trace(alone.initial), alone.trace)
+    assert run.functions.single.zero == zero
+    moments = [moment for moment in jax.tree.leaves(run.state.optimizer) if moment.ndim > 2]
+    parts = {moment.size // moment.addressable_shards[0].data.size for moment in moments}
+    assert parts == {mesh.fsdp * mesh.context * mesh.tensor}
+
+
 def test_the_default_keeps_the_identity_of_stored_runs():
     config = EXPERIMENT.to_json()
-    stored = config | {"sharding": {k: v for k, v in config["sharding"].items() if k != "zero"}}
+    later = "zero", "shard_over_context"
+    stored = config | {"sharding": {k: v for k, v in config["sharding"].items() if k not in later}}
     assert Identity.of(config, "", "").digest == Identity.of(stored, "", "").digest

@@ -122,6 +122,34 @@ def test_dropout_and_a_masked_mean_have_the_numbers_of_one_device(form, mesh, op
         assert_close(sharded(placed, TOKENS, KEY), expected[0])
 
 
+@pytest.mark.parametrize(
+    ("form", "mesh", "options"),
+    [
+        ("list", {"context": 2}, {"zero": 1, "microbatches": 2}),
+        exhaustive("list", {"context": 2}, {"remat": "full"}),
+        exhaustive("scan", {"fsdp": 2, "context": 2}, {}),
+        exhaustive("names", {"data": 2, "fsdp": 2, "context": 2}, {"zero": 2, "microbatches": 2}),
+        exhaustive("list", {"stage": 2, "fsdp": 2, "context": 2}, {}),
+        exhaustive("list", {"stage": 2, "context": 2}, {"blocks": "*", "zero": 1}),
+    ],
+    ids=str,
+)
+def test_context_can_shard_the_weights_as_fsdp_does(form, mesh, options):
+    parameters, expected = on_one_device(form)
+    loss = partial(language_model, form=form)
+    sharded = research.shard(
+        loss, parameters, TOKENS, mesh=mesh, shard_over_context=True, **options
+    )
+    placed = sharded.place(parameters)
+    assert_close(sharded.value_and_grad(placed, TOKENS, KEY), expected)
+    moments = sharded.shardings({"momentum": parameters})
+    axes = ("fsdp", "context") if "fsdp" in mesh else "context"
+    for weight, moment in zip(*map(jax.tree.leaves, (placed, moments)), strict=True):
+        if weight.ndim > 1:
+            assert axes in moment.spec
+            assert (axes in weight.sharding.spec) == (options.get("zero") != 1)
+
+
 def test_a_loop_with_its_own_optimizer_keeps_its_tree_and_its_shardings():
     optimizer, (parameters, _) = optax.adam(0.01), on_one_device("list")
 

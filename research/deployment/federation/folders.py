@@ -89,6 +89,7 @@ LATER_SETTINGS = (
     ("run", "tokens_per_parameter"),
     ("run", "public_weights"),
     ("compute", "memory_gb"),
+    ("sharding", "shard_over_context"),
 )
 """Settings that a site of release 3a5eaf52 would refuse. `config.json` omits unused ones."""
 

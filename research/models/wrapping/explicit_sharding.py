@@ -202,7 +202,8 @@ def _places(
 def _spec(variable: Any, own: Mapping[str, str]) -> P:
     """Returns the sharding of a variable in the module's `own` names for our axes."""
     names = variable.get_metadata("axes", ()) if isinstance(variable, nnx.Variable) else ()
-    free = {axis: name for axis, name in own.items() if axis != "fsdp" or not are_whole()}
+    gathered = rule_of("embed").mesh_axes if are_whole() else ()
+    free = {axis: name for axis, name in own.items() if axis not in gathered}
     entries = [
         tuple(free.pop(axis) for axis in rule_of(name).mesh_axes if axis in free) or None
         for name in names

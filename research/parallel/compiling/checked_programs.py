@@ -25,6 +25,7 @@ from research.parallel.jaxprs.surroundings import OUTERMOST, Outermost
 from research.parallel.jaxprs.tracing import known_primitives
 from research.parallel.kernels.choices import TARGET, KernelChoices, Target
 from research.parallel.spmd.compilation import DETERMINISTIC, compile_with, compiler_options
+from research.parallel.spmd.layout import sharding_over_context
 
 Options = dict[str, Any]
 """Options of `jax.jit` or of XLA, by name."""
@@ -35,6 +36,8 @@ class Compilation:
 
     deterministic: bool = False
     """Whether programs for GPUs give the same bits in every run."""
+    shard_over_context: bool = False
+    """Whether `context` shards the model's weights together with `fsdp`."""
     pipeline: Any = None
     """The model's `Stages`, which have to accept each program in which stages skip passes."""
 
@@ -46,7 +49,7 @@ class Compilation:
         """Returns the context for a trace of the model. An outer program may be `deterministic`."""
         is_asked = deterministic or self.deterministic or TARGET.now.is_deterministic
         changed = TARGET.changed(choices=self.kernels, is_deterministic=is_asked)
-        with changed as target, known_primitives():
+        with changed as target, known_primitives(), sharding_over_context(self.shard_over_context):
             yield target
 
 

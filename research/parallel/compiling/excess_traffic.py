@@ -55,12 +55,7 @@ class Needs(NamedTuple):
 
     def for_weights(self) -> float:
         """Returns the bytes that a device sends over `data` and `fsdp`."""
-        fsdp = self.mesh["fsdp"]
-        gathered = sum(
-            bytes_per_device(shard) * (fsdp if "fsdp" in axes_of_spec(shard.sharding.spec) else 1)
-            for shard in jax.tree.leaves((self.trained, self.frozen))
-        )
-        over_fsdp = 3 * gathered * wire_share("all-gather", fsdp)
+        over_fsdp = self._for_gathering({"fsdp", "context"})
         # The same all-reduce adds the gradients of all these devices.
         copies = self.mesh["data"] * self.mesh["expert"] * self.mesh["context"]
         over_data = bytes_per_device(self.trained) * wire_share("all-reduce", copies)
@@ -73,11 +68,24 @@ class Needs(NamedTuple):
             return results_of_matmuls + max(self.batches, 1) * gradients
         devices = math.prod(self.mesh[axis] for axis in axes)
         of_weights = self._passes() * gradients * wire_share("all-reduce", devices)
+        if "context" in axes:
+            of_weights += self._passes() * self._for_gathering({"context"})
         if "stage" in axes:  # a step sends the layers to their stages
             of_weights += max(self.batches, 1) * devices * bytes_per_device(self.frozen)
         # Keys and values are a twelfth of the results. Three passes send those of all devices.
         copies = max(self.mesh["context"] / 4, 1) if "context" in axes else 1
         return copies * results_of_matmuls + of_weights
+
+    def _for_gathering(self, axes: set[str]) -> float:
+        """Returns the bytes of two all-gathers and a reduce-scatter of the weights over `axes`."""
+        total = 0.0
+        for shard in jax.tree.leaves((self.trained, self.frozen)):
+            split = axes.intersection(axes_of_spec(shard.sharding.spec))
+            parts = math.prod(self.mesh[axis] for axis in split)
+            # The gradient of a weight that `fsdp` replicates is still reduced over that axis.
+            devices = max(parts, self.mesh["fsdp"] if "fsdp" in axes else 1)
+            total += 3 * bytes_per_device(shard) * parts * wire_share("all-gather", devices)
+        return total
 
     def _passes(self) -> int:
         of_batch = self.microbatches + self.mesh["stage"] - 1  # idle stages may run dummy passes

@@ -26,7 +26,12 @@ from research.parallel.pipelines.pipeline import (
     zeros,
 )
 from research.parallel.spmd.fsdp import placed_like, whole_parameters
-from research.parallel.spmd.layout import axes_of_dimension, from_microbatches, into_microbatches
+from research.parallel.spmd.layout import (
+    axes_of_dimension,
+    from_microbatches,
+    into_microbatches,
+    sharding_over_context,
+)
 from research.parallel.spmd.mesh import sum_of_devices, summable
 
 Objective = Callable[[Tree, Tree, Batch], tuple[jax.Array, tuple[Tree, Tree]]]
@@ -155,9 +160,12 @@ def scattered_once(
     """
     mesh = jax.sharding.get_abstract_mesh()
     axes = tuple(axis for axis in ("data", "fsdp") if mesh.shape[axis] > 1)
+    if not axes:  # only `context` shards the weights, and its devices share their examples
+        return gradient(parameters, others, batch)
 
     def of_device(*arguments: Tree) -> Tree:
-        with whole_parameters():
+        # The gradients stay whole over `context` too, until `fsdp` has scattered them.
+        with whole_parameters(), sharding_over_context(False):
             gradients, (report, buffers) = gradient(*arguments)
         sums, rows = sums_and_rows(report)
         parts = jax.tree.map(lambda g: g[None], gradients)  # [data × fsdp, ...] outside
@@ -179,6 +187,8 @@ def _scattered_sum(
 ) -> jax.Array:
     """Returns the sum of `parts` [devices along `axes`, ...], sharded like `shard`."""
     spec = [None if "data" in axes_of_dimension(e) else e for e in shard.sharding.spec]
+    if ("fsdp", "context") in spec:  # XLA has summed over `context`, whose devices keep a slice
+        spec[spec.index(("fsdp", "context"))] = "fsdp"
 
     def add(local: jax.Array) -> jax.Array:
         if "fsdp" not in spec:

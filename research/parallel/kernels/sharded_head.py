@@ -60,22 +60,21 @@ def _sum_over_parts(gradients: jax.Array) -> jax.Array:
     mesh = jax.sharding.get_abstract_mesh()
     parts = partition_spec((*PARTS, None, "vocab"), gradients.shape, mesh, strict=False)
     (width,) = partition_spec(("embed",), gradients.shape[2:3], mesh, strict=False)
-    batch = axes_of_dimension(parts[0])
-    sequence = axes_of_dimension(parts[1])
-    scattered = width if width in batch else None
+    scattered = tuple(axis for axis in axes_of_dimension(width) if axis in axes_of_spec(parts))
+    others = tuple(axis for axis in axes_of_dimension(parts[0]) if axis not in scattered)
+    sequence = tuple(axis for axis in axes_of_dimension(parts[1]) if axis not in scattered)
 
     def add(own: jax.Array) -> jax.Array:
         total = own[0, 0]
         if scattered:
             total = jax.lax.psum_scatter(total, scattered, tiled=True)
-        others = tuple(axis for axis in batch if axis != scattered)
         # The barrier is for TPUs, as in `embedding_lookup.py`.
         return jax.lax.optimization_barrier(jax.lax.psum(jax.lax.psum(total, sequence), others))
 
     return jax.shard_map(
         add,
         in_specs=parts,
-        out_specs=jax.P(scattered, parts[3]),
+        out_specs=jax.P(scattered or None, parts[3]),
         axis_names={*axes_of_spec(parts)},
         check_vma=False,
     )(summable(gradients)).astype(gradients.dtype)

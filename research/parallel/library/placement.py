@@ -27,6 +27,7 @@ from research.parallel.spmd.layout import (
     axes_of_spec,
     over_stages,
     rule_of,
+    sharding_over_context,
 )
 from research.parallel.weight_rules.axis_names import STAGE_NAMES, for_all_dimensions, resolve_axes
 from research.parallel.weight_rules.derived_rules import (
@@ -56,6 +57,7 @@ class Placement:
         self.mesh = settings.mesh
         self.rules = settings.rules
         self.zero = settings.zero
+        self.shard_over_context = settings.shard_over_context
         self.has_rounds = settings.chunks > settings.stages
         self.derived: dict[str, Axes] = {}
         """The rules for the parameters that repeat what `shardings` has derived, if anything."""
@@ -65,6 +67,10 @@ class Placement:
 
         Raises UserError for a rule that fits nothing, and for a mesh axis that splits nothing.
         """
+        with sharding_over_context(self.shard_over_context):
+            return self._shardings()
+
+    def _shardings(self) -> list[NamedSharding]:
         ruled = self._axes_by_rules()
         axes = [
             self._annotated_axes(number) if names is None else names
@@ -156,14 +162,15 @@ class Placement:
     def _possible_axes(self, leaf: Leaf, axes: Axes) -> Axes:
         """Returns `axes` without the mesh axes that cannot split their dimension, and warns."""
         possible: list[Name] = []
+        gathered = {*rule_of("embed").mesh_axes}
         for name, size in zip(axes, leaf.shape[len(leaf.shape) - len(axes) :], strict=True):
             wanted = [axis for axis in rule_of(name).mesh_axes if self.mesh.shape[axis] > 1]
             kept: list[str] = []
             for axis in wanted:
                 if size % math.prod(self.mesh.shape[each] for each in (*kept, axis)):
                     fix = f"make the size {size} divide over {' × '.join(wanted)}"
-                elif axis == "fsdp" and self.zero < 3 and len(wanted) > 1:
-                    fix = "give `fsdp` a dimension of its own, or use zero=3"
+                elif axis in gathered and self.zero < 3 and not gathered.issuperset(wanted):
+                    fix = f"give `{axis}` a dimension of its own, or use zero=3"
                 else:
                     kept.append(axis)
                     continue

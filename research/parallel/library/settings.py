@@ -38,11 +38,13 @@ class Settings:
     pipeline: PipelineConfig
     independent_examples: bool | None
     memory_gb: float | None = None
+    shard_over_context: bool = False
 
     def __post_init__(self) -> None:
         if not callable(self.pipeline.schedule):
             check_choice("schedule", self.pipeline.schedule, [*ORDERS])
         check_choice("independent_examples", self.independent_examples, [None, True, False])
+        check_choice("shard_over_context", self.shard_over_context, [False, True])
         check_choice("remat", self.remat, [None, "none", *REMAT_POLICIES])
         check_choice("dtype", self.dtype, [None, "bfloat16", "float8"])
         for name, annotation in field_types(PipelineConfig).items():

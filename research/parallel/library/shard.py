@@ -26,7 +26,7 @@ from research.parallel.library.user_loss import KEY_NAMES, UserLoss
 from research.parallel.pipelines.orders import Order
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.compilation import prepare_process
-from research.parallel.spmd.layout import Axes
+from research.parallel.spmd.layout import Axes, zero_stage
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
 
 
@@ -46,6 +46,7 @@ def shard(
     has_aux: bool = False,
     rules: Mapping[str, Axes | str | None] | None = None,
     zero: Literal[1, 2, 3] = _ZERO,
+    shard_over_context: bool = False,
     microbatches: int | None = None,
     blocks: str | None = None,
     remat: str | bool | None = None,
@@ -77,6 +78,8 @@ def shard(
             They replace Flax's annotations. Those for `tensor` and `expert` are derived, unless a
             rule or an annotation names that axis.
         zero: the stage of ZeRO over `fsdp`.
+        shard_over_context: whether `context` also shards the weights, the gradients and the
+            optimizer's state, as `fsdp` does.
         microbatches: the number of parts of a batch (None: 1, or twice the number of stages).
         blocks: the path of the repeated blocks, a slice such as `layers[1:]`, or `*` to cut the
             program into unequal pieces (None: the best list, unless pieces are far better).
@@ -132,7 +135,8 @@ def shard(
         return Settings(
             mesh=built,
             rules=ShardingConfig(rules or {}).parsed_rules(),  # type: ignore[arg-type]
-            zero=int(zero) if built.shape["fsdp"] > 1 else 3,  # the stages differ only over `fsdp`
+            zero=zero_stage(int(zero), built, shard_over_context),
+            shard_over_context=shard_over_context,
             microbatches=usual if microbatches is None else microbatches,
             remat=policy if memory_gb is None else "full",
             dtype="bfloat16" if dtype is jnp.bfloat16 else dtype,  # type: ignore[arg-type]

@@ -134,6 +134,7 @@ class Sharded:
 
         # Put the passes together.
         self._compilation = Compilation()
+        self._compilation.shard_over_context = settings.shard_over_context
         self._compilation.pipeline = _stages(blocks, settings)
         self._blocks = blocks
         self._warned: set[str] = set()
@@ -237,7 +238,8 @@ class Sharded:
         return self._blocks.work.pieces(stages.schedule)
 
     def _warn_of_replicated_weights(self) -> None:
-        if warning := warning_of_fsdp(self.mesh, self._trees.by_name):
+        by_name = self._trees.by_name
+        if warning := warning_of_fsdp(self.mesh, self._settings.shard_over_context, by_name):
             warn_once(warning)
         split = shares_of_axes(self._trees.by_name).get("tensor")
         if split and split.share < SMALL_SHARE:

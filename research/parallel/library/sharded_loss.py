@@ -45,7 +45,7 @@ from research.parallel.pipelines.pipeline import Batch
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.order import RewriteSettings, types_of_weights
 from research.parallel.spmd.fsdp import placed_like, whole_parameters
-from research.parallel.spmd.layout import num_parts
+from research.parallel.spmd.layout import fsdp_axes, num_parts
 
 NO_BUFFERS = ()
 """The passes also serve runs, whose models have buffers. A user's state is among the `others`."""
@@ -109,7 +109,7 @@ class ShardedLoss:
         dtypes = self._dtypes_in_use(arguments)
 
         def sent(shard: Tree, stored: Tree, dtype: jnp.dtype) -> jax.ShapeDtypeStruct:
-            return shard.update(dtype=dtype) if "fsdp" in stored.sharding.spec else shard
+            return shard.update(dtype=dtype) if fsdp_axes(stored) else shard
 
         return replace(division, sent=jax.tree.map(sent, division.sent, division.stored, dtypes))
 

@@ -23,7 +23,7 @@ import numpy as np
 
 from research.parallel.pipelines.pipeline import StageContext, at, empty_sums
 from research.parallel.spmd.fsdp import are_whole
-from research.parallel.spmd.layout import axes_of_dimension, sharding_of_array
+from research.parallel.spmd.layout import axes_of_dimension, rule_of, sharding_of_array
 
 Arrays = list[jax.Array]
 
@@ -43,8 +43,8 @@ class Shards:
         """Returns the form of a `weight` that is placed like `stored`, if `stage` splits it."""
         spec = () if stored is None else tuple(sharding_of_array(stored).spec)
         entries = map(axes_of_dimension, (*spec, *[None] * (weight.ndim - len(spec))))
-        gathered = "fsdp" if are_whole() else None
-        split = tuple(tuple(axis for axis in axes if axis != gathered) for axes in entries)
+        gathered = rule_of("embed").mesh_axes if are_whole() else ()
+        split = tuple(tuple(axis for axis in axes if axis not in gathered) for axes in entries)
         if not any("stage" in axes for axes in split):
             return None
         return cls(weight.shape, weight.dtype, split)

@@ -42,6 +42,7 @@ from research.parallel.pipelines.pipeline import (
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.spmd.fsdp import gather_parameter
+from research.parallel.spmd.layout import with_embed
 
 
 class Uncut(NamedTuple):
@@ -238,7 +239,8 @@ class _Pieces:
 
     def _gathered(self, variable: Var, weight: jax.Array, form: Shards) -> jax.Array:
         """Returns a `weight` that is whole over `fsdp`. A scan gathers one layer at a time."""
-        if "fsdp" not in form.spec_on_stage:
+        axes = with_embed(form.spec_on_stage)
+        if "embed" not in axes:
             return weight
         program = self._program
         readers = [each for each in (*program.free, *program.bound) if variable in each.invars]
@@ -246,7 +248,6 @@ class _Pieces:
             return weight
         if {reader.params.get("new_dtype") for reader in readers} == {jnp.dtype(jnp.bfloat16)}:
             weight = jax.lax.optimization_barrier(weight.astype(jnp.bfloat16))
-        axes = tuple("embed" if entry == "fsdp" else entry for entry in form.spec_on_stage)
         return gather_parameter(weight, axes)
 
 

@@ -11,6 +11,8 @@ forward pass, and it reduces some whole gradients before it splits them.
 
 Stages 1 and 2 have whole parameters throughout a step: see `whole_parameters`. A device sends
 P (n-1)/n bytes for them and as many for the gradients, which is as much as in data parallelism.
+
+Within `sharding_over_context`, all that this file says of `fsdp` holds for `fsdp × context`.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,10 +36,13 @@ from research.parallel.spmd.layout import (
     Axes,
     axes_of_dimension,
     constrain,
+    fsdp_axes,
     is_huge_table,
     is_split,
     path_text,
+    rule_of,
     sharding_of_array,
+    with_embed,
 )
 
 DATA_MOVEMENT = {
@@ -71,7 +76,8 @@ def without_fsdp(arrays: Tree) -> Tree:
 
     def gathered(path: KeyPath, leaf: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
         sharding = sharding_of_array(leaf)
-        spec = [None if entry == "fsdp" else entry for entry in sharding.spec]
+        sharded = fsdp_axes(leaf)
+        spec = [None if axes_of_dimension(entry) == sharded else entry for entry in sharding.spec]
         if shared := [axes for axes in map(axes_of_dimension, spec) if "fsdp" in axes]:
             raise UserError(
                 f"{setting('sharding.zero', 1)} and 2 need a dimension that `fsdp` splits alone, "
@@ -96,7 +102,7 @@ def whole_on_stages(weights: Tree, stored: Tree) -> Tree:
     """Returns `weights` that are gathered over `stage`, for work outside of a pipeline. XLA would
     else split that work like the abstract `stored` weights, and send activations."""
     specs = {path: like.sharding.spec for path, like in jax.tree.leaves_with_path(stored)}
-    gathered_axes = {"stage", "fsdp"} if are_whole() else {"stage"}
+    gathered_axes = {"stage", *rule_of("embed").mesh_axes} if are_whole() else {"stage"}
 
     def gathered(path: KeyPath, weight: jax.Array) -> jax.Array:
         entries = [*map(axes_of_dimension, specs.get(path, ()))]
@@ -125,7 +131,7 @@ def gather_once(parameters: Tree, stored: Tree, shards: Tree, keeps_dtypes: bool
     ) -> jax.Array:
         split = tuple(sharding_of_array(before).spec)
         joined = tuple(sharding_of_array(after).spec)
-        is_stack = array.ndim > 2 and "fsdp" in split and split[0] is None
+        is_stack = array.ndim > 2 and fsdp_axes(before) and split[0] is None
 
         def gather_layer(part: jax.Array) -> jax.Array:
             part = jax.lax.with_sharding_constraint(part, PartitionSpec(*split[1:]))
@@ -225,10 +231,9 @@ def gather_arrays(
         arrays, x = jax.lax.optimization_barrier((arrays, x))
 
     def gather(array: jax.Array, like: jax.ShapeDtypeStruct, dtype: DTypeLike) -> jax.Array:
-        spec = tuple(sharding_of_array(like).spec)[like.ndim - array.ndim :]
-        if "fsdp" not in spec or (_sends_rows(like) and not are_whole()):
+        axes = with_embed(sharding_of_array(like).spec)[like.ndim - array.ndim :]
+        if "embed" not in axes or (_sends_rows(like) and not are_whole()):
             return array
-        axes = tuple("embed" if entry == "fsdp" else entry for entry in spec)
         sent = array if are_whole() else jax.lax.optimization_barrier(array.astype(dtype))
         return gather_parameter(sent, axes).astype(array.dtype)
 

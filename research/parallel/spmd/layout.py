@@ -13,6 +13,7 @@ A dimension may also name a mesh axis itself, or a tuple of names.
 
 import math
 from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
@@ -57,6 +58,24 @@ LAYOUT: dict[str, Rule] = {
 }
 """The mesh axes that split each logical axis."""
 
+_OVER_CONTEXT = jax.make_user_context(False)
+"""JAX keeps the traces of inner functions. This setting is a part of their keys."""
+
+
+def sharding_over_context(is_on: bool) -> AbstractContextManager[None]:
+    """Returns a context in which `embed` stands for `fsdp` and `context` together, if it `is_on`.
+
+    `context` splits the tokens as `fsdp` splits the examples, so both can shard the weights.
+    """
+    return _OVER_CONTEXT(is_on)
+
+
+def zero_stage(zero: int, mesh: Mesh, shard_over_context: bool) -> int:
+    """Returns the stage of ZeRO that runs. If no axis shards the weights, all are like stage 3."""
+    has_shards = mesh.shape["fsdp"] > 1 or (shard_over_context and mesh.shape["context"] > 1)
+    return zero if has_shards else 3
+
+
 Name = str | tuple[str, ...] | None
 """The logical axis or the mesh axes of one dimension (None: it is replicated)."""
 Axes = tuple[Name, ...]
@@ -70,6 +89,8 @@ def rule_of(name: Name) -> Rule:
     if not isinstance(name, str):
         mesh_axes = (axis for part in name or () for axis in rule_of(part).mesh_axes)
         return Rule(tuple(dict.fromkeys(mesh_axes)), must_divide=True, shown_name="size")
+    if name == "embed" and _OVER_CONTEXT.value:
+        return Rule((*LAYOUT[name].mesh_axes, "context"))
     if name in LAYOUT:
         return LAYOUT[name]
     if name in AXES:
@@ -93,8 +114,9 @@ def partition_spec(
     for name, size in zip(axes, shape, strict=True):
         rule = rule_of(name)
         split = tuple(a for a in _split_over(rule, mesh) if a not in used)
-        parts = math.prod(mesh.shape[a] for a in split)
-        if size % parts:
+        if name == "embed" and size % math.prod(mesh.shape[a] for a in split):
+            split = tuple(a for a in split if a != "context")  # `fsdp` alone may divide it
+        if size % math.prod(mesh.shape[a] for a in split):
             if rule.must_divide and strict:
                 raise UserError(_does_not_divide(rule.shown_name or str(name), size, split, mesh))
             split = ()
@@ -213,7 +235,7 @@ def _stated_tensor_spec(
 def num_parts(name: str) -> int:
     """Returns the number of parts into which the current mesh splits the logical axis `name`."""
     mesh = jax.sharding.get_abstract_mesh()
-    return 1 if mesh.empty else math.prod(mesh.shape[a] for a in _split_over(LAYOUT[name], mesh))
+    return 1 if mesh.empty else math.prod(mesh.shape[a] for a in _split_over(rule_of(name), mesh))
 
 
 def is_split(name: str) -> bool:
@@ -300,8 +322,8 @@ def _over_stages(
     spec: PartitionSpec, shape: Sequence[int], mesh: Mesh | AbstractMesh
 ) -> PartitionSpec:
     # A size of 1 keeps `stage` away from the dimension that `fsdp` splits.
-    pairs = zip(spec, shape, strict=True)
-    sizes = [1 if "fsdp" in axes_of_dimension(entry) else size for entry, size in pairs]
+    pairs = zip(map(axes_of_dimension, spec), shape, strict=True)
+    sizes = [size if {*axes}.isdisjoint(rule_of("embed").mesh_axes) else 1 for axes, size in pairs]
     return spread(tuple(spec), sizes, ["stage"], mesh)
 
 
@@ -350,10 +372,14 @@ def is_huge_table(shape: Sequence[int]) -> bool:
 
 def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh, window: Container[int]) -> Axes:
     """Returns `names` with `embed` for the largest dimension that has no name and divides."""
-    sizes = [
-        size if name is None and size % mesh.shape["fsdp"] == 0 and axis not in window else 0
+    free = [
+        size if name is None and axis not in window else 0
         for axis, (name, size) in enumerate(zip(names, shape, strict=True), start=-len(shape))
     ]
+    parts = math.prod(mesh.shape[axis] for axis in rule_of("embed").mesh_axes)
+    if not any(size and size % parts == 0 for size in free):
+        parts = mesh.shape["fsdp"]
+    sizes = [0 if size % parts else size for size in free]
     if is_huge_table(shape) and sizes[1]:
         sizes[0] = 0  # devices then exchange their features of the rows that they look up
     largest = sizes.index(max(sizes)) if any(sizes) else None
@@ -405,6 +431,25 @@ def axes_of_dimension(entry: str | tuple[str, ...] | None) -> tuple[str, ...]:
 def axes_of_spec(spec: PartitionSpec) -> tuple[str, ...]:
     """Returns all mesh axes that split an array with this `spec`."""
     return tuple(axis for entry in spec for axis in axes_of_dimension(entry))
+
+
+def fsdp_axes(array: jax.ShapeDtypeStruct) -> tuple[str, ...]:
+    """Returns the mesh axes over which a stored weight is gathered for its use, if any.
+
+    They are `fsdp`, `context` or both, and have a dimension for themselves.
+    """
+    sharding = sharding_of_array(array)
+    has_fsdp = sharding.mesh.shape["fsdp"] > 1
+    forms = [("fsdp",), ("fsdp", "context")] if has_fsdp else [("context",)]
+    return next((axes for axes in map(axes_of_dimension, sharding.spec) if axes in forms), ())
+
+
+def with_embed(spec: Sequence[Name]) -> Axes:
+    """Returns the entries of a weight's `spec`, with `embed` in place of that name's mesh axes."""
+    of_embed = {*rule_of("embed").mesh_axes}
+    return tuple(
+        "embed" if entry and {*axes_of_dimension(entry)} <= of_embed else entry for entry in spec
+    )
 
 
 def unused_axes(tree: Tree, mesh: Mesh, splits: Sequence[str] = ()) -> list[str]:
@@ -594,17 +639,22 @@ def shares_of_axes(*trees: Tree) -> dict[str, AxisShare]:
     return {axis: share_of(names) for axis, names in names_by_axis.items()}
 
 
-def warning_of_fsdp(mesh: Mesh, *trees: Tree) -> str | None:
-    """Returns a warning if `fsdp` replicates most weights of the `trees`, and so saves little."""
-    devices = mesh.shape["fsdp"]
-    split = shares_of_axes(*trees).get("fsdp")
-    if devices == 1 or (split and split.share >= 1 / 2):
-        return None
-    return (
-        f"{setting('mesh.fsdp', devices)} splits only {split.share if split else 0:.0%} of the "
-        f"weights, and replicates the others: give them a dimension that {devices} divides and no "
-        f"other axis splits, or name `fsdp` beside that axis in {setting('sharding.rules')}"
-    )
+def warning_of_fsdp(mesh: Mesh, shard_over_context: bool, *trees: Tree) -> str | None:
+    """Returns a warning if `fsdp` replicates most weights of the `trees`, and so saves little.
+    With `shard_over_context`, the same holds for `context`."""
+    shares = shares_of_axes(*trees)
+    devices = 1
+    for axis in ("fsdp", "context") if shard_over_context else ("fsdp",):
+        devices *= mesh.shape[axis]
+        share = shares[axis].share if axis in shares else 0
+        if mesh.shape[axis] > 1 and share < 1 / 2:
+            return (
+                f"{setting(f'mesh.{axis}', mesh.shape[axis])} splits only {share:.0%} of the "
+                f"weights, and replicates the others: give them a dimension that {devices} divides "
+                f"and no other axis splits, or name `{axis}` beside that axis in "
+                f"{setting('sharding.rules')}"
+            )
+    return None
 
 
 def describe_sharding(parameters: Tree) -> str | None:

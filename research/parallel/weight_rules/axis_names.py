@@ -170,7 +170,8 @@ def for_all_dimensions(names: Axes, ndim: int, linear_array: object = None) -> A
 
 # Constraints of activations -----------------------------------------------------------------------
 
-OF_ACTIVATIONS = {"data": "batch", "context": "sequence"}
+OF_ACTIVATIONS = {"data": "batch", "context": "sequence", "embed": "fsdp"}
+"""In an activation, `fsdp` never takes `context` along, which has to split the tokens there."""
 SEQUENCE = ("sequence", "seq", "length")
 APPLY_ANNOTATIONS = ("unbox", "_apply_sharding")
 """The functions in which Linen and NNX constrain a parameter to its annotation."""

@@ -36,6 +36,10 @@ class ShardingConfig:
     """Stage of ZeRO over --mesh.fsdp. 1 keeps whole parameters, 2 gathers them once in a step, and
     3 gathers them in every pass (None: 3)."""
 
+    shard_over_context: bool | None = None
+    """Whether --mesh.context also shards the weights, the gradients and the optimizer's state, as
+    --mesh.fsdp does (None: False)."""
+
     def __post_init__(self) -> None:
         rules: Any = self.rules
         axes: Any = self.axes

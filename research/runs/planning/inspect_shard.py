@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -29,6 +30,7 @@ from research.parallel.spmd.layout import (
     axes_of_spec,
     bytes_per_device,
     describe_sharding,
+    fsdp_axes,
 )
 from research.parallel.spmd.mesh import describe
 from research.runs.planning.inspect import setting_texts
@@ -159,19 +161,20 @@ def _expected(sharded: Sharded) -> Iterator[Expected]:
         return Expected(kind, axes, name, formula, wire, 1)
 
     summed: dict[tuple[str, ...], int] = {}
-    whole = 0
+    whole: Counter[tuple[str, ...]] = Counter()
     for shard in sharded._trees.shards:
         split, size = axes_of_spec(shard.sharding.spec), bytes_per_device(shard)
         size = size * 2 // shard.dtype.itemsize if is_narrow else size
         batch_axes = "data", "fsdp", "expert", "context"
         axes = tuple(axis for axis in batch_axes if mesh[axis] > 1 and axis not in split)
         summed[axes] = summed.get(axes, 0) + size
-        whole += size * mesh["fsdp"] if "fsdp" in split else 0
-    if whole and mesh["fsdp"] > 1:
+        if gathered := fsdp_axes(shard):
+            whole[gathered] += size * math.prod(mesh[axis] for axis in gathered)
+    for axes, size in whole.items():
         # Without a scan, XLA keeps the gathered weights for the backward pass.
         gathers = 2 if settings.zero == 3 and settings.remat is not None else 1
-        yield message("all-gather", ("fsdp",), "parameters", "P' (n-1)/n per pass", gathers * whole)
-        yield message("reduce-scatter", ("fsdp",), "gradients", "P' (n-1)/n", whole)
+        yield message("all-gather", axes, "parameters", "P' (n-1)/n per pass", gathers * size)
+        yield message("reduce-scatter", axes, "gradients", "P' (n-1)/n", size)
     for axes, size in summed.items():
         if axes:
             yield message("all-reduce", axes, "gradients", "2 P (n-1)/n", size)

@@ -141,6 +141,7 @@ class RunSetup:
             later_batches=tuple(experiment.batch_sizes.after(0)[1:]),
             independent_examples=experiment.independent_examples,
             loss_by_microbatch=experiment.loss_by_microbatch,
+            shard_over_context=bool(experiment.sharding.shard_over_context),
         )
         algorithm = experiment.algorithm.resolve(setup)
         if (steps := replace(experiment, algorithm=algorithm).run.steps) != setup.steps:

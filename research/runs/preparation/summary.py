@@ -118,7 +118,8 @@ def inferred(run_setup: RunSetup) -> dict[str, str]:
 def unsplit_weights(run_setup: RunSetup) -> Iterator[str]:
     """Yields a warning for each mesh axis that leaves most weights whole."""
     learner = run_setup.training.functions.single
-    if warning := warning_of_fsdp(learner.mesh, learner.shards, learner.frozen.abstract):
+    weights = learner.shards, learner.frozen.abstract
+    if warning := warning_of_fsdp(learner.mesh, learner.shard_over_context, *weights):
         yield warning
     shares = shares_of_axes(learner.shards, learner.frozen.abstract)
     split, staged = shares.get("tensor"), shares["stage"].share if "stage" in shares else 0

@@ -193,7 +193,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     PLACEMENT: {
         "": "sharding",
         "pipeline": "schedule rounds blocks recompute skip_idle",
-        "sharding": "rules axes zero",
+        "sharding": "rules axes zero shard_over_context",
     },
     COUNTER: {"run": "consumed"},
     KERNEL: {

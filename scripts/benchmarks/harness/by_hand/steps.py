@@ -149,7 +149,8 @@ def megatron_specs(workload: Workload, tree: Tree) -> Tree:
         if leaf.ndim < 2:
             return jax.P()
         name = path[-1].key
-        spec = ["tensor", "fsdp"] if name in WRITE_THE_WIDTH else ["fsdp", "tensor"]
+        width = ("fsdp", "context") if workload.context > 1 else "fsdp"  # as MaxText's `embed`
+        spec = ["tensor", width] if name in WRITE_THE_WIDTH else [width, "tensor"]
         if workload.experts and name in ("up", "down"):
             spec.insert(0, "expert")
         return jax.P(*[None] * (leaf.ndim - len(spec)), *spec)
@@ -214,6 +215,7 @@ def by_reigen(workload: Workload) -> Inspection:
             mesh=Mesh(np.reshape(devices, tuple(workload.mesh.values())), AXES),
             has_aux=True,
             zero=workload.zero,
+            shard_over_context=True,
             microbatches=workload.microbatches,
             remat=workload.remat,
         )
