@@ -8,6 +8,8 @@
     steps.py         the result of a proof, and the steps that some of its values need
     execution.py     runs these steps on a part of the rows
     propagation.py   only where the rows lie, also after they have mixed
+    tokens.py        which axis of a batch has the tokens, and where they lie in all other values
+    work.py          the multiplications of an equation
 
 Two idioms move rows and put them back, which no rule of a single primitive can show:
 

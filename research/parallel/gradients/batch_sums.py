@@ -23,9 +23,10 @@ from research.parallel.dimensions.execution import keeps_its_mesh, run
 from research.parallel.dimensions.rules import Reduction, shape
 from research.parallel.dimensions.splits import Split, rows_first, rows_in_place
 from research.parallel.dimensions.steps import Fact, Part, variables, whole_program, with_derivative
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import Note, place_of, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.microbatches.phases import Plan, work_of
+from research.parallel.microbatches.phases import Plan
 from research.parallel.microbatches.planning import Request, plan_for
 from research.parallel.pipelines.pipeline import ByExample, on_current_mesh
 from research.parallel.spmd.layout import constrain_only, num_parts

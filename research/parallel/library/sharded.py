@@ -18,6 +18,7 @@ from research.hosts.system.jax_internals import without_devices
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation, is_traced
 from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
 from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
+from research.parallel.dimensions.work import work_of
 from research.parallel.gradients.planned import ALONE, has_sequence
 from research.parallel.gradients.step import Division, guards
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
@@ -57,7 +58,6 @@ from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
 from research.parallel.library.undivided_work import warning_of_undivided_work
 from research.parallel.library.user_loss import Arguments, Others, UserLoss, user_constraints
-from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
 from research.parallel.pipelines.stages import Stages

@@ -10,9 +10,9 @@ from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import CALLS, DRAWS
 from research.parallel.jaxprs.rewriting import needed_for, place_of
-from research.parallel.microbatches.phases import work_of
 from research.parallel.microbatches.tracing import Traced, opened
 
 LITTLE_WORK = 0.25

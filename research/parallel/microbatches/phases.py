@@ -9,12 +9,11 @@ All that does not depend on the weights could run before the parts. So statistic
 and any random draw need no proof. They run in the parts only to save memory.
 """
 
-import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, Var, jaxprs_in_params
+from jax.extend.core import JaxprEqn, Var
 
 from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import Atom, Reduction, shape
@@ -30,10 +29,10 @@ from research.parallel.dimensions.steps import (
     variables,
     whole_program,
 )
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.microbatches.own_draws import draws_in
 from research.parallel.microbatches.tracing import Traced
-from research.parallel.spmd.layout import axes_of_spec
 
 STARTS_A_NETWORK = "conv_general_dilated", "dot_general", "gather", "scan", *CALLS, *CUSTOM
 
@@ -226,30 +225,6 @@ def _adds_gradient(step: Step) -> bool:
     )
     constants = (value for call in calls for body in call.bodies[2:] for value in body.selections)
     return any(form is Reduction.SUM and filled_with(atom, {}) != 0 for atom, form in constants)
-
-
-def work_of(equation: JaxprEqn) -> int:
-    """Returns the number of multiplications in the matmuls and convolutions of an equation."""
-    name = equation.primitive.name
-    if name in ("dot_general", "ragged_dot_general"):
-        ragged = equation.params.get("ragged_dot_dimension_numbers")
-        numbers = ragged.dot_dimension_numbers if ragged else equation.params["dimension_numbers"]
-        (contracted, _), _ = numbers
-        terms = math.prod(shape(equation.invars[0])[axis] for axis in contracted)
-        return math.prod(shape(equation.outvars[0])) * terms
-    if name == "conv_general_dilated":
-        kernel = shape(equation.invars[1])
-        channels = kernel[equation.params["dimension_numbers"].rhs_spec[0]]
-        return math.prod(shape(equation.outvars[0])) * math.prod(kernel) // channels
-    if name.startswith("dot_product_attention_fwd"):  # cuDNN: the scores, and their weighted sum
-        queries, keys = map(shape, equation.invars[:2])
-        return 2 * math.prod(queries) * keys[1 + equation.params["layout"]]
-    times = equation.params.get("length", 1)
-    if name == "shard_map":  # its body has one device's share
-        axes = {axis for spec in equation.params["in_specs"] for axis in axes_of_spec(spec)}
-        times = math.prod(equation.params["mesh"].shape[axis] for axis in axes)
-    inner = (each for body in jaxprs_in_params(equation.params) for each in body.eqns)
-    return times * sum(map(work_of, inner))
 
 
 def work_of_step(step: Step) -> int:

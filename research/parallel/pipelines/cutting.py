@@ -42,6 +42,7 @@ from jax.typing import ArrayLike, DTypeLike
 from research.base import Tree
 from research.base.spelling import has_arguments, setting
 from research.errors import UserError
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import (
     connected,
@@ -53,7 +54,6 @@ from research.parallel.jaxprs.rewriting import (
 )
 from research.parallel.jaxprs.side_effects import PRINTS, unknown_effect, with_effects
 from research.parallel.layer_stacks.remat import Policy
-from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.flat import reads
 from research.parallel.pipelines.graph import LayerGraph, Operation, inputs_of, needed_operations
 from research.parallel.pipelines.kinds import form_of, shared_slots, type_of_value

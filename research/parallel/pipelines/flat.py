@@ -23,10 +23,10 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from research.base import Tree
 from research.parallel.dimensions.rules import Atom
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import has_custom_gradient, shape_of
 from research.parallel.jaxprs.side_effects import with_effects
-from research.parallel.microbatches.phases import work_of
 from research.parallel.microbatches.tracing import Traced, opened
 from research.parallel.pipelines.graph import evaluate
 

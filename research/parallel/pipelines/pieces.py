@@ -18,9 +18,9 @@ from jax.extend.core import JaxprEqn, Var
 from research.parallel.dimensions.execution import bind
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import connected, inlined
-from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.flat import FlatProgram, bytes_of
 
 ANYWHERE = "*"

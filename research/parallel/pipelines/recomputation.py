@@ -21,13 +21,13 @@ from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import Body, bodies_of, scan_inputs
 from research.parallel.jaxprs.primitives import CALLS, CUSTOM
 from research.parallel.jaxprs.rewriting import equations_of, is_float, is_linear
 from research.parallel.jaxprs.side_effects import PRINTS, pure_program, with_effects
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import Policy
-from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened, reads
 
 NUM_LIMITS = 32

@@ -24,6 +24,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Var
 from research.base.spelling import setting
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.primitives import CALLS
 from research.parallel.jaxprs.rewriting import (
@@ -34,7 +35,6 @@ from research.parallel.jaxprs.rewriting import (
 )
 from research.parallel.layer_stacks.find import Repeated, rows_taken_by, size_of
 from research.parallel.layer_stacks.paths import Path
-from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.flat import FlatProgram, bytes_of, flattened
 from research.parallel.pipelines.pieces import ANYWHERE, Piece, cut_into, num_passes
 from research.parallel.pipelines.recomputation import saved_bytes, segments_of

@@ -26,10 +26,10 @@ from research.parallel.dimensions.propagation import Places, Propagation, Splits
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float, rewritten_program
 from research.parallel.kernels.embedding_lookup import is_in_own_module
 from research.parallel.microbatches.own_draws import draws_in
-from research.parallel.microbatches.phases import work_of
 from research.parallel.spmd.layout import (
     axes_of_dimension,
     constrain_only,

@@ -29,9 +29,9 @@ from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import OF_MATRICES, shape
 from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.steps import Part, Program, Value, variables
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import CONTROL_FLOW, PLAIN_CALLS
 from research.parallel.jaxprs.rewriting import Atom, equations_of, inlined
-from research.parallel.microbatches.phases import work_of
 from research.parallel.pipelines.kinds import Form, form_of
 from research.parallel.spmd.layout import axes_of_spec, sharding_of_array
 from research.parallel.weight_rules.optimizer_sharding import moves_to_owners

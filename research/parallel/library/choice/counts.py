@@ -7,10 +7,10 @@ from typing import NamedTuple
 import jax
 from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import MATMULS
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.jaxprs.widening import is_narrow
-from research.parallel.microbatches.phases import work_of
 from research.parallel.weight_rules.derived_rules import TensorSplit, tensor_split
 
 
