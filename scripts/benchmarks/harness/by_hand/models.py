@@ -266,5 +266,7 @@ def diffusion(network: Network) -> Problem:
 
 def problem_of(workload: Workload, by_hand: bool) -> Problem:
     """Returns the loss of a workload, with or without what an expert adds."""
+    if workload.build is not None:
+        return workload.build(workload, by_hand)
     build = {"clip": contrastive, "diffusion": diffusion}.get(workload.loss, decoder)
     return build(Network(workload, by_hand))

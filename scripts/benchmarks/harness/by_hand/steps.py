@@ -133,7 +133,7 @@ def by_hand(workload: Workload) -> Inspection:
         gradient = partial(clipped, gradient)
     if workload.microbatches > 1 and workload.loss != "clip":  # its loss has its own loop
         gradient = partial(accumulated, gradient, workload.microbatches)
-    if workload.zero == 1 or workload.fsdp == 1:
+    if workload.zero == 1 or workload.fsdp * workload.context == 1:
         gradient = partial(with_whole_weights, gradient, workload)
     results = megatron_specs(workload, arguments[0]), None
     step = jax.jit(

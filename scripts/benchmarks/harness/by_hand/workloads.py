@@ -1,5 +1,6 @@
 """The models, sizes and meshes that are compared."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -40,6 +41,8 @@ class Workload:
     """Whether the step clips the gradient of each example, as DP-SGD does."""
     is_run: bool = False
     """Whether our side is an `Experiment`, and not a step of `research.shard`."""
+    build: Callable[..., tuple] | None = None
+    """`build(workload, by_hand)` returns the `Problem` of a model that `models.py` lacks."""
 
     @property
     def mesh(self) -> dict[str, int]:
