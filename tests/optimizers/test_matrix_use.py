@@ -31,6 +31,7 @@ from research.data import IID
 from research.errors import UserError
 from research.optimizers import AdamW, OwnOptimizer, describe_groups, matrix_dimensions
 from research.optimizers.matrix_parameters import hidden_matrices
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.run_folder.storage.folder import RunFolder
 from research.runs.preparation.prepare import prepare
 from research.runs.preparation.restore import LoadedRun
@@ -75,7 +76,7 @@ def of_block(prefix):
 
 
 def found_by(call, parameters, inputs):
-    return hidden_matrices(jax.make_jaxpr(call)(parameters, inputs).jaxpr, parameters)
+    return hidden_matrices(make_jaxpr(call)(parameters, inputs).jaxpr, parameters)
 
 
 def found_in(module, inputs):

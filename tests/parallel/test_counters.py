@@ -8,6 +8,7 @@ from jax import lax
 from jax.extend.core import jaxpr_as_fun
 
 import research
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.counters import with_scanned_stacks
 from research.parallel.layer_stacks.find import outer_layers
 
@@ -58,7 +59,7 @@ LEFT = {
 
 @pytest.mark.parametrize("name", FOUND)
 def test_the_rows_of_a_counter_are_layers(name):
-    program = jax.make_jaxpr(FOUND[name])(W, X)
+    program = make_jaxpr(FOUND[name])(W, X)
     program = with_scanned_stacks(program, program.jaxpr.invars[:1])
     [layers] = outer_layers([("w",)], program.jaxpr, has_flat_names=False)
     assert layers.length == 4
@@ -71,7 +72,7 @@ def test_the_rows_of_a_counter_are_layers(name):
 
 @pytest.mark.parametrize("name", LEFT)
 def test_any_other_read_stays_as_it_is(name):
-    program = jax.make_jaxpr(LEFT[name])(W, X)
+    program = make_jaxpr(LEFT[name])(W, X)
     assert with_scanned_stacks(program, program.jaxpr.invars[:1]) is program
 
 

@@ -11,6 +11,7 @@ import research
 from research.hosts.group.log import warn_once
 from research.parallel.dimensions.row_keys import drawn_rows
 from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 ROWS, WIDTH, HIDDEN = 24, 4, 7
 RANDOM = np.random.default_rng(0)
@@ -231,9 +232,7 @@ def test_a_part_draws_only_its_own_rows_of_a_mask():
         return network(blocks, batch["x"], drop).mean()
 
     sharded = research.shard(loss, BLOCKS, BATCH, mesh={}, microbatches=4)
-    assert f"[{ROWS},{HIDDEN}]" not in str(
-        jax.make_jaxpr(sharded.value_and_grad)(BLOCKS, BATCH, KEY)
-    )
+    assert f"[{ROWS},{HIDDEN}]" not in str(make_jaxpr(sharded.value_and_grad)(BLOCKS, BATCH, KEY))
 
 
 def test_rows_of_a_draw_with_more_than_2_to_the_32_entries_have_their_own_counters():
@@ -456,7 +455,7 @@ def test_on_request_a_contrastive_loss_sees_one_microbatch_in_one_pass(loss, cap
 
     def loops(**options):
         sharded = research.shard(loss, CLIP, BATCH, KEY, mesh={}, microbatches=4, **options)
-        return str(jax.make_jaxpr(sharded.value_and_grad)(CLIP, BATCH, KEY)).count(" scan[")
+        return str(make_jaxpr(sharded.value_and_grad)(CLIP, BATCH, KEY)).count(" scan[")
 
     assert (loops(independent_examples=False), loops()) == (1, 2)
 

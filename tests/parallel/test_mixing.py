@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.microbatches.mixing import find_mixing
 
 
@@ -100,7 +101,7 @@ MIXED = {
 
 
 def mixing(function, shapes=((2, 6, 4), (4, 6, 4)), **options):
-    programs = (jax.make_jaxpr(function)(np.ones(s, "f4"), np.ones((4, 4), "f4")) for s in shapes)
+    programs = (make_jaxpr(function)(np.ones(s, "f4"), np.ones((4, 4), "f4")) for s in shapes)
     return find_mixing(*programs, rows=2, **options)
 
 

@@ -17,6 +17,7 @@ from jax.ad_checkpoint import checkpoint_name
 import research
 from research.errors import RunError, UserError
 from research.hosts.group.log import warn_once
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.layer_stacks.remat import ATTENDED
 from research.parallel.pipelines import executor, parts
 
@@ -184,7 +185,7 @@ def traced(loss, parameters, mesh, monkeypatch, **options):
     cuts, original = [], parts.cut
     monkeypatch.setattr(parts, "cut", lambda *x: cuts.append(original(*x)) or cuts[-1])
     sharded = research.shard(loss, parameters, TOKENS, mesh=mesh, **options)
-    program = jax.make_jaxpr(sharded.value_and_grad)(parameters, TOKENS, KEY)
+    program = make_jaxpr(sharded.value_and_grad)(parameters, TOKENS, KEY)
     return cuts, sharded._compilation.pipeline, str(program)
 
 
@@ -455,7 +456,7 @@ def test_frozen_blocks_run_on_stages_behind_stop_gradient():
 def test_bfloat16_reaches_every_matmul_and_keeps_the_gradient_near(microbatches):
     options = {"mesh": {}, "dtype": jnp.bfloat16, "remat": True, "microbatches": microbatches}
     sharded = research.shard(mean_of_squares, WEIGHTS, X, **options)
-    program = str(jax.make_jaxpr(sharded.value_and_grad)(WEIGHTS, X))
+    program = str(make_jaxpr(sharded.value_and_grad)(WEIGHTS, X))
     assert {*re.findall(r":(\w+)\[[\d,]*\]\S* = dot_general", program)} == {"bf16"}
     assert [each.is_replaced for each in sharded.notes] == [True]
     assert sharded.check(WEIGHTS, X)
@@ -560,7 +561,7 @@ def two_towers(parameters, tokens, key, form):
 def test_remat_takes_every_list_and_every_scan(form):
     parameters, loss = [init(KEY, form[0]), init(KEY, form[1], 3)], partial(two_towers, form=form)
     sharded = research.shard(loss, parameters, TOKENS, KEY, mesh={}, remat="full")
-    program = jax.make_jaxpr(sharded.value_and_grad)(parameters, TOKENS, KEY)
+    program = make_jaxpr(sharded.value_and_grad)(parameters, TOKENS, KEY)
     layers = 1 + (3 if form[1] == "list" else 1)  # the body of a scan stands once
     assert str(program).count(" tanh ") == 2 * layers
     expected = jax.jit(jax.value_and_grad(loss))(parameters, TOKENS, KEY)
@@ -577,7 +578,7 @@ def test_each_level_of_remat_repeats_only_what_it_does_not_save():
     def counts(remat):
         weights = [each | {"narrow": WEIGHTS[0]} for each in init(KEY)["blocks"]]
         sharded = research.shard(loss, weights, X, mesh={}, remat=remat)
-        program = str(jax.make_jaxpr(sharded.value_and_grad)(weights, X))
+        program = str(make_jaxpr(sharded.value_and_grad)(weights, X))
         return program.count(" dot_general["), program.count(" cos ")
 
     levels = "full", "attention_output", "narrow_dots", "dots"

@@ -17,6 +17,7 @@ from jax.example_libraries import optimizers
 import research
 from research.hosts.group.log import warn_once
 from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 KEY = jax.random.key(0)
 MESH = {"fsdp": 2, "tensor": 2}
@@ -42,7 +43,7 @@ def specs(shardings):
 def constraints(sharded, *arguments, shape):
     """Returns the specs of the constraints on arrays of this `shape`, in the program's order."""
     with jax.set_mesh(sharded.mesh):
-        program = jax.make_jaxpr(sharded)(*arguments)
+        program = make_jaxpr(sharded)(*arguments)
     return [
         tuple(equation.params["sharding"].spec)
         for equation in equations_of(program)

@@ -9,6 +9,7 @@ import pytest
 import research
 from research.errors import RunError
 from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.jaxprs.widening import Widening
 from research.parallel.library.sharded_loss import ShardedLoss
 
@@ -141,7 +142,7 @@ def test_zero_gathers_with_16_bits_only_what_this_call_rounds(options):
     assert not sharded.shardings(weights)[0].is_fully_replicated
 
     def sent_dtypes(**named):
-        step = jax.make_jaxpr(lambda: sharded.value_and_grad(weights, jnp.tanh(x), **named))()
+        step = make_jaxpr(lambda: sharded.value_and_grad(weights, jnp.tanh(x), **named))()
         barriers = (
             e for e in equations_of(step.jaxpr) if e.primitive.name == "optimization_barrier"
         )

@@ -14,6 +14,7 @@ from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.rules import RULES, Reduction, rule_of
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import Part, Program, Step, Value
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 RANDOM = np.random.default_rng(0)
 X, Y = (RANDOM.normal(size=(4, 6, 2)).astype("f4") for _ in range(2))
@@ -120,14 +121,14 @@ CALLS = {
     "triangular_solve": [(lax.linalg.triangular_solve, SQUARE, SQUARE[::-1])],
     "unstack": [(partial(jnp.unstack, axis=2), X)],
 }
-if "random_poisson" in str(jax.make_jaxpr(jax.random.poisson)(KEY, 1.0)):  # JAX 0.10 has a loop
+if "random_poisson" in str(make_jaxpr(jax.random.poisson)(KEY, 1.0)):  # JAX 0.10 has a loop
     CALLS["random_poisson"] = [(mapped(jax.random.poisson), KEYS, 20 * abs(X[:2]))]
 
 
 def equation_of(name, function, *arguments):
     """Returns the last equation with this primitive, and the values of its operands."""
     with jax.disable_jit():
-        program = jax.make_jaxpr(function)(*arguments)
+        program = make_jaxpr(function)(*arguments)
     equation = [each for each in program.eqns if each.primitive.name == name][-1]
     earlier = program.eqns[: program.eqns.index(equation)]
     jaxpr = program.jaxpr.replace(eqns=earlier, outvars=equation.invars)
@@ -276,8 +277,8 @@ def test_a_reshape_passes_all_factors_that_both_shapes_have(old, new, passing):
 
 
 def test_rows_in_two_dimensions_and_unknown_primitives_prove_nothing():
-    [scores] = jax.make_jaxpr(lambda a, b: lax.dot(a, b))(X[..., 0], Y[..., 0].T).eqns
+    [scores] = make_jaxpr(lambda a, b: lax.dot(a, b))(X[..., 0], Y[..., 0].T).eqns
     assert divide(scores, 4, [Split(0), None]).results == (Split(0),)
     assert divide(scores, 4, [Split(0), Split(1)]) is None
-    [callback] = jax.make_jaxpr(lambda x: jax.pure_callback(abs, x, x))(X).eqns
+    [callback] = make_jaxpr(lambda x: jax.pure_callback(abs, x, x))(X).eqns
     assert divide(callback, 4, [Split(0)]) is None

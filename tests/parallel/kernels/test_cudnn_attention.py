@@ -19,6 +19,7 @@ from research.data import shapes_only
 from research.hosts.group.log import warn_once
 from research.layers import SelfAttention
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.choices import TARGET
 from research.parallel.kernels.cudnn_attention import Call, cudnn_attention, obstacle_to_cudnn
 from research.parallel.rewrites.attention import find_attention
@@ -36,7 +37,7 @@ needs_cudnn = pytest.mark.skipif(not HAS_CUDNN, reason="needs cuDNN: make setup 
 
 
 def keys_in_cudnn(function, *shapes):
-    equations = equations_of(jax.make_jaxpr(function)(*shapes).jaxpr)
+    equations = equations_of(make_jaxpr(function)(*shapes).jaxpr)
     calls = (each for each in equations if "product_attention_fwd" in each.primitive.name)
     return [call.invars[1].aval.shape[1] for call in calls]
 

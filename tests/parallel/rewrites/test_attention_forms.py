@@ -15,6 +15,7 @@ from research import MeshConfig
 from research.cost.topology import compiling_for
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels import attention_choice, blockwise_attention
 from research.parallel.kernels.blockwise_attention import splash_attention
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
@@ -184,7 +185,7 @@ def test_no_layer_of_a_scan_keeps_a_value_for_all_pairs_of_tokens():
         return jax.lax.scan(layer, x, length=3)[0].sum()
 
     def has_all_pairs(function):
-        program = jax.make_jaxpr(jax.grad(function))(jnp.ones((1, length, 2, WIDTH)))
+        program = make_jaxpr(jax.grad(function))(jnp.ones((1, length, 2, WIDTH)))
         needed, _ = jax.interpreters.partial_eval.dce_jaxpr(program.jaxpr, [True])
         sizes = {v.aval.size for each in equations_of(needed) for v in each.outvars}
         return any(size and size % length**2 == 0 for size in sizes)
@@ -194,7 +195,7 @@ def test_no_layer_of_a_scan_keeps_a_value_for_all_pairs_of_tokens():
 
 
 def gradient_equations(function, *arrays):
-    program = jax.make_jaxpr(jax.grad(lambda *x: function(*x).sum(), (0, 1, 2)))(*arrays)
+    program = make_jaxpr(jax.grad(lambda *x: function(*x).sum(), (0, 1, 2)))(*arrays)
     return [*equations_of(pruned(program.jaxpr)[0])]
 
 
@@ -349,7 +350,7 @@ def on_h100(function, options=attention.DEFAULTS, dtype=jnp.bfloat16):
     """Returns the settings of cuDNN's calls, and the text of the note."""
     new = rewritten(function, notes := [], options)
     with on_absent_gpu("h100"):
-        traced = jax.make_jaxpr(jax.grad(lambda *x: new(*x).sum()))(*inputs(dtype=dtype))
+        traced = make_jaxpr(jax.grad(lambda *x: new(*x).sum()))(*inputs(dtype=dtype))
     return [*settings_of_cudnn(traced.jaxpr)], notes[0].text
 
 
@@ -390,7 +391,7 @@ def test_blocks_on_a_gpu_grow_while_their_scores_are_few(batch, length, blocks, 
     monkeypatch.setattr(attention, "BLOCK", 128)
     x = jax.ShapeDtypeStruct((batch, length, HEADS, WIDTH), jnp.bfloat16)
     with on_absent_gpu("h100"):
-        program = jax.make_jaxpr(rewritten(IN_BLOCKS["soft cap"], []))(x, x, x, None)
+        program = make_jaxpr(rewritten(IN_BLOCKS["soft cap"], []))(x, x, x, None)
     [loop] = [each for each in program.eqns if each.primitive.name == "scan"]
     assert loop.params["length"] == blocks
 
@@ -419,7 +420,7 @@ def test_shard_rounds_attention_only_if_asked(rounds):
     with compiling_for("h100:1") as devices:
         mesh = Mesh(np.array(devices), ("data",))
         sharded = research.shard(loss, qkv, batch, mesh=mesh, bfloat16_attention=rounds)
-        traced = jax.make_jaxpr(sharded.value_and_grad)(qkv, batch)
+        traced = make_jaxpr(sharded.value_and_grad)(qkv, batch)
     assert bool([*settings_of_cudnn(traced.jaxpr)]) == rounds
 
 

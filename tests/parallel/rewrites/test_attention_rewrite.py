@@ -10,6 +10,7 @@ from flax import linen, nnx
 
 from research import MeshConfig
 from research.parallel.jaxprs.rewriting import with_rewrites
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.rewrites import attention
 from research.parallel.rewrites.patterns import replacing
 from tests.absent_gpus import on_absent_gpu
@@ -238,7 +239,7 @@ def test_a_short_near_miss_keeps_its_program_and_is_named(name, monkeypatch):
     function, reason = LEFT[name]
     new = rewritten(function, notes := [])
     with on_absent_gpu("h100"):
-        found, plain = (jax.make_jaxpr(f)(*inputs()).eqns for f in (new, function))
+        found, plain = (make_jaxpr(f)(*inputs()).eqns for f in (new, function))
     assert [each.primitive for each in found] == [each.primitive for each in plain]
     assert [(reason in note.text, note.is_replaced) for note in notes] == [(True, False)]
 
@@ -297,5 +298,5 @@ def settings_of_cudnn(jaxpr):
 )
 def test_cudnn_gets_the_mask_the_scale_and_the_shared_heads(name, settings):
     with on_absent_gpu("h100"):
-        traced = jax.make_jaxpr(rewritten(REPLACED[name][0], []))(*inputs(dtype=jnp.bfloat16))
+        traced = make_jaxpr(rewritten(REPLACED[name][0], []))(*inputs(dtype=jnp.bfloat16))
     assert [*settings_of_cudnn(traced.jaxpr)] == [settings]

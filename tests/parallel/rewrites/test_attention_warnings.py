@@ -16,6 +16,7 @@ import research
 from research.base.spelling import spelled_as_arguments
 from research.cost.topology import compiling_for
 from research.hosts.group.log import warn_once
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.choices import TARGET
 from research.parallel.rewrites.attention import AttentionOptions
 from research.parallel.spmd.mesh import AXES
@@ -231,7 +232,7 @@ def is_fused(setup):
     function = rewritten(setup.function, [], AttentionOptions(bfloat16_attention=setup.rounds))
     target = TARGET.changed(is_deterministic=setup.is_deterministic, absent_memory=80e9)
     with on_device(setup), target, spelled_as_arguments():
-        program = str(jax.make_jaxpr(function)(setup.x))
+        program = str(make_jaxpr(function)(setup.x))
     return "dot_product_attention_fwd" in program or "pallas_call" in program
 
 

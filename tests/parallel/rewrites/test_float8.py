@@ -12,6 +12,7 @@ from research import ComputeConfig, TransformerConfig
 from research.errors import UserError
 from research.learner.findings import unreached
 from research.parallel.jaxprs.rewriting import equations_of, with_rewrites
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.float8 import in_8_bits
 from research.parallel.rewrites.precision import in_bfloat16, in_float8
 from tests.absent_gpus import on_absent_gpu
@@ -80,7 +81,7 @@ OURS = TransformerConfig(width=128, layers=1, heads=2, dtype="bfloat16", product
 
 def test_our_transformer_rounds_the_factors_of_its_layers():
     def traced(config):
-        return jax.make_jaxpr(lambda x: config.build(TOKENS, nnx.Rngs(0))(x))(batch["inputs"])
+        return make_jaxpr(lambda x: config.build(TOKENS, nnx.Rngs(0))(x))(batch["inputs"])
 
     batch = token_batch()
     types = [e.params.get("new_dtype") for e in equations_of(traced(OURS).jaxpr)]

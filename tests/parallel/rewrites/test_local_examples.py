@@ -9,6 +9,7 @@ import pytest
 
 import research
 from research.parallel.jaxprs.rewriting import equations_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.rewrites import embeddings
 from research.parallel.rewrites.local_examples import with_local_examples
@@ -42,7 +43,7 @@ def test_a_matmul_is_constrained_along_its_examples(name):
     function, expected = FORMS[name]
 
     def check(x, w):
-        traced = jax.make_jaxpr(jax.named_scope(OWN_MODULE)(lambda: function(x, w)))()
+        traced = make_jaxpr(jax.named_scope(OWN_MODULE)(lambda: function(x, w)))()
         equations = equations_of(with_local_examples(x, traced))
         constraints = [each for each in equations if each.primitive.name == "sharding_constraint"]
         specs = [tuple(each.params["sharding"].spec) for each in constraints]

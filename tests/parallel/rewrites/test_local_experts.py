@@ -11,6 +11,7 @@ from flax import nnx
 from research import ComputeConfig, MeshConfig
 from research.learner.findings import findings
 from research.parallel.jaxprs.rewriting import equations_of, pruned, with_rewrites
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.rewrites import experts
 from research.parallel.rewrites.experts import with_local_experts
 from tests.models.experts.test_dropless import use_the_form_for_accelerators
@@ -128,7 +129,7 @@ def test_the_rounds_of_accelerators_equal_plain_jax(form, mesh, monkeypatch):
 def test_no_device_sorts_all_choices_if_the_sizes_count_them(form, sorts_all):
     function, _, arguments, notes = rewritten(form)
     with jax.set_mesh(MeshConfig(data=8).build()):
-        needed = equations_of(pruned(jax.make_jaxpr(function)(*arguments).jaxpr)[0])
+        needed = equations_of(pruned(make_jaxpr(function)(*arguments).jaxpr)[0])
     lengths = {each.invars[0].aval.size for each in needed if each.primitive.name == "sort"}
     assert (16 * K in lengths) == sorts_all == (notes[0].text == experts.SORTS_ALL)
 
@@ -138,7 +139,7 @@ def compare(form, tokens, mesh):
     expected, config = with_gradients(plain, arguments), MeshConfig(**mesh)
     with jax.set_mesh(config.build(jax.devices()[: config.named_devices])):
         found = with_gradients(function, arguments)
-        needed = equations_of(pruned(jax.make_jaxpr(function)(*arguments).jaxpr)[0])
+        needed = equations_of(pruned(make_jaxpr(function)(*arguments).jaxpr)[0])
     assert all(each.primitive.name != "ragged_dot_general" for each in needed)
     assert notes and all(note.is_replaced and __file__ in note.place for note in notes)
     for own, right in zip(*map(jax.tree.leaves, (found, expected)), strict=True):
@@ -156,7 +157,7 @@ def compare(form, tokens, mesh):
 )
 def test_a_near_miss_stays_as_it_is(form):
     function, plain, arguments, notes = rewritten(form)
-    assert str(jax.make_jaxpr(function)(*arguments)) == str(jax.make_jaxpr(plain)(*arguments))
+    assert str(make_jaxpr(function)(*arguments)) == str(make_jaxpr(plain)(*arguments))
     assert [note.is_replaced for note in notes] == [False, False]
 
 

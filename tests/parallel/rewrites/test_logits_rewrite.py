@@ -13,6 +13,7 @@ from research import ComputeConfig, MeshConfig, TransformerConfig
 from research.learner.rewrites import WHOLE_HEAD, notes_of
 from research.losses import CrossEntropy
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
+from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.patterns import replacing
@@ -187,7 +188,7 @@ def test_no_array_as_large_as_a_chunk_leaves_the_loop():
 
         return call_rewritten(loss, replacing("head", partial(find_head, SIZE**2), []))
 
-    program = jax.make_jaxpr(jax.grad(in_chunks))(jnp.ones((4, SIZE)))
+    program = make_jaxpr(jax.grad(in_chunks))(jnp.ones((4, SIZE)))
     [loop] = [each for each in equations_of(program) if each.primitive.name == "scan"]
     assert max(operand.aval.size for operand in loop.invars) < SIZE**2
 
