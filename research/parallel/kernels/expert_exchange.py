@@ -10,7 +10,7 @@ tokens four times per layer: to the experts and back, forward and backward.
 
     in rounds   GPUs and TPUs send the chosen rows, about T·k·(n-1)/n · d numbers
     padded      CPUs and `vmap` cannot exchange unequal numbers of rows. They send the worst case,
-                (n-1) · T·min(k, E/n) · d numbers, and need memory for it.
+                (n-1) · T·min(k, E/n) · d numbers, and need memory for it. So do replicas on TPUs.
 
 Both give the same results.
 
@@ -42,7 +42,7 @@ from research.parallel.kernels.choices import has_fault, run_alone
 from research.parallel.kernels.custom_kernels import difference
 from research.parallel.kernels.grouped_matmul import block_rows
 from research.parallel.layer_stacks.remat import SAVED
-from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.mesh import has_global_barriers, platform
 from research.parallel.spmd.side_by_side import is_side_by_side
 
 AXIS = "expert"
@@ -204,7 +204,7 @@ def _loop(
     taken_in_first_round = _num_rows(rows)
     length = rows_of_further_round(taken_in_first_round)
     largest_load = jnp.max(jnp.sum(loads.counts, axis=(0, 2)))
-    if platform() == "tpu":  # a collective may wait for all chips, also for those of other groups
+    if has_global_barriers():  # all groups of devices take equally many rounds
         mesh = jax.sharding.get_abstract_mesh()
         axes = tuple(axis for axis in mesh.manual_axes if axis != "replica")
         largest_load = jax.lax.pmax(largest_load, axes)
@@ -348,7 +348,12 @@ def _uses_rounds(devices: int) -> bool:
     """Returns whether so many `devices` can exchange unequal numbers of rows."""
     if platform() == "cpu" or is_side_by_side():
         return False
-    return devices == 1 or not has_fault(ExchangeTrial())
+    if devices == 1:
+        return True
+    has_replicas = jax.sharding.get_abstract_mesh().shape.get("replica", 1) > 1
+    if has_replicas and has_global_barriers():
+        return False  # replicas exchange nothing here, so they cannot agree on a number of rounds
+    return not has_fault(ExchangeTrial())
 
 
 def dispatch(

@@ -37,6 +37,7 @@ from jax.extend.core import ClosedJaxpr
 
 from research.base import Tree
 from research.hosts.system import jax_internals
+from research.parallel.compiling.collectives import KINDS
 from research.parallel.jaxprs.rewriting import equations_of
 from research.parallel.pipelines.kinds import shared_slots
 from research.parallel.pipelines.passes import TwoPasses, delay_weights
@@ -61,7 +62,7 @@ from research.parallel.pipelines.pipeline import (
 )
 from research.parallel.pipelines.ticks import EXAMPLE, Route, Task, Ticks
 from research.parallel.spmd.layout import is_split, partition_spec
-from research.parallel.spmd.mesh import platform
+from research.parallel.spmd.mesh import has_global_barriers, platform
 
 OF_LAYERS = "forward", "backward", "weights"
 """The passes through a chunk: F, B and W."""
@@ -134,18 +135,21 @@ def skips_partitioned_passes(program: ClosedJaxpr) -> bool:
 
 
 def may_hang(program: str) -> bool:
-    """Returns whether a compiled program has a collective-permute in a pass that stages skip.
+    """Returns whether a compiled program has a collective that waits for all devices in a pass that
+    stages skip.
 
-    That collective waits for all devices, and the others only for those of their own stage. Ring
-    attention uses it, and XLA may insert it to reshard an array.
+    A collective-permute always does. Ring attention uses it, and XLA may insert it to reshard an
+    array. The other collectives wait only for their own stage, unless it `has_global_barriers`.
     """
+    kinds = KINDS if has_global_barriers() else ("collective-permute",)
+    waits_for_all = re.compile(rf" ({'|'.join(kinds)})(-start)?\(")
     computations = dict(re.findall(r"^%([\w.-]+) \((.*?)^\}$", program, re.M | re.S))
     reached = re.findall(r'body=%([\w.-]+).*/alone/runs_\w+/while"', program)
     if not reached:  # the passes cannot be found, so nothing shows that they are safe
         return True
     for name in reached:  # the list grows by the computations that these call
         text = computations.pop(name, "")
-        if re.search(r" collective-permute(-start)?\(", text):
+        if waits_for_all.search(text):
             return True
         reached += computations.keys() & re.findall(r"%([\w.-]+)", text)
     return False

@@ -28,6 +28,7 @@ from research.parallel.pipelines.pipeline import (
 )
 from research.parallel.pipelines.schedules import PipelineConfig, Schedule, in_lockstep
 from research.parallel.spmd.layout import axes_of_dimension
+from research.parallel.spmd.mesh import has_global_barriers
 
 SMALL_ENDS = 0.1
 """Share of a stage's parameters below which the head is not worth a meeting of all stages."""
@@ -132,15 +133,18 @@ class Stages:
             return True
         asked = self.schedule
         self.schedule = self._in_lockstep()
+        collective, waits = "collective-permute", "waits"
+        if has_global_barriers():
+            collective, waits = "collective", "on a TPU may wait"
         if self.has_pieces:
             self._warn_of_repeated_pieces(
-                "a piece has a collective-permute on this mesh, which waits for all stages: use "
+                f"a piece has a {collective} on this mesh, which {waits} for all stages: use "
                 f"only {setting('mesh.data')} beside {setting('mesh.stage')}"
             )
             return False
         warn_once(
             f"the schedule {asked.name} is replaced by {self.schedule.name} in lockstep, in which "
-            "idle stages compute too: on this mesh, a pass has a collective-permute, which waits "
+            f"idle stages compute too: on this mesh, a pass has a {collective}, which {waits} "
             f"for all stages; {setting('pipeline.schedule', self.schedule.name)} "
             f"{setting('pipeline.skip_idle', False)} saves a compilation"
         )

@@ -268,6 +268,16 @@ def platform() -> str:
     return str(mesh.abstract_device.platform)
 
 
+def has_global_barriers() -> bool:
+    """Returns whether any collective may wait for all devices, also for those of other groups. All
+    devices must then run each collective equally often.
+
+    On CPUs and GPUs, we expect that only of a collective-permute. The compiler for TPUs chooses a
+    barrier for each collective, and has global ones. Its rules are not public, so we assume these.
+    """
+    return platform() == "tpu"
+
+
 def describe(mesh: Mesh | AbstractMesh) -> str:
     """Returns a short description of the mesh, for example `data 2 × tensor 4`."""
     split = [f"{axis} {size}" for axis, size in mesh.shape.items() if size > 1]
