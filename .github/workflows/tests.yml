@@ -80,6 +80,27 @@ jobs:
       - run: make setup PYTHON=python EXTRA='torch ray federate lm-eval remote gpu-compiler sweeps wandb docs'
       - run: make ${{ matrix.target }}
 
+  # The flags that JAX marks as upgrades will become its defaults. Two are left out: JAX cannot yet
+  # differentiate a scan with jax_scan3, and jax_disable_bwd_checks only removes checks.
+  upgrade-flags:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: python:3.12-bookworm
+      options: --init --privileged # several hosts are network namespaces
+    env:
+      JAX_REMAT3: 1
+      JAX_REMAT_BARRIER_NO_COTANGENTS: 1
+      JAX_CUSTOM_VJP3: 1
+      JAX_CUSTOM_JVP3: 1
+      JAX_ENABLE_CUSTOM_PRNG: 1
+    steps:
+      - uses: actions/checkout@v5
+      - run: bash .ci/system_packages
+      - run: make setup EXTRA=gpu-compiler
+      - run: .venv/bin/python -m pytest -n 2 tests/parallel tests/own_models tests/models/test_inner_checkpoints.py
+
   # Shows whether the bounds of pyproject.toml can rise. No user gets these versions, so it may fail.
   beyond-bounds:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

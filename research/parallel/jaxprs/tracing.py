@@ -10,8 +10,8 @@ Such an object hides its body. The new remat also asks a policy about few operat
 not save the result of a fused kernel. So the flags are off while we trace a program or a step.
 """
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import jax
 
@@ -22,17 +22,13 @@ NEW_PRIMITIVES = "jax_remat3", "jax_custom_vjp3", "jax_custom_jvp3", "jax_scan3"
 """The flags of JAX that change the primitives of a program. Some versions lack some of them."""
 
 
-def known_primitives() -> AbstractContextManager[None]:
+@contextmanager
+def known_primitives() -> Iterator[None]:
     """Returns a context in which JAX traces to the primitives of `primitives.py`."""
-    return jax_internals.without_flags(NEW_PRIMITIVES)
+    with jax_internals.without_flags(NEW_PRIMITIVES):
+        yield
 
 
 def make_jaxpr(function: Callable[..., Tree], **options: Tree) -> Callable[..., Tree]:
     """Returns `jax.make_jaxpr(function, **options)`, which traces to `known_primitives`."""
-    trace = jax.make_jaxpr(function, **options)
-
-    def traced(*arguments: Tree, **named: Tree) -> Tree:
-        with known_primitives():
-            return trace(*arguments, **named)
-
-    return traced
+    return known_primitives()(jax.make_jaxpr(function, **options))

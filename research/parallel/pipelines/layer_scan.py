@@ -19,6 +19,7 @@ from jax.experimental.layout import Layout, with_layout_constraint
 
 from research.base import Tree
 from research.parallel.jaxprs.side_effects import as_scan_body
+from research.parallel.jaxprs.tracing import known_primitives
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
 from research.parallel.pipelines.pipeline import as_activations, as_shares
 from research.parallel.spmd.fsdp import gather_again_in_backward
@@ -55,6 +56,7 @@ class LayerScan:
     may_be_flat: bool = False
     """Whether a CPU may leave out the loop without stages too: see `_copies_dominate`."""
 
+    @known_primitives()  # our policies need them, also where a user's `jax.jit` calls the layers
     def __call__(
         self,
         layer: Callable[[Tree, Tree, Tree], tuple[Tree, Tree]],

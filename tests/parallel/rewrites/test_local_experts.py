@@ -11,7 +11,7 @@ from flax import nnx
 from research import ComputeConfig, MeshConfig
 from research.learner.findings import findings
 from research.parallel.jaxprs.rewriting import equations_of, pruned, with_rewrites
-from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.jaxprs.tracing import known_primitives, make_jaxpr
 from research.parallel.rewrites import experts
 from research.parallel.rewrites.experts import with_local_experts
 from tests.models.experts.test_dropless import use_the_form_for_accelerators
@@ -74,6 +74,7 @@ def rewritten(form, tokens=16):
     return function, partial(mixture, form=form), (w, x), notes
 
 
+@known_primitives()  # as in a step
 def with_gradients(function, arguments):
     def both(*arguments):
         y, backward = jax.vjp(function, *arguments)

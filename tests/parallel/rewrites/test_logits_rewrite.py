@@ -13,7 +13,7 @@ from research import ComputeConfig, MeshConfig, TransformerConfig
 from research.learner.rewrites import WHOLE_HEAD, notes_of
 from research.losses import CrossEntropy
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
-from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.jaxprs.tracing import known_primitives, make_jaxpr
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.rewrites.logits import find_head, find_sliced_head
 from research.parallel.rewrites.patterns import replacing
@@ -161,7 +161,8 @@ def test_the_backward_pass_reuses_the_normalizer_of_our_loss():
         rewrite = replacing("head", partial(find_head, 50), [])
         return call_rewritten(lambda: CrossEntropy().terms(x @ w, targets, {})[0], rewrite).sum()
 
-    program = jax.jit(jax.value_and_grad(in_chunks)).lower(jnp.ones((4, SIZE))).as_text()
+    with known_primitives():  # as in a step
+        program = jax.jit(jax.value_and_grad(in_chunks)).lower(jnp.ones((4, SIZE))).as_text()
     assert program.count("applies stablehlo.maximum") == 1
 
 
