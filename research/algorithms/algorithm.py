@@ -18,11 +18,12 @@ has a subclass, which holds a `Learner`, writes `_initial` and `_step`, and call
 
 import itertools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache, partial
+from types import MappingProxyType
 from typing import Any, ClassVar, Literal, NamedTuple, Self
 
 import jax
@@ -48,7 +49,7 @@ from research.data.source import Workers, as_bytes, read_rows, reading
 from research.data.streams import Stream, StreamBatches
 from research.data.texts.client_texts import ClientWindows, ScoredOnce
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.hosts.group.log import silenced, warn_once
 from research.hosts.launcher.supervision import expect_slow_steps
 from research.hosts.system.cpu import release_freed_memory
 from research.learner import Batch, Learner, ModelConfig, StepMetrics, num_rows
@@ -211,6 +212,9 @@ class Functions:
     takes_inputs: bool = False
     """Whether the seed and the optimizers' numbers can be `ProgramInputs`. That needs a step
     without inner compiled functions that read them, so subclasses do not inherit it."""
+    twins: Mapping[str, Callable[[], "Functions | None"]] = MappingProxyType({})
+    """For `init`, `step` and `evaluate`, the same functions with other numbers in the user's
+    algorithm and loss, if these may read any. Such numbers become `ProgramInputs`."""
     copies: int | None = None
     """Size of the leading axis of the state's parameters, if it has several models."""
 
@@ -259,6 +263,7 @@ class Functions:
         self._definitions = {
             self.init: (partial(jax.jit, out_shardings=shardings), self._initial),
             self.step: (partial(self.jit, donate_argnums=0, out_shardings=results), step),
+            self.evaluate: (partial(self.jit, out_shardings=self.replicated), self._evaluate),
         }
 
     def _stop_donating(self) -> bool:
@@ -272,11 +277,25 @@ class Functions:
         return True
 
     def shared(self, program: Any, *arguments: Any) -> Any:
-        """Returns `init` or `step`, lowered to a program that runs with other seeds and learning
-        rates share, if there is one."""
-        if not vars(type(self)).get("takes_inputs") or program not in self._definitions:
+        """Returns `init`, `step` or `evaluate`, lowered to a program that runs with other seeds
+        and numbers share, if there is one."""
+        names = [name for name in self.twins if getattr(self, name) is program]
+        twin = self.twins[names[0]]() if names else None
+        is_open = bool(vars(type(self)).get("takes_inputs")) and program is not self.evaluate
+        if not (is_open or twin) or program not in getattr(self, "_definitions", ()):
             return program.lower(*arguments)
-        return self.single.inputs.lower(*self._definitions[program], self.replicated, *arguments)
+        inputs = self.single.inputs
+        jit, function = self._definitions[program]
+        if twin is not None:
+            function = inputs.found_beside(function, partial(twin._as_twin, self.single, names[0]))
+        return inputs.lower(jit, function, self.replicated, *arguments, is_open=is_open)
+
+    def _as_twin(self, original: Learner, name: str, *arguments: Tree) -> Tree:
+        """Calls the function `name` with the inputs and the frozen weights of the `original`."""
+        _, function = self._definitions[getattr(self, name)]
+        frozen = self.single.frozen.replaced(original.frozen.current)
+        with self.single.inputs.borrowed_from(original.inputs), frozen, silenced():
+            return function(*arguments)
 
     def _evaluate(self, state: State, batch: Batch) -> Any:
         return self.single.totals(*self._evaluated(state), batch)
@@ -540,7 +559,8 @@ class Training:
 
     def lowered_at(self, step: int) -> Any:
         """Returns the training step, lowered for the batch size of this `step`."""
-        if not (functions := self.functions).takes_any_batch:
+        functions = self.functions
+        if not (functions.takes_any_batch or functions.twins):
             return self.lower()
         return functions.shared(functions.step, functions.abstract_state, self.abstract_batch(step))
 
@@ -684,7 +704,11 @@ class Training:
         def compiled(state: Any, batch: dict[str, jax.Array]) -> Any:
             key = name, num_rows(batch), jax.tree.structure(state)  # it may have only weights
             if key not in self._compiled:
-                lowered = getattr(self.functions, name).lower(state, batch)
+                program = getattr(self.functions, name)
+                if name in self.functions.twins:
+                    lowered = self.functions.shared(program, state, batch)
+                else:
+                    lowered = program.lower(state, batch)
                 self._compiled[key] = compile_on_all_processes(lowered, self.deterministic)
             return self._compiled[key](state, batch)
 

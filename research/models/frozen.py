@@ -52,6 +52,11 @@ class FrozenWeights:
                 self._values = self.read()
         return self._values
 
+    @property
+    def current(self) -> Tree:
+        """The weights, or None if nothing has read or replaced them yet."""
+        return self._values
+
     @contextmanager
     def replaced(self, weights: Tree) -> Iterator[None]:
         """Makes `weights`, the argument of a traced function, the `values`."""

@@ -1,12 +1,17 @@
 """Runs with other seeds and numbers share their programs, and keep the bits of constants."""
 
+from dataclasses import dataclass
+
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
 import research
-from research.algorithms import DiLoCo
+from research.algorithms import DiLoCo, FedAvg, LocalSGD, at, every
+from research.data import IID
 from research.parallel.compiling.collectives import collectives
+from research.parallel.compiling.constants import run_with
 
 BASE = research.Experiment(
     model=research.LinearConfig(),
@@ -38,3 +43,95 @@ def test_other_numbers_have_the_same_programs(experiment, change):
             results = [step(last[0], batch) for step, last in zip(steps, results, strict=True)]
             jax.tree.map(np.testing.assert_array_equal, *results)
     assert len({sum(c.total for c in collectives(s.as_text(), mesh.shape)) for s in steps}) == 1
+
+
+def every_kind_of_body(rate):
+    def function(x):
+        x, rows = jax.lax.scan(lambda x, row: (rate * x + row, x * (1 - rate)), x, jnp.eye(2))
+        x = jax.lax.while_loop(lambda x: x[0] < 20 * rate, lambda x: x + rate, x + rows[1])
+        x = jax.lax.cond(x[0] > 0, lambda x: x * rate, lambda x: x, x)
+        x = jax.grad(lambda x: jax.checkpoint(lambda x: jnp.sin(rate * x))(x).sum())(x)
+        return jax.jit(lambda x: (x.astype("bfloat16") * rate).astype("float32"))(x) + 0.5
+
+    return jax.make_jaxpr(function)(jnp.ones(2))
+
+
+def test_replacements_reach_loops_conditions_and_calls():
+    """The program of one rate, with the constants of its twin, computes what the twin does."""
+    program, twin = every_kind_of_body(0.5), every_kind_of_body(0.375)
+    x = jnp.float32([1, 2])
+    expected = jax.jit(jax.extend.core.jaxpr_as_fun(twin))(x)
+    replaced = jax.jit(lambda x: run_with(lambda constant: constant.varied, program, twin, x))
+    np.testing.assert_array_equal(replaced(x), expected)
+    assert "differentiated=True" in str(replaced.trace(x).jaxpr)
+
+
+@dataclass(frozen=True)
+class Shrinking(LocalSGD):
+    share: float = 0.25
+
+    def rule(self, setup, replicas):
+        kept = 1 - self.share  # a number of Python, computed before any trace
+
+        def shrink(parameters, state, context):
+            return jax.tree.map(lambda w: kept * w, parameters), state
+
+        rule = super().rule(setup, replicas)
+        return rule._replace(on_updates=at(every(2), shrink)) if self.share > 0 else rule
+
+
+@dataclass(frozen=True)
+class ShrinkingClients(FedAvg):
+    share: float = 0.25
+
+    def server_update(self, server, mean):
+        return server.step(jax.tree.map(lambda d: (1 - self.share) * d, mean.delta))
+
+
+@dataclass(frozen=True)
+class Penalized:
+    share: float = 0.25
+
+    def __call__(self, weights, x, frozen):
+        return jnp.mean((x @ weights["w"] - frozen["y"]) ** 2) + self.share * weights["w"].sum()
+
+
+def with_loss(share):
+    weights, frozen = {"w": np.ones(2, "f4")}, {"y": np.ones((), "f4")}
+    x = np.random.default_rng(0).normal(size=(32, 2)).astype("f4")
+    return research.Experiment.from_loss(
+        Penalized(share), weights, x, frozen=frozen, mesh={"data": 2}, microbatches=2
+    )
+
+
+WITH_OWN_NUMBER = {
+    "rule": lambda share: DILOCO.replace(algorithm=Shrinking(4, period=2, share=share)),
+    "clients": lambda share: BASE.replace(
+        algorithm=ShrinkingClients(IID(4), clients_per_round=2, local_steps=1, share=share)
+    ),
+    "loss": with_loss,
+}
+
+
+@pytest.mark.parametrize("name", WITH_OWN_NUMBER)
+def test_other_numbers_of_a_user_have_the_same_programs(name):
+    texts = set()
+    for share in (0.5, 0.25):
+        training = research.prepare(WITH_OWN_NUMBER[name](share)).training
+        functions = training.functions
+        with jax.set_mesh(training.setup.mesh):
+            batch = next(training.evaluation_batches(training.data.validation))
+            evaluation = functions.shared(functions.evaluate, functions.abstract_state, batch)
+            texts.add((training.lowered_at(0).as_text(), evaluation.as_text()))
+    assert len(texts) == 1
+    with jax.set_mesh(training.setup.mesh):
+        results = []
+        for step in (training.compile(), training.lower().compile()):
+            state = functions.init()
+            for _, rows in zip(range(2), training.feed(0), strict=False):
+                state, _ = step(state, rows)
+            results.append(state.parameters)
+        # XLA may join a constant with its neighbors, which changes the rounding of float32.
+        jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, 1e-5, 1e-7), *results)
+        totals = training.call("evaluate")(state, batch)
+        np.testing.assert_allclose(totals.loss, functions.evaluate(state, batch).loss, 1e-5)

@@ -8,22 +8,35 @@ import contextlib
 import functools
 import sys
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any
 
 from research.base.plain_text import printable
 from research.errors import worded
 from research.hosts.group.processes import is_first
 
+_is_silenced: ContextVar[bool] = ContextVar("is_silenced", default=False)
+
+
+@contextlib.contextmanager
+def silenced() -> Iterator[None]:
+    """Hides messages and warnings, for a trial with settings that the user has not chosen."""
+    token = _is_silenced.set(True)
+    try:
+        yield
+    finally:
+        _is_silenced.reset(token)
+
 
 def log(line: str) -> None:
     """Prints one line on standard output."""
-    if is_first():
+    if is_first() and not _is_silenced.get():
         print(printable(worded(line)), flush=True)
 
 
 def warn(line: str) -> None:
     """Prints one warning on standard error."""
-    if is_first():
+    if is_first() and not _is_silenced.get():
         print(f"warning: {printable(worded(line))}", file=sys.stderr, flush=True)
 
 

@@ -76,6 +76,7 @@ from research.runs.loop.tasks import LoadedTask, load_tasks
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
+from research.runs.preparation.shared_programs import share_programs
 from research.runs.storage.setting_changes import learning_settings
 
 ROUNDING = 1e-2
@@ -148,6 +149,7 @@ class RunSetup:
             algorithm = experiment.algorithm.resolve(setup := setup._replace(steps=steps))
         self.experiment = replace(experiment, algorithm=algorithm)
         self.training: Training = build_training(algorithm, setup)
+        share_programs(self.training, algorithm, setup, build_training)
         # A resumed private run repeats its noise. Two different sums with the same noise would
         # reveal their difference.
         self.training.deterministic = experiment.run.deterministic or self.needs_secret
