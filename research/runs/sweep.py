@@ -428,10 +428,10 @@ def _error_of(job: Job, path: Path) -> str | None:
 
 
 def _can_follow(last: Job, job: Job) -> bool:
-    """Returns whether `job` can use the process in which `last` has finished. A user's code or
-    another config may have left global state there, and pretrained weights change JAX's mode."""
+    """Returns whether `job` can use the process in which `last` has finished. Another config
+    may have left global state there, and pretrained weights change JAX's mode."""
     is_plain = all(
-        not needs_trust(each) and each.run.initialize_from is None and each.run.compilation_cache
+        each.run.initialize_from is None and each.run.compilation_cache
         for each in (last.experiment, job.experiment)
     )
     return is_plain and last.words[:2] == job.words[:2]
@@ -454,6 +454,7 @@ def _in_processes(
     active: dict[Child, tuple[Job, Lock, dict[str, str]]] = {}
     stops: list[int] = []
     dismissed: set[Child] = set()  # their runs have finished, but they still hold their devices
+    reused: set[Child] = set()  # they have trained another run before
     waiting: list[tuple[Job, Lock]] = []  # for a new process
 
     def take() -> tuple[Job, Lock] | None:
@@ -464,6 +465,13 @@ def _in_processes(
         if job.words[0] == "train" and (path / "config.json").exists():
             job = job._replace(words=["resume", str(path), *devices])
         return job, lock
+
+    def may_work_alone(child: Child) -> bool:
+        """Returns whether a user's code has failed before its run began. A library may refuse to
+        register a class twice."""
+        job = active[child][0]
+        has_failed = child.status in (1, 2) and not stops
+        return has_failed and needs_trust(job.experiment) and not is_run(folder / job.name)
 
     def send(number: int) -> None:
         for child in active:
@@ -498,6 +506,7 @@ def _in_processes(
                 lock.close()
                 if (claim := take()) and _can_follow(job, claim[0]):
                     active[child] = *claim, environment
+                    reused.add(child)
                     child.send_order({"next_command": [*claim[0].words]})
                 else:
                     waiting += [claim] if claim else []
@@ -505,6 +514,10 @@ def _in_processes(
                     child.send_order({"next_command": []})
             elif kind == "ended" and child in dismissed:
                 free.append(active.pop(child)[2])
+            elif kind == "ended" and child in reused and may_work_alone(child):
+                job, lock, environment = active.pop(child)
+                waiting.append((job, lock))
+                free.append(environment)
             elif kind == "ended":
                 job, lock, environment = active.pop(child)
                 if child.status == Preempted.STATUS or (stops and child.status):

@@ -108,6 +108,45 @@ def test_runs_share_a_process_until_one_fails(tmp_path):
     assert losses["a"] != losses["b"] == losses["d"]
 
 
+OWN_METHOD = """
+import os
+import sys
+
+import optax
+
+calls = []
+if hasattr(sys, "is_registered") and "--worker=c" in sys.argv:
+    raise ValueError("a library knows this class already")
+sys.is_registered = True
+
+
+def mine(learning_rate):
+    calls.append(0)
+    return optax.sgd(learning_rate)
+
+
+def note(record):
+    with open("notes", "a") as notes:
+        print(os.getpid(), len(calls), file=notes)
+"""
+
+
+def test_runs_of_own_code_share_a_process_but_no_global_variables(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("own_sweep_method.py").write_text(OWN_METHOD)
+    Path("methods.py").write_text(
+        f"{VARIANTS}from own_sweep_method import mine, note\n"
+        "base = base.replace(optimizer=mine, callbacks=[note], log_every=1)\n"
+        "variants = dict(a=base, b=base, c=base)"
+    )
+    assert main(["sweep", "methods.py", "--cpu-devices", "1", "--run.directory", "runs"]) == 0
+    notes = {tuple(line.split()) for line in Path("notes").read_text().splitlines()}
+    processes, calls = map(set, zip(*notes, strict=True))
+    assert len(processes) == 2  # c has failed in the process of a and b
+    assert len(calls) == 1
+    assert run_table("runs")["state"].tolist() == 3 * ["finished"]
+
+
 @pytest.mark.parametrize(
     ("options", "hint"),
     [

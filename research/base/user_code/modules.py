@@ -341,6 +341,9 @@ def _literal(value: Any, public: set[Any]) -> str:
 _folders: list[str] = []
 """Folders of users' files, which this process has added to the module search path."""
 
+_roots: set[Path] = set()
+"""All folders of users' files, also those that were on the search path before."""
+
 _is_loading: ContextVar[bool] = ContextVar("is_loading", default=False)
 
 
@@ -518,9 +521,21 @@ def add_folder(folder: Path) -> None:
     So no file in it replaces an installed module.
     """
     place = str(folder.resolve())
+    _roots.add(Path(place))
     if place not in sys.path:
         sys.path.append(place)
         _folders.append(place)
+
+
+def forget_modules() -> None:
+    """Makes Python import the modules of users' folders again, with fresh global variables."""
+    for name, module in [*sys.modules.items()]:
+        namespace = vars(module) if type(module) is ModuleType else {}  # or it may load lazily
+        is_own = "content" in getattr(namespace.get("__loader__"), "__dict__", {})
+        if is_own and name != "__main__" and (file := namespace.get("__file__")):
+            packages = name.count(".") + (Path(file).name == "__init__.py")
+            if _roots.intersection(Path(file).resolve().parents[packages : packages + 1]):
+                del sys.modules[name]
 
 
 def _module_name(path: Path) -> str:

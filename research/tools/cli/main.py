@@ -21,6 +21,7 @@ from research.base.optional_packages import explain_light_installation
 from research.base.outages import status_of
 from research.base.plain_text import printable
 from research.base.private_folders import Trust
+from research.base.user_code.modules import forget_modules
 from research.errors import INTERRUPTED, Preempted, RunError, UserError
 from research.hosts.group import failures
 from research.hosts.launcher.launch import SCRIPT
@@ -54,6 +55,7 @@ def main(arguments: list[str] | None = None) -> int:
         is_of_sweep = os.environ.pop("RESEARCH_SWEEP", None)
         while not (status := _run(arguments)) and is_of_sweep and (arguments := next_command()):
             sys.argv[1:] = arguments  # a run stores its command
+            forget_modules()
             gc.collect()  # cycles hold the state of the last run
         sys.stdout.flush()
     except UserError as error:
