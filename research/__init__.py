@@ -97,6 +97,7 @@ if TYPE_CHECKING:
     from research.runs.results.export import export
     from research.runs.results.figures import plot_runs
     from research.runs.results.load import Run
+    from research.runs.results.scaling_laws import scaling_laws
     from research.runs.rewind import rewind
     from research.runs.stepper import Stepper
     from research.runs.storage.table import run_table, step_table
@@ -173,6 +174,7 @@ __all__ = [
     "resume",
     "rewind",
     "run_table",
+    "scaling_laws",
     "shard",
     "step_table",
     "sweep",
@@ -209,6 +211,7 @@ _MODULES = {
     "Stepper": "research.runs.stepper",
     "Tree": "research.base",
     "compare_runs": "research.runs.results.compare_runs",
+    "scaling_laws": "research.runs.results.scaling_laws",
     "plot_runs": "research.runs.results.figures",
     "export": "research.runs.results.export",
     "prepare": "research.runs.preparation.prepare",

@@ -162,6 +162,7 @@ def replace_functions(words: list[str], stubs: Stubs, monkeypatch: pytest.Monkey
         "research.tools.cli.doctor._examine": stubs.examine,
         "research.runs.sweep.train_sweep": lambda *_: 0,
         "research.runs.results.compare_runs.compare_runs": lambda *_: stubs.look() or RunGroups(),
+        "research.runs.results.scaling_laws.scaling_laws": lambda *_: stubs.look() or [],
         "research.runs.results.compare_runs._written": lambda text, path: text,
         "research.runs.results.compare_runs.print_runs": stubs.look,
         "research.runs.pages.server.write_pages": stubs.look,

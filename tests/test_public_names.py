@@ -134,7 +134,7 @@ WITH_EXAMPLES = [*names_with_examples()]
 
 SLOW_EXAMPLES = {
     *("sweep", "compare_runs", "harness_model", "layers.collect_extras", "export", "rewind"),
-    "branch",
+    *("branch", "scaling_laws"),
 }
 """Each one compiles for seconds. Other tests of CI call the same functions."""
 

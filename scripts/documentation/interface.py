@@ -34,7 +34,9 @@ TOPICS = {
     "experiments": "Experiment RunConfig ComputeConfig",
     "devices": "create_virtual_devices join_processes MeshConfig ShardingConfig PipelineConfig "
     "inspect plan",
-    "results": "load Run evaluate export compare_runs run_table step_table harness_model",
+    "results": (
+        "load Run evaluate export compare_runs scaling_laws run_table step_table harness_model"
+    ),
     "models": "HuggingFace LoRA Head with_modes",
     "losses": "Turn",
     "plots": "plot_runs",

@@ -14,10 +14,10 @@ import re
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 from rich import box
@@ -66,6 +66,9 @@ class RunGroup:
 
     label: str | None = None
     """The user's name for these runs."""
+
+    method: str | None = None
+    """The name of their method, if they are the best ones of its grid."""
 
     @property
     def name(self) -> str:
@@ -177,11 +180,14 @@ def describe(group: RunGroup, names: Sequence[str]) -> str:
             parts += [f"({history})"] if (history := group.settings.get(name)) else []
         elif name in group.settings:
             short = last if lasts.count(last) == 1 else name
-            value = group.settings[name]
-            value = float(f"{value:.12g}") if isinstance(value, float) else value
-            text = value if isinstance(value, str) else json.dumps(value)
+            text = _value_text(group.settings[name])
             parts.append(f"{short.replace('_', '-')} {text or repr(text)}")
     return ", ".join(parts)
+
+
+def _value_text(value: object) -> str:
+    value = float(f"{value:.12g}") if isinstance(value, float) else value
+    return value if isinstance(value, str) else json.dumps(value)
 
 
 def full_name(name: str, groups: Sequence[RunGroup], others: Iterable[str] = ()) -> str:
@@ -195,9 +201,22 @@ def full_name(name: str, groups: Sequence[RunGroup], others: Iterable[str] = ())
     return found[0]
 
 
-def apart_from(varied: str, groups: Sequence[RunGroup]) -> list[str]:
-    """Returns the settings that tell methods apart, while one is `varied`. Numbers that only follow
-    it do not, such as a final rate, or the depth and the steps of a wider model."""
+def full_names(names: str | Sequence[str] | None, groups: Sequence[RunGroup]) -> list[str]:
+    """Returns the `full_name` of each tuned setting, of which there may be none or one."""
+    names = [names] if isinstance(names, str) and names else names or []
+    if not isinstance(names, Iterable) or not all(isinstance(name, str) for name in names):
+        raise UserError(f'`best` is {names!r:.60}, but must name settings, as in ["learning_rate"]')
+    return [*dict.fromkeys(full_name(name, groups) for name in names)]
+
+
+def apart_from(varied: Sequence[str], groups: Sequence[RunGroup]) -> list[str]:
+    """Returns the settings that tell methods apart, while some are `varied`. Numbers that only
+    follow one do not, such as a final rate, or the depth and the steps of a wider model."""
+    kept = [_apart_from_one(name, groups) for name in varied]
+    return [name for name in differences(groups) if all(name in names for names in kept)]
+
+
+def _apart_from_one(varied: str, groups: Sequence[RunGroup]) -> list[str]:
     section = "model" if varied == "parameters" else varied.partition(".")[0]
     names = []
     has_budget = all(g.settings.get("run.tokens") or g.settings.get("run.examples") for g in groups)
@@ -217,23 +236,90 @@ def apart_from(varied: str, groups: Sequence[RunGroup]) -> list[str]:
     return [name for name in names if not name.startswith(("callbacks", "data.schema"))]
 
 
-def at_best(setting: str, groups: Sequence[RunGroup]) -> list[RunGroup]:
-    """Returns each method at the value of `setting` with the lowest mean validation loss."""
+# Tuned methods ------------------------------------------------------------------------------------
+
+
+class Tuned(NamedTuple):
+    """A method with one size of the model, and the grid of settings that it has tried."""
+
+    best: RunGroup
+    tried: list[RunGroup]
+    settings: Sequence[str]
+
+    def values(self, setting: str) -> set[float]:
+        """Returns the numbers that it has tried for a `setting`."""
+        values = (group.settings.get(setting) for group in self.tried)
+        return {value for value in values if type(value) in (int, float)}
+
+    @property
+    def edges(self) -> dict[str, str]:
+        """The settings whose best value is the `lowest` or the `highest` one."""
+        edges = {}
+        for setting in self.settings:
+            values = self.values(setting)
+            ends = {min(values): "lowest", max(values): "highest"} if len(values) > 1 else {}
+            if ends and (value := self.best.settings.get(setting)) and value in ends:
+                edges[setting] = ends[value]  # 0 is a limit, and no edge
+        return edges
+
+
+def tuned_methods(settings: Sequence[str], groups: Sequence[RunGroup]) -> list[Tuned]:
+    """Returns each method with the values of `settings` that have the lowest mean validation loss.
+    Warns of each value at the edge of its grid."""
 
     def rank(group: RunGroup) -> tuple[bool, float]:  # one lucky seed must not hide diverged ones
         is_broken = any(run["state"] in ("failed", "diverged") for run in group.runs)
         return is_broken, statistics.fmean(group.values("validation_loss") or [math.inf])
 
-    names, methods = apart_from(setting, groups), defaultdict(list)
+    names, grids = apart_from(settings, groups), defaultdict(list)
     for group in groups:
-        methods[describe(group, names)].append(group)
-    chosen = [min(tried, key=rank) for tried in methods.values()]
-    for best, tried in zip(chosen, methods.values(), strict=True):
-        values = {v for g in tried if type(v := g.settings.get(setting, "")) in (int, float)}
-        ends = {min(values): "lowest", max(values): "highest"} if len(values) > 1 else {}
-        if ends and (value := best.settings.get(setting)) and value in ends:  # 0 is a limit
-            warn(f"{best.name}: its best {setting} is the {ends[value]} one tried: widen the sweep")
-    return chosen
+        grids[describe(group, names)].append(group)
+    methods = [Tuned(min(tried, key=rank), tried, settings) for tried in grids.values()]
+    for method in methods:
+        for setting, end in method.edges.items():
+            warn(f"{method.best.name}: its best {setting} is the {end} one tried: widen the sweep")
+    return methods
+
+
+def at_best(settings: Sequence[str], groups: Sequence[RunGroup]) -> list[RunGroup]:
+    """Returns the best group of each of the `tuned_methods`, or all groups without `settings`."""
+    if not settings:
+        return [*groups]
+    methods = tuned_methods(settings, groups)
+    names = method_names([method.tried for method in methods])
+    return [replace(each.best, method=name) for each, name in zip(methods, names, strict=True)]
+
+
+def without_values(name: str, group: RunGroup) -> str:
+    """Returns `diloco` for `diloco,learning-rate-0.1`, the `name` that a sweep gives a `group`."""
+    words = [re.escape(n.rpartition(".")[-1].replace("_", "-")) for n in (*group.settings, SEED)]
+    return re.sub(rf"(^|,)([\w-]+\.)*({'|'.join(words)})-[\d.][^,]*", "", name).strip(",")
+
+
+def method_names(methods: Sequence[Sequence[RunGroup]]) -> list[str]:
+    """Returns the words that the names of each method's groups share, such as `DiLoCo` for
+    `DiLoCo-0.4,0.01` and `DiLoCo-0.8,0.03`. Without any, its settings are its name."""
+    every = [group for groups in methods for group in groups]
+    kinds = [
+        name
+        for name in differences(every)
+        if any(isinstance(group.settings.get(name), str) for group in every)
+    ]
+    names = []
+    for groups in methods:
+        texts = [
+            group.label or without_values(str(run["name"]), group)
+            for group in groups
+            for run in group.runs
+        ]
+        # Each word keeps the separator before it. A number such as 1e-05 is one word.
+        words = [re.findall(r"[-_,/= ]*(?:[\d.]+e-\d+|[^-_,/= ]+)", text) for text in texts]
+        shared = [word for word in words[0] if all(word in others for others in words)]
+        name = texts[0] if len({*texts}) == 1 else "".join(shared).strip("-_,/= ")
+        algorithm = str(groups[0].settings.get("algorithm", groups[0].name)).rpartition(":")[2]
+        name = re.sub(r"[-_,/ ]*\bseed$", "", name)
+        names.append(name or describe(groups[0], kinds) or algorithm)
+    return names
 
 
 # Tables -------------------------------------------------------------------------------------------
@@ -246,7 +332,7 @@ def compare_runs(
     at: Literal["best", "last"] = "best",
     target: float | Mapping[str, float] | None = None,
     labels: Sequence[str] | None = None,
-    best: str | None = None,
+    best: str | Sequence[str] | None = None,
 ) -> "RunGroups":
     """Returns the table of `research runs`, with a row for the runs that differ only in their seed.
 
@@ -259,7 +345,8 @@ def compare_runs(
         target: a loss, or a metric with its value, such as `{"accuracy": 0.9}`. Adds the steps,
             bytes and seconds until the first record that reaches it.
         labels: names of the rows: one for each given path, or for each group of seeds.
-        best: a setting, such as `learning_rate`. Each method keeps its best value on validation.
+        best: a setting such as `learning_rate`, or several. Each method keeps the values with its
+            lowest validation loss.
 
     Returns:
         A list of the groups, with `to_latex()`, `to_markdown()`, `to_csv()` and `to_pandas()`.
@@ -289,7 +376,8 @@ def compare_runs(
     is_folder = isinstance(folder, str | os.PathLike)
     groups = _listed(folder) if is_folder and at == "best" and not (goal or labels) else []
     groups = groups or read_groups(folder, labels, read)
-    groups = at_best(best := full_name(best, groups), groups) if best else groups
+    tuned = full_names(best, groups)
+    groups = at_best(tuned, groups)
     runs = [run for group in groups for run in group.runs]
     numbers = {name for run in runs for name in run["scores"]}
     known = sorted(numbers)
@@ -310,10 +398,10 @@ def compare_runs(
         losses = {id(group): group.values(f"{prefix}loss") or [math.inf] for group in groups}
         groups.sort(key=lambda group: (group.data, statistics.fmean(losses[id(group)])))
     columns = [*dict.fromkeys(columns), *(c for c in TO_TARGET if c in numbers)]
-    return RunGroups(groups, columns, caption_of(columns, at, best), best)
+    return RunGroups(groups, columns, caption_of(columns, at, tuned), tuned)
 
 
-def caption_of(columns: Sequence[str], at: str, best: str | None) -> list[str]:
+def caption_of(columns: Sequence[str], at: str, best: Sequence[str]) -> list[str]:
     """Returns sentences that say which step and which runs the `columns` show."""
     steps = {
         "validation": f"Validation scores are from the {at} evaluation of each run",
@@ -321,7 +409,9 @@ def caption_of(columns: Sequence[str], at: str, best: str | None) -> list[str]:
     }
     splits = [column.partition("_")[0] for column in columns if column not in TO_TARGET]
     lines = dict.fromkeys(steps.get(s, "Training metrics are from the last step") for s in splits)
-    return [*lines, *[f"Each method has its best {best}, by validation loss"] * bool(best)]
+    if not best:
+        return [*lines]
+    return [*lines, f"Each method has its best {' and '.join(best)}, by validation loss"]
 
 
 def _listed(folder: Any) -> list[RunGroup]:
@@ -409,11 +499,11 @@ class RunGroups(list[RunGroup]):
         groups: Iterable[RunGroup] = (),
         columns: Sequence[str] = (),
         notes: Sequence[str] = (),
-        best: str | None = None,
+        best: str | Sequence[str] | None = None,
     ):
         """`columns` are the metrics to show, by their names in `run_table`."""
         super().__init__(groups)
-        self._best = best
+        self._best = [best] if isinstance(best, str) else [*(best or ())]
         self.columns = list(columns) or ["validation_loss", "validation_accuracy"]
         self._notes = [*notes, *[INTERVAL] * self._has_intervals()]
         self._caption = " ".join(f"{note}." for note in self._notes)
@@ -426,8 +516,8 @@ class RunGroups(list[RunGroup]):
         return pandas.DataFrame(self._rows())
 
     def _settings(self) -> list[str]:
-        """Returns the settings that differ, and the tuned one even if all have the same value."""
-        return [*dict.fromkeys(filter(None, (*differences(self), self._best)))]
+        """Returns the settings that differ, and the tuned ones even if all have the same value."""
+        return [*dict.fromkeys([*differences(self), *self._best])]
 
     def _rows(self) -> list[dict[str, Any]]:
         rows, names = [], self._settings()
@@ -465,17 +555,64 @@ class RunGroups(list[RunGroup]):
         text = "".join(f"| {' | '.join(row)} |\n" for row in [head, rule, *rows])
         return _written(text + f"\n{self._caption}\n", path)
 
-    def to_latex(self, path: Place | None = None) -> str:
-        """Returns a `tabular` for LaTeX, with the rules of the package booktabs."""
-        columns = self._cells()
-        sides = "".join("r" if name in self._headings() else "l" for name in columns)
-        head, *rows = [
-            " & ".join(cell.translate(LATEX) for cell in row) + r" \\"
-            for row in [columns, *zip(*columns.values(), strict=True)]
-        ]
-        lines = [r"% Needs \usepackage{booktabs}." + f" {self._caption}"]
-        lines += [rf"\begin{{tabular}}{{{sides}}}", r"\toprule", head, r"\midrule", *rows]
+    def to_latex(
+        self, path: Place | None = None, columns: Sequence[str] | Mapping[str, str] | None = None
+    ) -> str:
+        """Returns a `tabular` for a paper, with the rules of the package booktabs.
+
+        Each row begins with the name of its method. `columns` are settings, metrics or `seeds`,
+        and a dict gives them headings. By default, they are the tuned settings, those that tell
+        rows of one name apart, and the table's metrics. Raises UserError for an unknown column.
+        """
+        alone = method_names([[group] for group in self])
+        names = [group.method or name for group, name in zip(self, alone, strict=True)]
+        cells = [("Method", [_latex_text(name) for name in names])]
+        if len({group.data for group in self}) > 1:
+            cells.append(("Data", [_latex_text(group.data) for group in self]))
+        if any(group.state != "finished" for group in self):
+            cells.append(("State", [_latex_text(group.state) for group in self]))
+        sides = "l" * len(cells)
+        chosen = self._paper_columns(names) if columns is None else columns
+        for column in [chosen] if isinstance(chosen, str) else chosen:
+            heading, texts = self._latex_column(column)
+            cells.append((chosen[column] if isinstance(chosen, Mapping) else heading, texts))
+            sides += "r"
+
+        head = " & ".join(_latex_text(heading) for heading, _ in cells)
+        rows = [" & ".join(row) for row in zip(*(texts for _, texts in cells), strict=True)]
+        counts = " or ".join(map(str, sorted({len(group.runs) for group in self})))
+        seeds = f" Each row has {counts} seeds." if self._has_intervals() else ""
+        lines = [rf"% Needs \usepackage{{booktabs}}. {self._caption}{seeds}"]
+        lines += [rf"\begin{{tabular}}{{{sides}}}", r"\toprule", rf"{head} \\", r"\midrule"]
+        lines += [rf"{row} \\" for row in rows]
         return _written("\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""]), path)
+
+    def _paper_columns(self, names: Sequence[str]) -> list[str]:
+        """Returns the default columns of `to_latex`, for rows with these `names`."""
+        rows = defaultdict(list)
+        for name, group in zip(names, self, strict=True):
+            rows[name].append(group)
+        settings = [name for alike in rows.values() for name in apart_from(self._best, alike)]
+        has_equal_seeds = len({len(group.runs) for group in self}) < 2
+        seeds = [] if has_equal_seeds else ["seeds"]
+        return [*dict.fromkeys([*settings, *self._best, *seeds, *self.columns])]
+
+    def _latex_column(self, column: str) -> tuple[str, list[str]]:
+        """Returns the usual heading and the cells of a metric, of a setting, or of `seeds`."""
+        name = column.replace("-", "_")
+        metrics = {metric for group in self for run in group.runs for metric in run["scores"]}
+        if name == "seeds":
+            texts = [str(len(group.runs)) for group in self]
+        elif name in (*self.columns, *metrics):
+            texts = [_mean(group, name) for group in self]
+        else:
+            known = [*dict.fromkeys(setting for group in self for setting in group.settings)]
+            name = _setting_named(name, known, self._settings(), ["seeds", *sorted(metrics)])
+            texts = [_value_text(group.settings.get(name, "--")) for group in self]
+            last = name.rpartition(".")[-1]
+            if not any(other != name and other.endswith(f".{last}") for other in self._settings()):
+                name = last
+        return re.sub("[_.]", " ", name).capitalize(), [*map(_latex_number, texts)]
 
     def _repr_html_(self) -> str:
         head = self._cells()
@@ -510,6 +647,35 @@ class RunGroups(list[RunGroup]):
         if names and not all(group.label for group in self):
             cells["settings that differ"] = [describe(group, names) for group in self]
         return {key: [" ".join(printable(text).split()) for text in cells[key]] for key in cells}
+
+
+def _setting_named(
+    name: str, known: Sequence[str], differing: Sequence[str], others: Sequence[str]
+) -> str:
+    """Returns the setting whose name ends with `name`. One that differs is preferred."""
+    if name in known:
+        return name
+    for candidates in (differing, known):
+        if len(found := [each for each in candidates if each.endswith(f".{name}")]) == 1:
+            return found[0]
+    hint = f"use {' or '.join(found)}" if found else nearest(name, [*others, *differing])
+    raise UserError(f"the column `{name}` is no single metric or setting of these runs: {hint}")
+
+
+def _latex_text(text: str) -> str:
+    return " ".join(printable(text).split()).translate(LATEX)
+
+
+def _latex_number(text: str) -> str:
+    """Returns a cell in which numbers have true minus signs and powers of 10."""
+
+    def in_math(number: re.Match[str]) -> str:
+        digits, exponent = number[1].replace(",", "{,}"), number[2]
+        if exponent is not None:
+            return rf"${digits} \times 10^{{{int(exponent)}}}$"
+        return f"${digits}$" if digits.startswith("-") else number[1]
+
+    return re.sub(r"(?<!\S)(-?\d[\d,.]*)(?:e([-+]\d+))?(?!\S)", in_math, _latex_text(text))
 
 
 def _written(text: str, path: Place | None) -> str:

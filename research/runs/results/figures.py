@@ -6,7 +6,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import numpy as np
 
@@ -26,9 +26,11 @@ from research.runs.results.compare_runs import (
     describe,
     differences,
     full_name,
+    full_names,
     read_groups,
+    without_values,
 )
-from research.runs.storage.table import SEED, Place, Runs, StoredRun
+from research.runs.storage.table import Place, Runs, StoredRun
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -37,6 +39,9 @@ if TYPE_CHECKING:
 
 Lines = list[tuple[str, list[RunGroup]]]
 AXIS_NAMES = {"bytes": "bytes sent", "flops": "training FLOPs"}
+DASHES = "-", "--", ":", "-."
+LEGEND_WIDTH = 100
+"""Number of characters that fit into a row of the legend."""
 MAX_SETTINGS = 3
 """Maximum number of settings in a legend. With more differences, it has the names of the runs."""
 
@@ -55,7 +60,7 @@ def plot_runs(
     xlabel: str | None = None,
     ylabel: str | None = None,
     at: Literal["best", "last"] = "best",
-    best: str | None = None,
+    best: str | Sequence[str] | None = None,
 ) -> "Picture":
     """Draws a metric of runs. Runs that differ only in their seed get a line for their mean.
 
@@ -74,7 +79,7 @@ def plot_runs(
         xlabel: text of the horizontal axis (None: its name).
         ylabel: text of the vertical axis (None: the metric).
         at: evaluation whose scores count, as in `compare_runs`.
-        best: a setting, of which each method keeps only its best value, as in `compare_runs`.
+        best: settings of which each method keeps only its best values, as in `compare_runs`.
 
     Returns:
         A figure of matplotlib, which a notebook displays.
@@ -107,13 +112,12 @@ def plot_runs(
         return _points(run, metric, over, at) | facts | {"scores": run.scores(at)}
 
     tried = read_groups(runs, labels, read)
-    groups = at_best(best := full_name(best, tried), tried) if best else tried
+    tuned = full_names(best, tried)
+    groups = at_best(tuned, tried)
     if parents:
         groups += _parents(groups, read)
     setting = "" if over in AXES else full_name(over, tried, [*AXES, "parameters"])
-    names = apart_from(setting, tried) if setting else differences(groups)
-    if setting and best:
-        names = [name for name in apart_from(best, tried) if name in names]
+    names = apart_from([setting, *tuned], tried) if setting else differences(groups)
     every = [run for group in groups for run in group.runs]
     for run in (run for run in every if run["problem"]):
         if run["state"] == "finished" or all(run["problem"] for run in every):
@@ -125,7 +129,7 @@ def plot_runs(
         axis = AXIS_NAMES.get(over, re.sub("[-_.]", " ", over))
         axes.set_xlabel(figure_text(xlabel or axis))
         axes.set_ylabel(figure_text(ylabel or metric.replace("_", " ")))
-        caption = "\n".join(caption_of([metric] if setting else [], at, best))
+        caption = "\n".join(caption_of([metric] if setting else [], at, tuned))
         axes.set_title(figure_text(title) if title is not None else caption)
 
     file = None if path is None else Path(expand_home(os.fspath(path)))
@@ -169,10 +173,9 @@ def _variant(group: RunGroup) -> str:
     has_config = any(name.startswith("config.") for name in group.settings)
     if RunFolder(path).is_of_own_loop and not has_config:  # nothing else says what sets it apart
         return group.name
-    words = [re.escape(n.rpartition(".")[-1].replace("_", "-")) for n in (*group.settings, SEED)]
-    value = rf"(^|,)([\w-]+\.)*({'|'.join(words)})-[\d.][^,]*"
-    name = re.sub(value, "", path.name) if "," in path.name or (path / ".claim").exists() else ""
-    return group.runs[0]["label"] or group.label or name.strip(",")
+    is_of_sweep = "," in path.name or (path / ".claim").exists()
+    name = without_values(path.name, group) if is_of_sweep else ""
+    return group.method or group.runs[0]["label"] or group.label or name
 
 
 def _lines(groups: Sequence[RunGroup], names: list[str], setting: str) -> Lines:
@@ -220,13 +223,44 @@ def _shared_name(groups: Sequence[RunGroup]) -> str:
     return shared or (groups[0].name if len(groups) == 1 else "")
 
 
+class _Look(NamedTuple):
+    """The numbers of a line's color and of its dashes."""
+
+    color: int
+    dashes: int
+
+
+def _looks(lines: Lines, setting: str, num_colors: int) -> list[_Look]:
+    """Returns the look of each line. With several methods and sizes of the model, a method keeps
+    its color, and a size its dashes."""
+    groups = [own[0] for _, own in lines]
+    names = apart_from([setting], [g for _, own in lines for g in own]) if setting else None
+    names = differences(groups) if names is None else names
+    texts = {n for n in names if any(isinstance(group.settings.get(n), str) for group in groups)}
+    of_size = [name for name in names if name.startswith("model.") and name not in texts]
+    sizes = [describe(group, of_size) for group in groups]
+    # Numbers such as a tuned rate change with the size. They count only if nothing else is enough.
+    for keys in (
+        [describe(group, sorted(texts)) for group in groups],
+        [*map(_variant, groups)],
+        [describe(group, apart_from(of_size, groups)) for group in groups],
+    ):
+        methods = [*dict.fromkeys(keys)]
+        is_enough = len({*zip(keys, sizes, strict=True)}) == len(lines)
+        if of_size and is_enough and 1 < len(methods) <= min(num_colors, len(lines) - 1):
+            order = sorted({*sizes}, key=lambda text: [*map(int, re.findall(r"\d+", text))])
+            pairs = zip(keys, sizes, strict=True)
+            return [_Look(methods.index(key), order.index(size)) for key, size in pairs]
+    return [_Look(number % num_colors, number // num_colors) for number in range(len(lines))]
+
+
 def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting: str) -> None:
     from matplotlib.ticker import EngFormatter
 
-    from research.runs.plots.picture import SERIES, TEXT_COLOR, use_log_scale
+    from research.runs.plots.picture import SERIES, use_log_scale
 
     hidden = 0
-    for number, (label, groups) in enumerate(lines):
+    for (label, groups), look in zip(lines, _looks(lines, setting, len(SERIES)), strict=True):
         runs = [run for group in groups for run in group.runs if run["points"].size]
         if not (curves := [run["points"] for run in runs]):
             continue
@@ -238,12 +272,11 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
         if metric == "epsilon" and warning:
             warn(f"{groups[0].name}: {warning}")
             label += f" ({warning.partition(',')[0]})"
-        style = ("-", "--", ":")[number // len(SERIES) % 3]
-        look = figure_text(label), SERIES[number % len(SERIES)], style, band
+        style = figure_text(label), SERIES[look.color], DASHES[look.dashes % len(DASHES)], band
         if setting:
-            draw_scores(axes, scores, *look)
+            draw_scores(axes, scores, *style)
         else:
-            draw_seeds(axes, curves, *look)
+            draw_seeds(axes, curves, *style)
     if hidden:
         warn(f"--log {log} cannot show {hidden:,} points, whose values are 0 or less")
     if setting in ("", "parameters"):
@@ -252,14 +285,27 @@ def _draw(axes: "Axes", lines: Lines, metric: str, log: str, band: str, setting:
         use_log_scale(axes, axis)
     axes.grid(axis="y")
     axes.set_axisbelow(True)
-    # The search for a free place looks at every point, again in each pass of the layout.
-    points = [np.asarray(line.get_ydata()) for line in axes.lines]
-    corner: Any = "upper right" if points[0][:1].sum() > points[0][-1:].sum() else "lower right"
+    _add_legend(axes, f"band: {BANDS[band]}" if axes.collections else None)
+
+
+def _add_legend(axes: "Axes", title: str | None) -> None:
+    """Puts the legend below the axes, where it covers no curve, and makes the figure taller."""
+    from research.runs.plots.picture import TEXT_COLOR
+
+    _, labels = axes.get_legend_handles_labels()
+    sample = 8  # the line before a label is as wide as so many characters
+    num_columns = max(LEGEND_WIDTH // (max(map(len, labels), default=0) + sample), 1)
     axes.legend(
         labelcolor=TEXT_COLOR,
         fontsize=8,
-        title=f"band: {BANDS[band]}" if axes.collections else None,
+        title=title,
         title_fontsize=8,
         alignment="left",
-        loc=corner if sum(map(len, points)) > 20_000 else "best",
+        loc="upper left",
+        bbox_to_anchor=(0, -0.15),
+        borderaxespad=0,
+        ncols=num_columns,
     )
+    figure = cast("Picture", axes.figure)
+    num_rows = math.ceil(len(labels) / num_columns) + bool(title)
+    figure.set_figheight(figure.get_figheight() + 0.17 * num_rows)  # inches

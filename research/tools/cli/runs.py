@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Annotated
 
 from research.base.configuration import NonNegativeInt, Range
+from research.base.plain_text import printable
 from research.errors import UserError
 from research.tools.cli.options import Parser, number, path, place
 
@@ -20,7 +21,7 @@ FORMATS = {".csv": "csv", ".md": "markdown", ".tex": "latex"}
 
 LABELS = "names: one for each path, or for each group of seeds"
 AT = "evaluation that counts: that with the lowest validation loss, or the last (best)"
-BEST = "keep each method only at its best value of this setting, by validation loss"
+BEST = "keep each method only at its best values of these settings, by validation loss"
 
 
 def runs(command: str, parser: Parser, rest: list[str]) -> int:
@@ -44,22 +45,41 @@ def runs(command: str, parser: Parser, rest: list[str]) -> int:
     )
     parser.add_argument("--labels", nargs="+", metavar="TEXT", help=LABELS)
     parser.add_argument("--at", choices=("best", "last"), default="best", help=AT)
-    parser.add_argument("--best", metavar="SETTING", help=BEST)
+    parser.add_argument("--best", nargs="+", metavar="SETTING", help=BEST)
+    parser.add_argument(
+        "--fit",
+        metavar="SIZE",
+        help="print power laws of the loss and the best settings, over parameters or a setting",
+    )
+    parser.add_argument(
+        "--columns", nargs="+", metavar="NAME", help="settings and metrics of a table for LaTeX"
+    )
     parser.add_argument("--format", choices=FORMATS.values(), help="print the table in this format")
     parser.add_argument("--to", type=path, metavar="FILE", help="file to write: .csv, .md or .tex")
-    options = parser.parse_args(rest)
+    options = parser.parse_args(_with_paths_first(rest))
     form = options.format or (options.to and FORMATS.get(options.to.suffix.lower()))
     if options.to and not form:
         raise UserError(f"--to {options.to} must end in .csv, .md or .tex: or add --format")
+    if options.columns and form != "latex":
+        raise UserError("--columns is for LaTeX: add --to FILE.tex, or choose --metrics")
+    if options.fit and form:
+        raise UserError("--fit prints its laws, and writes no table: leave out --to and --format")
     from research.run_folder.storage.logged_run import is_run
     from research.runs.pages.server import write_pages
     from research.runs.results.compare_runs import compare_runs, print_runs
 
     first, *others = options.folder or ["runs"]
+    if options.fit:
+        from research.runs.results.scaling_laws import scaling_laws
+
+        laws = scaling_laws(options.folder or first, options.best, options.fit, options.at)
+        print(*map(printable, map(repr, laws)), sep="\n")
+        return 0
     choices = options.metrics, options.split, options.at, options.target, options.labels
     table = compare_runs(options.folder if others else first, *choices, options.best)
     if form:
-        text = getattr(table, f"to_{form}")(options.to)
+        columns = {"columns": options.columns} if options.columns else {}
+        text = getattr(table, f"to_{form}")(options.to, **columns)
         print(options.to or text.removesuffix("\n"))
         return 0
     print_runs(table)
@@ -67,6 +87,18 @@ def runs(command: str, parser: Parser, rest: list[str]) -> int:
         known = [run for group in table for run in group.runs if "version" in run]
         print(f"curves: {write_pages(Path(first), known)}")
     return 0
+
+
+def _with_paths_first(words: list[str]) -> list[str]:
+    """Returns a command in which the paths after `--best SETTING` are no further settings."""
+    start = words.index("--best") + 2 if "--best" in words else len(words)
+    for index in range(start, len(words)):
+        if words[index].startswith("-"):
+            break
+        if "/" in words[index] or os.path.isdir(words[index]):
+            best = words[start - 2 : index]
+            return [*words[: start - 2], *words[index:], *best]
+    return words
 
 
 def _target(text: str) -> dict[str, float]:
@@ -101,7 +133,7 @@ def plot(command: str, parser: Parser, rest: list[str]) -> int:
     )
     parser.add_argument("--labels", nargs="+", metavar="TEXT", help=LABELS)
     parser.add_argument("--at", choices=("best", "last"), default="best", help=AT)
-    parser.add_argument("--best", metavar="SETTING", help=BEST)
+    parser.add_argument("--best", nargs="+", metavar="SETTING", help=BEST)
     parser.add_argument("--log", choices=("x", "y", "xy"), default="", help="logarithmic axes")
     parser.add_argument(
         "--band",
@@ -114,7 +146,7 @@ def plot(command: str, parser: Parser, rest: list[str]) -> int:
     parser.add_argument("--title", metavar="TEXT", help="text above the picture")
     parser.add_argument("--xlabel", metavar="TEXT", help="text of the horizontal axis")
     parser.add_argument("--ylabel", metavar="TEXT", help="text of the vertical axis")
-    options = vars(parser.parse_args(rest))
+    options = vars(parser.parse_args(_with_paths_first(rest)))
     from research.runs.results.figures import plot_runs
 
     options["metric"], options["path"] = options["metric"].replace("-", "_"), options.pop("to")

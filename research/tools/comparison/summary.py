@@ -22,13 +22,12 @@ from functools import cache
 from typing import Literal, NamedTuple
 
 import numpy as np
-from scipy.stats import t
 
 from research.cost.goodput import goodput
+from research.runs.results.scaling_laws import MIN_SIZES, Interval, Regression, interval_around
 from research.tools.comparison.records import Claim, Comparison, Failures, Method, Network, Size
 from research.tools.comparison.runs import Finished, RunResult, grids, plan
 
-CONFIDENCE = 0.95
 SIMULATED_DAYS = 100
 
 
@@ -126,14 +125,6 @@ def rows_of(comparison: Comparison, size: Size, finished: Finished) -> list[Row]
     return rows
 
 
-class Interval(NamedTuple):
-    """A mean, and the interval that contains the true mean with 95 % confidence."""
-
-    mean: float
-    low: float
-    high: float
-
-
 def interval(values: Sequence[float]) -> Interval:
     """Returns the interval of a mean over seeds. It is infinite for a single value."""
     mean = statistics.fmean(values)
@@ -141,12 +132,6 @@ def interval(values: Sequence[float]) -> Interval:
         return Interval(mean, -math.inf, math.inf)
     error = statistics.stdev(values) / math.sqrt(len(values))
     return interval_around(mean, error, len(values) - 1)
-
-
-def interval_around(mean: float, error: float, degrees_of_freedom: int) -> Interval:
-    """Returns the interval of an estimate with this standard `error`."""
-    width = error * float(t.ppf((1 + CONFIDENCE) / 2, degrees_of_freedom))
-    return Interval(mean, mean - width, mean + width)
 
 
 class Effect(NamedTuple):
@@ -181,10 +166,6 @@ def effects(comparison: Comparison, rows: Sequence[Row]) -> list[Effect]:
             verdict = "denied"
         measured.append(Effect(claim, difference, verdict))
     return measured
-
-
-MIN_SIZES = 3
-"""Number of sizes that a fit needs: a line fits any two."""
 
 
 class Point(NamedTuple):
@@ -235,21 +216,9 @@ def power_laws(comparison: Comparison, rows: Sequence[Row]) -> list[PowerLaw]:
 
 def fit(name: str, points: Sequence[Point]) -> PowerLaw:
     """Returns the power law with the least squared error of log L."""
-    log_n, log_m, log_loss = np.log(points).T
-    columns = [np.ones(len(points)), log_n, *([log_m] if np.ptp(log_m) else [])]
-    inputs = np.stack(columns, axis=1)  # [points, 2 or 3]
-    coefficients = np.linalg.lstsq(inputs, log_loss)[0]
-
-    degrees_of_freedom = len(points) - len(columns)
-    variance = np.sum((inputs @ coefficients - log_loss) ** 2) / degrees_of_freedom
-    errors = np.sqrt(variance * np.diag(np.linalg.inv(inputs.T @ inputs)))
-    log_factor, alpha, *beta = (
-        interval_around(float(coefficient), float(error), degrees_of_freedom)
-        for coefficient, error in zip(coefficients, errors, strict=True)
-    )
-
-    is_largest = log_n == log_n.max()
-    from_smaller = np.linalg.lstsq(inputs[~is_largest], log_loss[~is_largest])[0]
-    percent = 100 * np.expm1((inputs @ from_smaller - log_loss)[is_largest])
-    factor, worst = float(np.exp(log_factor.mean)), float(max(percent, key=abs))
-    return PowerLaw(name, points, factor, alpha, beta[0] if beta else None, worst)
+    sizes, replicas, losses = np.array(points, float).T
+    causes = np.column_stack([sizes, replicas] if np.ptp(replicas) else [sizes])
+    regression = Regression(causes, losses)
+    alpha, *others = regression.exponents
+    beta = others[0] if others else None
+    return PowerLaw(name, points, regression.factor, alpha, beta, regression.extrapolation_error)

@@ -3,15 +3,17 @@
 import io
 import itertools
 import json
+import math
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pandas
 import pytest
 import scipy.stats
 from rich.console import Console
 
-from research import TokensConfig
+from research import TokensConfig, scaling_laws
 from research.errors import UserError
 from research.experiment import SGD, Experiment, ImagesConfig, RunConfig
 from research.runs.results.compare_runs import (
@@ -127,19 +129,19 @@ def test_labels_stay_text_in_every_format(runs, tmp_path):
     paths = sorted(runs.glob("rate-*"))
     table = compare_runs(paths, ["loss"], labels=["=a_b & 5%", "<b>|"])
     assert table.to_latex().splitlines()[1:] == [
-        r"\begin{tabular}{llr}",
+        r"\begin{tabular}{lr}",
         r"\toprule",
-        r"run & seeds & validation loss \\",
+        r"Method & Validation loss \\",
         r"\midrule",
-        r"=a\_b \& 5\% & 2 & 4.000 $\pm$ 6.353 \\",
-        r"\textless{}b\textgreater{}\textbar{} & 2 & 3.500 $\pm$ 6.353 \\",
+        r"=a\_b \& 5\% & 4.000 $\pm$ 6.353 \\",
+        r"\textless{}b\textgreater{}\textbar{} & 3.500 $\pm$ 6.353 \\",
         r"\bottomrule",
         r"\end{tabular}",
     ]
     assert r"| \<b\>\| | 2 |" in table.to_markdown() and "\n'=a_b" in table.to_csv()
     assert "<b>" not in table._repr_html_() and "<b>|" in repr(table)
     assert main(["runs", *map(str, paths), "--to", str(file := tmp_path / "new/t.tex")]) == 0
-    assert "learning-rate 0.1" in file.read_text()
+    assert "rate-0.1 & 4.000" in file.read_text()
 
 
 def test_seeds_are_averaged_at_equal_seconds(make_run):
@@ -205,7 +207,7 @@ def test_a_table_names_the_best_rate_and_warns_at_an_end_of_the_range(make_run, 
         ).parent
     table = compare_runs(root, best="learning_rate")
     assert table.to_pandas()["optimizer.learning_rate"].tolist() == [best]
-    assert all(f"learning-rate {best}" in text for text in (repr(table), table.to_latex()))
+    assert f"learning-rate {best}" in repr(table) and f" & {best} & " in table.to_latex()
     warning = capsys.readouterr().err
     assert edge in warning if edge else not warning
 
@@ -214,3 +216,75 @@ def test_runs_on_other_token_files_have_other_tables(make_run):
     for name in ("web", "code"):
         root = make_run(name, Experiment(data=TokensConfig(sources=(f"/{name}",))), 1).parent
     assert [group.data for group in compare_runs(root)] == ["/code", "/web"]
+
+
+@pytest.fixture
+def two_rates(make_run):
+    """DiLoCo's best rates are 2e-5 and 0.8, and the baseline's is 2e-5. Seeds differ by 1."""
+    methods = {"Baseline": ({}, 1.0)}
+    for outer in (0.4, 0.8):
+        methods[f"DiLoCo-{outer}"] = {"algorithm": "diloco", "outer_learning_rate": outer}, -outer
+    for name, rate, width, seed in itertools.product(methods, (1, 2, 4), (8, 16), (0, 1)):
+        settings, loss = methods[name]
+        experiment = Experiment().replace(settings, learning_rate=rate / 1e5, steps=20, seed=seed)
+        folder = f"{name},{rate / 1e5},width-{width},seed-{seed}"
+        loss += abs(rate - 2) + seed - width / 4
+        root = make_run(folder, experiment.replace({"model.width": width}), loss).parent
+    return root
+
+
+def test_a_table_for_a_paper_has_each_method_at_its_best_pair(two_rates, capsys):
+    best = ["learning-rate", "outer-learning-rate"]
+    assert main(["runs", "--best", *best, str(two_rates), "--format=latex", "--metrics=loss"]) == 0
+    printed = capsys.readouterr()
+    assert printed.out.splitlines()[3:7] == [
+        r"Method & Width & Learning rate & Outer learning rate & Validation loss \\",
+        r"\midrule",
+        r"DiLoCo & 16 & $2 \times 10^{-5}$ & 0.8 & $-1.800$ $\pm$ 6.353 \\",
+        r"Baseline & 16 & $2 \times 10^{-5}$ & -- & 0.000 $\pm$ 6.353 \\",
+    ]
+    assert printed.err.count("outer_learning_rate is the highest") == printed.err.count("\n") == 2
+    table = compare_runs(two_rates, best=best)
+    assert r"Method & n & 50\% \\" in table.to_latex(columns={"seeds": "n", "period": "50%"})
+    with pytest.raises(UserError, match="did you mean `validation_loss`"):
+        table.to_latex(columns=["validation_los"])
+
+
+def test_a_method_keeps_its_color_over_sizes_and_the_legend_covers_no_curve(two_rates):
+    figure = plot_runs(two_rates, best=["learning_rate", "outer_learning_rate"])
+    [axes] = figure.axes
+    lines, labels = axes.get_legend_handles_labels()
+    assert labels[:2] == ["Baseline: width 16 (2 seeds)", "Baseline: width 8 (2 seeds)"]
+    colors = [line.get_color() for line in lines]
+    assert colors[0] == colors[1] != colors[2] == colors[3]
+    assert [line.get_linestyle() for line in lines] == ["--", "-", "--", "-"]
+    figure.draw_without_rendering()
+    legend = axes.get_legend().get_window_extent()
+    assert 0 <= legend.y0 < legend.y1 < axes.xaxis.label.get_window_extent().y0
+
+
+def test_the_best_rate_and_batch_are_fitted_between_the_points_of_a_grid(make_run, capsys):
+    """The loss is a tilted bowl in the logarithms, whose minimum has a known place at each size."""
+    widths, rates, batches = [16, 32, 64, 128], [0.31, 0.24, 0.21, 0.16], [13, 16, 19, 24]
+    for width, best_rate, best_batch in zip(widths, rates, batches, strict=True):
+        for rate, batch in itertools.product((0.05, 0.2, 0.8), (4, 16, 64)):
+            x, y = math.log(rate / best_rate), math.log(batch / best_batch)
+            settings = {"width": width, "learning_rate": rate, "batch": batch, "steps": 20}
+            name = f"ours,width-{width},learning-rate-{rate},batch-{batch}"
+            root = make_run(name, Experiment().replace(settings), x * x + y * y - x * y).parent
+    _, rate, batch = scaling_laws(root, ["learning_rate", "batch"], over="width")
+    for law, values in ((rate, rates), (batch, batches)):
+        assert (law.method, law.is_at_edge) == ("ours", False)
+        assert [*law.points.values()] == pytest.approx(values, rel=1e-5)
+        line = scipy.stats.linregress(np.log(widths), np.log(values))
+        half = line.stderr * scipy.stats.t.ppf(0.975, 2)
+        assert law.exponent == pytest.approx(line.slope + half * np.array([0, -1, 1]), rel=1e-3)
+        # At a size of 1, a new point adds the variance of the residuals to that of the intercept.
+        residuals = np.log(values) - line.intercept - line.slope * np.log(widths)
+        error = math.sqrt(line.intercept_stderr**2 + residuals @ residuals / 2)
+        high = line.intercept + error * scipy.stats.t.ppf(0.975, 2)
+        assert law.predict(1).high == pytest.approx(math.exp(high), rel=1e-3)
+    assert main(["runs", str(root), "--best", "learning-rate", "batch", "--fit", "width"]) == 0
+    assert "ours: data.batch = " in capsys.readouterr().out
+    with pytest.raises(UserError, match="needs a method with finished runs at 3 values"):
+        scaling_laws(sorted(root.glob("*width-[36]*")), "learning_rate", over="width")
