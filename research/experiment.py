@@ -15,7 +15,6 @@ import optax
 from research.algorithms import Algorithm, Synchronous
 from research.algorithms.own_loss import (
     CountingTreeLoss,
-    FinishedOptimizer,
     TreeLoss,
     TreeModel,
     arguments_of,
@@ -101,6 +100,7 @@ from research.optimizers import (
     Yogi,
     as_optimizer,
 )
+from research.optimizers.any_optax import FinishedOptimizer
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.mesh import MeshConfig
 from research.parallel.weight_rules.sharding_rules import ShardingConfig
@@ -308,6 +308,7 @@ class Experiment:
         *,
         clients: Sequence[Tree] | None = None,
         validation: Tree = None,
+        persons: Tree = None,
         state: Tree = None,
         frozen: Tree = None,
         has_aux: bool = False,
@@ -325,8 +326,10 @@ class Experiment:
                 is enough if you give a `Stepper` your own. With a config such as `TextConfig()`,
                 a batch is a dict with `inputs` and `targets`.
             clients: a list with such a pytree for each client, in place of `examples`.
-            validation: held-out examples like `examples` or `clients` (None: evaluations use the
-                training examples).
+            validation: held-out examples like `examples`. With `clients`, these are one central
+                set, or a list with those of each client (None: evaluations use the training ones).
+            persons: the name or number of each training example's person, or a list with those of
+                each client. Private training then protects persons (None: single examples).
             state: a pytree or its function. The loss then returns `loss, new_state`.
             frozen: a pytree of weights that do not train, or its function.
             has_aux: whether the loss also returns metrics, as `loss, metrics` or as
@@ -355,7 +358,7 @@ class Experiment:
             >>> stepper.step(x)["loss"], float(stepper.trees().parameters[0])
             (1.0, 0.5)
         """
-        data, form = _data_of_loss(examples, clients, validation)
+        data, form = _data_of_loss(examples, clients, validation, persons)
         model = TreeModel(parameters, state, frozen)
         trees = [name for name in ("state", "frozen") if getattr(model, name) is not None]
         arguments = tuple(f"{name}={role}" for name, role in arguments_of(loss, trees).items())
@@ -514,7 +517,7 @@ class Experiment:
 
 
 def _data_of_loss(
-    examples: Tree, clients: Sequence[Tree] | None, validation: Tree
+    examples: Tree, clients: Sequence[Tree] | None, validation: Tree, persons: Tree
 ) -> tuple[DataConfig, str | None]:
     """Returns the data for these arguments of `from_loss`, and the form of a batch."""
     if (examples is None) == (clients is None):
@@ -522,17 +525,31 @@ def _data_of_loss(
     if callable(getattr(examples, "load", None)):
         if validation is not None:
             raise UserError(f"{type(examples).__name__} has its own splits: leave out `validation`")
+        if persons is not None:
+            raise UserError(f"{type(examples).__name__} names its own persons: leave out `persons`")
         return examples, None
     if clients is None:
         held_out = None if validation is None else [validation]
-        return TreeData.of([examples], held_out, has_clients=False), form_of(examples)
-    for name, trees in ("clients", clients), ("validation", validation):
-        if trees is not None and not (isinstance(trees, list) and 0 < len(trees) == len(clients)):
+        persons = None if persons is None else [persons]
+        return TreeData.of([examples], held_out, False, persons=persons), form_of(examples)
+
+    if not isinstance(clients, list) or not clients:
+        raise UserError(
+            "`clients` must be a list with the examples of each client: write it as in "
+            "[(x0, y0), (x1, y1)]"
+        )
+    form = form_of(clients[0])
+    central = None
+    if not isinstance(validation, list) or form_of(validation) == form:
+        central, validation = validation, None
+    for name, given in ("validation", validation), ("persons", persons):
+        if given is not None and not (isinstance(given, list) and len(given) == len(clients)):
+            other = ", or the examples of one central set" if name == "validation" else ""
             raise UserError(
-                f"`{name}` must be a list with the examples of each client: write it as in "
-                "[(x0, y0), (x1, y1)]"
+                f"`{name}` must be a list with an entry for each of the {len(clients)} clients: "
+                f"give such a list{other}"
             )
-    return TreeData.of(clients, validation, has_clients=True), form_of(clients[0])
+    return TreeData.of(clients, validation, True, central, persons), form
 
 
 Change = Callable[[Experiment], Experiment] | Mapping[str, Any]

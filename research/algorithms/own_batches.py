@@ -52,6 +52,11 @@ class OwnBatches:
             rows = batches.of_given(self._clients(given, len(batches.clients)))
             warn_of_short_batches(self._training, rows["examples"][rows["present"]])
         elif isinstance(batches, PoissonBatches):
+            if self._training.data.units is not None:
+                raise UserError(
+                    "your own batch does not say which persons it has: call `step()` without "
+                    "one, or leave out `persons`"
+                )
             rows = batches.of_given(self._examples(given, "this batch"))
         elif self._usual.keys() == self._like.keys():
             rows = self._fixed_rows(given, layout.count)

@@ -574,21 +574,6 @@ def _metrics(aux: Tree) -> dict[str, jax.Array]:
 # The optimizer ------------------------------------------------------------------------------------
 
 
-class FinishedOptimizer:
-    """An optimizer of optax in the place of the function that returns it. No run can store it."""
-
-    __name__ = "of optax"
-
-    def __init__(self, optimizer: optax.GradientTransformation | optax.MultiSteps):
-        self._optimizer = optimizer
-
-    def __call__(self) -> optax.GradientTransformation | optax.MultiSteps:
-        return self._optimizer
-
-    def __repr__(self) -> str:
-        return "<optimizer of optax>"
-
-
 def on_user_tree(optimizer: Optimizer, module: TreeModule) -> Optimizer:
     """Returns `optimizer`. One of optax sees the user's own tree, which its masks describe.
 

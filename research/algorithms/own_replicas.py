@@ -44,13 +44,14 @@ from research.algorithms.own_state import (
 )
 from research.algorithms.replicated.engine.base import ReplicatedAlgorithm
 from research.algorithms.replicated.engine.functions import is_finite, step_on_devices, where
-from research.algorithms.replicated.engine.rule import unchanged, with_dtypes_of
+from research.algorithms.replicated.engine.rule import metrics_of, unchanged, with_dtypes_of
 from research.base import Tree
 from research.base.configuration import check_range, field_types, is_shipped
 from research.base.plain_text import listed
 from research.base.spelling import spelled_as_arguments
 from research.communication import Replicas, StepContext, sent
 from research.communication.collective import DEVICE, leaves_by_name
+from research.data import Partition
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.learner.placed_model import Compiler, ModelProgram, shardings_of
@@ -477,6 +478,10 @@ class ReplicatedLoop:
             updated[index], rule_state = self._rule.on_optimizer(
                 updated[index], rule_state, context
             )
+        if self._rule.metrics is not None:
+            if not isinstance(metrics, dict):
+                raise UserError("this algorithm has metrics: let your `step` return its in a dict")
+            metrics = metrics | metrics_of(self._rule, exchanged, rule_state, taken=metrics)
         # The metrics of a dropped replica are NaN.
         metrics = where(alive, metrics, jax.tree.map(jnp.zeros_like, metrics))
         total = jax.tree.map(self.replicas.sum, metrics)
@@ -529,6 +534,11 @@ def _check_algorithm(algorithm: ReplicatedAlgorithm) -> None:
         raise UserError(
             f"{kind.__name__} is no algorithm for replicas: use one such as DiLoCo(), or "
             "FederatedLoop for clients"
+        )
+    if isinstance(algorithm.partition, Partition):
+        raise UserError(
+            "ReplicatedLoop draws no batches, so it cannot apply a partition: leave that out, and "
+            "give each replica its own rows of your batches"
         )
     if is_shipped(kind):  # a user's check may read the optimizer or the batch size of a run
         for name, annotation in field_types(kind).items():

@@ -25,6 +25,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax.sharding import PartitionSpec
 from jax.sharding import PartitionSpec as P
 
@@ -48,6 +49,14 @@ class Replicas:
     lists: StackedLists = field(default=NO_LISTS, compare=False, repr=False, kw_only=True)
     shapes: Tree = field(default=None, compare=False, repr=False, kw_only=True)
     """Shapes of all parameters, with the frozen ones that no exchange gets (None: unknown)."""
+    build_optimizer: Callable[..., optax.GradientTransformation] = field(
+        default=lambda settings, steps: settings.build(steps),
+        compare=False,
+        repr=False,
+        kw_only=True,
+    )
+    """`build_optimizer(settings, steps)` returns the optimizer of a record such as `Adam()` for a
+    rule. It knows how the parameters are stored, and runs share it between their rates."""
 
     @property
     def count(self) -> int:

@@ -15,12 +15,16 @@ from itertools import count
 import jax
 import numpy as np
 from jax.tree_util import PyTreeDef
+from numpy.typing import ArrayLike
 
 from research.base import Tree
 from research.base.configuration import PositiveInt, adapter
 from research.base.plain_text import listed
 from research.data.arrays import InMemory
 from research.data.dataset import Dataset, NaturalClients
+from research.data.federated.clients import NOBODY
+from research.data.own_dataset import PERSONS
+from research.data.privacy_units import Units, hashes_of_persons
 from research.data.source import Example
 from research.data.user_examples import ArrayExamples, specification_of
 from research.errors import UserError
@@ -155,17 +159,26 @@ class TreeData:
     train: InMemory
     """The `examples`, and the `sizes` of their clients."""
     validation: InMemory | None
-    """The same for evaluations (None: the training examples)."""
+    """The same for evaluations (None: the training examples). Without `sizes`, no client owns
+    them."""
     has_clients: bool
     """Whether the user has divided the examples among clients."""
     batch: PositiveInt
     """Number of examples in a step, or in a local step of a client or member."""
+    persons: InMemory | None = None
+    """The `hashes` of the persons of the training examples (None: each example is a unit)."""
 
     @classmethod
     def of(
-        cls, train: Sequence[Tree], validation: Sequence[Tree] | None, has_clients: bool
+        cls,
+        train: Sequence[Tree],
+        validation: Sequence[Tree] | None,
+        has_clients: bool,
+        central: Tree = None,
+        persons: Sequence[ArrayLike] | None = None,
     ) -> "TreeData":
-        """Returns the data for a tree of each client. A batch has the size of the largest one."""
+        """Returns the data for a tree of each client. A batch has the size of the largest one.
+        `central` are held-out examples of no client, in the place of `validation`."""
         form = form_of(train[0])
         first = as_examples(train[0], form, "client 0" if has_clients else "`examples`")
 
@@ -178,8 +191,13 @@ class TreeData:
             return InMemory.of({"examples": joined(parts), "sizes": sizes})
 
         examples = kept(train, "the data")
+        sizes = examples.value["sizes"]
         held_out = None if validation is None else kept(validation, "`validation`")
-        return cls(examples, held_out, has_clients, int(examples.value["sizes"].max()))
+        if central is not None:
+            copied = joined([as_examples(central, form, "`validation`", first)])
+            held_out = InMemory.of({"examples": copied})
+        units = None if persons is None else _hashed(persons, sizes, has_clients)
+        return cls(examples, held_out, has_clients, int(sizes.max()), units)
 
     def load(self) -> Dataset:
         """Returns the examples as a data set."""
@@ -193,9 +211,19 @@ class TreeData:
         clients = None
         if self.has_clients:
             numbers = np.arange(len(values[0]["sizes"]))
-            of_train, of_validation = (np.repeat(numbers, value["sizes"]) for value in values)
+            of_train = np.repeat(numbers, values[0]["sizes"])
+            of_validation = np.full(len(validation), NOBODY)
+            if "sizes" in values[1]:
+                of_validation = np.repeat(numbers, values[1]["sizes"])
+            else:
+                notes = ("`validation` belongs to no client, so only the server's model is scored",)
             names = tuple(map(str, numbers))
             clients = NaturalClients(names, of_train, of_validation, of_validation)
+        units = None
+        digests = [split.digest for split in splits]
+        if self.persons is not None:
+            units = Units.of_persons(PERSONS, self.persons.value["hashes"])
+            digests.append(units.digest)
         return Dataset(
             name="arrays",
             train=train,
@@ -204,8 +232,25 @@ class TreeData:
             specification=specification_of(train[0], classes=None),
             unit="examples",
             tokenizer=None,
-            digest=hashlib.sha256("".join(split.digest for split in splits).encode()).hexdigest(),
+            digest=hashlib.sha256("".join(digests).encode()).hexdigest(),
             test_is_validation=True,
             clients=clients,
             notes=notes,
+            units=units,
         )
+
+
+def _hashed(persons: Sequence[ArrayLike], sizes: np.ndarray, has_clients: bool) -> InMemory:
+    """Returns the hashes of each client's `persons`, so that no run folder keeps their names.
+    Raises UserError unless each example has one."""
+    hashes = []
+    for client, (given, size) in enumerate(zip(persons, sizes, strict=True)):
+        where = f"`persons` of client {client}" if has_clients else "`persons`"
+        names = np.asarray(given, object)
+        if names.shape != (size,):
+            raise UserError(
+                f"{where} has the shape {[*names.shape]}, but there are {size} examples: give one "
+                "name or number for each"
+            )
+        hashes.append(hashes_of_persons(names))
+    return InMemory.of({"hashes": np.concatenate(hashes)})

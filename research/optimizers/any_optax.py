@@ -139,19 +139,35 @@ def _name_of(function: Callable[..., object]) -> str:
     return getattr(function, "__name__", str(function))
 
 
+class FinishedOptimizer:
+    """An optimizer of optax in the place of the function that returns it. No run can store it."""
+
+    __name__ = "of optax"
+
+    def __init__(self, optimizer: optax.GradientTransformation | optax.MultiSteps):
+        self._optimizer = optimizer
+
+    def __call__(self) -> optax.GradientTransformation | optax.MultiSteps:
+        return self._optimizer
+
+    def __repr__(self) -> str:
+        return "<optimizer of optax>"
+
+
 RATE_NAMES = ("learning_rate", "lr", "rate")
 """Names of a function's first parameter that ask for the schedule, and not for the steps."""
 
 
-def as_optimizer(value: Any, where: str = "experiment.optimizer") -> Any:
-    """Returns `value`, or the optimizer that it makes if it is a function.
+def as_optimizer(value: Any, **defaults: Any) -> Any:
+    """Returns `value`, or the optimizer that it makes if it is a function. A function of the
+    learning rate gets these `defaults`.
 
     Raises UserError for a finished optimizer of optax, which `config.json` could not name.
     """
     if isinstance(value, optax.GradientTransformation | optax.MultiSteps):
         raise UserError(
-            f"{where} is a finished optimizer of optax, which cannot be saved with the run: write "
-            "a function that returns it, `def my_optimizer(learning_rate): return ...`"
+            "experiment.optimizer is a finished optimizer of optax, which cannot be saved with the "
+            "run: write a function that returns it, `def my_optimizer(learning_rate): return ...`"
         )
     if not callable(value) or isinstance(value, type | Optimizer):
         return value
@@ -159,8 +175,8 @@ def as_optimizer(value: Any, where: str = "experiment.optimizer") -> Any:
     if first is None or first.name not in RATE_NAMES:
         return OwnOptimizer(function=value)
     if isinstance(first.default, int | float):
-        return OwnScheduledOptimizer(function=value, learning_rate=first.default)
-    return OwnScheduledOptimizer(function=value)
+        defaults["learning_rate"] = first.default
+    return OwnScheduledOptimizer(function=value, **defaults)
 
 
 def _has_parameter(function: Any) -> bool:

@@ -3,6 +3,7 @@
 The model is linear least squares, whose gradients NumPy computes by the formula.
 """
 
+from dataclasses import dataclass
 from functools import cache, partial
 from typing import NamedTuple
 
@@ -15,8 +16,8 @@ from flax import nnx
 
 import research
 from research import SGD, Experiment, Stepper
-from research.algorithms import DPSGD, DeepEnsemble, DiLoCo, LocalSGD, Scaffold
-from research.data import arrays, trees
+from research.algorithms import DPSGD, DeepEnsemble, DiLoCo, Ditto, LocalSGD, Scaffold
+from research.data import Natural, arrays, trees
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.runs.preparation.setup import check_trainable
@@ -275,3 +276,59 @@ def test_a_mistake_gets_one_sentence(words):
     with pytest.raises(UserError, match=words) as error:
         MISTAKES[words]()
     assert "\n" not in str(error.value)
+
+
+@dataclass(frozen=True)
+class Watched(DiLoCo):
+    def rule(self, setup, replicas):
+        def metrics(parameters, state):
+            return {"drift": optax.tree.norm(jax.tree.map(jnp.subtract, parameters, state.start))}
+
+        return super().rule(setup, replicas)._replace(metrics=metrics)
+
+
+def test_replicas_with_own_data_follow_a_scheduled_outer_optimizer_and_log_their_metric():
+    """Each batch of a replica has all its examples: the 4 of one, and twice the 2 of the other."""
+    clients = [(X[:4], Y[:4]), (X[4:6], Y[4:6])]
+    outer = research.Adam(learning_rate=0.3, schedule="linear", clip=None)
+    algorithm = Watched(2, period=2, outer_optimizer=outer, partition=Natural())
+    settings = {"clients": clients, "algorithm": algorithm, "batch": 8, "steps": 4}
+    stepper = Stepper(experiment_of(examples=None, **settings))
+    reference = optax.adam(optax.linear_schedule(0.3, 0, 2), outer.beta1, outer.beta2)
+    start, state = W, reference.init(W)
+    for _ in range(2):
+        local = [start - RATE * gradient(start, *client) for client in clients]
+        close(stepper.step()["drift"], np.mean([np.linalg.norm(w - start) for w in local]))
+        local = [w - RATE * gradient(w, *client) for w, client in zip(local, clients, strict=True)]
+        update, state = reference.update(start - np.mean(local, axis=0), state)
+        start = start + update
+        stepper.step()
+        close(weights_of(stepper), start)
+    with pytest.raises(UserError, match="outer.learning.rate has no effect"):
+        stepper.experiment.replace(outer_learning_rate=0.5).check()
+
+
+def test_clients_can_have_one_central_test_set():
+    """Ditto also scores the clients' own models, for which there are no examples here."""
+    clients, test = [(X[:2], Y[:2]), (X[2:4], Y[2:4])], (X[4:], Y[4:])
+    settings = {"clients": clients, "validation": test, "independent_examples": True}
+    experiment = experiment_of(examples=None, algorithm=Ditto(clients_per_round=2), **settings)
+    close(Stepper(experiment).evaluate()["loss"], squares(Line([W]), test))
+    with pytest.raises(UserError, match="for each of the 2 clients"):
+        experiment_of(examples=None, clients=clients, validation=[test])
+
+
+def test_private_training_clips_the_mean_gradient_of_each_person():
+    persons = ["Anna", "anna ", "Ben", "Ben", "Ben", 7, 7.0, "Cy"]
+    private = DPSGD(noise_multiplier=4.0, clip_norm=0.1, examples_per_unit=3, microbatch=4, seed=0)
+    settings = {"persons": persons, "algorithm": private, "batch": 4, "steps": 1}
+    settings["independent_examples"] = True  # or a person's examples would repeat to fill 3 rows
+    # Both have the same noise, and the second one has no gradient.
+    stepper, only_noise = (Stepper(experiment_of(examples=(x, Y), **settings)) for x in (X, 0 * X))
+    stepper.step()
+    only_noise.step()
+    means = [gradient(W, X[a:b], Y[a:b]) for a, b in ((0, 2), (2, 5), (5, 7), (7, 8))]
+    clipped = [g * min(1, 0.1 / np.linalg.norm(g)) for g in means]
+    close(weights_of(stepper), weights_of(only_noise) - RATE * np.mean(clipped, axis=0))
+    with pytest.raises(UserError, match=r"`persons` has the shape \[2\], but there are 8"):
+        experiment_of(persons=[1, 2])

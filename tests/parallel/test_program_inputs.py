@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import research
@@ -24,9 +25,13 @@ BASE = research.Experiment(
 OTHER = {"seed": 1, "learning_rate": 0.02, "beta1": 0.8, "beta2": 0.9, "weight_decay": 0.3}
 OUTER = {"outer_learning_rate": 0.5, "outer_momentum": 0.5}
 DILOCO = BASE.replace(algorithm=DiLoCo(replicas=4, period=2), mesh={"replica": 2})
+WITH_OUTER = DILOCO.replace(outer_optimizer=optax.adam)
+OF_OUTER = {"algorithm.outer_optimizer.learning_rate": 0.1}
 
 
-@pytest.mark.parametrize(("experiment", "change"), [(BASE, OTHER), (DILOCO, OTHER | OUTER)])
+@pytest.mark.parametrize(
+    ("experiment", "change"), [(BASE, OTHER), (DILOCO, OTHER | OUTER), (WITH_OUTER, OF_OUTER)]
+)
 def test_other_numbers_have_the_same_programs(experiment, change):
     texts = set()
     for each in (experiment.replace(change), experiment):

@@ -151,7 +151,7 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
             worker_momentum sparsity_warmup_steps period first_local_step groups graph alpha
             outer_learning_rate outer_momentum slow_learning_rate slow_momentum optimizer_momentum
             attraction share memory_decay mean_over tiles momentum signs per_tile
-            fragments overlap mixing
+            fragments overlap mixing outer_optimizer
 
             durations bandwidth latency maximum_staleness compensation compensation_decay
             buffer_size quorum grace backup

@@ -13,8 +13,10 @@ also scales the bound with the number of replicas.
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Literal, Self
+from functools import cached_property, partial
+from typing import Literal, Self, cast
 
 import optax
 
@@ -27,13 +29,17 @@ from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.base.configuration import IF_ABSENT, PositiveInt, option_name
 from research.communication import Collective, Exchange, Mean, Replicas, StepContext
+from research.data import Partition, federate
+from research.data.federated.partition import Division
+from research.data.federated.replica_batches import ReplicaBatches
 from research.errors import UserError
 from research.hosts.group.log import warn_once
 from research.learner import Learner
 from research.learner.stack import check_divides
 from research.models.parameters import Describe, by_name_alone, without_model
-from research.optimizers import ScheduledOptimizer
+from research.optimizers import Optimizer, ScheduledOptimizer
 from research.optimizers.groups import with_rate_factors
+from research.optimizers.optimizer import with_other_numbers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 
 
@@ -61,6 +67,18 @@ class ReplicatedAlgorithm(Algorithm):
     sends_frozen: bool = field(default=False, kw_only=True, metadata={IF_ABSENT: True})
     """Whether parameters with a rate factor of 0 are sent too, as in runs of earlier releases."""
 
+    partition: Partition | None = field(default=None, kw_only=True)
+    """How the training examples are divided among the replicas, such as dirichlet or natural. Each
+    replica draws its part of a batch from its own ones (None: all draw from all examples)."""
+
+    @property
+    def needs_data(self) -> bool:  # type: ignore[override]
+        return isinstance(self.partition, Partition)
+
+    @property
+    def allows_streams(self) -> bool:  # type: ignore[override]
+        return not self.needs_data
+
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
         """Returns how replicas exchange gradients and parameters."""
         raise NotImplementedError
@@ -74,7 +92,12 @@ class ReplicatedAlgorithm(Algorithm):
         return {"scan": replace(self, schedule="scan"), "vmap": replace(self, schedule="vmap")}
 
     def resolve(self, setup: Setup) -> Self:
-        return replace(self, replicas=self.replicas or setup.mesh.shape["replica"])
+        count = self.replicas or setup.mesh.shape["replica"]
+        partition = self.partition
+        # With the default of 100 clients, each replica would get a mixture of many.
+        if isinstance(partition, Division) and partition.num_clients == Division.num_clients:
+            return replace(self, replicas=count, partition=replace(partition, num_clients=count))
+        return replace(self, replicas=count)
 
     def build(self, setup: Setup) -> Training:
         count = self.replicas
@@ -89,6 +112,7 @@ class ReplicatedAlgorithm(Algorithm):
             describe=self._describe(single),
             lists=single.lists,
             shapes=single.shards,
+            build_optimizer=partial(_fitted_optimizer, single),
         )
         rule = self.rule(setup, replicas)
         if not self._sends_everything():
@@ -103,7 +127,11 @@ class ReplicatedAlgorithm(Algorithm):
             self.drops_replicas(),
             replicas.describe,
         )
-        return on_shared_batches(setup, functions, replicas.per_device)
+        if not isinstance(self.partition, Partition):
+            return on_shared_batches(setup, functions, replicas.per_device)
+        training = on_shared_batches(setup, functions, replicas.per_device, PartitionedTraining)
+        cast(PartitionedTraining, training).partition = self.partition
+        return training
 
     def _sends_everything(self) -> bool:
         return self.sends_frozen
@@ -175,6 +203,35 @@ class AveragingAlgorithm(ReplicatedAlgorithm):
 
     def drops_replicas(self) -> bool:
         return super().drops_replicas() or isinstance(self.exchange, RobustRule)
+
+
+class PartitionedTraining(Training):
+    """Trains replicas of which each has its own examples. Evaluations use those of all."""
+
+    partition: Partition
+
+    @cached_property
+    def batches(self) -> ReplicaBatches:
+        data = federate(self.data, self.partition)
+        sizes = self.layouts.map(lambda layout: layout.count)
+        count = self.functions.copies or 1
+        return ReplicaBatches(data.train, sizes, self.setup.seed, data.train_clients, count)
+
+    def summary(self) -> str:
+        sizes = [len(shard) for shard in self.batches.shards]
+        return f"Each replica has its own examples, between {min(sizes):,} and {max(sizes):,}."
+
+
+def _fitted_optimizer(
+    single: Learner, settings: Optimizer, steps: int
+) -> optax.GradientTransformation:
+    """Returns an optimizer for the parameters of `single`, whose numbers are inputs of the step."""
+
+    def update(own: Optimizer) -> Callable[..., Tree]:
+        return optax.with_extra_args_support(own.build(steps)).update
+
+    shared = single.inputs.found_in(update, settings, with_other_numbers)
+    return single.fitted(optax.GradientTransformationExtraArgs(settings.build(steps).init, shared))
 
 
 def with_local_clipping(

@@ -34,6 +34,7 @@ from research.algorithms.replicated.engine.rule import (
     expected_of,
     first_steps,
     messages_before,
+    metrics_of,
     unchanged,
 )
 from research.base import Tree
@@ -49,9 +50,16 @@ from research.learner.stack import (
     stack_copies,
     stacked_sharding,
 )
-from research.losses.loss import divisor
+from research.losses.loss import RESERVED, divisor
 from research.models.parameters import Describe, without_model
 from research.parallel.spmd.layout import axes_of_dimension
+
+LOGGED = (
+    *RESERVED,
+    *("accuracy", "seconds", "tokens", "examples", "validation_loss", "validation_accuracy"),
+    *("bytes_sent", "bytes_sent_total", "messages_sent_total", "consensus_distance"),
+)
+"""Names of metrics that a run has without its rule."""
 
 
 class Replica(NamedTuple):
@@ -204,15 +212,25 @@ class ReplicatedFunctions(Functions):
 
         `bytes_sent` counts the last step. `bytes_sent_total` and `messages_sent_total` count all
         `step` steps. They are computed for one replica per device, on any mesh.
-        Some rules add constants such as `spectral_gap`.
+        Some rules add constants such as `spectral_gap`, or metrics of their state.
         """
         return {
             **self.rule.constant_metrics,
+            **(self._rule_metrics(state) if self.rule.metrics else {}),
             "bytes_sent": bytes_at(self._scheduled_messages, step - 1),
             "bytes_sent_total": bytes_before(self._scheduled_messages, step),
             "messages_sent_total": messages_before(self._scheduled_messages, step),
             "consensus_distance": self._distance(state.parameters),
         }
+
+    @cached_property
+    def _rule_metrics(self) -> Callable[[ReplicatedState], dict[str, jax.Array]]:
+        def means(state: ReplicatedState) -> dict[str, jax.Array]:
+            of_one = partial(metrics_of, self.rule, taken=LOGGED)
+            of_each = jax.vmap(of_one, axis_size=self.replicas.count)
+            return jax.tree.map(jnp.mean, of_each(state.parameters, state.replicas.exchange))
+
+        return jax.jit(means, out_shardings=self.replicated)
 
     def metrics_before(self, step: int, state: ReplicatedState) -> dict[str, Any]:
         """Returns the distance before a step with a periodic exchange, which would erase it."""

@@ -9,7 +9,7 @@ steps communicate, the exchange is inside a `jax.lax.cond`, so the other steps d
 The compiled step and the byte counts use the same condition `When`, so they always agree.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from itertools import compress
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -22,6 +22,7 @@ from research.algorithms.sent_part import SentPart
 from research.base import Tree
 from research.communication import Message, Replicas, StepContext, messages_sent, sent
 from research.communication.message import Expected
+from research.errors import UserError
 
 When = Callable[[Any], Any]
 """`when(step)`: a condition on the step number, which starts at 0. It accepts an integer or an
@@ -66,6 +67,9 @@ class Rule(NamedTuple):
     is_synchronous: When | None = None
     """The steps in which the mean of the gradients stands for the gradient of the whole batch. Each
     replica's gradient is then weighted by its number of targets (None: in no step)."""
+    metrics: Callable[[Tree, Tree], Mapping[str, jax.Array]] | None = None
+    """`metrics(parameters, state)`: scalars of one replica by name. Their means over the replicas
+    are computed only for logged steps."""
 
 
 def on_part(rule: Rule, part: SentPart) -> Rule:
@@ -86,13 +90,31 @@ def on_part(rule: Rule, part: SentPart) -> Rule:
     def messages(shapes: Tree, replicas: Replicas) -> list[ScheduledMessages]:
         return rule.scheduled_messages(part.take(shapes), replicas)
 
+    def metrics(parameters: Tree, state: Tree) -> Mapping[str, jax.Array]:
+        return rule.metrics(part.take(parameters), state) if rule.metrics else {}
+
     return rule._replace(
+        metrics=metrics if rule.metrics else None,
         init=lambda parameters: rule.init(part.take(parameters)),
         on_gradients=restricted(rule.on_gradients),
         on_updates=restricted(rule.on_updates),
         on_parameters=restricted(rule.on_parameters),
         scheduled_messages=messages,
     )
+
+
+def metrics_of(rule: Rule, parameters: Tree, state: Tree, taken: Container[str]) -> dict[str, Tree]:
+    """Returns the `metrics` of a rule for one replica. Raises UserError unless they are scalars
+    whose names are not `taken`."""
+    metrics = rule.metrics(parameters, state) if rule.metrics else {}
+    if not isinstance(metrics, Mapping):
+        raise UserError("the `metrics` of a rule must return a dict: return {name: scalar}")
+    for name, value in metrics.items():
+        if not isinstance(name, str) or name in taken:
+            raise UserError(f"a rule cannot call its metric {name!r}: give it another name")
+        if not isinstance(value, jax.Array | np.number | int | float) or jnp.ndim(value):
+            raise UserError(f"the metric `{name}` of a rule is no scalar: return its mean or norm")
+    return {name: jnp.asarray(value, jnp.float32) for name, value in metrics.items()}
 
 
 def expected_of(scheduled_messages: list[ScheduledMessages]) -> list[Expected]:
