@@ -11,7 +11,7 @@ name them. Frozen weights lie between the parameters, so that a block of LoRA in
 import inspect
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache, reduce, wraps
 from operator import getitem
 from typing import ClassVar, NamedTuple, NoReturn
@@ -366,6 +366,14 @@ class TreeLoss:
     @property
     def __name__(self) -> str:
         return function_name(self.function)
+
+    def fix_for_missing(self, name: str) -> str | None:
+        """Returns how to set a number of the user's loss."""
+        if is_dataclass(self.function) and name in {each.name for each in fields(self.function)}:
+            return f"it belongs to your loss, so its name is objective.function.{name}"
+        if name in [*inspect.signature(self.function).parameters][2:]:
+            return "make it a field of a frozen dataclass, whose __call__ is your loss"
+        return None
 
     def __call__(self, module: TreeModule, batch: Batch, context: Context) -> Summed:
         return SummedLoss(self)(module, batch, context)

@@ -294,7 +294,7 @@ def check_texts(config: Any, where: str) -> None:
     """
     for field in dataclasses.fields(config):
         value, path = getattr(config, field.name), f"{where}.{field.name}"
-        if value == "" and field.default != "":
+        if isinstance(value, str) and not value and field.default != "":
             raise UserError(f"{option(path)} is empty: give it a value, or leave it out")
         if dataclasses.is_dataclass(value):
             check_texts(value, path)
@@ -505,8 +505,14 @@ def check_storable(content: Any, where: str) -> None:
     """Raises UserError for a value in the output of `to_json` that JSON cannot hold."""
     if isinstance(content, dict | list | tuple):
         for key, item in content.items() if isinstance(content, dict) else enumerate(content):
+            if not isinstance(key, str | int | float | None):
+                raise UserError(
+                    f"{where} has the key {key!r:.60}, which a run cannot store: use texts"
+                )
             check_storable(item, f"{where}.{key}")
     elif not isinstance(content, str | int | float | None):
+        if explanation := getattr(content, "why_unstorable", None):
+            raise UserError(f"{where.removesuffix('.function')} {explanation}")
         functions = "a function at the top level of a file, or a dataclass with __call__"
         raise UserError(
             f"{where} has the type {type(content).__name__}, which a run cannot store: use "

@@ -143,6 +143,10 @@ class FinishedOptimizer:
     """An optimizer of optax in the place of the function that returns it. No run can store it."""
 
     __name__ = "of optax"
+    why_unstorable = (
+        "is a finished optimizer of optax, which cannot be saved with the run: write a function "
+        "that returns it, `def my_optimizer(learning_rate): return ...`"
+    )
 
     def __init__(self, optimizer: optax.GradientTransformation | optax.MultiSteps):
         self._optimizer = optimizer
@@ -165,10 +169,7 @@ def as_optimizer(value: Any, **defaults: Any) -> Any:
     Raises UserError for a finished optimizer of optax, which `config.json` could not name.
     """
     if isinstance(value, optax.GradientTransformation | optax.MultiSteps):
-        raise UserError(
-            "experiment.optimizer is a finished optimizer of optax, which cannot be saved with the "
-            "run: write a function that returns it, `def my_optimizer(learning_rate): return ...`"
-        )
+        raise UserError(f"experiment.optimizer {FinishedOptimizer.why_unstorable}")
     if not callable(value) or isinstance(value, type | Optimizer):
         return value
     first = next(iter(inspect.signature(value).parameters.values()), None)

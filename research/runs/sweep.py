@@ -28,10 +28,12 @@ from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from research.base import formats
+from research.base.configuration import check_storable
 from research.base.paths import expand_home, is_address, with_absolute_paths
 from research.errors import Diverged, Preempted, RunError, UserError, in_one_line
 from research.experiment import Experiment
 from research.hosts.group.locks import Lock, try_lock
+from research.hosts.group.log import warn_once
 from research.hosts.group.processes import count, stay_alone
 from research.hosts.launcher.child import Child
 from research.hosts.launcher.launch import last_error
@@ -292,6 +294,20 @@ def _say(line: str) -> None:
     print(line, flush=True)
 
 
+def check_settings(jobs: Sequence[Job]) -> None:
+    """Raises UserError for a setting that a run cannot store. Warns of runs that differ only in
+    what their folders will not show."""
+    first: dict[str, Job] = {}
+    for job in jobs:
+        check_storable(config := job.experiment.to_json(), f"{job.name}: experiment")
+        other = first.setdefault(text := json.dumps(config), job)
+        if other is not job and re.search("<locals>|<lambda>", text):
+            warn_once(
+                f"{other.name} and {job.name} store the same settings, so --best cannot tell them "
+                "apart: make the numbers inside your functions fields of a frozen dataclass"
+            )
+
+
 def claim_missing(
     folder: Path,
     plan: Callable[[], Sequence[Job]],
@@ -314,6 +330,7 @@ def claim_missing(
             settled.add(job.name)
         return job.name not in settled
 
+    check_settings(plan())
     for job in plan():
         is_missing(job)
     while (planned := plan()) and (missing := [job for job in planned if job.name not in settled]):
@@ -360,6 +377,7 @@ def train_sweep(
     for name, number in Counter(job.name.casefold() for job in jobs).most_common(1):
         if number > 1:
             raise UserError(f"{number} runs would have the folder {name}: give them other names")
+    check_settings(jobs)
     stay_alone()  # the tasks of `srun` share the runs
     record_settings(folder, {job.name: job.experiment.to_json() for job in jobs})
     attempt = os.environ.get("SLURM_ARRAY_JOB_ID") or secrets.token_hex(8)

@@ -3,18 +3,30 @@
 import fcntl
 import re
 import signal
+from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
+import optax
 import pytest
 
 import research
+from research.algorithms import DiLoCo, LocalSGD
 from research.base.user_code.modules import load_file
 from research.errors import UserError
 from research.experiment import CSVConfig, Experiment, ImagesConfig, LinearConfig, RunConfig
 from research.runs.results.compare_runs import compare_runs
 from research.runs.storage.table import run_table
-from research.runs.sweep import Job, combinations, record_settings, sweep, train_sweep
+from research.runs.sweep import (
+    Job,
+    check_settings,
+    combinations,
+    record_settings,
+    sweep,
+    train_sweep,
+)
 from research.tools.cli.main import main
+from research.tools.cli.options import override
 
 
 def test_every_combination_has_a_name_and_its_options() -> None:
@@ -164,6 +176,36 @@ BASE = Experiment(
     data=ImagesConfig("digits", batch=8),
     run=RunConfig(steps=4, log_every=1, checkpoint_every=1, tensorboard=False),
 )
+
+
+@dataclass(frozen=True)
+class WithAnything(LocalSGD):
+    extra: object = None
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "cause"),
+    [
+        (WithAnything(extra=np.ones((2, 2))), "algorithm.extra has the type ndarray"),
+        (WithAnything(extra={(1, 2): 3}), "algorithm.extra has the key (1, 2)"),
+        (DiLoCo(outer_optimizer=optax.sgd(1)), "outer_optimizer is a finished optimizer"),
+    ],
+)
+def test_a_setting_that_cannot_be_stored_is_refused_before_any_run(algorithm, cause, tmp_path):
+    with pytest.raises(UserError, match=re.escape(cause)):
+        sweep([BASE, BASE.replace(algorithm=algorithm)], tmp_path)
+    assert not [*tmp_path.iterdir()]
+
+
+def test_a_setting_that_cannot_be_swept_names_the_way_to_it(capsys):
+    with pytest.raises(UserError, match="--algorithm.extra holds a set.*`variants`"):
+        override(BASE.replace(algorithm=WithAnything(extra={1})), ["--algorithm.extra", "1"], "")
+    own = Experiment.from_loss(lambda w, x, scale=1: scale * (x @ w).mean(), np.ones(2), np.eye(2))
+    with pytest.raises(UserError, match="`scale`: make it a field of a frozen dataclass"):
+        own.replace(scale=2)
+    hidden = [BASE.replace(algorithm=WithAnything(extra=optax.sgd(rate))) for rate in (1, 2)]
+    check_settings([Job("slow", hidden[0]), Job("fast", hidden[1])])
+    assert "slow and fast store the same settings" in capsys.readouterr().err
 
 
 def fail_once(record):

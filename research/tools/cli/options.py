@@ -111,12 +111,25 @@ def override(experiment: "Experiment", words: list[str], prog: str) -> "Experime
         flag = word.replace("_", "-")
         if word.startswith("--") and flag not in known:
             raise UserError(f"unknown option {word}: {_hint(flag, experiment, known)}")
+        if word.startswith("--") and flag != "--help":
+            _check_writable(experiment, flag)
     if "--help" in words:
         _show_help(experiment, words, prog)
     named = [flag[2:] for flag, *values in split_options(words) if values != ["None"]]
     changed = _parse(experiment.ready_for(named), words, prog)
     changed.check()
     return changed
+
+
+def _check_writable(experiment: "Experiment", flag: str) -> None:
+    """Raises UserError for a setting whose values no command line can state, such as arrays."""
+    path = _path_of(flag)
+    value = _value_at(experiment, path)
+    if _type_of_option(_annotation_at(experiment, path), value) is None:
+        raise UserError(
+            f"{flag} holds a {type(value).__name__}, which no option can state: annotate it "
+            "as a number or a text, or set it in the config, whose `variants` a sweep trains"
+        )
 
 
 def _show_help(experiment: "Experiment", words: list[str], prog: str) -> NoReturn:
