@@ -15,12 +15,12 @@ import statistics
 from pathlib import Path
 
 from harness import results
-from harness.by_hand import long_attention, steps, workloads
+from harness.by_hand import long_attention, long_inputs, steps, workloads
 
 from research.cost.inspect_program import Inspection
 from research.parallel.spmd.compilation import WITHOUT_CUDNN
 
-WORKLOADS = workloads.WORKLOADS | long_attention.WORKLOADS
+WORKLOADS = workloads.WORKLOADS | long_attention.WORKLOADS | long_inputs.WORKLOADS
 TIME = "estimated ms"
 GOALS = {"memory GB": 1.1, "sent GB": 1.25, TIME: 1.05}
 """The largest ratios to the hand version that we aim for."""
