@@ -32,6 +32,7 @@ from research.models.wrapping.tracing import Trace
 from research.optimizers.groups import name_of
 from research.parallel.jaxprs.rewriting import warnings_of
 from research.parallel.layer_stacks.remat import REMAT_POLICIES
+from research.parallel.library.undivided_work import warning_of_idle_context
 from research.parallel.pipelines.schedules import Schedule
 from research.parallel.pipelines.work import Estimate, Staging
 from research.parallel.rewrites.precision import IN_FLOAT8, STAYS_WIDE
@@ -194,6 +195,13 @@ def _unused_mesh_axes(learner: Learner) -> Iterator[str]:
                 f"no shard_map of the model names `{axis}`, so its {learner.mesh.shape[axis]} "
                 'devices repeat that work: split the batch there with P(("data", "fsdp"), ...)'
             )
+    if learner.mesh.shape["context"] > 1 and not learner.structure.is_model:
+        trace = learner.analysis.trace(True)
+        loss = trace.program.jaxpr
+        batch = jax.tree.leaves(trace.as_inputs(loss.invars).batch)
+        rows = learner.batch_size or learner.mesh.size
+        if warning := warning_of_idle_context(loss, batch, learner.mesh, rows):
+            yield warning
     if learner.mesh.size > 1 and "thread_resources" in words_in(learner.shapes):
         yield (
             "the model looks for its mesh in `thread_resources`, which is empty, so it may skip "

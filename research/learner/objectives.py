@@ -33,13 +33,11 @@ from research.losses.objective import Context, FunctionObjective, ObjectiveFunct
 from research.models.decoder.transformer import Transformer
 from research.models.model import Extras, Model, add_extras, inputs_of, num_rows
 from research.models.wrapping.any_module import arrange, forward
-from research.models.wrapping.compute import compute_of
 from research.optimizers import Optimizer, OwnOptimizer, OwnScheduledOptimizer, as_optimizer
 from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import check_patterns, first_match, name_of, names_in
 from research.parallel.layer_stacks.paths import NO_LISTS, Path, StackedLists
 from research.parallel.microbatches.row_sums import RowSums
-from research.parallel.spmd.layout import constrain, is_split
 
 OF_THE_LEARNER = ("keys", "row_keys", "padding")
 """The entries of a batch that an objective does not get."""
@@ -89,8 +87,6 @@ def _totals(
     of_each: bool,
     key: jax.Array | None,
 ) -> tuple[Totals, Extras]:
-    if is_split("sequence") and compute_of(module).fused_attention:
-        batch = batch | jax.tree.map(_split_by_tokens, _examples(batch))
     keys = batch.get("keys")
     if keys is None and (needs_keys(objective) or not isinstance(module, Model)):
         keys = evaluation_keys(batch)
@@ -136,10 +132,6 @@ def switches_fields(objective: Objective, train: bool) -> bool:
     return any(
         not isinstance(part, FunctionObjective) or part.traits.switches[train] for part in parts
     )
-
-
-def _split_by_tokens(x: jax.Array) -> jax.Array:
-    return constrain(x, "batch", "sequence", *[None] * (x.ndim - 2)) if x.ndim in (2, 3) else x
 
 
 def _examples(batch: Batch) -> Batch:

@@ -58,7 +58,6 @@ from research.parallel.spmd.fsdp import placed_like, whole_on_stages, without_fs
 from research.parallel.spmd.layout import (
     abstract,
     over_stages,
-    partition_spec,
     sharding_over_context,
     unused_axes,
     zero_stage,
@@ -415,7 +414,7 @@ def shardings_of(tree: Tree) -> Tree:
 REMEDIES = {
     "tensor": "annotate its parameters or give --sharding.rules",
     "stage": "wrap its blocks in research.layers.Blocks or name them with --pipeline.blocks",
-    "context": "give it sequences as inputs, with --compute.fused-attention True",
+    "context": "use --compute.fused-attention True",
     "expert": "give it a mixture of experts (MoE) with `ragged_dot`, `einsum` or "
     "research.layers.MixtureOfExperts, and no --sharding.rules that omit `expert`",
 }
@@ -455,7 +454,9 @@ def _check_mesh(
     attentions = [node for node in nodes if isinstance(node, SelfAttention)]
     variables = [node for node in nodes if isinstance(node, nnx.Variable)]
     unknown = sorted({name for node in variables for name in node.get_metadata("unknown_axes", ())})
-    splits = _split_activations(module, bool(attentions), specification, mesh)
+    splits = tuple(module.splits) if isinstance(module, Model) else ()
+    if attentions or compute_of(module).fused_attention:
+        splits += ("sequence",)
     if unused := [axis for axis in unused_axes(shardings, mesh, splits) if axis not in outside]:
         raise _unused_axes_error(module, mesh, unused, unknown)
     if unknown and mesh.shape["tensor"] * mesh.shape["fsdp"] * mesh.shape["expert"] > 1:
@@ -471,23 +472,6 @@ def _check_mesh(
         for node in nodes:
             if isinstance(node, MixtureOfExperts):
                 check_capacity(node.config)
-
-
-def _split_activations(
-    module: nnx.Module, has_our_attention: bool, specification: Specification, mesh: Mesh
-) -> tuple[str, ...]:
-    """Returns the logical names by which a module shards its activations."""
-    splits = tuple(module.splits) if isinstance(module, Model) else ()
-    if has_our_attention:
-        return (*splits, "sequence")
-    if not compute_of(module).fused_attention:
-        return splits
-    for array in jax.tree.leaves(specification.batch(1).get("inputs")):
-        has_tokens = array.ndim == 2 and array.dtype.kind in "iu"
-        if has_tokens or array.ndim == 3:
-            splits += ("sequence",)
-            partition_spec(("sequence",), array.shape[1:2], mesh)  # raises unless it divides
-    return splits
 
 
 def _unused_axes_error(

@@ -9,6 +9,7 @@
     execution.py     runs these steps on a part of the rows
     propagation.py   only where the rows lie, also after they have mixed
     tokens.py        which axis of a batch has the tokens, and where they lie in all other values
+    along_tokens.py  the dimension that devices split instead, where an operation needs all tokens
     work.py          the multiplications of an equation
 
 Two idioms move rows and put them back, which no rule of a single primitive can show:

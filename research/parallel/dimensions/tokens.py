@@ -24,7 +24,7 @@ from research.parallel.dimensions.rules import CUDNN_ATTENTION, CUMULATIVE, WIND
 from research.parallel.dimensions.splits import Split
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.bodies import bodies_of
-from research.parallel.jaxprs.primitives import WITH_BODIES
+from research.parallel.jaxprs.primitives import LOOPS, WITH_BODIES
 
 KEEP_THE_AXIS = {
     *("slice", "dynamic_slice", "dynamic_update_slice", "split", "concatenate", "pad", "rev"),
@@ -132,7 +132,11 @@ class Tokens(Propagation):
             stacks = equation.outvars[body.num_carried :]
             return [None] * body.num_carried + [whole_axis(stack, 0) for stack in stacks]
         if name in WITH_BODIES:
-            return super().results(equation, operands)
+            # A loop may fill an array of zeros, token by token.
+            inputs = zip(equation.invars, operands, strict=True)
+            by_shape = {shape(atom): split for atom, split in inputs if split and name in LOOPS}
+            pairs = zip(equation.outvars, super().results(equation, operands), strict=True)
+            return [split or by_shape.get(shape(result)) for result, split in pairs]
         number, split = next((n, split) for n, split in enumerate(operands) if split is not None)
         if split.stride == shape(equation.invars[number])[split.axis]:
             if name in KEEP_THE_AXIS:

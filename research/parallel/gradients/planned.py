@@ -36,7 +36,7 @@ from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.microbatches.phases import Plan, work_of_step
 from research.parallel.microbatches.planning import NoPlan, Request
 from research.parallel.pipelines.pipeline import Batch, Own, on_current_mesh
-from research.parallel.spmd.layout import constrain, num_parts
+from research.parallel.spmd.layout import constrain, constrain_only, is_split
 
 ALONE = "each microbatch computes what may mix examples as if it were the batch"
 """The note of a loss whose layers mix examples, as BatchNorm does."""
@@ -182,19 +182,11 @@ def examples_of_stage(part: Batch, select: Own) -> Batch | None:
     return jax.tree.map(select, part)
 
 
-def has_sequence(array: jax.Array) -> bool:
-    """Returns whether the mesh axis `context` splits axis 1 of an array of the batch.
-
-    This is a guess from the shape: [examples, tokens] or [examples, tokens, features].
-    """
-    parts = num_parts("sequence")
-    return parts > 1 and array.ndim in (2, 3) and array.shape[1] % parts == 0
-
-
 def sharded_as_batch(array: jax.Array) -> jax.Array:
-    """Returns `array`, whose examples the mesh splits, and also its tokens if it `has_sequence`."""
-    if has_sequence(array):
-        return constrain(array, "batch", "sequence", *[None] * (array.ndim - 2))
+    """Returns `array`, whose examples the mesh splits. Its tokens follow the matmuls that read
+    them, whose constraints come from `rewrites/local_examples.py`."""
+    if is_split("sequence"):
+        return constrain_only(array, {0: "batch"})
     return constrain(array, "batch", *[None] * (array.ndim - 1))
 
 

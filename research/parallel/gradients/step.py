@@ -315,7 +315,8 @@ class SummedFunction:
         weights = Weights(trained, frozen)
         call = partial(self.function, weights, batch, buffers)
         # Nothing gathers the weights here, unlike in a scan of ours.
-        return self._rewritten(call, weights, batch if is_split("embed") else None)
+        is_constrained = is_split("embed") or is_split("sequence")
+        return self._rewritten(call, weights, batch if is_constrained else None)
 
     def _layered(self, layers: ModelLayers) -> Layered:
         """Returns the function with the weights of its layers as a separate argument.
@@ -344,9 +345,8 @@ class SummedFunction:
             call = partial(as_written, of_layers, *others)
             # The scan gathers all weights but huge tables, whose rows must go to their examples.
             has_table = any(is_huge_table(each.shape) for each in jax.tree.leaves(shared))
-            return self._rewritten(
-                call, weights, batch if has_table and is_split("embed") else None
-            )
+            is_constrained = (has_table and is_split("embed")) or is_split("sequence")
+            return self._rewritten(call, weights, batch if is_constrained else None)
 
         stored = None if layers.gather_own_weights else self._shards_of_layers(layers)
         return Layered(rewritten, layers, stored)
@@ -357,7 +357,8 @@ class SummedFunction:
         return trained, frozen
 
     def _rewritten(self, call: Callable[[], Tree], weights: Tree, batch: Tree = None) -> Tree:
-        """Returns `call()` with kernels and mixed precision, and the examples of `batch` in place.
+        """Returns `call()` with kernels and mixed precision, and the examples and the tokens of
+        `batch` in place.
 
         `call` closes over the `weights`. The rewrites need them to tell weights from other arrays.
         """

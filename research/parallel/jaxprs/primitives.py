@@ -13,7 +13,8 @@ CUSTOM = "custom_jvp_call", "custom_vjp_call"
 """Calls with a custom derivative. Their body does not tell what the backward pass does."""
 OTHER_CALLS = "call", "compute_on", "eval_jaxpr", "fused_call", "xla_metadata_call"
 """Rare calls, most of which tell XLA how to run their body. No pass changes them."""
-CONTROL_FLOW = "scan", "while", "cond"
+LOOPS = "scan", "while"
+CONTROL_FLOW = *LOOPS, "cond"
 WITH_BODIES = *CALLS, *CUSTOM, *CONTROL_FLOW
 """Primitives whose bodies see whole arrays. That of a `shard_map` sees one device's shard."""
 

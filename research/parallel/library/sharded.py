@@ -19,7 +19,7 @@ from research.parallel.compiling.checked_programs import CheckedProgram, Compila
 from research.parallel.compiling.excess_traffic import SMALL_STEP, Needs, warn_of_traffic
 from research.parallel.compiling.memory_budget import BudgetedProgram, Limit
 from research.parallel.dimensions.work import work_of
-from research.parallel.gradients.planned import ALONE, has_sequence
+from research.parallel.gradients.planned import ALONE
 from research.parallel.gradients.step import Division, guards
 from research.parallel.jaxprs.rewriting import Note, call_rewritten
 from research.parallel.jaxprs.surroundings import OUTERMOST, Attempt, Budget, Outermost
@@ -56,7 +56,10 @@ from research.parallel.library.sharded_loss import (
 from research.parallel.library.single_examples import on_devices_when_mapped, split_when_mapped
 from research.parallel.library.tree_shardings import TreeShardings
 from research.parallel.library.trees import Nesting, hide_static, restore_static, shapes_of
-from research.parallel.library.undivided_work import warning_of_undivided_work
+from research.parallel.library.undivided_work import (
+    warning_of_idle_context,
+    warning_of_undivided_work,
+)
 from research.parallel.library.user_loss import Arguments, Others, UserLoss, user_constraints
 from research.parallel.pipelines.layer_scan import LayerScan
 from research.parallel.pipelines.parts import ModelLayers
@@ -130,6 +133,10 @@ class Sharded:
         if any(self.mesh.shape[axis] > 1 for axis in LAYOUT["batch"].mesh_axes):
             warning = warning_of_undivided_work(jaxpr, len(weights.trained), rows)
             if warning:
+                warn_once(warning)
+        if self.mesh.shape["context"] > 1:
+            inputs = jaxpr.invars[len(example.weights) :][: len(jax.tree.leaves(example.batch))]
+            if warning := warning_of_idle_context(jaxpr, inputs, self.mesh, rows):
                 warn_once(warning)
 
         # Put the passes together.
@@ -347,7 +354,6 @@ class Sharded:
             outcome = self._computed(partial(passes, backward), weights, batch, others)
             loss, aux = outcome.result
             outcome = outcome._replace(result=(leaving_loss(loss), aux))
-            self._warn_of_idle_context(batch)
             if not backward:
                 return outcome
             self._last = Attempt(passes.remat, passes.division.microbatches)
@@ -406,17 +412,6 @@ class Sharded:
         if not backward:
             return Outcome(self._loss(weights, batch, others), [])
         return Outcome(*jax.value_and_grad(self._loss, has_aux=True)(weights, batch, others))
-
-    def _warn_of_idle_context(self, batch: Tree) -> None:
-        replaced = [note.text for note in self.notes if note.is_replaced]
-        has_kernel = any(text.startswith("attention") for text in replaced)
-        is_used = has_kernel or any(map(has_sequence, jax.tree.leaves(batch)))
-        if (parts := num_parts("sequence")) > 1 and not is_used:
-            warn_once(
-                f"`context` = {parts} splits no array of the batch and no attention, so its "
-                f"devices repeat their work: pass sequences whose length {parts} divides, or use "
-                "`fsdp`"
-            )
 
     # The user's trees ---------------------------------------------------------------------------
 

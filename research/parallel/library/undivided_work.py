@@ -4,16 +4,25 @@
         x = graphs.nodes @ weights           each device along `data` computes all nodes
 
 Anything that XLA might split like the batch counts as a part of it, so the share is an upper bound.
+A loss without tokens gets such a warning for `context`.
 """
 
-from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
+import math
+from collections.abc import Sequence
 
+from jax.extend.core import Jaxpr, JaxprEqn, Var, jaxprs_in_params
+from jax.sharding import Mesh
+
+from research.base.configuration import multiples_near
+from research.base.spelling import setting
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.tokens import find_tokens
 from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.primitives import CALLS, DRAWS
 from research.parallel.jaxprs.rewriting import needed_for, place_of
 from research.parallel.microbatches.tracing import Traced, opened
+from research.parallel.spmd.layout import LAYOUT
 
 LITTLE_WORK = 0.25
 """Share of the FLOPs below which the batch gets a warning."""
@@ -42,6 +51,26 @@ def warning_of_undivided_work(loss: Jaxpr, num_weights: int, rows: int) -> str |
         f"the batch splits only {share:.0%} of the FLOPs among the devices, because matmuls such "
         f"as that at {place} do not read it: put all data into the batch, with the examples first, "
         "or for packed graphs, stack one pack for each device and `jax.vmap` over the packs"
+    )
+
+
+def warning_of_idle_context(loss: Jaxpr, batch: Sequence[Var], mesh: Mesh, rows: int) -> str | None:
+    """Returns a warning if `context` splits little of a `loss` with a `batch` of `rows`."""
+    parts = mesh.shape["context"]
+    tokens = find_tokens(loss, batch, parts)
+    share = tokens.share if tokens else 0
+    if share >= LITTLE_WORK:
+        return None
+    of_batch = math.prod(mesh.shape[axis] for axis in LAYOUT["batch"].mesh_axes)
+    fix = f"use {setting('mesh.fsdp')} in its place"
+    if rows % (of_batch * parts):
+        fix = (
+            f"use {setting('mesh.tensor')} in its place, or {setting('mesh.fsdp')} with "
+            f"{multiples_near(rows, of_batch * parts)} examples"
+        )
+    return (
+        f"`context` = {parts} splits only {share:.0%} of the FLOPs, because the other matmuls have "
+        f"no axis of tokens, so its devices repeat their work: {fix}"
     )
 
 

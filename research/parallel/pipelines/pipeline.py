@@ -19,7 +19,7 @@ from research.base import Tree
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.jaxprs.widening import wide_dtype
 from research.parallel.pipelines.schedules import Schedule
-from research.parallel.spmd.layout import constrain, from_microbatches, into_microbatches
+from research.parallel.spmd.layout import constrain, from_microbatches, into_microbatches, is_split
 from research.parallel.spmd.mesh import sum_of_devices
 from research.parallel.spmd.sequence_parallel import TOKENS, can_split
 
@@ -139,12 +139,15 @@ class StageContext(NamedTuple):
 
 def as_activations(x: Tree) -> Tree:
     """Returns `x` [rows, ...] with the sharding of activations, which a buffer of them takes on."""
+    has_stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1) > 1
+    if is_split("sequence") and not (is_split("heads") or has_stages):
+        return x  # the constraints in the layers know where the tokens lie
 
     def sharded(array: jax.Array) -> jax.Array:
         if array.ndim == 0:
             return array
-        if array.ndim == 3:  # [rows, tokens, features]
-            return constrain(array, "batch", "sequence", None)
+        if array.ndim >= 3:  # [rows, tokens, ...]
+            return constrain(array, "batch", "sequence", *[None] * (array.ndim - 2))
         return constrain(array, "batch", *[None] * (array.ndim - 1))
 
     return jax.tree.map(sharded, x)

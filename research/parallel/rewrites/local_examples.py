@@ -1,7 +1,7 @@
-"""Keeps each example on its device, so that `fsdp` sends weights and not activations.
+"""Keeps each example and each token on its device, so that weights travel and activations stay.
 
-    y = x @ w        ->      x = constrain(x, examples over the batch's axes)
-                             y = constrain(x @ w, examples over the batch's axes)
+    y = x @ w        ->      x = constrain(x, examples over the batch's axes, tokens over context)
+                             y = constrain(x @ w, the same)
 
 `fsdp` splits both the batch and the weights, so XLA must gather one of them for each matmul. Left
 alone, it may choose the batch, whose bytes grow with the number of devices. These constraints are
@@ -9,28 +9,48 @@ those that an expert writes by hand. They leave all other dimensions to XLA, and
 
 A weight gets no constraint itself. A loop over layers would save its gathered copy for the backward
 pass, whereas XLA gathers it again there.
+
+If a scan walks along a split axis, XLA gathers its whole array in every iteration. So `context`
+splits another dimension there, which `dimensions/along_tokens.py` chooses:
+
+    y = scan(f, x)   ->      x = constrain(x, heads over context)        one all-to-all
+                             y = constrain(scan(f, x), the same)
+                             y = constrain(y, tokens over context)       and one back
 """
 
 import math
-from collections.abc import Iterable, Sequence
-from functools import cache
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache, partial
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
 
 from research.base import Tree
+from research.base.spelling import setting
+from research.hosts.group.log import warn_once
 from research.hosts.system import jax_internals
-from research.parallel.dimensions.execution import bind
+from research.parallel.dimensions.along_tokens import Region, Regions
 from research.parallel.dimensions.propagation import Places, Propagation, Splits, splits_of
 from research.parallel.dimensions.rules import shape
 from research.parallel.dimensions.splits import Split, divide
 from research.parallel.dimensions.steps import variables
+from research.parallel.dimensions.tokens import Tokens, find_tokens
 from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.rewriting import Nesting, inlined, is_float, rewritten_program
+from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.primitives import LOOPS
+from research.parallel.jaxprs.rewriting import (
+    Atom,
+    Nesting,
+    inlined,
+    is_float,
+    place_of,
+    rewritten_program,
+)
 from research.parallel.kernels.embedding_lookup import is_in_own_module
 from research.parallel.microbatches.own_draws import draws_in
 from research.parallel.spmd.layout import (
+    Name,
     axes_of_dimension,
     constrain_only,
     is_huge_table,
@@ -41,69 +61,276 @@ from research.parallel.spmd.layout import (
 
 READ_WEIGHTS = "dot_general", "conv_general_dilated", "gather"
 
+Names = Mapping[int, Name]
+"""The names of some axes of an array, as `constrain_only` takes them."""
+
 
 def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
     """Returns `program` with the constraints. The arrays of `batch` are among its constants."""
     examples = _Examples({len(array) for array in jax.tree.leaves(batch) if jnp.ndim(array)})
+    tokens = _Tokens()
     of_batch = {*map(id, jax.tree.leaves(batch))}
-    known = {
-        variable: split
-        for variable, value in zip(program.jaxpr.constvars, program.consts, strict=True)
-        if id(value) in of_batch and (split := examples.along(0, shape(variable)))
-    }
-    outermost = examples.through(program.jaxpr, known)
+    constants = zip(program.jaxpr.constvars, program.consts, strict=True)
+    inputs = [variable for variable, value in constants if id(value) in of_batch]
+    token_axis = None
+    if is_split("sequence"):
+        token_axis = find_tokens(program.jaxpr, inputs, num_parts("sequence"), tokens)
+    mesh = jax.sharding.get_abstract_mesh()
 
     @cache
-    def places_in(body: Jaxpr, around: Nesting) -> Places:
-        if not around:
-            return outermost
-        caller, call = around[-1]
-        operands = splits_of(call.invars, places_in(caller, around[:-1]))
-        return examples.bodies(call, operands).get(body, {})
-
-    @cache
-    def wanted_in(body: Jaxpr, around: Nesting) -> Places:
-        places = places_in(body, around)
-        stated = _stated_otherwise(body, places)
-        places = _with_noise(body, places, examples.count)
-        return {variable: split for variable, split in places.items() if variable not in stated}
+    def constraints_in(body: Jaxpr, around: Nesting) -> _Constraints:
+        if around:
+            caller, call = around[-1]
+            return constraints_in(caller, around[:-1]).inside(call, body)
+        known = {array: split for array in inputs if (split := examples.along(0, shape(array)))}
+        of_examples = examples.through(body, known) if is_split("batch") else {}
+        of_tokens = tokens.through(body, token_axis.places) if token_axis else {}
+        return _Constraints(body, examples, of_examples, tokens, of_tokens)
 
     def rewrite(equation: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
-        if equation.primitive.name not in READ_WEIGHTS or not is_in_own_module(nesting):
+        if equation.primitive.name not in READ_WEIGHTS and token_axis is None:
             return None
-        if jax_internals.mesh_of(equation) != examples.mesh:
-            return None  # the user's explicit axes or `shard_map` decide
-        body, _ = nesting[-1]
-        places = wanted_in(body, nesting[:-1])
-        [result] = equation.outvars
-        operands = splits_of(equation.invars, places)
-        if result not in places or not _should_stay(equation, operands):
+        # On another mesh, the user's explicit axes or `shard_map` decide.
+        if not is_in_own_module(nesting) or jax_internals.mesh_of(equation) != mesh:
             return None
-
-        def constrained(*arrays: jax.Array) -> jax.Array:
-            [array] = bind(equation, [*map(examples.constrain, arrays, operands)])
-            return examples.constrain(array, places[result])
-
-        return inlined(equation, constrained, equation.invars, equation.outvars)
+        body, original = nesting[-1]
+        return constraints_in(body, nesting[:-1]).around(equation, original)
 
     return rewritten_program(program, rewrite)
 
 
-class _Examples(Propagation):
-    """Follows the examples on the current mesh. Those of one device count as a row."""
+class _Constraints:
+    """The constraints for the equations of one program, in one of its calls."""
 
-    def __init__(self, batch_sizes: set[int]):
-        super().__init__(num_parts("batch"))
-        self._batch_sizes = batch_sizes
-        self.mesh = jax.sharding.get_abstract_mesh()
-        [entry] = partition_spec(("batch",), (self.count,), self.mesh)
-        self._axes = axes_of_dimension(entry)
+    def __init__(
+        self,
+        program: Jaxpr,
+        examples: "_Examples",
+        of_examples: Places,
+        tokens: "_Tokens",
+        of_tokens: Places,
+    ):
+        self._follow_examples = examples
+        self._follow_tokens = tokens
+        self._all_examples = of_examples
+        self._all_tokens = of_tokens
+        # Values that depend on the examples and have no place, such as sorted ones, get none later.
+        mixed = _dependent(program, of_examples)
+        self._examples = _wanted(program, of_examples, examples.count, excluded=mixed)
+        self._tokens: Places = {}
+        self._regions: dict[JaxprEqn, Region] = {}
+        if of_tokens:
+            # Tokens may return from an operation that the table cannot follow, such as a resize.
+            stated = [each for each in program.eqns if each.primitive.name == "sharding_constraint"]
+            excluded = {equation.outvars[0] for equation in stated}
+            self._tokens = _wanted(program, of_tokens, tokens.count, excluded)
+            self._regions = Regions(program, tokens, of_tokens, self._devices).by_equation()
+        self._homes = {
+            result: region for each, region in self._regions.items() for result in each.outvars
+        }
+        self._exchanged: dict[tuple[Var, int], Var] = {}
+        """The copy of an array for the readers in a region, by that region's `id`."""
+
+    def inside(self, call: JaxprEqn, body: Jaxpr) -> "_Constraints":
+        """Returns the constraints in the `body` of a call. One in a region needs none."""
+
+        def in_body(propagation: Propagation, places: Places) -> Places:
+            operands = splits_of(call.invars, places)
+            if call in self._regions or not places:
+                return {}
+            return propagation.bodies(call, operands).get(body, {})
+
+        of_examples = in_body(self._follow_examples, self._all_examples)
+        of_tokens = in_body(self._follow_tokens, self._all_tokens)
+        return _Constraints(
+            body, self._follow_examples, of_examples, self._follow_tokens, of_tokens
+        )
+
+    def around(self, equation: JaxprEqn, original: JaxprEqn) -> list[JaxprEqn] | None:
+        """Returns an equation with its constraints. The `original` lacks those in its bodies."""
+        region = self._regions.get(original)
+        if region and not region.places:
+            _warn_of_repeated_work(equation)
+        wanted = self._in_region(equation, region) if region else self._at_weights(equation)
+
+        before: list[JaxprEqn] = []
+        operands: dict[Var, Var] = {}
+        for operand in dict.fromkeys(variables(equation.invars)):
+            operands[operand] = operand
+            if operand in self._all_tokens and self._homes.get(operand) is not region:
+                before += self._exchange(equation, operand, region)
+                operands[operand] = self._exchanged[operand, id(region)]
+            if operand in wanted:
+                source = operands[operand]
+                operands[operand] = Var(operand.aval)
+                before += _constraint(equation, wanted[operand], source, operands[operand])
+
+        after: list[JaxprEqn] = []
+        results = {result: Var(result.aval) for result in equation.outvars if result in wanted}
+        for result, unconstrained in results.items():
+            after += _constraint(equation, wanted[result], unconstrained, result)
+        if not after and all(old is new for old, new in operands.items()):
+            return None
+        replaced = equation.replace(
+            invars=[operands[atom] if isinstance(atom, Var) else atom for atom in equation.invars],
+            outvars=[results.get(result, result) for result in equation.outvars],
+        )
+        return [*before, replaced, *after]
+
+    def _exchange(self, reader: JaxprEqn, array: Var, region: Region | None) -> list[JaxprEqn]:
+        """Returns the constraints that bring an array into a `region`, or for None out of its own.
+
+        All readers there share one copy, so that their gradients are added before they travel.
+        """
+        if (array, id(region)) in self._exchanged:
+            return []
+        copy = self._exchanged[array, id(region)] = Var(array.aval)
+        if array in self._homes:
+            return _constraint(reader, self._names(array, region), array, copy)
+        # Without the first constraint, XLA may carry the region's sharding to earlier operations.
+        by_tokens = Var(array.aval)
+        return [
+            *_constraint(reader, self._names(array), array, by_tokens),
+            *_constraint(reader, self._names(array, region), by_tokens, copy),
+        ]
+
+    def _at_weights(self, equation: JaxprEqn) -> dict[Var, Names]:
+        """Returns the names for the activations of an operation that reads weights."""
+        if equation.primitive.name not in READ_WEIGHTS:
+            return {}
+        [result] = equation.outvars
+        arrays = variables([*equation.invars, result])
+        of_examples = splits_of(equation.invars, self._examples)
+        of_tokens = splits_of(equation.invars, self._tokens)
+        weights = _weights_of(equation, of_tokens)
+        if result in self._tokens and weights is not None and not _are_experts(weights):
+            # The padded input of a convolution gets none, since XLA sends only its borders.
+            with_tokens = [array for array in arrays if array in self._tokens]
+            even = [array for array in with_tokens if self._divides(array)]
+            return {array: self._names(array) for array in even or with_tokens}
+        if result in self._examples and _should_stay(equation, of_examples):
+            return {array: self._names(array) for array in arrays if array in self._examples}
+        return {}
+
+    def _in_region(self, equation: JaxprEqn, region: Region) -> dict[Var, Names]:
+        """Returns the names for the results of an operation in a region, and for its weights."""
+        wanted = {
+            result: self._names(result, region)
+            for result in equation.outvars
+            if result in region.places or result in self._all_tokens
+        }
+        mesh = jax.sharding.get_abstract_mesh()
+        only_gathers = is_split("embed") and mesh.shape["tensor"] * mesh.shape["expert"] == 1
+        if equation.primitive.name in LOOPS and only_gathers:
+            # XLA would gather the weights of a recurrent layer in every iteration too.
+            [body] = bodies_of(equation)
+            for array in variables(body.split(equation.invars).constants):
+                if shape(array) and array not in self._all_tokens and array not in self._examples:
+                    whole: Names = dict.fromkeys(range(len(shape(array))), ())
+                    wanted[array] = {**whole, **self._names(array, region)}
+        return wanted
+
+    def _names(self, array: Var, region: Region | None = None) -> Names:
+        """Returns the names for the axes of an array, inside of a `region` or outside of all."""
+        examples = self._examples.get(array)
+        tokens = self._all_tokens.get(array) or self._tokens.get(array)
+        split = region.places.get(array) if region else tokens
+        names: dict[int, tuple[str, ...]] = {}
+        if tokens:
+            names[tokens.axis] = ()
+        if examples:
+            names[examples.axis] = ("batch",)
+        if split is None:
+            return names
+        if examples and examples.axis == split.axis:
+            is_time_major = not region and split.stride > examples.stride
+            names[split.axis] = ("sequence", "batch") if is_time_major else ("batch", "sequence")
+        elif region and split.stride % (num_parts("heads") * num_parts("sequence")) == 0:
+            names[split.axis] = ("heads", "sequence")  # `tensor` splits heads and channels too
+        else:
+            names[split.axis] = ("sequence",)
+        return names
+
+    def _devices(self, array: Var, axis: int) -> int:
+        """Returns the number of devices that share an axis if `context` splits it."""
+        has_examples = array in self._examples and self._examples[array].axis == axis
+        return num_parts("sequence") * (num_parts("batch") if has_examples else 1)
+
+    def _divides(self, array: Var) -> bool:
+        axis = self._tokens[array].axis
+        return shape(array)[axis] % self._devices(array, axis) == 0
+
+
+def _constraint(beside: JaxprEqn, names: Names, operand: Var, result: Var) -> list[JaxprEqn]:
+    return inlined(beside, partial(constrain_only, names=names, pads=True), [operand], [result])
+
+
+def _warn_of_repeated_work(equation: JaxprEqn) -> None:
+    parts = num_parts("sequence")
+    warn_once(
+        f"{place_of(equation) or 'an unknown line'}: this `{equation.primitive.name}` runs along "
+        f"the tokens and mixes its channels, so all {parts} devices along `context` repeat it: "
+        f"give it {parts} times the examples, or use {setting('mesh.fsdp')} in place of "
+        f"{setting('mesh.context')}"
+    )
+
+
+# Where the examples and the tokens lie ------------------------------------------------------------
+
+
+class _AsStated(Propagation):
+    """A propagation in which a stated sharding wins over the table."""
+
+    def results(self, equation: JaxprEqn, operands: Splits) -> Splits:
+        if equation.primitive.name == "shard_map":
+            return [*map(self._as_stated, equation.outvars, equation.params["out_specs"])]
+        if equation.primitive.name != "sharding_constraint":
+            return super().results(equation, operands)
+        [split] = operands
+        assert split is not None
+        spec = getattr(equation.params["sharding"], "spec", jax.P())
+        stated = self._as_stated(equation.outvars[0], spec)
+        if stated is None:
+            is_left_open = split.axis < len(spec) and spec[split.axis] is jax.P.UNCONSTRAINED
+            return [split if is_left_open else None]
+        return [split if stated.axis == split.axis else None]
+
+    def _as_stated(self, variable: Var, spec: jax.P) -> Split | None:
+        """Returns the split of the dimension that has the rows in `spec`."""
+        for axis, entry in enumerate(spec):
+            if entry is not jax.P.UNCONSTRAINED and self._has_rows(axes_of_dimension(entry)):
+                return self.along(axis, shape(variable))
+        return None
+
+    def _has_rows(self, mesh_axes: tuple[str, ...]) -> bool:
+        raise NotImplementedError
 
     def along(self, axis: int, sizes: Sequence[int]) -> Split | None:
         """Returns the split of an array whose `axis` the devices divide, if they can."""
         if not sizes or sizes[axis] == 0 or sizes[axis] % self.count:
             return None
         return Split(axis, sizes[axis] // self.count)
+
+
+class _Tokens(_AsStated, Tokens):
+    """Follows the tokens on the current mesh."""
+
+    def _has_rows(self, mesh_axes: tuple[str, ...]) -> bool:
+        return "context" in mesh_axes
+
+
+class _Examples(_AsStated):
+    """Follows the examples on the current mesh. Those of one device count as a row."""
+
+    def __init__(self, batch_sizes: set[int]):
+        super().__init__(num_parts("batch"))
+        self._batch_sizes = batch_sizes
+        self._mesh = jax.sharding.get_abstract_mesh()
+        [entry] = partition_spec(("batch",), (self.count,), self._mesh)
+        self._axes = axes_of_dimension(entry)
+
+    def _has_rows(self, mesh_axes: tuple[str, ...]) -> bool:
+        return tuple(name for name in mesh_axes if self._mesh.shape.get(name) != 1) == self._axes
 
     def through(self, program: Jaxpr, known: Places) -> Places:
         places = super().through(program, known)
@@ -137,35 +364,26 @@ class _Examples(Propagation):
             if (split := self.along(0, shape(array))) and shape(array)[0] in self._batch_sizes
         }
 
-    def constrain(self, array: jax.Array, split: Split | None) -> jax.Array:
-        return array if split is None else constrain_only(array, {split.axis: "batch"})
 
-    def results(self, equation: JaxprEqn, operands: Splits) -> Splits:
-        """A stated sharding wins over the table."""
-        if equation.primitive.name == "shard_map":
-            return [*map(self._as_stated, equation.outvars, equation.params["out_specs"])]
-        if equation.primitive.name != "sharding_constraint":
-            return super().results(equation, operands)
-        [split] = operands
-        assert split is not None
-        spec = getattr(equation.params["sharding"], "spec", jax.P())
-        stated = self._as_stated(equation.outvars[0], spec)
-        if stated is None:
-            is_left_open = split.axis < len(spec) and spec[split.axis] is jax.P.UNCONSTRAINED
-            return [split if is_left_open else None]
-        return [split if stated.axis == split.axis else None]
+def _wanted(program: Jaxpr, places: Places, count: int, excluded: set[Var]) -> Places:
+    """Returns the places that a constraint may state.
 
-    def _as_stated(self, variable: Var, spec: jax.P) -> Split | None:
-        """Returns the split of the dimension that has just the batch's axes in `spec`."""
-        for axis, entry in enumerate(spec):
-            names = () if entry is jax.P.UNCONSTRAINED else axes_of_dimension(entry)
-            if tuple(name for name in names if self.mesh.shape.get(name) != 1) == self._axes:
-                return self.along(axis, shape(variable))
-        return None
+    It adds the values that meet the known ones row by row, such as the embedded times of a
+    diffusion model, unless they are `excluded`.
+    """
+    stated = _stated_otherwise(program, places)
+    places = dict(places)
+    for equation in reversed(program.eqns):
+        results = splits_of(equation.outvars, places)
+        if any(results) and (forms := divide(equation, count, results=results)):
+            for operand, form in zip(equation.invars, forms.operands, strict=True):
+                if isinstance(operand, Var) and operand not in excluded and isinstance(form, Split):
+                    places.setdefault(operand, form)
+    return {array: split for array, split in places.items() if array not in stated}
 
 
 def _stated_otherwise(program: Jaxpr, places: Places) -> set[Var]:
-    """Returns the values between a matmul and a constraint that shards its examples differently."""
+    """Returns the values between a matmul and a constraint that shards its rows differently."""
     stated: set[Var] = set()
     for equation in reversed(program.eqns):
         name = equation.primitive.name
@@ -175,35 +393,37 @@ def _stated_otherwise(program: Jaxpr, places: Places) -> set[Var]:
     return stated
 
 
-def _with_noise(program: Jaxpr, places: Places, count: int) -> Places:
-    """Adds the values that meet the examples row by row without depending on them, such as the
-    embedded times of a diffusion model."""
-    decided = set(places)
+def _dependent(program: Jaxpr, arrays: Iterable[Var]) -> set[Var]:
+    """Returns the values that depend on some `arrays`, or on any constraint."""
+    dependent = set(arrays)
     for equation in program.eqns:
         is_stated = equation.primitive.name == "sharding_constraint"
-        if is_stated or not decided.isdisjoint(variables(equation.invars)):
-            decided.update(equation.outvars)
-    places = dict(places)
-    for equation in reversed(program.eqns):
-        results = splits_of(equation.outvars, places)
-        if any(results) and (forms := divide(equation, count, results=results)):
-            for operand, form in zip(equation.invars, forms.operands, strict=True):
-                if isinstance(operand, Var) and operand not in decided and isinstance(form, Split):
-                    places.setdefault(operand, form)
-    return places
+        if is_stated or not dependent.isdisjoint(variables(equation.invars)):
+            dependent.update(equation.outvars)
+    return dependent
+
+
+def _weights_of(equation: JaxprEqn, operands: Splits) -> Atom | None:
+    """Returns the one operand without rows, if it is an array of floats."""
+    whole = [atom for atom, split in zip(equation.invars, operands, strict=True) if split is None]
+    return whole[0] if len(whole) == 1 and is_float(whole[0]) else None
+
+
+def _are_experts(weights: Atom) -> bool:
+    """Returns whether these weights stay on their devices, and receive their tokens."""
+    return len(shape(weights)) > 2 and is_split("expert")
 
 
 def _should_stay(equation: JaxprEqn, operands: Splits) -> bool:
     """Returns whether the examples should stay, because the other operand is smaller than those of
     all devices. For a few rows of a large matrix, XLA may rightly send the rows."""
-    whole = [atom for atom, split in zip(equation.invars, operands, strict=True) if split is None]
-    if len(whole) != 1 or not is_float(whole[0]):
+    weights = _weights_of(equation, operands)
+    if weights is None:
         return False
-    [weights] = whole
     is_lookup = equation.primitive.name == "gather" and is_huge_table(shape(weights))
     if is_lookup and shape(weights)[1] % num_parts("embed") == 0:
         return True  # an all-to-all then brings the rows
-    if len(shape(weights)) > 2 and is_split("expert"):
-        return False  # experts stay, and receive their tokens
+    if _are_experts(weights):
+        return False
     activations = (atom for atom in (*equation.invars, *equation.outvars) if atom is not weights)
     return math.prod(shape(weights)) <= sum(math.prod(shape(atom)) for atom in activations)

@@ -174,11 +174,17 @@ def constrain(array: jax.Array, *axes: Name) -> jax.Array:
     return jax.lax.with_sharding_constraint(array, spec)
 
 
-def constrain_only(array: jax.Array, names: Mapping[int, Name]) -> jax.Array:
-    """Shards the dimensions with these numbers by their `names`, and leaves the others to XLA."""
+def constrain_only(array: jax.Array, names: Mapping[int, Name], pads: bool = False) -> jax.Array:
+    """Shards the dimensions with these numbers by their `names`, and leaves the others to XLA.
+
+    The name `()` replicates a dimension. So does a size that does not divide, unless it `pads`:
+    XLA then pads the shards, and keeps the padding out of all results.
+    """
     axes = tuple(map(names.get, range(array.ndim)))
-    spec = partition_spec(axes, array.shape, jax.sharding.get_abstract_mesh(), strict=False)
-    entries = (entry if name else P.UNCONSTRAINED for entry, name in zip(spec, axes, strict=True))
+    sizes = [0] * array.ndim if pads else array.shape  # any number of devices divides 0
+    spec = partition_spec(axes, sizes, jax.sharding.get_abstract_mesh(), strict=False)
+    pairs = zip(spec, axes, strict=True)
+    entries = (P.UNCONSTRAINED if name is None else entry for entry, name in pairs)
     return jax.lax.with_sharding_constraint(array, P(*entries))
 
 

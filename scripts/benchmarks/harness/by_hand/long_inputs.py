@@ -3,8 +3,8 @@
 All that an expert adds is behind `by_hand`. The hand versions use these techniques:
 
     Megatron-LM's `MambaContextParallel`      after the projections, devices exchange their tokens
-                                              for heads or channels, and afterwards back. All devices
-                                              get the inputs that the channels share.
+                                              for heads or channels, and afterwards back. All
+                                              devices get the inputs that the channels share.
     spatial partitioning, arXiv:2105.04663    constraints split the rows of each activation, and XLA
                                               exchanges the borders for the convolutions
 """
