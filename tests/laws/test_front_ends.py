@@ -131,11 +131,21 @@ def exhaustive(*values):
         (Network, {"data": 2, "tensor": 2}, RULES),
         (Scanned, {"fsdp": 2, "stage": 2}, STAGES),
         exhaustive(Network, {"fsdp": 4}, {}),
+        exhaustive(Network, {"data": 2, "context": 2}, {}),
         exhaustive(Network, {"data": 2, "fsdp": 2}, {"zero": 1}),
         exhaustive(Scanned, {"tensor": 2, "stage": 2}, STAGES | RULES),
         exhaustive(Scanned, {"fsdp": 2, "stage": 2}, STAGES | {"zero": 1}),
     ],
-    ids=["annotations", "rules", "stages", "fsdp", "zero-1", "stages-tensor", "stages-zero-1"],
+    ids=[
+        "annotations",
+        "rules",
+        "stages",
+        "fsdp",
+        "context",
+        "zero-1",
+        "stages-tensor",
+        "stages-zero-1",
+    ],
 )
 def test_both_front_ends_have_the_same_shardings_and_collectives(network, mesh, settings):
     case = network, mesh, settings

@@ -1,5 +1,7 @@
 """Law of growth: with the same work for each device, more devices cost a device no more.
 
+The batch grows with the devices along `data` and `fsdp`, and the length with those along `context`.
+
 A ring sends (n - 1) / n of an array, so the law counts whole arrays: the payloads of collectives.
 """
 
@@ -65,7 +67,7 @@ def cost_of(loss, mesh, topology=None, weights=WEIGHTS, rows=ROWS, **options):
     rows *= mesh.get("data", 1) * mesh.get("fsdp", 1)
     with compiling_for(topology) if topology else contextlib.nullcontext(jax.devices()) as devices:
         grid = np.resize(np.array(devices), tuple(mesh.values()))
-        tokens = jax.ShapeDtypeStruct((rows, TOKENS), "int32")
+        tokens = jax.ShapeDtypeStruct((rows, TOKENS * mesh.get("context", 1)), "int32")
         mesh = jax.sharding.Mesh(grid, tuple(mesh))
         sharded = research.shard(loss, weights, tokens, mesh=mesh, has_aux=True, **options)
         w = jax.tree.map(lambda w, s: w.update(sharding=s), weights, sharded.shardings(weights))
@@ -96,6 +98,25 @@ def test_fsdp_sends_three_times_the_weights_whatever_the_devices_and_the_chunks(
 def test_the_law_notices_examples_that_leave_their_devices(monkeypatch):
     monkeypatch.setattr(step, "with_local_examples", lambda batch, program: program)
     assert cost_of(language_model, {"fsdp": 8}).payload > 3 * BYTES
+
+
+def linear_attention(w, tokens):
+    """A model whose scan passes the state of 8 heads from chunk to chunk."""
+    x = features(w, tokens).reshape(len(tokens), -1, 64, 8, WIDTH // 8)
+    added = jnp.einsum("bcthd,bcthe->cbhde", x, x)
+    _, states = jax.lax.scan(lambda s, new: (0.9 * s + new, s), jnp.zeros(added.shape[1:]), added)
+    x = jnp.einsum("bcthd,cbhde->bcthe", x, states).reshape(*tokens.shape, WIDTH)
+    return cross_entropy(x @ w["head"], tokens).mean(), ()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, pytest.param({"remat": True, "shard_over_context": True}, marks=pytest.mark.exhaustive)],
+    ids=["plain", "remat"],
+)
+def test_nothing_grows_with_the_length(options):
+    meshes = ({"context": n} for n in (2, 8))
+    assert_no_growth(*(cost_of(linear_attention, mesh, rows=1, **options) for mesh in meshes))
 
 
 def test_rows_that_leave_the_microbatches_stay_sharded():

@@ -1,5 +1,6 @@
 """An unedited sequence model gets our attention, and can split its sequence over `context`."""
 
+import jax
 import jax.numpy as jnp
 import pytest
 from flax import nnx
@@ -7,7 +8,10 @@ from flax import nnx
 import research
 from research import ComputeConfig
 from research.errors import UserError
+from research.hosts.group.log import warn_once
 from research.runs.planning.inspect import inspect_experiment
+from research.runs.preparation.prepare import prepare
+from tests.laws.models import IMAGES
 from tests.own_models.axes import (
     VOCABULARY,
     Built,
@@ -77,9 +81,18 @@ def test_a_run_prints_what_it_has_replaced(capsys):
     assert output.count("attention runs in blocks, causal, by heads over `context`") == 1
 
 
-def test_a_sequence_that_does_not_divide_is_refused():
-    with pytest.raises(UserError, match="sequence 8 does not divide over context = 3"):
-        learner_of(Built(Net), {"context": 3})
+def test_a_sequence_that_does_not_divide_is_padded():
+    batch = token_batch()
+    result = step_of(learner_of(Built(Net), {"context": 3}), batch)
+    assert_same(result, *in_plain_flax(Net(nnx.Rngs(0)), result.parameters, batch, None))
+
+
+def test_a_model_without_tokens_gets_a_warning_with_an_axis_that_helps(capsys):
+    model = Built(lambda rngs: nnx.Sequential(jax.vmap(jnp.ravel), nnx.Linear(64, 10, rngs=rngs)))
+    experiment = research.Experiment(model=model, data=IMAGES).replace({"mesh.context": 2})
+    warn_once.cache_clear()
+    prepare(experiment)
+    assert "repeat their work: use --mesh.fsdp in its place" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("has_section", [True, False])

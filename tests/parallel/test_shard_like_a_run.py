@@ -202,9 +202,11 @@ def test_an_axis_that_splits_little_or_nothing_gets_a_warning(capsys):
     sharded = research.shard(plain, BLOCKS, X, mesh={"tensor": 2}, rules={"0.up": (None, "tensor")})
     assert "`tensor` splits only 10% of the weights" in capsys.readouterr().err
     assert "tensor splits 1 of 10 parameters (10% of the weights" in repr(sharded)
-    sharded = research.shard(plain, BLOCKS, X, mesh={"context": 3})
-    jax.eval_shape(sharded, BLOCKS, X)
-    assert "`context` = 3 splits no array" in capsys.readouterr().err
+    for parts, helps in (2, "fsdp"), (3, "tensor"):  # 3 does not divide the examples
+        research.shard(plain, BLOCKS, X, mesh={"context": parts})
+        warning = capsys.readouterr().err
+        assert f"`context` = {parts} splits only 0% of the FLOPs" in warning
+        assert f'use mesh["{helps}"] in its place' in warning
     with pytest.raises(UserError, match="kernels=False switches off"):
         research.shard(plain, BLOCKS, X, mesh={"context": 2}, kernels=False)
     with pytest.raises(UserError, match="bfloat16_attention=True rounds for a kernel"):
