@@ -315,11 +315,7 @@ def _for_chunks(
         return array
     *examples, length, _ = shape(head.outvars[0])
     tokens = length // tiles.rows  # each chunk has a multiple of these
-    if examples:
-        parts = parts_along("batch", examples[0]), parts_along("sequence", tokens)
-    else:
-        of_batch = parts_along("batch", tokens)
-        parts = of_batch, parts_along("sequence", tokens // of_batch)
+    parts = parts_along("batch", examples[0] if examples else tokens), num_parts("sequence")
     if parts == (1, 1):
         return array
     return copies_of_head(jnp.moveaxis(array, _width_axis(head), 0), parts)
@@ -354,6 +350,8 @@ def _gradient_of_weights(
     if weights.ndim == 2:
         formula = "...w,...v->vw" if _width_axis(head) else "...w,...v->wv"
         return einsum(formula, features, of_logits)
+    features = _padded(features, weights)
+    of_logits = _padded(of_logits, weights)
     of_logits = constrain(_by_part(of_logits, weights), *PARTS, None, None, "vocab")
     gradient = einsum("bsrtw,bsrtv->bswv", _by_part(features, weights), of_logits)
     return constrain(gradient, *PARTS, None, "vocab")
@@ -364,10 +362,22 @@ def _product(head: JaxprEqn, features: jax.Array, weights: jax.Array) -> jax.Arr
     if weights.ndim == 2:
         [logits] = bind(head, [features, weights])
     else:
-        logits = _logits_by_part(head, features, weights)
+        logits = _logits_by_part(head, _padded(features, weights), weights)
     if logits.ndim == 2:
-        return constrain(logits, ("batch", "sequence"), "vocab")
-    return constrain(logits, "batch", *[None] * (logits.ndim - 3), "sequence", "vocab")
+        logits = constrain(logits, ("batch", "sequence"), "vocab")
+    else:
+        logits = constrain(logits, "batch", *[None] * (logits.ndim - 3), "sequence", "vocab")
+    return logits[..., : features.shape[-2], :]
+
+
+def _padded(array: jax.Array, copies: jax.Array) -> jax.Array:
+    """Returns [..., tokens, n] with further tokens of zeros, so that the parts of some `copies`
+    divide them. A loss that drops its last position has an odd number."""
+    of_batch, of_sequence = copies.shape[:2]
+    missing = -array.shape[-2] % (of_sequence * (of_batch if array.ndim == 2 else 1))
+    if not missing:
+        return array
+    return jnp.pad(array, [*[(0, 0)] * (array.ndim - 2), (0, missing), (0, 0)])
 
 
 def _logits_by_part(head: JaxprEqn, features: jax.Array, copies: jax.Array) -> jax.Array:

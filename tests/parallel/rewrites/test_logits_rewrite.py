@@ -12,6 +12,8 @@ from flax import nnx
 from research import ComputeConfig, MeshConfig, TransformerConfig
 from research.learner.rewrites import WHOLE_HEAD, notes_of
 from research.losses import CrossEntropy
+from research.parallel.compiling.flops import matrix_flops
+from research.parallel.compiling.hlo import parse
 from research.parallel.jaxprs.rewriting import call_rewritten, equations_of
 from research.parallel.jaxprs.tracing import known_primitives, make_jaxpr
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
@@ -227,6 +229,29 @@ def test_a_head_in_bfloat16_has_the_gradients_of_float32(formula, mesh):
         found = jax.jit(jax.grad(in_chunks, (0, 1)))(*arrays)
     assert notes[0].is_replaced
     assert difference(found, expected) < TOLERANCE  # that of any kernel in bfloat16
+
+
+@pytest.mark.parametrize(
+    ("shape", "dtype"),
+    [((2, 15), "bfloat16"), pytest.param((30,), "float32", marks=pytest.mark.exhaustive)],
+    ids=["examples", "flat"],
+)
+def test_context_splits_a_head_whose_tokens_it_does_not_divide(shape, dtype):
+    def loss(x, w):
+        return jax.nn.logsumexp((x @ w).astype(np.float32), -1).mean()
+
+    def in_chunks(x, w):  # 3 chunks
+        limit = 30 * SIZE // 4 // 3 + 1
+        return call_rewritten(partial(loss, x, w), replacing("head", partial(find_head, limit), []))
+
+    draw = np.random.default_rng(0).standard_normal
+    arrays = [(draw(s) / 2).astype(jnp.dtype(dtype)) for s in ((*shape, SIZE), (SIZE, SIZE))]
+    with jax.set_mesh(MeshConfig(data=2, context=2).build(jax.devices()[:4])):
+        compiled = jax.jit(jax.grad(in_chunks, (0, 1))).lower(*arrays).compile()
+        found = compiled(*arrays)
+    assert difference(found, jax.jit(jax.grad(loss, (0, 1)))(*map(np.float32, arrays))) < TOLERANCE
+    # A device has 3 of a chunk's 10 tokens, in one matmul forward and two backward.
+    assert matrix_flops(parse(compiled.as_text())) == 3 * 3 * 3 * 2 * SIZE**2
 
 
 def test_only_the_logits_of_one_device_count():

@@ -28,8 +28,8 @@ TAPS = 4
 COLORS = 3
 
 BY_TOKENS = jax.P(BATCH_AXES, "context")
-BY_CHANNELS = jax.P(None, "context")
-"""The spec of weights [..., channels]."""
+BY_CHANNELS = jax.P("context")
+"""The spec of weights [channels, ...]."""
 
 Mixer = Callable[[Network, Tree, jax.Array], jax.Array]
 """`mixer(network, weights, x)` returns `x` after the layers of a block that mix its tokens."""
@@ -84,7 +84,7 @@ def selective_scan(
     """Returns Mamba's convolution and recurrence of `x` [batch, tokens, channels]."""
     x = jax.lax.conv_general_dilated(
         x,
-        taps[:, None],
+        taps.T[:, None],
         window_strides=[1],
         padding=[(TAPS - 1, 0)],
         dimension_numbers=("NWC", "WIO", "NWC"),
@@ -92,7 +92,7 @@ def selective_scan(
     )
     writes, reads = jnp.split(gates, 2, -1)
     steps = jax.nn.softplus(steps.astype(jnp.float32))
-    kept = jnp.exp(-steps[..., None] * jnp.exp(rates.T))  # [batch, tokens, channels, state]
+    kept = jnp.exp(-steps[..., None] * jnp.exp(rates))  # [batch, tokens, channels, state]
     added = (steps * jax.nn.silu(x))[..., None] * writes[:, :, None]
 
     def joined(early: Tree, late: Tree) -> Tree:
@@ -161,7 +161,7 @@ def hybrid_decoder(workload: Workload, by_hand: bool) -> Problem:
     """Returns a language model with state-space layers and attention."""
     width = workload.width
     shapes = dict.fromkeys(("into", "steps", "gate", "out"), (width, width))
-    shapes |= {"gates": (width, 2 * STATE), "taps": (TAPS, width), "rates": (STATE, width)}
+    shapes |= {"gates": (width, 2 * STATE), "taps": (width, TAPS), "rates": (width, STATE)}
     return language_model(state_space_and_attention, shapes, workload, by_hand)
 
 
