@@ -16,6 +16,7 @@ above, `steps` and `y` travel in place of the far larger `kept` and `states`.
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import starmap
 from typing import NamedTuple
 
 import numpy as np
@@ -162,7 +163,7 @@ class Regions:
         start = _dimension_in(equation, array, Split(axis, size))
         if start is None:
             return None
-        zone, places = self._zone(equation, start)
+        zone, places = self._zone(equation, start, size, devices)
         # An array that lacks the dimension goes to all devices, and any other to one of them.
         costs = {
             each: _bytes(each) * (1 if each in places else parts)
@@ -174,8 +175,18 @@ class Regions:
         equations, cost = self._cheapest_part(zone, along, costs)
         return _Offer(Region(equations, places), cost * waste / len(along))
 
-    def _zone(self, first: JaxprEqn, start: Places) -> tuple[list[JaxprEqn], Places]:
-        """Returns all equations around the `first` that can be split by the same dimension."""
+    def _zone(
+        self, first: JaxprEqn, start: Places, size: int, devices: int
+    ) -> tuple[list[JaxprEqn], Places]:
+        """Returns all equations around the `first` that so many `devices` can split by the same
+        dimension, which has this `size` at the `start`."""
+
+        def keeps_shards(array: Var, split: Split) -> bool:
+            """A constraint names no minor factor of an axis. And if 6 heads are padded to 8, their
+            shards are not those of [heads × features]."""
+            is_aligned = split.stride == size or math.gcd(split.stride, size) % devices == 0
+            return is_aligned and split == whole_axis(array, split.axis)
+
         zone = [first]
         places = dict(start)
         seen = {first}
@@ -186,7 +197,9 @@ class Regions:
                     continue
                 seen.add(equation)
                 found = _dimension_in(equation, array, places[array])
-                if found and _agrees(equation, found, places) and _are_whole_axes(found):
+                if not found or not _agrees(equation, found, places):
+                    continue
+                if all(starmap(keeps_shards, found.items())):
                     zone.append(equation)
                     arrays += [each for each in found if each not in places]
                     places |= found
@@ -212,9 +225,17 @@ class Regions:
 
 
 def _stays_with_tokens(equation: JaxprEqn, operands: Splits) -> bool:
-    """Returns whether an operation states its sharding, or multiplies the tokens by weights."""
+    """Returns whether an operation states its sharding, or projects the tokens with weights.
+
+    An `einsum` that only scales each channel by its own weights is no projection.
+    """
     name = equation.primitive.name
-    return name == "sharding_constraint" or (name in MATMULS and not all(operands[:2]))
+    if name not in MATMULS or all(operands[:2]):
+        return name == "sharding_constraint"
+    if name != "dot_general":
+        return True
+    (summed, _), (batch_axes, _) = equation.params["dimension_numbers"]
+    return bool(summed) and not batch_axes
 
 
 def _bytes(array: Var) -> int:
@@ -236,11 +257,6 @@ def _equations_by_array(program: Jaxpr) -> dict[Var, list[JaxprEqn]]:
 
 def _agrees(equation: JaxprEqn, found: Places, known: Places) -> bool:
     return all(found.get(array) == known[array] for array in _arrays_of(equation) if array in known)
-
-
-def _are_whole_axes(places: Places) -> bool:
-    """Returns whether a constraint can name these places, unlike a minor factor of an axis."""
-    return all(split == whole_axis(array, split.axis) for array, split in places.items())
 
 
 # One dimension in all arrays of an operation ------------------------------------------------------

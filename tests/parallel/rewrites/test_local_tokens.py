@@ -40,7 +40,7 @@ def selective(h):
     def joined(early, late):
         return early[0] * late[0], early[1] * late[0] + late[1]
 
-    kept = jax.nn.sigmoid(h[..., None] * jnp.arange(STATE))  # 8 times the size of `h`
+    kept = jax.nn.sigmoid(jnp.einsum("btd,ds->btds", h, WEIGHTS[0][:, :STATE]))  # 8 times as large
     return jax.lax.associative_scan(joined, (kept, 1 - kept), axis=1)[1].mean(-1)
 
 
