@@ -116,7 +116,7 @@ def linear_attention(w, tokens):
 )
 def test_nothing_grows_with_the_length(options):
     meshes = ({"context": n} for n in (2, 8))
-    assert_no_growth(*(cost_of(linear_attention, mesh, rows=1, **options) for mesh in meshes))
+    assert_no_growth(*(cost_of(linear_attention, mesh, **options) for mesh in meshes))
 
 
 def test_rows_that_leave_the_microbatches_stay_sharded():

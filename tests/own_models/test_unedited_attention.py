@@ -8,7 +8,7 @@ from flax import nnx
 import research
 from research import ComputeConfig
 from research.errors import UserError
-from research.hosts.group.log import warn_once
+from research.learner.findings import unreached
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.preparation.prepare import prepare
 from tests.laws.models import IMAGES
@@ -87,12 +87,11 @@ def test_a_sequence_that_does_not_divide_is_padded():
     assert_same(result, *in_plain_flax(Net(nnx.Rngs(0)), result.parameters, batch, None))
 
 
-def test_a_model_without_tokens_gets_a_warning_with_an_axis_that_helps(capsys):
+def test_a_model_without_tokens_gets_a_warning_with_an_axis_that_helps():
     model = Built(lambda rngs: nnx.Sequential(jax.vmap(jnp.ravel), nnx.Linear(64, 10, rngs=rngs)))
     experiment = research.Experiment(model=model, data=IMAGES).replace({"mesh.context": 2})
-    warn_once.cache_clear()
-    prepare(experiment)
-    assert "repeat their work: use --mesh.fsdp in its place" in capsys.readouterr().err
+    [warning] = unreached(prepare(experiment).training.functions.single)
+    assert warning.endswith("repeat their work: use --mesh.fsdp in its place")
 
 
 @pytest.mark.parametrize("has_section", [True, False])
