@@ -450,7 +450,7 @@ def fsdp_axes(array: jax.ShapeDtypeStruct) -> tuple[str, ...]:
     return next((axes for axes in map(axes_of_dimension, sharding.spec) if axes in forms), ())
 
 
-def with_embed(spec: Sequence[Name]) -> Axes:
+def with_embed(spec: PartitionSpec) -> Axes:
     """Returns the entries of a weight's `spec`, with `embed` in place of that name's mesh axes."""
     of_embed = {*rule_of("embed").mesh_axes}
     return tuple(
