@@ -20,6 +20,8 @@ from research.optimizers.matrix_parameters import (
     with_parameter_layout,
 )
 from research.optimizers.muon import Muon
+from research.optimizers.mup.derivation import derive_mup
+from research.optimizers.mup.parametrization import Parametrization
 from research.optimizers.optimizer import (
     Optimizer,
     ScheduledOptimizer,
@@ -54,10 +56,12 @@ __all__ = [
     "Optimizer",
     "OwnOptimizer",
     "OwnScheduledOptimizer",
+    "Parametrization",
     "ScheduledOptimizer",
     "Shampoo",
     "Yogi",
     "as_optimizer",
+    "derive_mup",
     "describe_groups",
     "groups_by_name",
     "is_schedule_free",

@@ -176,12 +176,12 @@ def describe_groups(optimizer: Any) -> str:
     kept = [name for name in others if not _is_vector(name)]
     vectors = ["biases and scales"] if len(kept) < len(others) else []
     return (
-        f"{option_name(optimizer)} for {_grouped(matrices) or 'no parameter'}; Adam for "
-        f"{', '.join(filter(None, [_grouped(kept), *vectors])) or 'no parameter'}"
+        f"{option_name(optimizer)} for {grouped_names(matrices) or 'no parameter'}; Adam for "
+        f"{', '.join(filter(None, [grouped_names(kept), *vectors])) or 'no parameter'}"
     )
 
 
-def _grouped(names: list[str]) -> str:
+def grouped_names(names: list[str]) -> str:
     """Returns the names in one text, with `*` for the numbers of layers that are all alike."""
     groups: dict[str, list[str]] = {}
     for name in names:
@@ -284,7 +284,7 @@ def hidden_matrices(jaxpr: Any, parameters: Tree) -> dict[str, str]:
 
     A form has a letter for each of the last dimensions: `i` input, `o` output, `s` stack.
     """
-    uses, leaves = _uses_in(jaxpr, parameters)
+    uses, leaves = uses_in(jaxpr, parameters)
     return {
         name: "".join(
             "i" if axis in summed else "o" if axis in kept else "s"
@@ -299,25 +299,26 @@ def hidden_matrices(jaxpr: Any, parameters: Tree) -> dict[str, str]:
 def scanned_dimensions(jaxpr: Any, parameters: Tree) -> dict[str, int]:
     """Returns over how many leading dimensions `jaxpr` scans each of the `parameters`, which are
     its first inputs. The names are in the order in which they first meet the other inputs."""
-    uses, _ = _uses_in(jaxpr, parameters)
+    uses, _ = uses_in(jaxpr, parameters)
     return {
         name: next(axis for axis in itertools.count() if (name, axis) not in uses.scanned)
         for name in uses.order
     }
 
 
-def _uses_in(jaxpr: Any, parameters: Tree) -> tuple["_Uses", dict[str, Any]]:
+def uses_in(jaxpr: Any, parameters: Tree) -> tuple["Uses", dict[str, Any]]:
+    """Returns the uses of the `parameters`, the first inputs of `jaxpr`, and these by name."""
     leaves = {name_of(path): leaf for path, leaf in jax.tree_util.tree_leaves_with_path(parameters)}
     values = [
         _Value(((name, tuple(frozenset({axis}) for axis in range(leaf.ndim))),))
         for name, leaf in leaves.items()
     ]
-    uses = _Uses()
+    uses = Uses()
     uses.follow(jaxpr, values + [_Value(is_data=True)] * (len(jaxpr.invars) - len(values)))
     return uses, leaves
 
 
-class _Uses:
+class Uses:
     """The uses of all parameters in a traced program."""
 
     def __init__(self) -> None:
@@ -326,6 +327,11 @@ class _Uses:
         self.hidden: set[str] = set()
         self.order: dict[str, None] = {}
         self.scanned: set[tuple[str, int]] = set()  # parameter, dimension
+        self._transposed: set[str] = set()
+
+    def is_tied(self, name: str) -> bool:
+        """Returns whether a parameter maps to its features in one place, and back in another."""
+        return name in self._transposed or (name in self.embeddings and name in self.matrices)
 
     def follow(self, program: Any, arguments: Sequence[_Value]) -> list[_Value]:
         """Returns the results of a jaxpr, and records the uses in it."""
@@ -397,6 +403,7 @@ class _Uses:
             uses = {name: (i, o) for name, (i, o) in uses.items() if i and o and not i & o}
             if uses:
                 self.matrices = uses | self.matrices
+                self._transposed |= {name for name in uses if uses[name] != self.matrices[name]}
                 self.hidden |= operands[1 - side].layers
                 return result._replace(layers=frozenset(uses))
         return result

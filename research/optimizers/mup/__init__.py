@@ -1,0 +1,8 @@
+"""The maximal update parametrization (μP), which carries tuned settings over to a larger model.
+
+parametrization.py   the rules: a role and factors for each weight, and what applies them
+derivation.py        finds the roles from a base model and a larger one
+products.py          finds the constants in a model, and the weights that can absorb another one
+dependencies.py      finds out whether the rules cover an optimizer
+running.py           applies the factors inside of the optimizers of a run
+"""

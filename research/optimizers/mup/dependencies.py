@@ -1,0 +1,120 @@
+"""Finds out from its program how an optimizer's update depends on the gradients.
+
+μP has a rule for updates whose entries each depend on one entry of the gradient, and one for Muon.
+A norm over a weight or over all weights grows with the width in its own way, so it has neither.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
+
+from research.base import Tree
+from research.errors import UserError
+from research.optimizers.groups import name_of
+from research.optimizers.weight_average import is_schedule_free
+from research.parallel.jaxprs.bodies import bodies_of
+from research.parallel.jaxprs.primitives import MATMULS, OTHER_CALLS, WITH_BODIES
+from research.parallel.jaxprs.tracing import make_jaxpr
+from research.parallel.layer_stacks.paths import Path
+
+Facts = TypeVar("Facts")
+
+ALL_CALLS = (*WITH_BODIES, *OTHER_CALLS, "shard_map")
+REDUCTIONS = "reduce_sum", "reduce_max", "reduce_min", "sort", "top_k"
+
+
+def follow(
+    jaxpr: Jaxpr,
+    arguments: Sequence[Facts],
+    rule: Callable[[JaxprEqn, list[Facts]], list[Facts]],
+    of_constant: Callable[[Var | Literal], Facts],
+) -> list[Facts]:
+    """Returns the facts about the results of a program. `rule` gives those of one equation."""
+    known = dict(zip(jaxpr.invars, arguments, strict=True))
+
+    def read(atom: Var | Literal) -> Facts:
+        return known[atom] if isinstance(atom, Var) and atom in known else of_constant(atom)
+
+    for equation in jaxpr.eqns:
+        results = rule(equation, [read(atom) for atom in equation.invars])
+        known.update(zip(equation.outvars, results, strict=True))
+    return [read(atom) for atom in jaxpr.outvars]
+
+
+class _Origin(NamedTuple):
+    """How an array of the optimizer's program was computed."""
+
+    gradients: frozenset[Path] = frozenset()
+    has_matmul: bool = False
+    has_reduction: bool = False
+
+
+def orthogonalized_weights(
+    optimizer: optax.GradientTransformationExtraArgs, weights: Tree, is_muon: bool
+) -> set[Path]:
+    """Returns the paths of the `weights` whose gradients pass through a matmul.
+
+    Raises UserError if μP has no rule for the optimizer.
+    """
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), weights)
+    paths = [path for path, _ in jax.tree.leaves_with_path(shapes)]
+
+    def first_update(gradients: Tree) -> Tree:
+        zeros = jax.tree.map(jnp.zeros_like, gradients)
+        if is_schedule_free(state := optimizer.init(zeros)):
+            raise UserError("μP has no rule for schedule-free optimizers: use AdamW, SGD or Muon")
+        return optimizer.update(gradients, state, zeros, value=jnp.zeros(()))[0]
+
+    jaxpr = make_jaxpr(first_update)(shapes).jaxpr
+    origins = _origins(jaxpr, [_Origin(frozenset({path})) for path in paths])
+    for path, origin in zip(paths, origins, strict=True):
+        _check_covered(path, origin, is_muon)
+    return {path for path, origin in zip(paths, origins, strict=True) if origin.has_matmul}
+
+
+def _check_covered(path: Path, origin: _Origin, is_muon: bool) -> None:
+    if origin.gradients - {path}:
+        raise UserError(
+            f"the optimizer's update of {name_of(path)} depends on other gradients, as with "
+            "clip_by_global_norm, whose norm grows with the width: remove that part, and clip by "
+            "`mup.optimizer(..., clip=)`, or in a run by --optimizer.clip of a built-in optimizer"
+        )
+    if origin.has_matmul and not is_muon:
+        raise UserError(
+            f"the optimizer multiplies the gradient of {name_of(path)} by matrices, for which μP "
+            "has only Muon's rule: use AdamW, SGD or Muon, and for optax's Muon set `muon` "
+            "(--mup.muon) to `shape`, or with consistent_rms to `rms`"
+        )
+    if origin.has_reduction and not origin.has_matmul:
+        raise UserError(
+            f"the optimizer's update of {name_of(path)} depends on a norm or a mean of its "
+            "entries, as in LAMB or Adafactor, for which μP has no rule: use AdamW, SGD or Muon"
+        )
+
+
+def _origins(jaxpr: Jaxpr, arguments: Sequence[_Origin]) -> list[_Origin]:
+    return follow(jaxpr, arguments, _results, lambda _: _Origin())
+
+
+def _results(equation: JaxprEqn, operands: list[_Origin]) -> list[_Origin]:
+    if bodies := bodies_of(equation, ALL_CALLS):
+        branches = [_origins(body.jaxpr, body.inputs(operands)) for body in bodies]
+        return [_joined(results) for results in zip(*branches, strict=True)]
+    origin = _joined(operands)
+    if origin.gradients and equation.primitive.name in MATMULS:
+        origin = origin._replace(has_matmul=True)
+    if origin.gradients and equation.primitive.name in REDUCTIONS:
+        origin = origin._replace(has_reduction=True)
+    return [origin] * len(equation.outvars)
+
+
+def _joined(origins: Sequence[_Origin]) -> _Origin:
+    return _Origin(
+        frozenset().union(*(origin.gradients for origin in origins)),
+        any(origin.has_matmul for origin in origins),
+        any(origin.has_reduction for origin in origins),
+    )
