@@ -69,6 +69,7 @@ if TYPE_CHECKING:
         MeshConfig,
         MLPConfig,
         Muon,
+        MuP,
         Optax,
         ParquetConfig,
         PipelineConfig,
@@ -90,6 +91,7 @@ if TYPE_CHECKING:
     from research.models.wrapping.modes import with_modes
     from research.parallel.library.shard import shard
     from research.run_folder.own_run import OwnRun, open_run
+    from research.runs.coordinate_check import coordinate_check
     from research.runs.planning.exploration import inspect, plan
     from research.runs.preparation.prepare import prepare
     from research.runs.results.compare_runs import compare_runs
@@ -132,6 +134,7 @@ __all__ = [
     "LoRA",
     "MLPConfig",
     "MeshConfig",
+    "MuP",
     "Muon",
     "NonNegativeFloat",
     "NonNegativeInt",
@@ -160,6 +163,7 @@ __all__ = [
     "Yogi",
     "branch",
     "compare_runs",
+    "coordinate_check",
     "create_virtual_devices",
     "evaluate",
     "export",
@@ -212,6 +216,7 @@ _MODULES = {
     "Tree": "research.base",
     "compare_runs": "research.runs.results.compare_runs",
     "scaling_laws": "research.runs.results.scaling_laws",
+    "coordinate_check": "research.runs.coordinate_check",
     "plot_runs": "research.runs.results.figures",
     "export": "research.runs.results.export",
     "prepare": "research.runs.preparation.prepare",

@@ -59,6 +59,7 @@ from research.data.texts.chat import ChatConfig
 from research.data.trees import TreeData, form_of
 from research.errors import UserError
 from research.learner import ModelConfig
+from research.learner.mup import MuP
 from research.learner.objectives import Turn
 from research.losses import (
     AbsoluteError,
@@ -133,6 +134,7 @@ __all__ = [
     "LoRA",
     "MLPConfig",
     "MeshConfig",
+    "MuP",
     "Muon",
     "Optax",
     "Optimizer",
@@ -274,6 +276,9 @@ class Experiment:
     )
     """Scan, activation checkpointing and mixed precision for a model of your own."""
 
+    mup: MuP = field(default=MuP(), kw_only=True)
+    """Base model for μP, with which the best settings of a small model also suit this one."""
+
     def __post_init__(self) -> None:
         """Converts lists, NumPy's numbers, paths and `~`, makes a record of an optimizer that is a
         function, and takes a pretrained model apart."""
@@ -281,6 +286,10 @@ class Experiment:
         if isinstance(self.model, TreeModel) and isinstance(optimizer, _OF_OPTAX):
             optimizer = FinishedOptimizer(optimizer)
         object.__setattr__(self, "optimizer", as_optimizer(optimizer))
+        base: object = self.mup
+        if isinstance(base, Experiment):
+            own = base.objective if isinstance(base.objective, TreeLoss) else None
+            object.__setattr__(self, "mup", MuP(base_model=base.model, base_objective=own))
         start = getattr(self.run, "initialize_from", None)
         if (step := getattr(start, "_step", None)) is not None:  # research.load(RUN, step=N)
             object.__setattr__(self, "run", replace(self.run, initialize_from=f"{start}@{step}"))

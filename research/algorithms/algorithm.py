@@ -60,6 +60,7 @@ from research.losses import CrossEntropy, Objective
 from research.losses.loss import TargetLoss
 from research.optimizers import Optimizer, is_schedule_free, logged_learning_rate
 from research.optimizers.groups import freezes
+from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.optimizers.optimizer import with_learning_rate, with_other_numbers
 from research.parallel.compiling.excess_traffic import Needs, warn_of_traffic
 from research.parallel.compiling.program_inputs import ProgramInputs
@@ -97,6 +98,7 @@ class Setup(NamedTuple):
     loss_by_microbatch: bool = False
     shard_over_context: bool = False
     """Whether `context` shards the weights together with `fsdp`."""
+    mup: RunningMuP = NO_MUP
 
     def learning_rate_schedule(self) -> optax.Schedule:
         """Returns the optimizer's learning rate by step. Raises UserError if it is not known."""
@@ -146,6 +148,7 @@ class Setup(NamedTuple):
             self.zero,
             any_order,
             self.shard_over_context,
+            self.mup,
         )
         learner.inputs, learner.batch_size = inputs, self.batch_size
         learner.analysis.independent_examples = self.independent_examples

@@ -219,6 +219,8 @@ class TreeModel:
                 "all members start from the same parameters: give `from_loss` a function of a key "
                 "that returns them, so that each member has its own"
             )
+        if functions.single.mup.parametrization is not None:  # it scales those of `build`
+            return None
         return self._placed("parameters", functions.single.shapes, functions.single.shards)
 
     def place_frozen(self, learner: Learner) -> None:

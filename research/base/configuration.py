@@ -204,8 +204,9 @@ def _owner(
     """Returns which of the records `parts` has the field with which the path `name` begins."""
     field = name.partition(".")[0]
     owners = [part for part, names in parts.items() if field in names]
-    if owners[1:] and "compute" in owners:  # `dtype` and `remat` are the model's, if it has them
-        owners.remove("compute")
+    for later in ("mup", "compute"):  # `dtype` and `remat` are the model's, if it has them
+        if owners[1:] and later in owners:
+            owners.remove(later)
     if field in values:
         raise UserError(f"{where}.{field} is {values[field]!r:.60}, so it has no `{name}` to set")
     if not owners:

@@ -67,6 +67,7 @@ from research.models.wrapping.any_module import (
 from research.models.wrapping.lora import merged
 from research.models.wrapping.pipeline_stages import user_class
 from research.optimizers import trained_parameters, with_parameter_layout
+from research.optimizers.mup.running import NO_MUP, RunningMuP, following
 from research.parallel.dimensions.row_keys import RowKeys
 from research.parallel.gradients.step import (
     Division,
@@ -112,13 +113,14 @@ class Learner(PlacedModel):
         zero: int = 3,
         any_order: bool = False,
         shard_over_context: bool = False,
+        mup: RunningMuP = NO_MUP,
     ):
         """`learning_rate` is only logged (None: unknown). `outside` are the mesh axes that the
         algorithm uses outside the model. `loss` is cross-entropy if it is None. `is_fixed` says by
         its name whether a parameter gets no gradient. `skips` says that the optimizer skips
         gradients that are not finite. `after_step(module, context)` can change the module. `zero`
         is the stage of ZeRO. `any_order` says that the optimizer and the algorithm accept stacks
-        with any `LayerOrder`."""
+        with any `LayerOrder`. `mup` scales the initial weights and all `fitted` optimizers."""
         pipeline = pipeline or PipelineConfig()
         stages = mesh.shape["stage"]
         rounds = pipeline.rounds_of(stages, microbatches)
@@ -138,6 +140,7 @@ class Learner(PlacedModel):
             shard_over_context,
         )
 
+        self.mup = mup
         self.microbatches = microbatches
         self.loss = loss or CrossEntropy()
         self.skips = skips
@@ -359,13 +362,14 @@ class Learner(PlacedModel):
         sums, _ = self._forward(parameters, buffers, batch, train=False)
         return sums.totals
 
-    def fitted(self, optimizer: optax.GradientTransformation) -> Any:
+    def fitted(self, optimizer: optax.GradientTransformation, is_outer: bool = False) -> Any:
         """Returns `optimizer`, which knows how this model's parameters are stored, and leaves the
-        fixed ones as they are. It may get a part of the parameters."""
+        fixed ones as they are. It may get a part of the parameters. If it `is_outer`, its gradients
+        are differences of weights, which μP has already scaled."""
         shapes = nnx.traversals.flatten_mapping(self.own_shapes)
         ranks = {self.stack.stored_path(path): leaf.ndim for path, leaf in shapes.items()}
         init, update = with_parameter_layout(
-            optimizer,
+            following(self.mup._replace(is_outer=is_outer), optimizer),
             self.shards,
             ranks,
             lambda name: self.descriptions.get(name, Parameter()),

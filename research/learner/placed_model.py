@@ -47,6 +47,7 @@ from research.models.wrapping.pipeline_stages import (
     staged_layers,
     staged_path,
 )
+from research.optimizers.mup.running import NO_MUP, RunningMuP
 from research.parallel.compiling.checked_programs import CheckedProgram, Compilation
 from research.parallel.compiling.program_inputs import ProgramInputs
 from research.parallel.gradients.step import partitionable
@@ -170,6 +171,8 @@ class PlacedModel:
     Raises UserError if the model cannot use the mesh.
     """
 
+    mup: RunningMuP = NO_MUP
+
     def __init__(
         self,
         model: ModelConfig,
@@ -273,6 +276,8 @@ class PlacedModel:
         state. All arrays that it lacks are random.
         """
         parameters, buffers, _ = self._initial_arrays(number, count)
+        if self.mup.parametrization is not None:
+            parameters = self.mup.parametrization.initialize(parameters)
         parameters = self._spread(self.to_pipeline_layout(parameters))
         stages = jax.sharding.get_abstract_mesh().shape.get("stage", 1)  # shapes need no mesh
         if self.zero == 1 and stages > 1:  # or XLA gathers each whole stack

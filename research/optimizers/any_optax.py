@@ -29,6 +29,8 @@ from research.base.configuration import IF_ABSENT, nearest
 from research.errors import UserError, in_one_line
 from research.optimizers.by_layer import by_layer
 from research.optimizers.matrix_parameters import MatrixChoice, matrix_dimensions
+from research.optimizers.mup.parametrization import MuonScale
+from research.optimizers.mup.running import scaled_by_mup
 from research.optimizers.optimizer import MatrixOptimizer, Optimizer
 from research.optimizers.standard import matrices
 
@@ -72,7 +74,8 @@ class OwnOptimizer(_LayerChoice, MatrixChoice, Optimizer):
                 f"`{_name_of(self.function)}` cannot follow: {_TAKE_THE_RATE}"
             )
         optimizer = self.function(steps) if _has_parameter(self.function) else self.function()
-        return self.with_settings(by_layer(_checked(optimizer, self.function), self.joins_layers))
+        optimizer = by_layer(_checked(optimizer, self.function), self.joins_layers)
+        return self.with_settings(scaled_by_mup(optimizer))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -289,6 +292,11 @@ class Optax(_LayerChoice, MatrixOptimizer):
         optimizer = known[self.name](rate, **defaults | self.arguments)
         optimizer = with_clear_errors(optimizer, f"--optimizer.name {self.name}")
         return by_layer(optimizer, self.joins_layers)
+
+    def _muon_scale(self) -> MuonScale | None:
+        if self.name != "muon":
+            return None
+        return "rms" if "consistent_rms" in self.arguments else "shape"
 
 
 def optimizers_of_optax() -> dict[str, Callable[..., optax.GradientTransformation]]:

@@ -32,6 +32,7 @@ import optax
 from research.base import Tree
 from research.base.configuration import Decay, NonNegativeFloat
 from research.optimizers.matrix_parameters import on_matrices, with_adam_for_others
+from research.optimizers.mup.parametrization import MuonScale
 from research.optimizers.optimizer import MatrixOptimizer
 
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
@@ -50,6 +51,9 @@ class Muon(MatrixOptimizer):
 
     def transformation(self, rate: optax.Schedule) -> optax.GradientTransformation:
         return with_adam_for_others(scale_by_muon(self.momentum), rate, self.weight_decay)
+
+    def _muon_scale(self) -> MuonScale:
+        return "rms"
 
 
 class MuonState(NamedTuple):

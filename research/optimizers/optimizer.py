@@ -28,6 +28,8 @@ from research.errors import UserError
 from research.optimizers.by_layer import by_layer
 from research.optimizers.groups import with_rate_factors
 from research.optimizers.matrix_parameters import MatrixChoice, with_forms
+from research.optimizers.mup.parametrization import MuonScale
+from research.optimizers.mup.running import clipped_by_mup, scaled_by_mup
 from research.optimizers.weight_average import with_average
 
 _BY_LAYER = {f"research.optimizers.{name}" for name in ("standard", "muon", "shampoo", "soap")}
@@ -134,6 +136,10 @@ class ScheduledOptimizer(Optimizer):
         """Returns the optimizer of optax with this learning rate."""
         raise NotImplementedError
 
+    def _muon_scale(self) -> MuonScale | None:
+        """Returns the factor of its orthogonal updates, if it is known to be Muon."""
+        return None
+
     def constant(self) -> Self:
         return replace(self, schedule="constant", warmup_steps=0)
 
@@ -175,8 +181,9 @@ class ScheduledOptimizer(Optimizer):
         """Returns the optimizer of a run of `steps` steps, with gradient clipping before it. `rate`
         replaces the learning-rate schedule."""
         optimizer = self.transformation(rate or self.learning_rate_schedule(steps))
+        optimizer = scaled_by_mup(optimizer, self._muon_scale())
         if self.clip is not None:
-            optimizer = optax.chain(optax.clip_by_global_norm(self.clip), optimizer)
+            optimizer = optax.chain(clipped_by_mup(optax.clip_by_global_norm(self.clip)), optimizer)
         if self.rate_factors:
             optimizer = with_rate_factors(optimizer, self.rate_factors)
         return self.with_settings(optimizer)

@@ -30,6 +30,7 @@ from research.errors import BudgetReached, Diverged, UserError
 from research.experiment import Experiment
 from research.hosts.group.log import errors_as_warnings, warn, warn_once
 from research.hosts.group.processes import is_first, join, on_process_0, to_host
+from research.optimizers import Parametrization
 from research.optimizers.groups import name_of
 from research.optimizers.optimizer import SKIPPED_IN_STEP
 from research.parallel.layer_stacks.rows import LayerOrder
@@ -448,6 +449,11 @@ class Stepper:
                     is_used = inputs["weights"].reshape(len(inputs["weights"]), -1).any(axis=1)
                     inputs = jax.tree.map(lambda x: x[is_used], inputs)
             return probe.activations(self._state, inputs, layers)
+
+    @property
+    def mup(self) -> Parametrization | None:
+        """The role and the factors of each weight, if the experiment has μP."""
+        return self._training.functions.single.mup.parametrization
 
     def shardings(self) -> "pandas.DataFrame":
         """Returns a row for each parameter: its shape, its mesh axes, and a device's shard."""

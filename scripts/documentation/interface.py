@@ -30,8 +30,8 @@ from scripts.documentation.docstrings import (
 
 TOPICS = {
     "own_loop": "shard open_run OwnRun",
-    "runs": "train resume branch rewind Stepper sweep prepare",
-    "experiments": "Experiment RunConfig ComputeConfig",
+    "runs": "train resume branch rewind Stepper sweep prepare coordinate_check",
+    "experiments": "Experiment RunConfig ComputeConfig MuP",
     "devices": "create_virtual_devices join_processes MeshConfig ShardingConfig PipelineConfig "
     "inspect plan",
     "results": (

@@ -36,7 +36,8 @@ def all_settings(record: type = Experiment, part: str = "") -> Iterator[tuple[st
             yield path, record
         for inner in inner_records:
             if inner is not research.HuggingFace:  # an experiment replaces it by its parts
-                yield from all_settings(inner, "optimizer" if path.endswith("optimizer") else path)
+                part_like = (name for name in ("optimizer", "model") if path.endswith(name))
+                yield from all_settings(inner, next(part_like, path))
 
 
 def test_every_setting_has_one_meaning():

@@ -322,6 +322,8 @@ def _omit_later_settings(folder: RunFolder, sees_whole_batch: bool) -> None:
     for part, name in LATER_SETTINGS:
         if not config[part].get(name):
             config[part].pop(name, None)
+    if not (config["mup"]["base"] or config["mup"]["base_model"]):  # a whole part that is later
+        del config["mup"]
     folder.write("config", config)
 
 

@@ -260,7 +260,7 @@ def save_experiment(
 
     If there are any such files, other users lose the right to change them.
     """
-    save_arrays(experiment.model, folder.path)
+    _save_weights(experiment, folder)
     missing = save_arrays(experiment.data, folder.path)
     has_config = (folder.source / CONFIG_FILE).exists()
     if missing and not has_config:
@@ -321,7 +321,7 @@ class SentExperiment:
 
     def __init__(self, experiment: Experiment, folder: RunFolder, *others: Experiment | None):
         """The run folder gets the arrays that exist only in memory. `others` add their files."""
-        save_arrays(experiment.model, folder.path)
+        _save_weights(experiment, folder)
         save_arrays(experiment.data, folder.path)
         self._content, self._files = (
             experiment.to_json(),
@@ -405,6 +405,13 @@ def _files_to_trust(folder: RunFolder) -> list[Path]:
             # Code can be read from a folder that cannot be listed, so that raises PermissionError.
             pending += [path / name for name in repeated(functools.partial(os.listdir, path))]
     return paths
+
+
+def _save_weights(experiment: Experiment, folder: RunFolder) -> None:
+    """Writes the arrays that `from_loss` got for the model, and for the base model of its μP."""
+    for model in (experiment.model, experiment.mup.base_model):
+        if model is not None:
+            save_arrays(model, folder.path)
 
 
 def lost_fields(experiment: Experiment) -> dict[str, InMemory]:

@@ -75,6 +75,7 @@ from research.run_folder.storage.translation import Weights
 from research.runs.loop.tasks import LoadedTask, load_tasks
 from research.runs.preparation.derived_settings import computing_model, with_derived_settings
 from research.runs.preparation.initial_weights import frozen_weights
+from research.runs.preparation.mup import mup_of
 from research.runs.preparation.pretrained import is_hugging_face, weights_in_files
 from research.runs.preparation.shared_programs import share_programs
 from research.runs.storage.setting_changes import learning_settings
@@ -115,6 +116,7 @@ class RunSetup:
                 f"--distillation replaces class labels, which --loss {loss.name} does not use: "
                 "leave one of them out"
             )
+        mup = mup_of(experiment, _objective_of, specification, mesh)
         optimizer = experiment.optimizer
         if isinstance(experiment.model, TreeModel):
             optimizer = on_user_tree(optimizer, abstract_module(model, specification))
@@ -143,6 +145,7 @@ class RunSetup:
             independent_examples=experiment.independent_examples,
             loss_by_microbatch=experiment.loss_by_microbatch,
             shard_over_context=bool(experiment.sharding.shard_over_context),
+            mup=mup,
         )
         algorithm = experiment.algorithm.resolve(setup)
         if (steps := replace(experiment, algorithm=algorithm).run.steps) != setup.steps:

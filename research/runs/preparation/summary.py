@@ -31,6 +31,7 @@ from research.parallel.spmd.layout import (
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.logged_run import evaluation_at
 from research.run_folder.storage.metrics import Curves, read
+from research.runs.preparation.mup import describe_mup
 from research.runs.preparation.setup import RunSetup
 from research.runs.storage.guarantee import as_clause, privacy_warning, recorded_guarantee
 
@@ -102,6 +103,7 @@ def inferred(run_setup: RunSetup) -> dict[str, str]:
     learner = run_setup.training.functions.single
     lines = findings(learner) | {
         "optimizer": describe_groups(run_setup.training.setup.optimizer),
+        "mup": describe_mup(learner.mup),
         "clipping": _clipping(run_setup.experiment),
         "derived": run_setup.derived,
         "sharding": describe_sharding(learner.shards),

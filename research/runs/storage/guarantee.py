@@ -235,9 +235,12 @@ def has_brought_weights(folder: RunFolder, visited: tuple[Path, ...] = ()) -> bo
 
 def has_given_arrays(config: Mapping[str, Any]) -> bool:
     """Returns whether `from_loss` got arrays as its parameters, its state or its frozen weights."""
-    model = config.get("model", {})
-    kinds = [tree.get("type") for tree in model.values() if isinstance(tree, dict)]
-    return model.get("type") == "TreeModel" and "InMemory" in kinds
+    # The size of the base model's weights reaches the model through μP.
+    models = config.get("model", {}), config.get("mup", {}).get("base_model") or {}
+    trees = [
+        tree for model in models if model.get("type") == "TreeModel" for tree in model.values()
+    ]
+    return any(isinstance(tree, dict) and tree.get("type") == "InMemory" for tree in trees)
 
 
 def undeclared_parent(folder: RunFolder) -> RunFolder | None:

@@ -120,7 +120,8 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     START: {"run": "initialize_from new_layers"},
     LOCATION: {"data": "path source sources template schema"},
     TRAINING: {
-        "": "model loss objective independent_examples after_step optimizer algorithm adapter",
+        "": "model loss objective independent_examples after_step optimizer algorithm adapter mup",
+        "mup": "base base_model base_objective roles branch_ends multipliers muon",
         "run": "seed batch_schedule",
         "data": """
             batch context weights weight_schedule windows epochs class_weights pack

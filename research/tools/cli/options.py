@@ -310,6 +310,7 @@ def _hint(flag: str, experiment: "Experiment", known: list[str]) -> str:
     settings = {
         option: [kind for kind, record in table.items() if name in _names(record)]
         for option, _, table in _records(experiment, "--")
+        if option == owner or option != "--mup.base-model"  # it would repeat the hint for --model
     }
     if not settings.get(owner):
         same = [other for other in known if other.rpartition(".")[-1] == name]

@@ -115,7 +115,7 @@ class FederatedFunctions(Functions):
             local_optimizer(setup.optimizer, single, setup.steps),
             algorithm.clients_side_by_side(self.models_per_device),
             self.aggregation,
-            single.fitted(server.build(setup.steps)),
+            single.fitted(server.build(setup.steps), is_outer=True),
             self.population,
             byzantine,
             len(data.train_clients.indexes) if isinstance(data, FederatedDataset) else None,

@@ -39,6 +39,7 @@ from research.learner.stack import check_divides
 from research.models.parameters import Describe, by_name_alone, without_model
 from research.optimizers import Optimizer, ScheduledOptimizer
 from research.optimizers.groups import with_rate_factors
+from research.optimizers.mup.running import clipped_by_mup
 from research.optimizers.optimizer import with_other_numbers
 from research.parallel.layer_stacks.stored_parameters import Parameter
 
@@ -225,13 +226,14 @@ class PartitionedTraining(Training):
 def _fitted_optimizer(
     single: Learner, settings: Optimizer, steps: int
 ) -> optax.GradientTransformation:
-    """Returns an optimizer for the parameters of `single`, whose numbers are inputs of the step."""
+    """Returns an outer optimizer for `single`, whose numbers are inputs of the step."""
 
     def update(own: Optimizer) -> Callable[..., Tree]:
         return optax.with_extra_args_support(own.build(steps)).update
 
     shared = single.inputs.found_in(update, settings, with_other_numbers)
-    return single.fitted(optax.GradientTransformationExtraArgs(settings.build(steps).init, shared))
+    optimizer = optax.GradientTransformationExtraArgs(settings.build(steps).init, shared)
+    return single.fitted(optimizer, is_outer=True)
 
 
 def with_local_clipping(
@@ -241,10 +243,11 @@ def with_local_clipping(
     optimizer = setup.optimizer
     if not isinstance(optimizer, ScheduledOptimizer) or optimizer.clip is None:
         return setup, rule
-    clip = optax.clip_by_global_norm(optimizer.clip)
+    clip = clipped_by_mup(optax.clip_by_global_norm(optimizer.clip))
     if factors := optimizer.rate_factors:  # frozen parameters do not count in the norm
         clip = with_rate_factors(clip, {name: float(f != 0) for name, f in factors.items()})
-        clip = single.fitted(clip) if single else clip
+    if single and (factors or setup.mup.parametrization):
+        clip = single.fitted(clip)
 
     def on_gradients(gradients: Tree, state: Tree, context: StepContext) -> tuple[Tree, Tree]:
         clipped, _ = clip.update(gradients, clip.init(gradients))
