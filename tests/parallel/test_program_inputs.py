@@ -13,6 +13,7 @@ from research.algorithms import DiLoCo, FedAvg, LocalSGD, at, every
 from research.data import IID
 from research.parallel.compiling.collectives import collectives
 from research.parallel.compiling.constants import run_with
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 BASE = research.Experiment(
     model=research.LinearConfig(),
@@ -58,7 +59,7 @@ def every_kind_of_body(rate):
         x = jax.grad(lambda x: jax.checkpoint(lambda x: jnp.sin(rate * x))(x).sum())(x)
         return jax.jit(lambda x: (x.astype("bfloat16") * rate).astype("float32"))(x) + 0.5
 
-    return jax.make_jaxpr(function)(jnp.ones(2))
+    return make_jaxpr(function)(jnp.ones(2))
 
 
 def test_replacements_reach_loops_conditions_and_calls():

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import pytest
 
 from research.parallel.dimensions.tokens import find_tokens
+from research.parallel.jaxprs.tracing import make_jaxpr
 
 WIDTH = 6
 W = jnp.ones((WIDTH, WIDTH))
@@ -62,19 +63,19 @@ def translation(source, target):
     ids=["attention", "time-major", "channels-first", "image", "patches", "video", "odd", "pair"],
 )
 def test_the_axis_with_the_most_work_has_the_tokens(function, shapes, parts, axes, share, length):
-    program = jax.make_jaxpr(function)(*map(jnp.ones, shapes)).jaxpr
+    program = make_jaxpr(function)(*map(jnp.ones, shapes)).jaxpr
     found = find_tokens(program, program.invars, parts)
     assert [found.places[array].axis for array in program.invars] == axes
     assert (found.share, found.length) == (pytest.approx(share), length)
 
 
 def test_inputs_and_targets_may_be_slices_of_one_array():
-    program = jax.make_jaxpr(shifted)(jnp.ones((2, 9), int)).jaxpr
+    program = make_jaxpr(shifted)(jnp.ones((2, 9), int)).jaxpr
     found = find_tokens(program, program.invars, parts=4)
     assert (found.share, found.length) == (1, 8)
 
 
 @pytest.mark.parametrize("shape", [(2, WIDTH), (2, 2, 3)])
 def test_features_are_no_tokens(shape):
-    program = jax.make_jaxpr(lambda x: x.reshape(2, -1) @ W @ W)(jnp.ones(shape)).jaxpr
+    program = make_jaxpr(lambda x: x.reshape(2, -1) @ W @ W)(jnp.ones(shape)).jaxpr
     assert find_tokens(program, program.invars) is None
