@@ -20,11 +20,14 @@ splits another dimension there, which `dimensions/along_tokens.py` chooses:
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.core import AbstractValue, ShapedArray
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Var
+from jax.sharding import AbstractMesh
 
 from research.base import Tree
 from research.base.spelling import setting
@@ -42,7 +45,6 @@ from research.parallel.jaxprs.primitives import LOOPS
 from research.parallel.jaxprs.rewriting import (
     Atom,
     Nesting,
-    inlined,
     is_float,
     place_of,
     rewritten_program,
@@ -99,6 +101,14 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
     return rewritten_program(program, rewrite)
 
 
+class _Copy(NamedTuple):
+    """An array with another sharding."""
+
+    variable: Var
+    first_reader: JaxprEqn
+    """The equation before which it is computed, also if several branches share their program."""
+
+
 class _Constraints:
     """The constraints for the equations of one program, in one of its calls."""
 
@@ -128,8 +138,9 @@ class _Constraints:
         self._homes = {
             result: region for each, region in self._regions.items() for result in each.outvars
         }
-        self._exchanged: dict[tuple[Var, int], Var] = {}
-        """The copy of an array for the readers in a region, by that region's `id`."""
+        self._copies: dict[tuple[Var, int], _Copy] = {}
+        """The copy of an array for the readers in a region, by that region's `id`. They share one,
+        so that their gradients are added before they travel."""
 
     def inside(self, call: JaxprEqn, body: Jaxpr) -> "_Constraints":
         """Returns the constraints in the `body` of a call. One in a region needs none."""
@@ -158,17 +169,20 @@ class _Constraints:
         for operand in dict.fromkeys(variables(equation.invars)):
             operands[operand] = operand
             if operand in self._all_tokens and self._homes.get(operand) is not region:
-                before += self._exchange(equation, operand, region)
-                operands[operand] = self._exchanged[operand, id(region)]
+                new = _Copy(Var(operand.aval), first_reader=original)
+                copy = self._copies.setdefault((operand, id(region)), new)
+                if copy.first_reader is original:
+                    before += self._exchange(equation, operand, region, copy.variable)
+                operands[operand] = copy.variable
             if operand in wanted:
                 source = operands[operand]
                 operands[operand] = Var(operand.aval)
-                before += _constraint(equation, wanted[operand], source, operands[operand])
+                before.append(_constraint(equation, wanted[operand], source, operands[operand]))
 
         after: list[JaxprEqn] = []
         results = {result: Var(result.aval) for result in equation.outvars if result in wanted}
         for result, unconstrained in results.items():
-            after += _constraint(equation, wanted[result], unconstrained, result)
+            after.append(_constraint(equation, wanted[result], unconstrained, result))
         if not after and all(old is new for old, new in operands.items()):
             return None
         replaced = equation.replace(
@@ -177,21 +191,17 @@ class _Constraints:
         )
         return [*before, replaced, *after]
 
-    def _exchange(self, reader: JaxprEqn, array: Var, region: Region | None) -> list[JaxprEqn]:
-        """Returns the constraints that bring an array into a `region`, or for None out of its own.
-
-        All readers there share one copy, so that their gradients are added before they travel.
-        """
-        if (array, id(region)) in self._exchanged:
-            return []
-        copy = self._exchanged[array, id(region)] = Var(array.aval)
+    def _exchange(
+        self, reader: JaxprEqn, array: Var, region: Region | None, copy: Var
+    ) -> list[JaxprEqn]:
+        """Returns the constraints that `copy` an array into a `region`, or out of its own."""
         if array in self._homes:
-            return _constraint(reader, self._names(array, region), array, copy)
+            return [_constraint(reader, self._names(array, region), array, copy)]
         # Without the first constraint, XLA may carry the region's sharding to earlier operations.
         by_tokens = Var(array.aval)
         return [
-            *_constraint(reader, self._names(array), array, by_tokens),
-            *_constraint(reader, self._names(array, region), by_tokens, copy),
+            _constraint(reader, self._names(array), array, by_tokens),
+            _constraint(reader, self._names(array, region), by_tokens, copy),
         ]
 
     def _at_weights(self, equation: JaxprEqn) -> dict[Var, Names]:
@@ -225,7 +235,8 @@ class _Constraints:
             # XLA would gather the weights of a recurrent layer in every iteration too.
             [body] = bodies_of(equation)
             for array in variables(body.split(equation.invars).constants):
-                if shape(array) and array not in self._all_tokens and array not in self._examples:
+                has_rows = array in self._all_tokens or array in self._examples
+                if isinstance(array.aval, ShapedArray) and shape(array) and not has_rows:
                     whole: Names = dict.fromkeys(range(len(shape(array))), ())
                     wanted[array] = {**whole, **self._names(array, region)}
         return wanted
@@ -261,8 +272,20 @@ class _Constraints:
         return shape(array)[axis] % self._devices(array, axis) == 0
 
 
-def _constraint(beside: JaxprEqn, names: Names, operand: Var, result: Var) -> list[JaxprEqn]:
-    return inlined(beside, partial(constrain_only, names=names, pads=True), [operand], [result])
+def _constraint(beside: JaxprEqn, names: Names, operand: Var, result: Var) -> JaxprEqn:
+    """Returns `result = constrain(operand)`, with the source line of the equation `beside` it."""
+    mesh = jax.sharding.get_abstract_mesh()
+    traced = _traced_constraint(operand.aval, tuple(names.items()), mesh)
+    return beside.replace([operand], [result], traced.primitive, traced.params, traced.effects)
+
+
+@lru_cache
+def _traced_constraint(
+    array: AbstractValue, names: tuple[tuple[int, Name], ...], mesh: AbstractMesh
+) -> JaxprEqn:
+    """All layers repeat a few constraints, so each is traced once for the current `mesh`."""
+    [equation] = jax.make_jaxpr(partial(constrain_only, names=dict(names), pads=True))(array).eqns
+    return equation
 
 
 def _warn_of_repeated_work(equation: JaxprEqn) -> None:

@@ -60,6 +60,13 @@ def counted(h):
     return jax.lax.fori_loop(0, h.shape[1], step, jnp.zeros(h.shape))
 
 
+def in_equal_branches(h):
+    def branch(h):
+        return time_major(h @ WEIGHTS[0])
+
+    return jax.lax.switch((h.sum() > 0).astype(int), [branch, branch], h)
+
+
 @jax.custom_vjp
 def own_rule(h):
     return h.cumsum(1)
@@ -117,6 +124,11 @@ def test_an_operation_along_the_tokens_costs_one_exchange_before_and_one_after(m
     assert sum(exchanged) == 4 * own_activations  # there and back, in both passes
     gathered = [m for m in sent if m.kind == "all-gather" and "context" in m.axes]
     assert not gathered
+
+
+def test_branches_that_share_their_program_each_get_the_exchanges():
+    _, sent = compiled_step(in_equal_branches, (1, TOKENS, WIDTH), {"context": 4})
+    assert {message.kind for message in sent} == {"all-to-all", "all-reduce"}
 
 
 def test_a_scan_that_mixes_all_dimensions_gathers_once_and_warns(capsys):
