@@ -8,22 +8,28 @@ XLA turns each change into an all-to-all, as in GShard, Lepikhin et al. 2020, ar
 Without these constraints, it would gather the weights. They change no value.
 """
 
+from collections.abc import Mapping, Sequence
 from functools import cache
 
 import jax
-from jax.extend.core import JaxprEqn
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from research.hosts.system.jax_internals import mesh_of
+from research.parallel.dimensions.work import work_of
 from research.parallel.jaxprs.rewriting import (
     PACKAGE,
+    Atom,
     Nesting,
     Note,
     Rewrite,
     caller_of,
     inlined,
+    needed_for,
     place_of,
 )
-from research.parallel.spmd.layout import constrain_only
+from research.parallel.layer_stacks.remat import SAVED
+from research.parallel.spmd.layout import Axes, constrain_only
 from research.parallel.spmd.mesh import AXES
 from research.parallel.weight_rules.derived_rules import axes_in_mixtures
 
@@ -40,18 +46,36 @@ def with_sent_tokens(notes: list[Note]) -> Rewrite:
         if PACKAGE + "models" in caller_of(equation):
             return None  # our own layers have their constraints
         outermost_program = nesting[0][0]
-        axes = axes_in(outermost_program).get(equation.outvars[0])  # of both factors and the result
+        mixtures = axes_in(outermost_program)
+        axes = mixtures.get(equation.outvars[0])  # of both factors and the result
         mesh = mesh_of(equation)
         if not axes or {*AXES} != {*mesh.auto_axes, *mesh.manual_axes}:
             return None  # no part of a mixture, or the user's explicit axes decide
-        if any("expert" in each for each in axes):
+        if _is_by_expert(axes):
             notes.append(Note(REPLACED, place_of(equation), True))
         names = [dict(enumerate(each)) for each in axes]
+        program, original = nesting[-1]
+        sources = [_source(program, factor, mixtures) for factor in original.invars]
 
         def multiply(*operands: jax.Array) -> jax.Array:
-            factors = map(constrain_only, operands, names)
+            factors = [*map(constrain_only, operands, names)]
+            for number, source in enumerate(sources):
+                # Remat `dots` then saves the tokens where they have arrived. Of those before the
+                # all-to-all, XLA would send the stack of all layers in each turn of their scan.
+                if source is not None and _is_by_expert(source) != _is_by_expert(axes):
+                    factors[number] = checkpoint_name(factors[number], SAVED)
             return constrain_only(equation.primitive.bind(*factors, **equation.params), names[2])
 
         return inlined(equation, multiply, equation.invars, equation.outvars)
 
     return rewrite
+
+
+def _is_by_expert(axes: Sequence[Axes]) -> bool:
+    return any("expert" in each for each in axes)
+
+
+def _source(program: Jaxpr, factor: Atom, mixtures: Mapping[Var, list[Axes]]) -> list[Axes] | None:
+    """Returns the axes of the last matmul behind a `factor`, if that belongs to a mixture."""
+    matmuls = [*filter(work_of, needed_for(program.eqns, [factor]))]
+    return mixtures.get(matmuls[-1].outvars[0]) if matmuls else None

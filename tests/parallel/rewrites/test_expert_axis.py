@@ -102,6 +102,15 @@ def test_a_loss_equals_plain_jax_and_no_device_gets_other_experts(form, mesh):
         assert form == "dense" or collectives(text, "all-to-all")
 
 
+def test_remat_sends_the_tokens_of_one_layer_and_not_the_stack_of_all():
+    layers = [{name: np.ones(shape, "float32") for name, shape in SHAPES.items()}] * 5
+    x = np.ones((32, 7, WIDTH), "float32")
+    sharded = research.shard(partial(loss, "one-hot"), layers, x, mesh={"expert": 4}, remat="dots")
+    text = sharded.jit(sharded.value_and_grad).lower(layers, x).compile().as_text()
+    results = re.findall(r"= (.*) (?:all-to-all|all-gather)\(", text)
+    assert results and not any("f32[5," in shapes for shapes in results)
+
+
 def test_layers_that_exchange_in_rounds_are_compiled_once(monkeypatch):
     use_the_form_for_accelerators(monkeypatch)
     monkeypatch.setattr(experts, "obstacle_to_kernel", lambda _: "runs on no CPU")
