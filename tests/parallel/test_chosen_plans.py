@@ -1,6 +1,8 @@
 """Without a `mesh`, `research.shard` chooses a plan. It never changes a result."""
 
 import re
+from collections import namedtuple
+from dataclasses import replace
 from functools import partial
 
 import jax
@@ -12,9 +14,15 @@ import pytest
 import research
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.hosts.system.hardware import GPUS
 from research.parallel.compiling.memory_budget import planned_bytes
-from research.parallel.library.choice import ranking
+from research.parallel.library import chosen
+from research.parallel.library.choice import timing
+from research.parallel.library.choice.choosing import Choice
+from research.parallel.library.choice.machine import Machine
+from research.parallel.library.choice.ranking import Formulas
 
+DEVICE = jax.devices()[0]
 RANDOM = np.random.default_rng(0)
 assert_close = partial(jax.tree.map, partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6))
 
@@ -98,7 +106,8 @@ def test_the_next_plan_takes_over_if_the_compiled_step_does_not_fit(
     use_devices, monkeypatch, capsys
 ):
     use_devices(1)
-    monkeypatch.setattr(ranking, "SAVED_COPIES", 0.01)  # far too hopeful
+    needed = Formulas._temporary_bytes
+    monkeypatch.setattr(Formulas, "_temporary_bytes", lambda *all: needed(*all) / 100)  # hopeful
     weights, x = blocks(new, 8, 64), new(1024, 8)
 
     def compiled(**options):
@@ -110,3 +119,94 @@ def test_the_next_plan_takes_over_if_the_compiled_step_does_not_fit(
     assert planned_bytes(step) <= budget
     assert re.search(r"chose mesh={} for.*\n.*tries mesh={}, microb", capsys.readouterr().out)
     assert_close(step(weights, x), jax.value_and_grad(loss)(weights, x))
+
+
+# The axes ---------------------------------------------------------------------------------------
+
+
+def first_plan(function, weights, batch, hardware, devices, **options):
+    """Returns the choice for absent devices, without a compilation."""
+    problem = research.shard(function, weights, batch, mesh={}, **options)._problem_on(DEVICE)
+    return next(Choice(problem, Machine.absent(hardware, devices)).candidates()).plan
+
+
+def attention_loss(weights, x):
+    for block in weights:
+        q = (x @ block["up"]).reshape(*x.shape[:2], -1, 128)
+        attended = jax.nn.dot_product_attention(q, q, q, is_causal=True)
+        x = x + attended.reshape(x.shape) @ block["down"]
+    return (x**2).mean()
+
+
+def test_few_long_sequences_get_context():
+    arguments = attention_loss, blocks(floats, 2048, 2048), floats(2, 65_536, 2048)
+    plan = first_plan(*arguments, GPUS["h100"], 16, dtype="bfloat16")
+    assert plan.context == 8 and plan.arguments["shard_over_context"]
+
+
+def test_a_large_mixture_gets_expert():
+    def mixture_loss(w, x):
+        slots = jax.nn.one_hot((x @ w["router"]).argmax(-1), 64)[..., None] * jnp.ones(4)
+        rows = jnp.einsum("btec,btd->ebcd", slots, x)
+        rows = jnp.einsum("ebcd,edh->ebch", rows, w["up"])
+        rows = jnp.einsum("ebch,ehd->ebcd", jax.nn.gelu(rows), w["down"])
+        return (jnp.einsum("btec,ebcd->btd", slots, rows) ** 2).mean()
+
+    weights = {"router": floats(1024, 64), **blocks(partial(floats, 64), 1024, 4096)[0]}
+    assert first_plan(mixture_loss, weights, floats(64, 256, 1024), GPUS["h100"], 8).expert == 8
+
+
+def test_a_slow_network_gets_stages_unless_a_layer_mixes_examples():
+    def stacked_loss(normalize, weights, x):
+        x, _ = jax.lax.scan(lambda x, w: (x + normalize(jnp.tanh(x @ w)), None), x, weights)
+        return (x**2).mean()
+
+    slow = replace(GPUS["h100"], devices_per_host=1, network=1e8)
+    arguments = floats(8, 8192, 8192), floats(1024, 8192), slow, 4
+    assert first_plan(partial(stacked_loss, lambda x: x), *arguments).stage == 4
+    assert first_plan(partial(stacked_loss, lambda x: x - x.mean(0)), *arguments).stage == 1
+
+
+def test_only_data_crosses_the_slices_of_a_tpu():
+    chip = namedtuple("Chip", "platform device_kind slice_index process_index")
+    chips = [chip("tpu", "TPU v5e", number // 16, number // 4) for number in range(32)]
+    arguments = loss, blocks(floats, 4096, 16_384, 8), floats(2**19, 4096)
+    plan = first_plan(*arguments, Machine.of(chips).hardware, 32)
+    assert plan.stage * plan.data % 2 == 0 and plan.shards > 1
+
+
+def test_an_axis_that_the_loss_refuses_is_passed_over(capsys):
+    """The rule needs a dimension that 8 devices do not divide."""
+    weights, x = blocks(floats, 12, 64), floats(2, 12)
+    sharded = research.shard(loss, weights, x, rules={"up": ("tensor", None)})
+    assert sharded.mesh.size == 8 and sharded.mesh.shape["tensor"] < 8
+
+
+# The stopwatch ------------------------------------------------------------------------------------
+
+
+def test_the_fastest_plan_on_the_clock_wins_and_is_stored(
+    use_devices, monkeypatch, tmp_path, capsys
+):
+    use_devices(2)
+    monkeypatch.setenv("RESEARCH_CACHE", str(tmp_path))
+    monkeypatch.setattr(chosen, "TIMED", 2)
+    monkeypatch.setattr(timing, "MOST_STEPS", 1)
+    weights, x = blocks(new, 8, 16, 1), new(8, 8)
+    by_formulas = sizes(research.shard(loss, weights, x))
+    turn = timing._turn
+    turns = []
+
+    def turn_of_a_slow_favorite(start):
+        turns.append(start)
+        return [seconds + 100 * (start is turns[0]) for seconds in turn(start)]
+
+    monkeypatch.setattr(timing, "_turn", turn_of_a_slow_favorite)
+    timed = research.shard(loss, weights, x, timed=True)
+    assert sizes(timed) != by_formulas and len(turns) == 2 * timing.ROUNDS
+    assert_close(timed.value_and_grad(weights, x), jax.value_and_grad(loss)(weights, x))
+
+    assert str(research.shard(loss, weights, x, timed=True)) == str(timed)
+    assert len(turns) == 2 * timing.ROUNDS and "as stored" in capsys.readouterr().out
+    with pytest.raises(UserError, match="timed=True chooses the mesh"):
+        research.shard(loss, weights, x, timed=True, mesh={"data": 2})

@@ -67,6 +67,11 @@ class Hardware:
         return "tpu" if self.family == "tpu" else "gpu"
 
     @property
+    def is_cpu(self) -> bool:
+        """Whether these are the figures of virtual devices."""
+        return self.name == CPU.name
+
+    @property
     def usable_memory(self) -> float:
         """Bytes that a step can use."""
         return self.usable * self.memory
@@ -166,6 +171,8 @@ TPUS = {
     "v6e": _tpu("TPU v6 lite", 918e12, 32e9, 1638e9, 400e9),
 }
 """TPUs by their name in --hardware."""
+BETWEEN_SLICES = 3.125e9
+"""Bytes that a TPU chip sends to other slices: a v5e's share of its host's 200 Gbit/s."""
 
 HARDWARE = GPUS | TPUS
 

@@ -8,7 +8,7 @@ from typing import NamedTuple, cast
 from jax.stages import Compiled, Lowered, Traced
 
 from research.base import Tree
-from research.base.spelling import setting
+from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.parallel.compiling.checked_programs import CheckedProgram, is_inner
 from research.parallel.jaxprs.surroundings import Attempt
@@ -38,8 +38,8 @@ class Limit(NamedTuple):
 
     memory_gb: float
     attempts: Callable[[], Iterable[Attempt]]
-    is_stated: bool = True
-    """Whether the user has asked for it. Otherwise it is all that the device has."""
+    chosen_for: int | None = None
+    """The number of devices, if Reigen has chosen their mesh."""
 
 
 def level_within(memory_gb: float, compiled: Callable[[Level | None], Compiled]) -> Level | None:
@@ -61,19 +61,30 @@ def first_within(
         least = min(least, planned_bytes(compiled(attempt)) / 1e9)
         if least <= limit.memory_gb:
             return attempt
-    unit = 10 ** (math.floor(math.log10(least)) - 2)  # rounded up, so that it can be met
-    needs = f"the step needs at least {math.ceil(least / unit) * unit:.3g} GB on a device"
     fix = first_fix()
     first = f"{fix}, " if fix else ""
-    if not limit.is_stated:
-        raise UserError(
-            f"{needs}, which has {limit.memory_gb:.3g} GB: {first}use a smaller batch or more "
-            "devices, or give `shard` your `optimizer`, so that it leaves room for its state"
-        )
+    if limit.chosen_for is not None:
+        if has_arguments():
+            first += "name your `optimizer` if its state is larger than Adam's, "
+        raise too_large(least, limit.memory_gb, limit.chosen_for, first)
     raise UserError(
-        f"{setting('compute.memory_gb')} is {limit.memory_gb:g}, but {needs} with any remat: "
-        f"{first}allow that much, or use more {setting('optimizer.microbatches')} or devices"
+        f"{setting('compute.memory_gb')} is {limit.memory_gb:g}, but {_needs(least)} with any "
+        f"remat: {first}allow that much, or use more {setting('optimizer.microbatches')} or devices"
     )
+
+
+def too_large(least_gb: float, memory_gb: float, devices: int, first_fix: str = "") -> UserError:
+    """Returns the error for a step that fits no plan on so many `devices`."""
+    fewest = math.ceil(devices * least_gb / memory_gb)
+    return UserError(
+        f"{_needs(least_gb)}, which may use {memory_gb:.3g} GB: {first_fix}use a smaller batch, or "
+        f"at least {fewest} devices"
+    )
+
+
+def _needs(least_gb: float) -> str:
+    unit = 10 ** (math.floor(math.log10(least_gb)) - 2)  # rounded up, so that it can be met
+    return f"the step needs at least {math.ceil(least_gb / unit) * unit:.3g} GB on a device"
 
 
 class BudgetedProgram:

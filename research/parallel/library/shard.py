@@ -2,8 +2,7 @@
 
 import inspect
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, cast
 
 import jax
@@ -13,11 +12,11 @@ from jax.sharding import Mesh
 from research.base import Tree
 from research.base.spelling import spelled_as_arguments
 from research.errors import UserError
-from research.hosts.group.log import log
 from research.parallel.compiling.memory_budget import LEVELS, Limit
 from research.parallel.jaxprs.surroundings import Attempt
-from research.parallel.library.choice.choosing import Choice, Optimizer, Problem
-from research.parallel.library.choice.ranking import Open
+from research.parallel.library.choice.choosing import Optimizer, Problem
+from research.parallel.library.choice.plans import REMATS, Open
+from research.parallel.library.chosen import with_chosen_plan
 from research.parallel.library.meshes import as_mesh
 from research.parallel.library.settings import Settings, check_choice
 from research.parallel.library.sharded import Sharded
@@ -60,6 +59,7 @@ def shard(
     independent_examples: bool | None = None,
     memory_gb: float | None = None,
     optimizer: Optimizer | None = None,
+    timed: bool = False,
 ) -> Sharded:
     """Returns `loss(parameters, batch, *others)` on a mesh, with the results of one device.
 
@@ -71,8 +71,8 @@ def shard(
             sharded like the parameters. A single key can be left out.
         mesh: the sizes of `data`, `fsdp`, `tensor`, `context`, `expert` and `stage`, and of
             `replica` for a `ReplicatedLoop`. One may be -1 for all remaining devices. Or a
-            `jax.sharding.Mesh` with these names. None: Reigen chooses `data`, `fsdp` and `tensor`
-            for all devices, and those of `zero`, `microbatches` and `remat` that you leave out.
+            `jax.sharding.Mesh` with these names. None: Reigen chooses the axes for all devices,
+            and those of `zero`, `microbatches` and `remat` that you leave out.
         has_aux: as in `jax.value_and_grad`. Return a state that changes in this way.
         rules: mesh axes by the end of a parameter's path, as in `{"up.kernel": (None, "tensor")}`.
             They replace Flax's annotations. Those for `tensor` and `expert` are derived, unless a
@@ -101,6 +101,8 @@ def shard(
             least recomputation with which it compiles within the budget, and any other gets `full`.
             Without a `mesh`, it replaces the memory of the devices.
         optimizer: an optimizer of optax, for whose state a chosen mesh leaves room (None: Adam).
+        timed: whether to time the best few plans on the devices, and keep the fastest. The choice
+            is stored in the cache folder, so that a later start has the same plan.
 
     Returns:
         A `Sharded`. Its `value_and_grad` replaces JAX's, and its `init`, `place` and `jit` put your
@@ -124,6 +126,9 @@ def shard(
     """
     if memory_gb is not None and remat not in (None, False):
         raise UserError("memory_gb chooses remat, but both are given: leave one of them out")
+    check_choice("timed", timed, [False, True])
+    if timed and mesh is not None:
+        raise UserError("timed=True chooses the mesh, but one is given: leave one of them out")
     policy = "full" if remat is True else remat or None
     check_choice("zero", zero, [1, 2, 3])
     others = others or _key_for(loss)
@@ -148,29 +153,33 @@ def shard(
         )
 
     values = Open(
-        zero=[3, 1] if zero is _ZERO else [zero],
-        remat=[None, "full"] if remat is None else [policy],
+        zero=Open().zero if zero is _ZERO else [zero],
+        remat=REMATS if remat is None else [policy],
         microbatches=microbatches,
+        axes={} if kernels else {"context": 1},  # it needs our kernel for attention
     )
 
-    def on_devices(devices: Sequence[jax.Device] | None) -> Sharded:
+    def problem_on(device: jax.Device) -> Problem:
+        settings = settings_on(as_mesh({}, [device]))
+        return Problem(UserLoss(loss, has_aux, shapes[0]), *shapes, settings, values, optimizer)
+
+    def on_devices(devices: Sequence[jax.Device] | None, timed_batch: Tree = None) -> Sharded:
         with spelled_as_arguments():
-            user_loss = UserLoss(loss, has_aux, shapes[0])
             if mesh is None:
                 devices = jax.devices() if devices is None else devices
-                settings = settings_on(as_mesh({}, devices[:1]))
-                sharded = _chosen(Problem(user_loss, *shapes, settings, values, optimizer), devices)
+                sharded = with_chosen_plan(problem_on(devices[0]), devices, timed_batch)
             else:
                 settings = settings_on(as_mesh(mesh, devices))
+                user_loss = UserLoss(loss, has_aux, shapes[0])
                 sharded = Sharded(user_loss, settings, *shapes, _limit_of(settings))
         sharded._on_devices = on_devices
+        sharded._problem_on = problem_on
         has_free_axis = isinstance(mesh, Mapping) and -1 in mesh.values()
         sharded._takes_all_devices = mesh is None or has_free_axis
-        sharded._batch_shapes = shapes[1]
         return sharded
 
     prepare_process()
-    return on_devices(None)
+    return on_devices(None, batch if timed else None)
 
 
 def _limit_of(settings: Settings) -> Limit | None:
@@ -179,31 +188,6 @@ def _limit_of(settings: Settings) -> Limit | None:
         return None
     attempts = [Attempt(level, settings.microbatches) for level in LEVELS]
     return Limit(settings.memory_gb, lambda: attempts)
-
-
-def _chosen(problem: Problem, devices: Sequence[jax.Device]) -> Sharded:
-    """Returns the loss with the best plan for the `devices`, and says which one that is."""
-    choice = Choice(problem, devices)
-    log(str(choice))
-    best = choice.best.plan
-    settings = replace(
-        problem.settings,
-        mesh=as_mesh(best.mesh, choice.devices),
-        zero=best.zero,
-        microbatches=best.microbatches,
-        remat=best.remat,
-    )
-
-    def attempts() -> Iterator[Attempt]:
-        yield Attempt(best.remat, best.microbatches)
-        for plan in choice.fallbacks():
-            log(f"the compiled step needs more memory, so `shard` tries {plan}")
-            yield Attempt(plan.remat, plan.microbatches)
-
-    limit = None
-    if choice.memory_gb is not None:
-        limit = Limit(choice.memory_gb, attempts, is_stated=settings.memory_gb is not None)
-    return Sharded(problem.loss, settings, problem.parameters, problem.batch, problem.others, limit)
 
 
 def _as_shape(leaf: Tree) -> Tree:

@@ -34,6 +34,7 @@ from research.parallel.library.around_loss import (
     static_positions,
 )
 from research.parallel.library.blocks import FoundBlocks, find_blocks
+from research.parallel.library.choice.choosing import Problem
 from research.parallel.library.comparison import Model, Pair, compare_with_one_device, tolerance_of
 from research.parallel.library.explicit_axes import call_with_explicit_axes
 from research.parallel.library.frozen_layers import frozen_layers
@@ -87,8 +88,8 @@ class Sharded:
 
     # `research.shard` sets these, so that `research.inspect` can compile for absent GPUs.
     _on_devices: Callable[[Sequence[jax.Device]], "Sharded"]
+    _problem_on: Callable[[jax.Device], Problem]
     _takes_all_devices: bool
-    _batch_shapes: Tree
 
     def __init__(
         self,
@@ -106,6 +107,7 @@ class Sharded:
         self._loss = loss
         self._settings = settings
         self._limit = limit
+        self._batch_shapes = batch
         self._last = Attempt(settings.remat, settings.microbatches)
         """The settings of the last traced gradient, which the `limit` may have chosen."""
 

@@ -96,6 +96,11 @@ class UserLoss:
         """Returns a value for each weight in the tree of the parameters, and None for the rest."""
         return self._structure.unflatten(self._joined(weights, [None] * len(self.fixed_paths)))
 
+    def with_weights(self, parameters: Tree, weights: Sequence[Tree]) -> Tree:
+        """Returns the `parameters` with other `weights`."""
+        others = self.arguments(parameters, None, (), {}).others
+        return restore_static(self._structure.unflatten(self._joined(weights, others.fixed)))
+
     def _joined(self, weights: Sequence[Tree], fixed: Sequence[Tree]) -> list[Tree]:
         sources = {True: iter(weights), False: iter(fixed)}
         return [next(sources[is_weight]) for is_weight in self.is_weight]

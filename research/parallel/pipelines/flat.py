@@ -132,10 +132,16 @@ class FlatProgram:
         return evaluate(self._jaxpr, equations, self._traced.constants | known, outputs)
 
 
-def flattened(jaxpr: Jaxpr, calls: Sequence[str], constants: Sequence[Tree] = ()) -> Traced:
+def flattened(
+    jaxpr: Jaxpr,
+    calls: Sequence[str],
+    constants: Sequence[Tree] = (),
+    keeps_functions_of_jax: bool = True,
+) -> Traced:
     """Returns what the outputs and the effects of a program need, without `calls` and literals."""
     values = dict(zip(jaxpr.constvars, constants, strict=False))
-    flat = opened(Traced([], [], [], jaxpr.eqns, jaxpr.outvars, values, result=None), calls)
+    traced = Traced([], [], [], jaxpr.eqns, jaxpr.outvars, values, result=None)
+    flat = opened(traced, calls, keeps_functions_of_jax)
     needed = {*variables(flat.outputs)}
     kept = []
     for equation in reversed(flat.equations):

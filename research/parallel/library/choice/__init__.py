@@ -1,6 +1,10 @@
 """Chooses the mesh, the microbatches, the stage of ZeRO and remat for a loss without a `mesh`.
 
-counts.py     one trace gives the FLOPs, the activations, and what `tensor` would split and send
+matmuls.py    the matmuls of a traced loss, with their FLOPs and their activations
+counts.py     their sums, and what each mesh axis would split
+plans.py      the plans that are possible
 ranking.py    formulas give the time and the memory of every plan
+machine.py    the rates and the memory of the devices
 choosing.py   the best plan that keeps the results, and those that take over if it does not fit
+timing.py     a stopwatch picks among the best few
 """

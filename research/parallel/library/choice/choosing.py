@@ -1,29 +1,25 @@
-"""Chooses a plan for the devices that are there. It depends only on shapes and on the kind and the
-number of the devices, so all processes agree, and a resume gets the same plan."""
+"""Chooses a plan for a machine. It depends only on shapes and on the kind and the number of the
+devices, so all processes agree, and a resume gets the same plan."""
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from functools import cached_property
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Iterator
+from functools import cached_property, partial
+from itertools import filterfalse, islice, takewhile
+from typing import NamedTuple, Protocol, TypeVar
 
 import jax
 from jax.sharding import AbstractMesh, use_abstract_mesh
 
 from research.base import Tree
 from research.base.configuration import divisors, multiples_near
+from research.base.spelling import has_arguments, setting
 from research.errors import UserError
 from research.hosts.group.log import warn_once
-from research.hosts.group.processes import gather_from_processes
-from research.hosts.system.hardware import Hardware, hardware_like
-from research.parallel.library.choice.counts import Counts, matmuls_of, splits_of
-from research.parallel.library.choice.ranking import (
-    Estimate,
-    Formulas,
-    Open,
-    Plan,
-    plans_for,
-)
+from research.parallel.gradients.batch_sums import BatchSums
+from research.parallel.library.choice.counts import Counts
+from research.parallel.library.choice.machine import Machine
+from research.parallel.library.choice.plans import Open, Plan, plans_for
+from research.parallel.library.choice.ranking import Estimate, Formulas
 from research.parallel.library.frozen_weights import find_weights, leaves_of
 from research.parallel.library.settings import Settings
 from research.parallel.library.trees import hide_static, restore_static, shapes_of
@@ -33,16 +29,22 @@ from research.parallel.microbatches.planning import Request, plan_for
 
 ADAM_STATE = 2
 """Bytes of Adam's state for each byte of the weights."""
-LARGEST_TENSOR = 16
-"""Number of devices up to which `tensor` is tried. Each size takes a pass over the program."""
 FALLBACKS = 3
 """Number of further plans that are compiled before the one with the least memory."""
+CLEARLY_LESS = 0.7
+"""Share of a plan's activations that its fallback may have. Each takes a compilation."""
+WORTH_A_HINT = 1.2
+"""Gain in speed from which the line about the choice names bfloat16."""
+
+Built = TypeVar("Built")
 
 
 class Optimizer(Protocol):
     """Any optimizer of optax."""
 
     def init(self, parameters: Tree, /) -> Tree: ...
+
+    def update(self, gradients: Tree, state: Tree, parameters: Tree, /) -> tuple[Tree, Tree]: ...
 
 
 class Problem(NamedTuple):
@@ -56,181 +58,303 @@ class Problem(NamedTuple):
     """The settings on a mesh of one device."""
     values: Open
     optimizer: Optimizer | None
+    state_factor: float = ADAM_STATE
+    """Bytes of the state for each byte of the trained weights, if no `optimizer` is named."""
+
+
+class _Parts(NamedTuple):
+    """The effect of microbatches on a loss."""
+
+    are_exact: bool
+    """Whether they give the results of the whole batch."""
+    run_twice: bool = False
+    """Whether they need a second forward pass, as for a contrastive loss."""
 
 
 class Choice:
-    """The best plan for a `problem` on some `devices`.
+    """The plans for a `problem` on a `machine`.
 
     Raises UserError if no plan has room for the weights and the optimizer's state.
     """
 
-    def __init__(self, problem: Problem, devices: Sequence[jax.Device]):
+    def __init__(self, problem: Problem, machine: Machine):
         self._problem = problem
-        self._example = shapes_of(
-            problem.loss.arguments(problem.parameters, problem.batch, problem.others, {})
-        )
-        self._hardware = _hardware_of(devices)
-        self.memory_gb = problem.settings.memory_gb or _memory_gb(devices, self._hardware)
-        """The memory of each device (None: unknown, as on CPUs)."""
-        self._counts = self._count(len(devices))
-        self.devices = devices[: self._usable(devices)]
-        plans = plans_for(self._counts, len(self.devices), problem.values)
-        self.ranking = Formulas(self._counts, self._hardware).ranked(plans)
-        self.best = self._choose()
-
-    def _count(self, devices: int) -> Counts:
-        problem = self._problem
         loss = problem.loss
         settings = problem.settings
-        settings.check_batch(self._example.batch)
-        jaxpr = loss.jaxpr(self._example, settings.mesh)
-        arguments = loss.hide_static(problem.parameters), *hide_static(problem.others)
-        weights = find_weights(
-            loss, self._example, leaves_of(shapes_of(arguments)), jaxpr, settings
+        self._example = shapes_of(
+            loss.arguments(problem.parameters, problem.batch, problem.others, {})
         )
-        shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in weights.leaves]
-        trained = shapes[: len(weights.trained)]
-        sizes = [size for size in range(2, LARGEST_TENSOR + 1) if devices % size == 0]
+        settings.check_batch(self._example.batch)
+        leaves = leaves_of(
+            shapes_of((loss.hide_static(problem.parameters), *hide_static(problem.others)))
+        )
+        program = loss.jaxpr(self._example, settings.mesh)
+        self._weights = find_weights(loss, self._example, leaves, program, settings)
+        self._hardware = machine.hardware
+        self.counts = self._counts(rounds=settings.dtype is not None)
+        self._state_factor = self._size_of_state()
+        self.machine = machine._replace(
+            size=self._usable(machine), memory_gb=settings.memory_gb or machine.memory_gb
+        )
+        """The devices that work, with the user's budget in the place of their memory."""
+        self.ranking = self._ranked()
+        self.refused: dict[Plan, str] = {}
+        """The reason why the loss cannot have a plan, nor others of its kind."""
+        self._check_state()
+
+    def _counts(self, rounds: bool) -> Counts:
         return Counts(
+            self._weights,
             rows=jax.tree.leaves(self._example.batch)[0].shape[0],
-            trained=trained,
-            frozen=shapes[len(trained) :],
-            state_factor=self._state_factor(trained),
-            matmuls=[*matmuls_of(jaxpr, rounds=settings.dtype is not None)],
-            splits=splits_of(weights.jaxpr, len(shapes), sizes),
+            has_flat_names=self._problem.loss.has_flat_names,
+            rounds=rounds,
+            fuses=self._problem.settings.kernels and not self._hardware.is_cpu,
         )
 
-    def _state_factor(self, trained: Sequence[jax.ShapeDtypeStruct]) -> float:
+    def _ranked(self) -> list[Estimate]:
+        """The proof takes seconds, so it runs only if a plan with microbatches would win."""
+        plans = [*plans_for(self.counts, self.machine.size, self._problem.values)]
+        formulas = partial(Formulas, self.counts, self._hardware, self._state_factor)
+        ranking = formulas().ranked(plans)
+        best = next(filter(self._fits, ranking), ranking[0])
+        if best.plan.microbatches > 1 and self._parts.run_twice:
+            return formulas(repeats_forward=True).ranked(plans)
+        return ranking
+
+    def _size_of_state(self) -> float:
+        """Returns the bytes of the optimizer's state for each byte of the trained weights."""
         optimizer = self._problem.optimizer
         if optimizer is None:
-            return ADAM_STATE
+            return self._problem.state_factor
         if not callable(getattr(optimizer, "init", None)):
             raise UserError(
                 f"optimizer={optimizer!r:.60} has no `init`: pass one of optax, such as "
                 "optax.adam(1e-3)"
             )
+        trained = self._example.weights
         parameters = restore_static(self._problem.loss.like_parameters(trained), as_none=True)
         return _bytes(jax.eval_shape(optimizer.init, parameters)) / max(_bytes(trained), 1)
 
-    def _usable(self, devices: Sequence[jax.Device]) -> int:
-        """Returns the number of `devices` that can share the work, and warns if others idle."""
-        count = len(devices)
+    def _usable(self, machine: Machine) -> int:
+        """Returns the number of devices that can share the work, and warns if others idle."""
+        count = machine.size
         values = self._problem.values
-        usable = next(n for n in range(count, 0, -1) if any(plans_for(self._counts, n, values)))
+
+        def has_plan(devices: int) -> bool:
+            return any(map(self._keeps_results, plans_for(self.counts, devices, values)))
+
+        usable = next(filter(has_plan, range(count, 0, -1)), 0)
         if usable == count:
             return count
-        rows = self._counts.rows
+        rows = values.rows or self.counts.rows
         fix = f"use {multiples_near(rows, count * (values.microbatches or 1))} examples"
         cause = f"{count} devices divide neither a batch of {rows} examples nor the model"
-        # All processes must take part in a step, and some chips of a TPU form no slice.
-        if len({device.process_index for device in devices}) > 1 or devices[0].platform == "tpu":
+        if stated := " × ".join(f"{axis} {n}" for axis, n in values.axes.items() if n > 1):
+            cause += f" beside {stated}"
+            fix = f"state other axes, or {fix}"
+        if not (usable and machine.may_idle):
             raise UserError(f"{cause}: {fix}, and mask any padding in the loss")
         warn_once(f"only {usable} devices work, because {cause}: {fix}")
         return usable
 
-    def _choose(self) -> Estimate:
-        room = self._room
-        with_state = [estimate for estimate in self.ranking if estimate.state_bytes <= room]
-        if not with_state and self.memory_gb is not None:
-            raise UserError(self._lack_of_memory())
-        fitting = (estimate for estimate in with_state if estimate.bytes <= room)
-        # The estimate of the activations is rough, so the compiled step may still fit.
-        smallest = sorted(self.ranking, key=lambda estimate: estimate.bytes)
-        return next(filter(self._keeps_results, [*fitting, *smallest]))
+    def _check_state(self) -> None:
+        memory_gb = self.machine.memory_gb
+        least = min(estimate.state_bytes for estimate in self.ranking)
+        if memory_gb is None or least <= self._room:
+            return
+        count = self.machine.size
+        is_assumed = self._problem.optimizer is None and has_arguments()
+        state = "Adam's" if is_assumed else "the optimizer's"
+        raise UserError(
+            f"the weights, their gradients and {state} state need at least {least / 1e9:.3g} GB on "
+            f"each of {count} devices, which have {memory_gb:.3g} GB: use at least "
+            f"{math.ceil(count * least / self._room)} devices, or an optimizer with less state"
+        )
 
     @property
     def _room(self) -> float:
-        return self._hardware.usable_memory if self.memory_gb is None else self.memory_gb * 1e9
+        memory_gb = self.machine.memory_gb
+        return self._hardware.usable_memory if memory_gb is None else memory_gb * 1e9
 
-    def _lack_of_memory(self) -> str:
-        assert self.memory_gb is not None
-        least = min(estimate.state_bytes for estimate in self.ranking)
-        count = len(self.devices)
-        state = "Adam's" if self._problem.optimizer is None else "the optimizer's"
-        fewest = math.ceil(count * least / self._room)
-        return (
-            f"the weights, their gradients and {state} state need at least {least / 1e9:.3g} GB on "
-            f"each of {count} devices, which have {self.memory_gb:g} GB: use at least {fewest} "
-            "devices, or name an `optimizer` with less state"
-        )
+    # The order of the plans ---------------------------------------------------------------------
 
-    def _keeps_results(self, estimate: Estimate) -> bool:
+    def candidates(self) -> Iterator[Estimate]:
+        """Yields the plans that keep the results: first those that fit, the fastest one first.
+
+        The estimate of the activations is rough, so the others follow, the smallest one first.
+        """
+        fitting = filter(self._fits, self.ranking)
+        too_large = filterfalse(self._fits, self.ranking)
+        for estimate in (*fitting, *sorted(too_large, key=lambda each: each.bytes)):
+            is_refused = any(_is_alike(estimate.plan, plan) for plan in self.refused)
+            if not is_refused and self._keeps_results(estimate.plan):
+                yield estimate
+
+    def built(
+        self, build: Callable[[Plan], Built], estimates: Iterator[Estimate] | None = None
+    ) -> Iterator[tuple[Estimate, Built]]:
+        """Yields `build(plan)` for the `estimates` (None: all candidates) that the loss accepts.
+
+        A user's rules may contradict an axis, for example. Every loss must accept `data` and
+        `fsdp`, so their error is raised, and that of the last plan if all are refused.
+        """
+        refusal = None
+        for estimate in estimates or self.candidates():
+            plan = estimate.plan
+            try:
+                result = build(plan)
+            except UserError as error:
+                if not plan.model_axes and plan.zero == 3:
+                    raise
+                self.refused[plan] = str(error)
+                refusal = error
+            else:
+                yield estimate, result
+        if refusal is not None and next(self.candidates(), None) is None:
+            raise refusal
+
+    def shortlist(self, count: int | None = None) -> Iterator[Estimate]:
+        """Yields the best plans that fit. The formulas tell plans with the same axes apart far
+        better than others. So the best one of each promising kind comes first, and then the best
+        two on each mesh."""
+        first = next(self.candidates())
+        listed = [first.plan]
+
+        def is_new_kind(estimate: Estimate) -> bool:
+            is_promising = estimate.seconds <= self._promising * first.seconds
+            return is_promising and _kind(estimate.plan) not in map(_kind, listed)
+
+        def is_on_rare_mesh(estimate: Estimate) -> bool:
+            return sum(plan.mesh == estimate.plan.mesh for plan in listed) < 2
+
+        def in_order() -> Iterator[Estimate]:
+            yield first
+            for is_wanted in (is_new_kind, is_on_rare_mesh, self._fits):
+                for estimate in takewhile(self._fits, self.candidates()):
+                    if estimate.plan not in listed and is_wanted(estimate):
+                        listed.append(estimate.plan)
+                        yield estimate
+
+        return islice(in_order(), count)
+
+    @property
+    def _promising(self) -> float:
+        """The factor over the best time up to which a kind is worth a try. The figures of CPUs are
+        only typical ones."""
+        return 3 if self._hardware.is_cpu else 1.25
+
+    def _fits(self, estimate: Estimate) -> bool:
+        return estimate.bytes <= self._room
+
+    def ever_smaller(self) -> Iterator[Estimate]:
+        """Yields the best plan, and then those on any mesh that take over if its compiled step does
+        not fit. The last one has the least memory."""
+        limit = math.inf
+        count = 0
+        last = None
+        for estimate in self.candidates():
+            if estimate.bytes < limit and count <= FALLBACKS:
+                last = estimate
+                yield estimate
+                if estimate.plan not in self.refused:
+                    limit = estimate.state_bytes + CLEARLY_LESS * estimate.activation_bytes
+                    count += 1
+        smallest = min(self.candidates(), key=lambda estimate: estimate.bytes, default=None)
+        if smallest is not None and smallest is not last:
+            yield smallest
+
+    def fallbacks(self, first: Estimate) -> Iterator[Estimate]:
+        """Yields the plans that take over if the compiled step of the `first` one does not fit. The
+        arrays are placed by then, so they have the same mesh."""
+
+        def placement(plan: Plan) -> Plan:
+            """A pipeline's schedule is made for its microbatches."""
+            return plan._replace(remat=None, microbatches=plan.microbatches * (plan.stage > 1))
+
+        alike = [
+            estimate
+            for estimate in self.ranking
+            if placement(estimate.plan) == placement(first.plan)
+            and estimate.bytes < first.bytes
+            and self._keeps_results(estimate.plan)
+        ]
+        last = first
+        for _ in range(FALLBACKS):
+            limit = CLEARLY_LESS * last.activation_bytes
+            following = next((each for each in alike if each.activation_bytes <= limit), None)
+            if following is None:
+                break
+            last = following
+            yield last
+        smallest = min([last, *alike], key=lambda estimate: estimate.bytes)
+        if smallest is not last:
+            yield smallest
+
+    def _keeps_results(self, plan: Plan) -> bool:
         """Returns whether microbatches that the user has not stated give the whole batch's results.
         They do not with BatchNorm, for example."""
-        count = estimate.plan.microbatches
-        return count == 1 or self._problem.values.microbatches is not None or self._has_exact_parts
+        is_stated = self._problem.values.microbatches is not None and plan.stage == 1
+        is_stated |= "stage" in self._problem.values.axes and plan.stage > 1
+        return plan.microbatches == 1 or is_stated or self._parts.are_exact
 
     @cached_property
-    def _has_exact_parts(self) -> bool:
+    def _parts(self) -> _Parts:
         """The proof follows single examples, so it holds for any number of microbatches."""
         settings = self._problem.settings
-        count = divisors(self._counts.rows)[1]
+        if settings.independent_examples is False:
+            return _Parts(are_exact=False)
+        count = divisors(self.counts.rows)[1]
         request = Request(self._problem.loss, self._example, microbatches=count, devices=1)
         with (
             use_abstract_mesh(AbstractMesh((), ())),
             use_abstract_mesh(settings.mesh.abstract_mesh),
         ):
             plan = plan_for(request)
-        if not isinstance(plan, phases.Plan) or plan.count != self._counts.rows:
-            return False
-        return plan.alone_from is None and settings.independent_examples is not False
+            if not isinstance(plan, phases.Plan):
+                return _Parts(are_exact=False)
+            return _Parts(
+                are_exact=plan.count == self.counts.rows and plan.alone_from is None,
+                run_twice=not BatchSums(request, plan).is_linear(),
+            )
 
-    def fallbacks(self) -> Iterator[Plan]:
-        """Yields the plans that take over if the compiled step does not fit. The arrays are placed
-        by then, so they have the same mesh. Each needs clearly less memory than the one before."""
-        best = self.best
-        alike = [
-            estimate
-            for estimate in self.ranking
-            if (estimate.plan.mesh, estimate.plan.zero) == (best.plan.mesh, best.plan.zero)
-            and estimate.bytes < best.bytes
-            and self._keeps_results(estimate)
-        ]
-        last = best
-        for _ in range(FALLBACKS):
-            halved = (each for each in alike if each.activation_bytes <= last.activation_bytes / 2)
-            if (following := next(halved, None)) is None:
-                break
-            last = following
-            yield last.plan
-        smallest = min([last, *alike], key=lambda estimate: estimate.bytes)
-        if smallest is not last:
-            yield smallest.plan
+    # Words --------------------------------------------------------------------------------------
 
-    def __str__(self) -> str:
-        """Returns the plan as arguments of `shard`, and the reason."""
-        best = self.best
-        reason = f"by estimate the fastest of {len(self.ranking)} plans"
-        if best.bytes > self._room:
-            reason = f"of {len(self.ranking)} plans by estimate the one with the least memory"
-        elif best is not self.ranking[0]:
+    def reason_for(self, chosen: Estimate) -> str:
+        """Returns why the formulas have `chosen` a plan."""
+        count = len(self.ranking)
+        if not self._fits(chosen):
+            return f"of {count:,} plans by estimate the one with the least memory"
+        reason = f"by estimate the fastest of {count:,} plans"
+        if chosen is not self.ranking[0]:
             reason += f" that fits {self._room / 1e9:.3g} GB and keeps the results"
-        devices = f"{len(self.devices)} × {self.devices[0].device_kind}"
-        return f"`shard` chose {best.plan} for {devices}: {reason}"
+        if hint := self.gain_of_bfloat16(chosen):
+            reason += f"; {hint}"
+        return reason
+
+    def gain_of_bfloat16(self, chosen: Estimate) -> str:
+        """Returns a sentence if bfloat16 would make a step clearly faster."""
+        if self._hardware.is_cpu or self.counts.is_narrow:
+            return ""
+        formulas = Formulas(self._counts(rounds=True), self._hardware, self._state_factor)
+        gain = chosen.seconds / formulas.estimate(chosen.plan).seconds
+        if gain < WORTH_A_HINT:
+            return ""
+        option = setting("compute.dtype", "bfloat16")
+        return f"{option} would change the numbers, and be about {gain:.1f} × as fast"
+
+
+def _kind(plan: Plan) -> tuple[bool, int, frozenset[str]]:
+    """Returns whether a plan shards its weights, its stage of ZeRO, and its further axes."""
+    if plan.model_axes:
+        return True, 3, frozenset(plan.model_axes)
+    return plan.shards > 1, plan.zero, frozenset()
+
+
+def _is_alike(plan: Plan, refused: Plan) -> bool:
+    """Returns whether a `plan` has all that may have caused the refusal of another one."""
+    has_axes = refused.model_axes.items() <= plan.model_axes.items()
+    return has_axes and refused.zero in (3, plan.zero)
 
 
 def _bytes(arrays: Tree) -> int:
     return sum(array.size * array.dtype.itemsize for array in jax.tree.leaves(arrays))
-
-
-def _hardware_of(devices: Sequence[jax.Device]) -> Hardware:
-    hardware = hardware_like(devices[0].platform, devices[0].device_kind)
-    if hardware.platform == "tpu":  # the links of a slice pass its hosts
-        first = getattr(devices[0], "slice_index", 0)
-        in_slice = sum(getattr(device, "slice_index", 0) == first for device in devices)
-        return replace(hardware, devices_per_host=in_slice)
-    if devices[0].platform == "cpu":
-        in_process = sum(device.process_index == devices[0].process_index for device in devices)
-        return replace(hardware, devices_per_host=in_process)
-    return hardware
-
-
-def _memory_gb(devices: Sequence[jax.Device], hardware: Hardware) -> float | None:
-    """Returns the memory that JAX may use on each device, or None on CPUs."""
-    if devices[0].platform == "cpu":
-        return None
-    local = [device for device in devices if device in jax.local_devices()]
-    limit = (local[0].memory_stats() or {}).get("bytes_limit") if local else None
-    if limit is None:
-        return hardware.usable_memory / 1e9
-    return min(map(int, gather_from_processes("memory of devices", str(limit)))) / 1e9

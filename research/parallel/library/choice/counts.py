@@ -1,92 +1,257 @@
 """Counts what the time and the memory of a plan depend on, in one trace of a loss."""
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import jax
-from jax.extend.core import Jaxpr, JaxprEqn, jaxprs_in_params
 
-from research.parallel.dimensions.work import work_of
-from research.parallel.jaxprs.primitives import MATMULS
+from research.parallel.dimensions.tokens import TokenAxis, find_tokens
 from research.parallel.jaxprs.rewriting import shape_of
-from research.parallel.jaxprs.widening import is_narrow
-from research.parallel.weight_rules.derived_rules import TensorSplit, tensor_split
+from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
+from research.parallel.layer_stacks.find import Repeated, outer_layers
+from research.parallel.library.choice.matmuls import Matmul, matmuls_of
+from research.parallel.library.frozen_weights import Weights
+from research.parallel.weight_rules.derived_rules import (
+    TensorSplit,
+    expert_dimensions,
+    tensor_split,
+)
+
+FUSED_SHARE = 0.76
+"""Share of its matmuls' inputs and results that a step without loops saves. XLA fuses all else into
+the backward pass. It is read from the compiled step of Llama 3 8B."""
+RESIDUAL_COPIES = 1.25
+"""Arrays that JAX saves in a scan for each operand of a nonlinear operation."""
+SCORE_COPIES = 3
+"""Arrays like its scores that an attention without a kernel writes and saves."""
 
 
-class Matmul(NamedTuple):
-    """A matmul or a convolution of the forward pass, for the whole batch."""
+class Flops(NamedTuple):
+    """FLOPs by the rate at which they run."""
 
-    times: int
-    flops: int
-    is_narrow: bool
-    activation_bytes: int
-    """The median size of its operands and its result. That is never the size of attention's scores
-    or of the logits, which our kernels do not store."""
+    narrow: float = 0.0
+    wide: float = 0.0
+    """Those with 32 bits."""
+    attention: float = 0.0
+    """Those in a fused kernel."""
 
 
-@dataclass(frozen=True)
+class Activations(NamedTuple):
+    """The cost of the backward pass under one policy of remat, for the whole batch."""
+
+    recomputed: Flops
+    saved_bytes: float
+    is_in_loop: bool
+    """Whether the layers run in a scan, which copies what it saves into stacks and back."""
+    is_checkpointed: bool
+
+
 class Counts:
-    """The sizes of a loss."""
+    """The sizes of a loss on a batch of so many `rows`."""
 
-    rows: int
-    """Number of examples in the batch."""
-    trained: Sequence[jax.ShapeDtypeStruct]
-    frozen: Sequence[jax.ShapeDtypeStruct]
-    state_factor: float
-    """Bytes of the optimizer's state for each byte of the trained weights."""
-    matmuls: Sequence[Matmul]
-    splits: dict[int, TensorSplit]
-    """The effect of `tensor`, for each of its sizes that splits anything."""
+    def __init__(
+        self, weights: Weights, rows: int, has_flat_names: bool, rounds: bool, fuses: bool
+    ):
+        """With `rounds`, the matmuls will get 16 bits. `fuses` says that attention with 16 bits
+        will get a fused kernel."""
+        program = weights.jaxpr
+        self._program = program
+        self._fuses = fuses
+        self.rows = rows
+        self.weights = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in weights.leaves]
+        self.num_trained = len(weights.trained)
+        self.matmuls = [*matmuls_of(program, self.num_trained, len(self.weights), rounds)]
+        paths = [leaf.path for leaf in weights.leaves]
+        self.lists: list[Repeated] = outer_layers(paths, program, has_flat_names)
+        """The lists of equal layers, the largest first."""
+        self._splits: dict[int, TensorSplit] = {}
 
-    @property
-    def flops(self) -> int:
-        return sum(matmul.times * matmul.flops for matmul in self.matmuls)
+    # The work -----------------------------------------------------------------------------------
 
-    @property
-    def activation_bytes(self) -> int:
-        return sum(matmul.times * matmul.activation_bytes for matmul in self.matmuls)
+    @cached_property
+    def forward(self) -> Flops:
+        return self._flops((matmul, 1) for matmul in self.matmuls)
 
-    @property
-    def scanned_share(self) -> float:
-        """The share of the activations that lie in loops."""
-        in_loops = (each for each in self.matmuls if each.times > 1)
-        scanned = sum(each.times * each.activation_bytes for each in in_loops)
-        return scanned / max(self.activation_bytes, 1)
+    @cached_property
+    def backward(self) -> Flops:
+        return self._flops((matmul, matmul.gradients) for matmul in self.matmuls)
 
-    @property
-    def num_matmuls(self) -> int:
-        return sum(matmul.times for matmul in self.matmuls)
+    def _flops(self, runs: Iterable[tuple[Matmul, float]]) -> Flops:
+        sums = dict.fromkeys(Flops._fields, 0.0)
+        for matmul, count in runs:
+            rate = "narrow" if matmul.is_narrow else "wide"
+            sums["attention" if self._is_fused(matmul) else rate] += count * matmul.flops
+        return Flops(**sums)
 
-    @property
+    def _is_fused(self, matmul: Matmul) -> bool:
+        return matmul.is_attention and matmul.is_narrow and self._fuses
+
+    @cached_property
     def is_narrow(self) -> bool:
         """Whether most FLOPs have 16 bits. The weights then travel with 16 bits too."""
-        narrow = sum(each.times * each.flops for each in self.matmuls if each.is_narrow)
-        return 2 * narrow > self.flops
+        return 2 * self.forward.wide < sum(self.forward)
 
+    @cached_property
+    def touched_bytes(self) -> float:
+        """The activations that the matmuls of all passes read and write, for each pass of three."""
+        return sum(self._touched(each) * (2 + bool(each.gradients)) / 3 for each in self.matmuls)
 
-def matmuls_of(program: Jaxpr, rounds: bool, times: int = 1) -> Iterator[Matmul]:
-    """Yields the matmuls of a `program`. With `rounds`, a rewrite will give them 16 bits."""
-    for equation in program.eqns:
-        if equation.primitive.name in MATMULS:
-            yield _matmul(equation, rounds, times)
-        for body in jaxprs_in_params(equation.params):
-            yield from matmuls_of(body, rounds, times * equation.params.get("length", 1))
+    def _touched(self, matmul: Matmul) -> float:
+        if matmul.role == "scores":
+            is_stored = not self._is_fused(matmul)
+            return matmul.input_bytes + is_stored * SCORE_COPIES * matmul.result_bytes
+        if matmul.role == "attended":  # the values are about as large as the result
+            return 2 * matmul.result_bytes
+        return matmul.input_bytes + matmul.result_bytes
 
+    @cached_property
+    def num_matmuls(self) -> int:
+        return sum(matmul.place.times for matmul in self.matmuls)
 
-def _matmul(equation: JaxprEqn, rounds: bool, times: int) -> Matmul:
-    arrays = [*map(shape_of, [*equation.invars[:2], *equation.outvars])]
-    _, median, _ = sorted(arrays, key=lambda array: array.size)
-    itemsize = 2 if rounds else median.dtype.itemsize
-    return Matmul(
-        times=times,
-        flops=2 * work_of(equation),
-        is_narrow=rounds or is_narrow(arrays[0].dtype),
-        activation_bytes=median.size * itemsize,
-    )
+    @cached_property
+    def logits(self) -> int:
+        """The number of values in the largest logits."""
+        heads = (each for each in self.matmuls if each.role == "logits")
+        return max((each.result_values // each.place.times for each in heads), default=0)
 
+    # The layers ---------------------------------------------------------------------------------
 
-def splits_of(program: Jaxpr, num_weights: int, sizes: Sequence[int]) -> dict[int, TensorSplit]:
-    """Returns the splits over `tensor` with these `sizes`. The weights are the first inputs."""
-    splits = {size: tensor_split(program, num_weights, size) for size in sizes}
-    return {size: split for size, split in splits.items() if split.multiplications}
+    @cached_property
+    def layer_weights(self) -> set[int]:
+        """The numbers of the weights in the largest list, and in all lists of its length."""
+        alike = (each for each in self.lists if each.length == self.lists[0].length)
+        return {number for layers in alike for number in layers.leaves}
+
+    @cached_property
+    def in_layers(self) -> Sequence[Matmul]:
+        """The matmuls from the first layer to the last one, if the layers have most of the work."""
+        uses = [n for n, each in enumerate(self.matmuls) if each.weights & self.layer_weights]
+        inside = self.matmuls[uses[0] : uses[-1] + 1] if uses else []
+        of_layers = sum(self.matmuls[number].flops for number in uses)
+        of_weights = sum(
+            each.flops for each in self.matmuls if each.weights and each.role != "logits"
+        )
+        return inside if 2 * of_layers > of_weights else []
+
+    @cached_property
+    def num_blocks(self) -> int:
+        """The number of layers, or else of the pieces into which remat cuts the program."""
+        return self.lists[0].length if self.in_layers else max(math.isqrt(self.num_matmuls), 1)
+
+    @cached_property
+    def stream_bytes(self) -> float:
+        """The size of the array that one block passes to the next: the narrow side of a matmul."""
+        matmuls = [each for each in self.matmuls if each.weights]
+        narrow_sides = (min(m.input_bytes, m.result_bytes) / m.place.times for m in matmuls)
+        weighted = sum(size * each.flops for size, each in zip(narrow_sides, matmuls, strict=True))
+        return weighted / max(sum(each.flops for each in matmuls), 1)
+
+    @cached_property
+    def unstaged_share(self) -> float:
+        """The share of the FLOPs that each stage repeats. The stages share an LM head."""
+        inside = {*map(id, self.in_layers)}
+        outside = (each for each in self.matmuls if id(each) not in inside)
+        repeated = sum(each.flops for each in outside if each.role != "logits")
+        return repeated / max(sum(self.forward), 1)
+
+    def activations(self, remat: str | None) -> Activations:
+        """Returns what the backward pass saves and computes again."""
+        differentiated = [matmul for matmul in self.matmuls if matmul.gradients]
+        has_remat = remat not in (None, "none")
+        saved = 0.0
+        recomputed: list[Matmul] = []
+        for matmul in differentiated:
+            policy = remat if has_remat else "own" if matmul.place.policy else None
+            if policy is None:
+                saved += self._residual_bytes(matmul, remat)
+            elif not self._is_saved(matmul, policy):
+                recomputed.append(matmul)
+            elif matmul.role in ("plain", "attended"):
+                saved += matmul.result_bytes
+
+        is_checkpointed = has_remat or any(matmul.place.policy for matmul in differentiated)
+        runs: list[tuple[Matmul, float]] = [(matmul, 1) for matmul in recomputed]
+        if is_checkpointed:
+            saved += self.num_blocks * self.stream_bytes
+        if is_checkpointed and self.in_layers:
+            # No backward pass reads the result of a block's last matmul.
+            last = self.in_layers[-1]
+            count = self.num_blocks / last.place.times
+            if any(matmul is last for matmul in recomputed):
+                runs.append((last, -count))
+            elif last.gradients:
+                saved -= count * last.result_bytes
+        is_scanned = any(matmul.place.times > 1 for matmul in self.in_layers)
+        is_in_loop = is_scanned or (remat is not None and bool(self.in_layers))
+        return Activations(self._flops(runs), saved, is_in_loop, is_checkpointed)
+
+    def _is_saved(self, matmul: Matmul, policy: str) -> bool:
+        if matmul.role == "logits":
+            return True  # the backward pass follows at once
+        if self._is_fused(matmul):
+            return policy != "full" and (policy != "own" or policy in matmul.saved_by)
+        return policy in matmul.saved_by
+
+    def _residual_bytes(self, matmul: Matmul, remat: str | None) -> float:
+        """Returns what a step without any checkpoint saves for a matmul."""
+        if matmul.role == "logits":
+            return matmul.input_bytes
+        scores = 0
+        if matmul.role == "scores" and not self._is_fused(matmul) and matmul.keys <= LONGEST_WHOLE:
+            scores = SCORE_COPIES * matmul.result_bytes
+        touched = matmul.input_bytes if matmul.role == "scores" else self._touched(matmul)
+        if matmul.place.times == 1 and remat is None:
+            return scores + FUSED_SHARE * touched
+        return scores + (
+            touched if matmul.is_attention else RESIDUAL_COPIES * matmul.residual_bytes
+        )
+
+    # The axes -----------------------------------------------------------------------------------
+
+    def split(self, tensor: int) -> TensorSplit:
+        """Returns the effect of `tensor` with this size. Each size takes a pass over the loss."""
+        if tensor not in self._splits:
+            self._splits[tensor] = tensor_split(self._program, len(self.weights), tensor)
+        return self._splits[tensor]
+
+    @cached_property
+    def multiplications(self) -> float:
+        """Those of the forward pass as it is written, of which `tensor` splits some."""
+        return sum(matmul.multiplications for matmul in self.matmuls)
+
+    @cached_property
+    def tokens(self) -> TokenAxis | None:
+        """The axis that `context` would split."""
+        inputs = self._program.invars[len(self.weights) :]
+        batch = [array for array in inputs if shape_of(array).shape[:1] == (self.rows,)]
+        return find_tokens(self._program, batch)
+
+    @cached_property
+    def attention_bytes(self) -> float:
+        """The size of all queries, keys, values and results of attention."""
+        scores = sum(each.input_bytes for each in self.matmuls if each.role == "scores")
+        return scores + sum(
+            2 * each.result_bytes for each in self.matmuls if each.role == "attended"
+        )
+
+    @cached_property
+    def expert_dimensions(self) -> list[int | None]:
+        """The dimension of each weight that counts experts."""
+        has_stacks = any(weight.ndim > 2 for weight in self.weights)
+        count = len(self.weights)
+        return expert_dimensions(self._program, count) if has_stacks else [None] * count
+
+    @cached_property
+    def num_experts(self) -> int:
+        """The largest size of `expert` that divides all mixtures (1: there is none)."""
+        pairs = zip(self.weights, self.expert_dimensions, strict=True)
+        return math.gcd(*(weight.shape[axis] for weight, axis in pairs if axis is not None)) or 1
+
+    @cached_property
+    def dispatched_bytes(self) -> float:
+        """The size of the tokens that go to their experts and come back."""
+        experts = {n for n, axis in enumerate(self.expert_dimensions) if axis is not None}
+        matmuls = (each for each in self.matmuls if each.weights & experts)
+        return sum(min(each.input_bytes, each.result_bytes) for each in matmuls)

@@ -3,227 +3,383 @@
     time = matmuls + passes over memory + the messages that no computation hides
 
 The formulas only order the plans. The compiled step decides what fits, and `research.inspect`
-estimates its time far better.
+estimates its time far better. Their constants are read from compiled steps for H100s, those of the
+workloads that `scripts/benchmarks/chosen_plans.py` does not hold out.
 """
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Iterable
 from functools import cache
-from itertools import product
 from typing import NamedTuple
 
-import jax
-
-from research.base.configuration import divisors
 from research.hosts.system.hardware import Hardware, calibrated
-from research.parallel.library.choice.counts import Counts
+from research.parallel.library.choice.counts import Activations, Counts, Flops
+from research.parallel.library.choice.plans import Plan
+from research.parallel.rewrites.logits import COPIES_OF_LOGITS, MAX_LOGITS
+from research.parallel.spmd.mesh import AXES
 
-# These are read from compiled steps of a transformer, in units of a matmul's activation.
-SAVED_COPIES = 5
-"""Arrays that the backward pass saves for each matmul."""
-MOVED_COPIES = 15
-"""Arrays that a step reads or writes for each matmul."""
-COPIED_IN_SCANS = 15
-"""Further ones in a scan without remat, which copies what it saves into stacks and back."""
-RECOMPUTED = 0.7
-"""Share of the forward pass that full remat repeats. It skips the last matmul of each block."""
-MATMULS_PER_BLOCK = 8
-"""Full remat saves one array for so many matmuls, and then computes their arrays again."""
+PASSES = 4.3
+"""How often a step reads or writes as many bytes as the activations of its matmuls."""
+PASSES_WITH_CHECKPOINT = 5.7
+"""The same if the backward pass repeats the elementwise operations."""
+COPIES_IN_LOOP = 3.7
+"""How often a scan reads or writes what it saves."""
+UNSPLIT_BY_TENSOR = 0.4
+"""Share of that traffic which lies between the blocks, where `tensor` splits nothing."""
+PASSES_OVER_WHOLE = 4
+"""How often a microbatch reads or writes each gathered weight, or its gradient."""
+PASSES_OVER_SHARD = 10
+"""The same for its stored shard, which is sliced, rounded, and gets its gradient added."""
+KERNELS_PER_MATMUL = 6
+SHORTEST_KERNEL = 2e-6
+"""Seconds. They make many small microbatches slow."""
+MATMULS_PER_MESSAGE = 4
+"""XLA combines the collectives of so many matmuls."""
+HIDING = 0.4
+"""Share of the computation beside which weights or gradients can travel."""
+HIDING_GATHERS = 0.1
+"""The same for weights outside of a scan, which XLA gathers only just before their use."""
+EXPOSED_IN_LOOP = 0.55
+"""Share of their time that shows at least, if a scan has them in its turns."""
+EXPOSED = 0.3
+"""The same without a scan."""
+EXPOSED_IN_LAYER = 0.75
+"""The same for activations, which the next operation needs."""
+DOUBT = 1.02
+"""Factor on the time for each of the `MODEL_AXES`, and for ZeRO-1, so that a simpler plan wins a
+tie. The formulas know these programs less well."""
 
 
-class Plan(NamedTuple):
-    """The arguments of `research.shard` that change its cost, but not its results."""
+class Seconds(NamedTuple):
+    """The parts of a step's time."""
 
-    data: int
-    fsdp: int
-    tensor: int
-    zero: int
-    microbatches: int
-    remat: str | None
-
-    @property
-    def mesh(self) -> dict[str, int]:
-        sizes = {"data": self.data, "fsdp": self.fsdp, "tensor": self.tensor}
-        return {axis: size for axis, size in sizes.items() if size > 1}
-
-    @property
-    def recomputes(self) -> bool:
-        return self.remat not in (None, "none")
-
-    def __str__(self) -> str:
-        arguments = [f"mesh={self.mesh}"]
-        if self.zero != 3:
-            arguments.append(f"zero={self.zero}")
-        if self.microbatches > 1:
-            arguments.append(f"microbatches={self.microbatches}")
-        if self.remat is not None:
-            arguments.append(f"remat={self.remat!r}")
-        return ", ".join(arguments).replace("'", '"')
+    matmuls: float
+    memory: float
+    communication: float
 
 
 class Estimate(NamedTuple):
     """A plan with the cost of its step on one device."""
 
     plan: Plan
-    seconds: float
-    state_bytes: float
-    """The weights, their gradients and the optimizer's state, which the step donates."""
+    parts: Seconds
+    weight_bytes: float
+    gradient_bytes: float
+    optimizer_bytes: float
     activation_bytes: float
+    """These include all other temporary arrays."""
+
+    @property
+    def seconds(self) -> float:
+        return sum(self.parts)
+
+    @property
+    def state_bytes(self) -> float:
+        return self.weight_bytes + self.gradient_bytes + self.optimizer_bytes
 
     @property
     def bytes(self) -> float:
         return self.state_bytes + self.activation_bytes
 
 
-class Open(NamedTuple):
-    """The values among which a plan may choose. A stated setting has only one."""
+class _Bytes(NamedTuple):
+    """The size of some weights on one device."""
 
-    zero: Sequence[int]
-    remat: Sequence[str | None]
-    microbatches: int | None
-    """Number of microbatches (None: any that divides the rows of a device)."""
+    whole: float = 0.0
+    """After `tensor`, `expert` and `stage` have split them."""
+    shard: float = 0.0
+    """After ZeRO has split them too."""
+    sent: float = 0.0
+    """The `whole` weights in the dtype in which they are gathered."""
 
-
-def plans_for(counts: Counts, devices: int, values: Open) -> Iterator[Plan]:
-    """Yields the plans that use all `devices`, and whose parts divide the batch."""
-    for tensor in (1, *counts.splits):
-        parts, left = divmod(devices, tensor)
-        if left or counts.rows % parts:
-            continue
-        numbers = [n for n in divisors(counts.rows // parts) if values.microbatches in (None, n)]
-        for fsdp in divisors(parts):
-            stages = values.zero if fsdp > 1 else [3]  # they differ only over `fsdp`
-            for zero, microbatches, remat in product(stages, numbers, values.remat):
-                yield Plan(parts // fsdp, fsdp, tensor, zero, microbatches, remat)
+    @classmethod
+    def sum(cls, sizes: Iterable["_Bytes"]) -> "_Bytes":
+        return cls(*map(sum, zip(*sizes, strict=True)))
 
 
 class _Weights(NamedTuple):
-    """The bytes of some weights on one device."""
+    """The weights of one device."""
 
-    whole: float
-    """After `tensor` has split them."""
-    shard: float
-    """After `fsdp` has split them too."""
-    values: float
-    """The number of values in `whole`."""
+    trained: _Bytes
+    frozen: _Bytes
+    beside_experts: _Bytes
+    """The trained weights that `expert` replicates."""
+    beside_layers: _Bytes
+    """The trained weights that `stage` replicates."""
 
 
 class Formulas:
-    """The cost of plans for one loss on one kind of `hardware`."""
+    """The cost of plans for one loss on one kind of `hardware`.
 
-    def __init__(self, counts: Counts, hardware: Hardware):
+    The optimizer's state has `state_factor` times the bytes of the trained weights. With
+    microbatches, a loss that `repeats_forward` runs the forward pass twice.
+    """
+
+    def __init__(
+        self, counts: Counts, hardware: Hardware, state_factor: float, repeats_forward: bool = False
+    ):
+        self._repeats_forward = repeats_forward
         self._counts = counts
         self._hardware = hardware
+        self._state_factor = state_factor
         self._rates = calibrated(hardware)
-        # The counts are sums over all matmuls, and thousands of plans read them.
-        self._flops = counts.flops
-        self._activations = counts.activation_bytes
-        self._num_matmuls = counts.num_matmuls
-        self._scanned_share = counts.scanned_share
-        self._is_narrow = counts.is_narrow
+        # Thousands of plans read these sums over all weights or matmuls.
+        self._activations = cache(counts.activations)
         self._weights = cache(self._weights_on_device)
+        self._bandwidth = cache(self._bandwidth_along)
 
-    def ranked(self, plans: Iterator[Plan]) -> list[Estimate]:
+    def ranked(self, plans: Iterable[Plan]) -> list[Estimate]:
         """Returns the estimates of the `plans`, the fastest first."""
-        return sorted(map(self.estimate, plans), key=lambda estimate: estimate.seconds)
+
+        def doubted_seconds(estimate: Estimate) -> float:
+            doubts = len(estimate.plan.model_axes) + (estimate.plan.zero < 3) / 2
+            return estimate.seconds * DOUBT**doubts
+
+        return sorted(map(self.estimate, plans), key=doubted_seconds)
 
     def estimate(self, plan: Plan) -> Estimate:
-        trained, frozen = self._weights(plan.tensor, plan.fsdp)
-        # Stages 1 and 2 of ZeRO gather all weights at once, and add up whole gradients.
-        held = 2 * trained.shard + frozen.shard
-        if plan.zero < 3:
-            held += trained.whole + self._sent(trained) + self._sent(frozen)
-        state = held + self._counts.state_factor * trained.shard
+        weights = self._weights(plan.stage, plan.shards, plan.expert, plan.tensor)
+        activations = self._activations(plan.remat)
+        # An idle stage computes on dummy data.
+        busy = (plan.microbatches + plan.stage - 1) / plan.microbatches
+        if self._repeats_forward and plan.microbatches > 1:
+            busy *= 4 / 3
+        matmuls = busy * self._matmuls(plan, activations)
+        memory = busy * self._moving(plan, activations, weights)
+        waiting = busy * self._in_layers(plan, activations)
+        waiting += self._for_weights(plan, activations, weights, matmuls + memory)
 
-        computing = self._computing(plan, trained)
-        seconds = computing + self._over_tensor(plan) + self._waiting(plan, computing)
-        return Estimate(plan, seconds, state, self._saved(plan))
+        trained = weights.trained
+        held = trained.shard + weights.frozen.shard
+        gradients = trained.shard
+        if plan.zero < 3:  # all weights are gathered at once, and have whole gradients
+            held += trained.sent + weights.frozen.sent
+            gradients = trained.whole if plan.microbatches > 1 else trained.sent
+        return Estimate(
+            plan,
+            Seconds(matmuls, memory, waiting),
+            weight_bytes=held,
+            gradient_bytes=gradients,
+            optimizer_bytes=self._state_factor * trained.shard,
+            activation_bytes=self._temporary_bytes(plan, activations, weights),
+        )
 
-    def _weights_on_device(self, tensor: int, fsdp: int) -> tuple[_Weights, _Weights]:
+    # The share of one device --------------------------------------------------------------------
+
+    def _weights_on_device(self, stage: int, shards: int, expert: int, tensor: int) -> _Weights:
         counts = self._counts
-        weights = [*counts.trained, *counts.frozen]
-        dimensions = counts.splits[tensor].dimensions if tensor > 1 else [None] * len(weights)
+        is_trained = range(counts.num_trained)
 
-        def on_device(weight: jax.ShapeDtypeStruct, dimension: int | None) -> _Weights:
-            values = weight.size / (1 if dimension is None else tensor)
-            free = [size for axis, size in enumerate(weight.shape) if axis != dimension]
-            parts = fsdp if any(size % fsdp == 0 for size in free) else 1
+        def on_device(number: int) -> _Bytes:
+            weight = counts.weights[number]
+            split = {}
+            if tensor > 1:
+                split[counts.split(tensor).dimensions[number]] = tensor
+            if expert > 1:
+                split[counts.expert_dimensions[number]] = expert
+            split.pop(None, None)
+            values = weight.size / math.prod(split.values())
+            if number in counts.layer_weights:
+                values /= stage
+            free = [size for axis, size in enumerate(weight.shape) if axis not in split]
+            parts = shards if any(size % shards == 0 for size in free) else 1
             whole = values * weight.dtype.itemsize
-            return _Weights(whole, whole / parts, values)
+            return _Bytes(
+                whole, whole / parts, min(2 * values, whole) if counts.is_narrow else whole
+            )
 
-        def total(sizes: list[_Weights]) -> _Weights:
-            return _Weights(*(sum(column) for column in zip((0, 0, 0), *sizes, strict=True)))
+        sizes = [*map(on_device, range(len(counts.weights)))]
+        experts = counts.expert_dimensions if expert > 1 else [0] * len(sizes)
+        return _Weights(
+            trained=_Bytes.sum(sizes[: counts.num_trained]),
+            frozen=_Bytes.sum(sizes[counts.num_trained :]),
+            beside_experts=_Bytes.sum(sizes[n] for n in is_trained if experts[n] is None),
+            beside_layers=_Bytes.sum(sizes[n] for n in is_trained if n not in counts.layer_weights),
+        )
 
-        sizes = [*map(on_device, weights, dimensions)]
-        return total(sizes[: len(counts.trained)]), total(sizes[len(counts.trained) :])
-
-    def _sent(self, weights: _Weights) -> float:
-        """Returns the bytes of whole `weights` in the dtype in which they are gathered."""
-        return min(2 * weights.values, weights.whole) if self._is_narrow else weights.whole
-
-    def _split_share(self, plan: Plan) -> float:
-        """Returns the share of all FLOPs that one device along `tensor` computes."""
+    def _tensor_share(self, plan: Plan) -> float:
+        """Returns the share of the FLOPs that one device along `tensor` computes."""
         if plan.tensor == 1:
             return 1
-        split = min(2 * self._counts.splits[plan.tensor].multiplications / self._flops, 1)
+        counts = self._counts
+        split = min(counts.split(plan.tensor).multiplications / max(counts.multiplications, 1), 1)
         return 1 - split + split / plan.tensor
 
-    def _activations_of_device(self, plan: Plan) -> float:
-        """Between the blocks, `tensor` splits no activations. They are about half of all."""
-        return self._activations * (1 + self._split_share(plan)) / 2 / (plan.data * plan.fsdp)
+    def _token_share(self, plan: Plan) -> float:
+        """Returns the share of the examples and of their tokens that one device computes."""
+        tokens = self._counts.tokens if plan.context > 1 else None
+        split = 0 if tokens is None else tokens.share
+        return (1 - split + split / plan.context) / plan.parts_of_batch
 
-    def _saved(self, plan: Plan) -> float:
-        activations = self._activations_of_device(plan) / plan.microbatches
-        if not plan.recomputes:
-            return SAVED_COPIES * activations
-        blocks = max(self._num_matmuls / MATMULS_PER_BLOCK, 1)
-        return activations / MATMULS_PER_BLOCK + SAVED_COPIES * activations / blocks
+    def _stage_share(self, plan: Plan) -> float:
+        counts = self._counts
+        if plan.stage == 1:
+            return 1
+        with_padding = math.ceil(counts.num_blocks / plan.stage) / counts.num_blocks
+        return counts.unstaged_share + (1 - counts.unstaged_share) * with_padding
 
-    def _computing(self, plan: Plan, trained: _Weights) -> float:
-        """Returns the seconds of a step without its messages."""
-        passes = 3 + RECOMPUTED if plan.recomputes else 3
-        copies = MOVED_COPIES + (0 if plan.recomputes else COPIED_IN_SCANS * self._scanned_share)
-        flops = passes * self._flops * self._split_share(plan) / (plan.data * plan.fsdp)
-        rate = self._rates.matmuls if self._is_narrow else self._rates.matmuls / 2
-        # Each microbatch reads the weights in each pass, and adds to their gradients.
-        of_microbatch = passes * self._sent(trained) + 2 * trained.whole
-        of_optimizer = (3 + 2 * self._counts.state_factor) * trained.shard
-        moved = copies * self._activations_of_device(plan)
-        moved += plan.microbatches * of_microbatch + of_optimizer
-        return flops / rate + moved / self._rates.memory
+    def _saved_bytes(self, plan: Plan, activations: Activations) -> float:
+        """Returns what a device saves for all microbatches together."""
+        counts = self._counts
+        # `tensor` splits neither a block's input nor the sum after its attention.
+        unsplit = min(2 * counts.num_blocks * counts.stream_bytes, activations.saved_bytes)
+        if not activations.is_checkpointed:
+            unsplit = UNSPLIT_BY_TENSOR * activations.saved_bytes
+        saved = unsplit + (activations.saved_bytes - unsplit) * self._tensor_share(plan)
+        return saved * self._token_share(plan) * self._stage_share(plan)
 
-    def _over_tensor(self, plan: Plan) -> float:
-        """Returns the seconds of the all-reduces within the layers, which nothing hides."""
-        if plan.tensor == 1:
-            return 0
-        values = self._counts.splits[plan.tensor].values_sent / (plan.data * plan.fsdp)
-        passes = 1.5 if plan.recomputes else 1  # the count has two of them
-        size = 2 * values * (2 if self._is_narrow else 4)
-        return passes * self._ring(size, plan.tensor, spacing=1, rounds=plan.microbatches)
+    def _touched_bytes(self, plan: Plan) -> float:
+        share = UNSPLIT_BY_TENSOR + (1 - UNSPLIT_BY_TENSOR) * self._tensor_share(plan)
+        return self._counts.touched_bytes * share * self._token_share(plan)
 
-    def _waiting(self, plan: Plan, computing: float) -> float:
-        """Returns the seconds that the messages over `data` and `fsdp` add to the `computing`."""
-        trained, frozen = self._weights(plan.tensor, plan.fsdp)
-        gathered = self._sent(trained) + self._sent(frozen)
-        once = self._ring(2 * trained.shard, plan.data, plan.fsdp * plan.tensor, rounds=2)
-        in_every_pass = 0.0
-        at_start = 0.0
-        if plan.zero == 3:
-            size = plan.microbatches * (2 * gathered + self._sent(trained))
-            in_every_pass = self._ring(size, plan.fsdp, plan.tensor, 3 * plan.microbatches)
-        else:
-            at_start = self._ring(gathered, plan.fsdp, plan.tensor, rounds=1)
-            once += self._ring(trained.whole, plan.fsdp, plan.tensor, rounds=1)
-        # Only the backward pass of the last microbatch can hide a message that is sent once.
-        last_backward = computing / plan.microbatches / 2
-        exposed = max(once - last_backward, 0) + max(in_every_pass - computing, 0)
-        return at_start + max(exposed, self._rates.slowdown * (once + in_every_pass))
+    # Memory -------------------------------------------------------------------------------------
 
-    def _ring(self, size: float, devices: int, spacing: int, rounds: int) -> float:
-        """Returns the seconds in which `size` bytes go around `devices` that are `spacing` apart.
-        They travel in one message for each matmul of each of the `rounds`."""
-        neighbors = max(self._hardware.devices_per_host // spacing, 1)
-        link = self._hardware.across_hosts(devices, neighbors, to_all=False)
-        hops = rounds * self._num_matmuls * (devices - 1)
+    def _temporary_bytes(self, plan: Plan, activations: Activations, weights: _Weights) -> float:
+        counts = self._counts
+        in_flight = min(plan.microbatches, 2 * plan.stage - 1)
+        total = in_flight * self._saved_bytes(plan, activations) / plan.microbatches
+
+        # The backward pass of one block, or else the head, has its own arrays.
+        of_block = self._touched_bytes(plan) / counts.num_blocks / plan.microbatches
+        logits = counts.logits * self._token_share(plan) / plan.tensor / plan.microbatches
+        total += max(of_block, COPIES_OF_LOGITS * 2 * min(logits, 2 * MAX_LOGITS))
+
+        sent = weights.trained.sent + weights.frozen.sent
+        if plan.shards > 1 and plan.zero == 3:
+            # Without a loop, XLA keeps the gathered weights for the backward pass.
+            total += 3 * sent * plan.stage / counts.num_blocks if activations.is_in_loop else sent
+        if plan.microbatches > 1:  # the gradients of one microbatch, beside their sum
+            total += weights.trained.shard if plan.zero == 3 else weights.trained.sent
+        return total
+
+    # Time ---------------------------------------------------------------------------------------
+
+    def _matmuls(self, plan: Plan, activations: Activations) -> float:
+        counts = self._counts
+        seconds = sum(map(self._seconds, (counts.forward, counts.backward, activations.recomputed)))
         return (
-            size * (devices - 1) / devices / (self._rates.network * link) + hops * self._rates.hop
+            seconds * self._tensor_share(plan) * self._token_share(plan) * self._stage_share(plan)
         )
+
+    def _seconds(self, flops: Flops) -> float:
+        rates = self._rates
+        return (flops.narrow + 2 * flops.wide) / rates.matmuls + flops.attention / rates.attention
+
+    def _moving(self, plan: Plan, activations: Activations, weights: _Weights) -> float:
+        """Returns the seconds in which a device reads and writes its memory."""
+        passes = PASSES_WITH_CHECKPOINT if activations.is_checkpointed else PASSES
+        moved = passes * self._touched_bytes(plan) * self._stage_share(plan)
+        # A CPU copies a result faster than it computes it again.
+        if activations.is_in_loop and not self._hardware.is_cpu:
+            moved += COPIES_IN_LOOP * self._saved_bytes(plan, activations)
+
+        trained = weights.trained
+        frozen = weights.frozen
+        # With ZeRO-1, a microbatch adds to whole gradients, but rounds no weight.
+        updated = trained.shard if plan.zero == 3 else trained.whole / 2
+        if plan.microbatches == 1 and plan.zero == 3:
+            updated /= 2
+        of_microbatch = PASSES_OVER_WHOLE * (trained.sent + frozen.sent / 2)
+        of_microbatch += PASSES_OVER_SHARD * (updated + frozen.shard / 4)
+        of_optimizer = (3 + 2 * self._state_factor) * trained.shard
+        moved += plan.microbatches * of_microbatch + of_optimizer
+
+        kernels = plan.microbatches * KERNELS_PER_MATMUL * self._counts.num_matmuls / plan.stage
+        return math.hypot(moved / self._rates.memory, kernels * SHORTEST_KERNEL)
+
+    def _in_layers(self, plan: Plan, activations: Activations) -> float:
+        """Returns the seconds in which a device waits for activations."""
+        counts = self._counts
+        share = self._token_share(plan)
+        repeats_layers = plan.remat in ("attention_output", "full")
+        passes = 3 if repeats_layers else 2
+        messages = plan.microbatches * counts.num_matmuls / MATMULS_PER_MESSAGE
+        seconds = 0.0
+        if plan.tensor > 1:
+            itemsize = 2 if counts.is_narrow else 4
+            size = counts.split(plan.tensor).values_sent * itemsize * share  # in two passes
+            seconds += self._sending(plan, ("tensor",), 2 * size * (passes + 2) / 4, 2 * messages)
+        if plan.context > 1:
+            # Without attention, a scan or a convolution exchanges about as much as the stream.
+            size = counts.attention_bytes or 4 * counts.num_blocks * counts.stream_bytes
+            size *= (2 + activations.is_checkpointed) * share / plan.tensor
+            seconds += self._sending(plan, ("context",), size, 4 * messages, to_all=True)
+        if plan.expert > 1:
+            size = (2 if plan.remat in (None, "dots") else 3) * counts.dispatched_bytes * share
+            seconds += self._sending(plan, ("expert",), size, 2 * messages, to_all=True)
+        seconds /= plan.stage
+        if plan.stage > 1:
+            # The stages send the stream in both passes.
+            size = 2 * counts.stream_bytes * share
+            seconds += self._sending(plan, ("stage",), size, plan.microbatches)
+        return EXPOSED_IN_LAYER * seconds
+
+    def _for_weights(
+        self, plan: Plan, activations: Activations, weights: _Weights, computing: float
+    ) -> float:
+        """Returns the seconds that weights and gradients add to the `computing`."""
+        counts = self._counts
+        trained = weights.trained
+        gathered = trained.sent + weights.frozen.sent
+        messages = counts.num_matmuls / MATMULS_PER_MESSAGE / plan.stage
+        has_one_pass = plan.microbatches == 1
+        # A single gradient travels like its weight, and a sum of several with 32 bits.
+        summed = trained.sent / max(trained.whole, 1) if has_one_pass else 1
+
+        shards = "fsdp", "context"
+        in_passes = 0.0
+        around_passes = 0.0
+        if plan.zero == 3:
+            gathers = 2 if activations.is_in_loop else 1.5  # XLA keeps some for the backward pass
+            size = plan.microbatches * (gathers * gathered + trained.sent)
+            count = plan.microbatches * (gathers + 1) * messages
+            in_passes = self._sending(plan, shards, size, count)
+        else:
+            size = gathered + summed * trained.whole
+            around_passes = self._sending(plan, shards, size, 2 * messages)
+
+        reduced = self._reducing(plan, weights, summed, messages)
+        if plan.stage > 1 and not counts.lists[0].is_stacked:
+            # Each stage stores a part of every layer in a list, so a step exchanges them.
+            around_passes += self._sending(plan, ("stage",), 2 * trained.shard, 2, to_all=True)
+        if activations.is_in_loop:
+            exposed = max(EXPOSED_IN_LOOP * in_passes, in_passes - HIDING * computing)
+        else:
+            exposed = max(EXPOSED * in_passes, in_passes - HIDING_GATHERS * computing)
+        if has_one_pass and not activations.is_in_loop:  # each gradient leaves when it is ready
+            reduced = max(EXPOSED * reduced, reduced - HIDING * computing)
+        return around_passes + exposed + reduced
+
+    def _reducing(self, plan: Plan, weights: _Weights, share: float, messages: float) -> float:
+        """Returns the seconds of the gradients' all-reduces, which send this `share` of a shard."""
+        replicated = weights.beside_layers if plan.stage > 1 else weights.beside_experts
+        own = weights.trained.shard - replicated.shard
+        seconds = self._sending(plan, ("data",), 2 * share * own, messages)
+        axes = "stage", "data", "expert"
+        return seconds + self._sending(plan, axes, 2 * share * replicated.shard, 1)
+
+    def _sending(
+        self, plan: Plan, axes: tuple[str, ...], size: float, messages: float, to_all: bool = False
+    ) -> float:
+        """Returns the seconds in which the devices along some `axes` exchange their parts of `size`
+        bytes, in so many `messages`. They form a ring, unless each sends `to_all`."""
+        devices = math.prod(getattr(plan, axis) for axis in axes)
+        if devices == 1:
+            return 0.0
+        bandwidth = self._bandwidth(tuple(plan.mesh.items()), axes, to_all)
+        return size * (devices - 1) / devices / bandwidth + messages * devices * self._rates.hop
+
+    def _bandwidth_along(
+        self, mesh: tuple[tuple[str, int], ...], axes: tuple[str, ...], to_all: bool
+    ) -> float:
+        """The last axes of a mesh lie within a host or a TPU slice, and the first ones cross it."""
+        sizes = dict(mesh)
+        left = self._hardware.devices_per_host
+        neighbors = 1
+        for axis in reversed(AXES):
+            on_host = min(sizes.get(axis, 1), left)
+            left //= on_host
+            if axis in axes:
+                neighbors *= on_host
+        devices = math.prod(sizes.get(axis, 1) for axis in axes)
+        return self._rates.network * self._hardware.across_hosts(devices, neighbors, to_all)

@@ -1,0 +1,117 @@
+"""Shards a loss by the plan that `choice/` finds for some devices, and says which one that is."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+import jax
+
+from research.base import Tree
+from research.errors import UserError
+from research.hosts.group.log import log
+from research.parallel.compiling.memory_budget import Limit
+from research.parallel.jaxprs.surroundings import Attempt
+from research.parallel.library.choice.choosing import Choice, Problem
+from research.parallel.library.choice.machine import Machine
+from research.parallel.library.choice.plans import Plan
+from research.parallel.library.choice.ranking import Estimate
+from research.parallel.library.choice.timing import (
+    TIMED,
+    Start,
+    Times,
+    describe_times,
+    remembered,
+    time_plans,
+)
+from research.parallel.library.meshes import as_mesh
+from research.parallel.library.sharded import Sharded
+from research.parallel.library.trial_step import TrialStep
+
+
+def with_chosen_plan(
+    problem: Problem, devices: Sequence[jax.Device], timed_batch: Tree | None = None
+) -> Sharded:
+    """Returns the loss with the best plan: by the formulas, or by its time on a `timed_batch`."""
+    choice = Choice(problem, Machine.of(devices))
+    devices = devices[: choice.machine.size]
+    estimates = {estimate.plan: estimate for estimate in choice.ranking}
+
+    def build(plan: Plan) -> Sharded:
+        return with_plan(problem, plan, devices, _limit(choice, estimates[plan]))
+
+    times: Times = {}
+    if timed_batch is not None:
+        measure = partial(_times, problem, choice, devices, timed_batch)
+        times, is_new = remembered(_question(problem, choice), measure)
+    if times and next(iter(times)) in estimates:
+        best = next(iter(times))
+        sharded = build(best)
+        reason = describe_times(times) + ("" if is_new else ", as stored by an earlier start")
+    else:
+        estimate, sharded = next(choice.built(build))
+        best = estimate.plan
+        reason = choice.reason_for(estimate)
+    log(f"`shard` chose {best} for {choice.machine}: {reason}")
+    return sharded
+
+
+def with_plan(
+    problem: Problem, plan: Plan, devices: Sequence[jax.Device], limit: Limit | None = None
+) -> Sharded:
+    """Returns the loss with a `plan`. Raises UserError if it cannot have that plan."""
+    settings = replace(
+        problem.settings,
+        mesh=as_mesh(plan.mesh, devices),
+        zero=plan.zero,
+        shard_over_context=plan.context > 1,
+        microbatches=plan.microbatches,
+        remat=plan.remat,
+    )
+    build = partial(Sharded, problem.loss, settings, problem.parameters, problem.batch)
+    if plan.stage > 1:  # only a trace shows whether stages accept all operations of the loss
+        trial = TrialStep(problem, build(problem.others))
+        trial.step.trace(*trial.shapes())  # type: ignore[attr-defined]
+    return build(problem.others, limit)
+
+
+def _limit(choice: Choice, first: Estimate) -> Limit | None:
+    """Returns the plans among which the compiled step decides, if the memory is known."""
+    machine = choice.machine
+    if machine.memory_gb is None:
+        return None
+
+    def attempts() -> Iterator[Attempt]:
+        yield Attempt(first.plan.remat, first.plan.microbatches)
+        for fallback in choice.fallbacks(first):
+            log(f"the compiled step needs more memory, so `shard` tries {fallback.plan}")
+            yield Attempt(fallback.plan.remat, fallback.plan.microbatches)
+
+    return Limit(machine.memory_gb, attempts, chosen_for=machine.size)
+
+
+def _times(problem: Problem, choice: Choice, devices: Sequence[jax.Device], batch: Tree) -> Times:
+    """Returns the times of the best few plans whose compiled steps fit."""
+    memory_gb = choice.machine.memory_gb
+
+    def build(plan: Plan) -> TrialStep:
+        attempts = [Attempt(plan.remat, plan.microbatches)]
+        limit = None if memory_gb is None else Limit(memory_gb, lambda: attempts)
+        return TrialStep(problem, with_plan(problem, plan, devices, limit))
+
+    starts: dict[Plan, Start] = {}
+    for estimate, trial in choice.built(build, choice.shortlist(TIMED)):
+        try:
+            trial.start(batch)()
+        except UserError as error:
+            log(f"{estimate.plan} is not timed: {error}")
+        else:
+            starts[estimate.plan] = partial(trial.start, batch)
+    return time_plans(starts)
+
+
+def _question(problem: Problem, choice: Choice) -> list[object]:
+    """Returns all that the times depend on. The estimates stand for the loss and its shapes."""
+    settings = problem.settings
+    machine = str(choice.machine), choice.machine.memory_gb, jax.process_count()
+    stated = settings.rules, settings.dtype, settings.kernels, settings.pipeline.name
+    return [*machine, *stated, choice.ranking[:TIMED]]
