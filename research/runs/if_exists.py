@@ -15,6 +15,7 @@ from research.hosts.group.log import log, print_summary
 from research.hosts.group.processes import is_first, on_process_0
 from research.run_folder.storage.folder import RunFolder
 from research.run_folder.storage.remote_runs import working_folder
+from research.runs.preparation.chosen_plan import before_choice
 from research.runs.preparation.pretrained_inputs import with_fixed_start
 from research.runs.preparation.privacy_releases import load_secret
 from research.runs.preparation.saved_experiment import lost_fields, saved_experiment
@@ -33,9 +34,12 @@ def as_repeated(
     folder = RunFolder(Path(str(saved.run.directory)))
     steps = [entry["before"] - 1 for entry in folder.earlier_configs()]
     versions = [saved, *(saved_experiment(folder, step, callbacks=False) for step in steps)]
+    versions = [*map(before_choice, versions)]
 
     budget = given.compute.memory_gb
-    if budget is not None:  # the run has stored the remat of a budget, maybe for another mesh
+    if given.sharding.plan is not None:
+        given = before_choice(given).replace({"compute.memory_gb": None})
+    elif budget is not None:  # the run has stored the remat of a budget, maybe for another mesh
         given = given.replace({"compute.memory_gb": None, "compute.remat": saved.compute.remat})
     if all(_differences(with_absolute_paths(given), stored) for stored in versions):
         # A run stores what the open settings have meant, such as the noise for a budget.
@@ -43,7 +47,7 @@ def as_repeated(
         blocks = given.pipeline.blocks or earliest.pipeline.blocks  # another mesh may derive others
         first = given.replace({"pipeline.blocks": blocks}, steps=earliest.run.steps)
         first = with_fixed_start(first)
-        resolved = prepare(first, secret=load_secret(folder)).experiment
+        resolved = before_choice(prepare(first, secret=load_secret(folder)).experiment)
         if found := min((_differences(resolved, stored) for stored in versions), key=len):
             raise UserError(
                 f"{given.run.directory} holds a run with other settings, {listed(found, 4)}: use "

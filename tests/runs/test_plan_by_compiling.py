@@ -1,4 +1,4 @@
-"""`plan` and `inspect` take a model that has no formulas, and say what they leave out."""
+"""`plan` and `inspect` take any model or loss, and say what they leave out."""
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -10,13 +10,12 @@ import jax.numpy as jnp
 import pytest
 from flax import nnx
 
+import research
 from research import Experiment, TextConfig
-from research.cost.planner.workload import Division
 from research.errors import UserError
 from research.hosts.system.hardware import GPUS
 from research.runs.planning.inspect import inspect_experiment
 from research.runs.planning.plan import plan_experiment, with_options
-from research.runs.planning.plan_by_compiling import CompilingSearch
 from research.runs.plots.inspection import print_inspection
 from research.runs.plots.planning import print_planning
 from research.tools.cli.options import override
@@ -70,22 +69,60 @@ def test_neither_of_two_lists_is_named_and_a_stated_remat_stays(capsys):
     experiment = BASE.replace(model=Config(2, 3), compute={"remat": "full"})
     print_planning(planning := plan(experiment, 2, num_compiled=1), 10)
     chosen = override(experiment, planning.plans[0].options.split(), "research train")
-    assert (chosen.pipeline.blocks, chosen.mesh.data) == (None, 2)  # a name would leave one out
+    assert chosen.pipeline.blocks is None  # a name would leave one out
+    assert chosen.mesh.named_devices == 2
     assert (chosen.compute.remat, chosen.compute.dtype) == ("full", "bfloat16")
     report, progress = capsys.readouterr()
     assert "changes the numbers" in report and "1 of at most 1" in progress
-    assert "candidates left out: 4" in report  # fsdp, tensor, stage and float32
+    assert "the formulas rank them lower" in report
+
+
+def dense_loss(weights, x):
+    for w in weights:
+        x = jnp.tanh(x @ w)
+    return (x**2).mean()
+
+
+def dense_arguments(width, rows):
+    weights = [jax.ShapeDtypeStruct((width, width), "float32")] * 2
+    return dense_loss, weights, jax.ShapeDtypeStruct((rows, width), "float32")
 
 
 @needs_compiler
-def test_the_first_candidates_are_the_configs_mesh_and_data_parallelism_without_a_scan():
-    experiment = BASE.replace({"model": Config(2), "mesh.tensor": 2})
-    plans = plan(experiment, 2, num_compiled=2).plans
-    in_bfloat16 = experiment.replace({"compute.dtype": "bfloat16"})
-    meshes = {"mesh.data": 1}, {"mesh.data": 2, "mesh.tensor": 1}
-    expected = [in_bfloat16.replace(mesh) for mesh in meshes]
-    candidates = [with_options(experiment, each) for each in plans]
-    assert candidates in (expected, expected[::-1])
+def test_a_loss_gets_the_plan_that_shard_would_choose_with_its_compiled_figures(capsys):
+    loss, weights, x = dense_arguments(4096, 8192)
+    [best] = research.plan(loss, weights, x, hardware="h100", devices=2, compile=1)
+
+    sharded = research.shard(loss, weights, x)
+    capsys.readouterr()
+    research.inspect(sharded.jit(sharded.value_and_grad), weights, x, topology="h100:2")
+    assert f"`shard` chose {best.options} for 2 × NVIDIA H100" in capsys.readouterr().out
+    assert research.shard(loss, weights, x, **best.shard_arguments).mesh.size == 2
+    # Each device multiplies 4096³ values in 5 matmuls, at 61 % of half the peak.
+    assert best.time.matmuls == pytest.approx(5 * 2 * 4096**3 / (0.61 * 989e12 / 2), rel=0.01)
+
+
+def test_a_loss_is_ranked_for_tpus_by_formulas_alone():
+    ranking = research.plan(*dense_arguments(16_384, 4096), hardware="v5e", devices=8)
+    assert not ranking.is_compiled and "formulas alone" in ranking.warnings[0]
+    assert 'dtype="bfloat16" would change the numbers' in ranking.warnings[1].replace("'", '"')
+    assert all(plan.memory.total <= 0.9 * 16e9 for plan in ranking)
+    assert {plan.division.devices for plan in ranking} == {8}
+    assert "Length of the run" not in ranking._repr_html_()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "settings", "error"),
+    [
+        (dense_arguments(65_536, 8), {}, "at least 68.7 GB on each of 2 .* at least 10 devices"),
+        (dense_arguments(8, 8), {"mesh": {"data": 2}}, "mesh= is given: leave it out"),
+        (dense_arguments(8, 8)[:2], {}, "a loss with its weights and its batch"),
+        ((BASE,), {"dtype": "bfloat16"}, "no settings beside an Experiment"),
+    ],
+)
+def test_a_wrong_call_of_plan_is_refused(arguments, settings, error):
+    with pytest.raises(UserError, match=error):
+        research.plan(*arguments, hardware="v5e", devices=2, **settings)
 
 
 def residual_mlps(**sizes):
@@ -110,7 +147,7 @@ ONE_OPTION = [
 
 
 @needs_compiler
-@pytest.mark.exhaustive  # CI checks the first candidates
+@pytest.mark.exhaustive  # CI checks the choice for one loss
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_first_choice_loses_to_no_setting_of_one_option(shape):
     experiment = SHAPES[shape]().replace({"mesh.data": 2})
@@ -124,53 +161,22 @@ def test_the_first_choice_loses_to_no_setting_of_one_option(shape):
             with suppress(UserError):  # a model without blocks has no scan, for example
                 seconds[name] = inspect_experiment(rival, "h100:2").time.total
     print(*(f"{1e3 * time:.3f} ms  {name}" for name, time in seconds.items()), sep="\n")
-    assert plans[0].time.total <= 1.01 * min(seconds.values())  # within 1 %, fewer axes come first
+    assert plans[0].time.total <= 1.05 * min(seconds.values())  # formulas pick the few candidates
 
 
 @needs_compiler
 def test_a_model_without_blocks_or_bfloat16_gets_microbatches():
     experiment = BASE.replace(model=Config(is_wide=True), batch_schedule={5: 4096}, batch=2048)
     logits = 4 * 4096 * 64 * 256
-    planning = plan(experiment, memory=logits)
-    [best] = planning.plans
-    assert best.division.microbatches > 1 and "--compute" not in best.options
+    planning = plan(experiment, memory=logits, num_compiled=1)
+    best = planning.plans[0]
+    assert best.division.microbatches > 1 and "bfloat16" not in best.options
     assert best.memory.total < logits
-    refused, too_large, *_ = planning.left_out.values()
-    assert "only float32" in refused and "the step needs" in too_large
-
-
-STATED = {"compute.dtype": "bfloat16", "compute.remat": "none"}  # so that the search keeps them
-
-
-@needs_compiler
-@pytest.mark.parametrize(
-    ("stages", "settings", "expected"),
-    [
-        (1, {"model": Config(is_wide=True)}, [3, 3, 1, 2]),  # the second one has remat
-        (1, {"sharding.zero": 3, **STATED}, [3]),
-        pytest.param(2, STATED, [3, 1], marks=pytest.mark.exhaustive),  # in bfloat16, 2 equals 1
-    ],
-)
-def test_the_stages_of_zero_are_compiled_unless_one_is_stated(stages, settings, expected):
-    class OneMesh(CompilingSearch):
-        def _usual_meshes(self, devices):
-            return []
-
-        def _meshes(self, devices, state):
-            yield Division(fsdp=2, stage=stages)
-
-    experiment = BASE.replace({"model": Config(2), "optimizer.microbatches": 4} | settings)
-    search = OneMesh(experiment, GPUS["h100"], f"h100:{2 * stages}", 8)
-    best = search.run(2 * stages, 12)[0]
-    assert [each.zero for each in search.compiled] == expected
-    assert len({(each.zero, each.remat) for each in search.compiled}) == len(expected)
-    assert (best.zero < 3) == (1 in expected)  # ZeRO-3 gathers for each microbatch
-    assert override(experiment, best.options.split(), "research train").sharding.zero == best.zero
 
 
 @needs_compiler
 def test_a_state_that_is_too_large_is_not_compiled(capsys):
-    with pytest.raises(UserError, match="the state needs"):
+    with pytest.raises(UserError, match="state need at least"):
         plan(BASE, memory=12 * 256 * 16)
     assert "at most" not in capsys.readouterr().err
 

@@ -27,7 +27,7 @@ MODELS = [
 ]
 SIZES = {"rows": 32, "width": 512, "heads": 8, "vocabulary": 8192, "patches": 16}
 SIZES |= {"decoder_tokens": 256, "encoder_tokens": 256}
-TIE = 1.01  # within 1 %, the plan with fewer axes comes first
+TIE = 1.05  # formulas pick the few plans that are compiled
 IN_BFLOAT16 = {"compute.dtype": "bfloat16"}
 ONE_OPTION = [
     {"mesh.fsdp": 8},
@@ -90,21 +90,18 @@ def estimates(model):
 
     assert model in DEVELOPMENT, "the other models are held out"
     experiment = experiment_of(problem_of(model, replace(REALISTIC, **SIZES)))
-    ranking = research.plan(experiment, "h100", 8, compile=3)
+    ranking = research.plan(experiment, "h100", 8)
     known = [(on_8_gpus(plan.experiment), plan.time.total) for plan in ranking]
     rivals = {}
     for settings in {}, IN_BFLOAT16, *(IN_BFLOAT16 | option for option in ONE_OPTION):
         rival = on_8_gpus(experiment.replace(settings))
         seconds = next((seconds for planned, seconds in known if planned == rival), None)
         rivals[str(settings)] = seconds or research.inspect(rival, topology="h100:8").time.total
-    # The whole search takes minutes. It begins with the same candidates, so it can only be better.
-    if ranking[0].time.total > TIE * min(rivals.values()):
-        ranking = research.plan(experiment, "h100", 8)
     return {"plans": {plan.options: plan.time.total for plan in ranking}, "rivals": rivals}
 
 
 @pytest.mark.skipif(not find_spec("jax_plugins"), reason="needs the GPU compiler")
-@pytest.mark.exhaustive  # CI checks the first candidates, in test_plan_by_compiling.py
+@pytest.mark.exhaustive  # CI checks the choice for one loss, in test_plan_by_compiling.py
 @pytest.mark.timeout(1800)  # a model takes 3 to 8 minutes on one core
 @pytest.mark.parametrize("model", MODELS)
 def test_the_first_choice_for_a_public_model_loses_to_no_setting_of_one_option(model):

@@ -475,7 +475,7 @@ class Planning:
     configured: Plan | None  # as in the config; None if its mesh has other devices
     replicated: tuple[ReplicatedPlan, ...]
     goodput: Mapping[str, float]  # share of the time that remains with failures, by method
-    length: Length
+    length: Length | None  # None for a loss, which has no number of steps
     seconds: float  # of the search
     is_compiled: bool  # whether compiled programs have corrected `plans`
     assumptions: tuple[str, ...] = ()  # about what is not known of the hardware or the weights
@@ -498,7 +498,7 @@ class Planning:
             "replicated": [plan.to_json() for plan in self.replicated],
             "schedules": [plan.to_json() for plan in self.schedules.values()],
             "goodput": dict(self.goodput),
-            "length": asdict(self.length),
+            "length": self.length and asdict(self.length),
             "seconds": self.seconds,
             "is_compiled": self.is_compiled,
             "assumptions": list(self.assumptions),

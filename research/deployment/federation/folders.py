@@ -90,6 +90,8 @@ LATER_SETTINGS = (
     ("run", "public_weights"),
     ("compute", "memory_gb"),
     ("sharding", "shard_over_context"),
+    ("sharding", "plan"),
+    ("sharding", "chosen"),
 )
 """Settings that a site of release 3a5eaf52 would refuse. `config.json` omits unused ones."""
 

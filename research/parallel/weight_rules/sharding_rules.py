@@ -7,7 +7,7 @@ import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from research.base.configuration import Range
 from research.base.spelling import has_arguments, setting
@@ -39,6 +39,15 @@ class ShardingConfig:
     shard_over_context: bool | None = None
     """Whether --mesh.context also shards the weights, the gradients and the optimizer's state, as
     --mesh.fsdp does (None: False)."""
+
+    plan: Literal["estimated", "timed"] | None = None
+    """Choose the mesh, the microbatches, the stage of ZeRO and remat for the devices that are
+    there, as far as they have their defaults. estimated ranks all plans by formulas, and timed also
+    measures the best few (None: choose nothing)."""
+
+    chosen: str | None = None
+    """The options that --sharding.plan has chosen. A run writes them itself, and chooses them again
+    on other devices."""
 
     def __post_init__(self) -> None:
         rules: Any = self.rules

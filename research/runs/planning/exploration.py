@@ -1,11 +1,13 @@
 """`research.inspect` and `research.plan`: the commands' results, for scripts and notebooks."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import jax
 
+from research.base import Tree
 from research.base.configuration import is_shipped, normalized
 from research.cost.planner.search import Plan, Planning
 from research.cost.topology import devices_of
@@ -16,7 +18,8 @@ from research.parallel.spmd.mesh import AXES
 from research.runs.planning.inspect import inspect_experiment, setting_texts, traced_run
 from research.runs.planning.inspect_jit import inspect_jit
 from research.runs.planning.inspect_shard import inspect_step
-from research.runs.planning.plan import hardware_named, plan_experiment, with_options
+from research.runs.planning.plan import hardware_named, name_of, plan_experiment, with_options
+from research.runs.planning.plan_of_loss import plan_loss
 from research.runs.plots.console import ProgressBar, as_html
 from research.runs.plots.inspection import InspectionView
 from research.runs.plots.inspection_comparison import Compared, MeshComparison
@@ -147,6 +150,8 @@ class Candidate(Plan):
         stated = own.model if is_shipped(type(own.model)) else own.compute
         found |= {name: getattr(stated, name, None) for name in ("remat", "dtype")}
         found |= {"zero": self.zero, "microbatches": self.division.microbatches}
+        if own.sharding.shard_over_context:
+            found["shard_over_context"] = True
         return {"mesh": mesh, "rules": dict(own.sharding.parsed_rules()), **found}
 
     def __repr__(self) -> str:
@@ -177,21 +182,32 @@ class Ranking(Planning):
 
 
 def plan(
-    experiment: Experiment, hardware: str = "h200", devices: int | None = None, *, compile: int = 0
+    experiment: Experiment | Callable[..., Tree],
+    *arguments: Tree,
+    hardware: str = "h200",
+    devices: int | None = None,
+    network: float | None = None,
+    compile: int = 0,
+    **settings: Tree,
 ) -> Ranking:
     """Returns the meshes and settings that fit on some accelerators, fastest first.
 
     Args:
-        experiment: what to train.
+        experiment: what to train, or a loss as `research.shard` takes it.
+        *arguments: the weights, the batch and any further arguments of a loss, as arrays or shapes.
+            After an experiment, they are `hardware` and `devices`.
         hardware: a GPU or TPU such as h100, or the file of `research doctor --json`.
         devices: their number (None: as in that file, or else in the experiment's mesh).
-        compile: how many candidates to compile (0: none for our transformer, else up to 16).
+        network: the bandwidth between hosts, in Gbit/s for each GPU (None: the usual one).
+        compile: how many of the best plans to compile (0: none for our transformer, else 4).
+        **settings: further arguments of `research.shard` for a loss, such as `has_aux` or `dtype`.
 
     Returns:
-        A ranking with a `table`. Each candidate has the `experiment` that trains with it.
+        A ranking with a `table`. Each candidate has the `shard_arguments` that follow it, and for
+        an experiment also the `experiment` that trains with it.
 
     Raises:
-        UserError: if the hardware is unknown, or if the experiment is invalid.
+        UserError: if the hardware is unknown, if the experiment is invalid, or if no plan fits.
 
     Example:
         >>> import research
@@ -205,13 +221,39 @@ def plan(
         >>> ranking[0].experiment.mesh.named_devices
         8
     """
-    (rates, reported), bar = hardware_named(str(hardware), None, None), ProgressBar()
-    devices = (reported or experiment.mesh.named_devices) if devices is None else devices
+    is_loss = not isinstance(experiment, Experiment)
+    if is_loss and not (callable(experiment) and len(arguments) >= 2):
+        raise UserError(
+            "`plan` takes an Experiment, or a loss with its weights and its batch: write "
+            'plan(loss, weights, batch, hardware="h100", devices=8)'
+        )
+    if not is_loss and (settings or len(arguments) > 2):
+        raise UserError(
+            "`plan` takes no settings beside an Experiment: change them with `experiment.replace`"
+        )
+    if not is_loss and arguments:
+        hardware = arguments[0]
+        devices = arguments[1] if arguments[1:] else devices
+    rates, reported = hardware_named(str(hardware), network, None)
+    if devices is None:
+        devices = reported or (
+            experiment.mesh.named_devices if isinstance(experiment, Experiment) else 1
+        )
     devices = normalized(int, devices)  # it may be a number of NumPy
     if not all(isinstance(n, int) for n in (devices, compile)) or devices < 1 or compile < 0:
         raise UserError(f"devices={devices!r} must be 1 or more, and compile={compile!r} 0 or more")
     if compile and hardware not in GPUS:
         raise UserError(f"compile={compile} is for {', '.join(GPUS)}: leave it out for {hardware}")
+    if not isinstance(experiment, Experiment):
+        name = name_of(rates)
+        return Ranking(
+            **vars(plan_loss(experiment, arguments, settings, rates, name, devices, compile))
+        )
+    if compile and network is not None:
+        raise UserError(
+            "compile= reads an experiment's programs on the usual network: leave one out"
+        )
+    bar = ProgressBar()
     experiment.check()
     bar(0, 1, f"the meshes of {devices} {hardware}")
     found = plan_experiment(experiment, rates, devices, FAILURES, num_compiled=compile, bar=bar)

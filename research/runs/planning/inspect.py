@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import fields, is_dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -44,7 +45,9 @@ from research.run_folder.storage.disk_errors import files_below, matching
 from research.run_folder.storage.folder import RunFolder, read_json
 from research.run_folder.storage.metrics import Record
 from research.runs.loop.loop import Loop
+from research.runs.planning.problem import defaults_of, value_of
 from research.runs.plots.inspection import InspectionView
+from research.runs.preparation.chosen_plan import setup_with_chosen_plan
 from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.saved_experiment import own_source, saved_experiment
 from research.runs.preparation.setup import RunSetup
@@ -91,11 +94,18 @@ def inspect_on(
     experiment: Experiment, devices: Any, data: Dataset | None = None, gpu: Hardware | None = None
 ) -> InspectionView:
     """Returns the cost of the largest step on `devices`. A planner gives the rates of its `gpu`."""
-    mesh = experiment.mesh.build(devices)
+    mesh = None if experiment.sharding.plan else experiment.mesh.build(devices)
     with spinner("reading data"):
         shapes = data or data_for_shapes(experiment)
-        run = setup_within_budget(experiment, lambda chosen: RunSetup(chosen, mesh, shapes))
-    experiment = experiment.replace({"compute": run.experiment.compute})
+        build = partial(RunSetup, data=shapes)
+        if mesh is None:
+            devices = devices or jax.devices()
+            run = setup_with_chosen_plan(experiment, shapes, devices, build, may_time=False)
+        else:
+            run = setup_within_budget(experiment, partial(build, mesh=mesh))
+    mesh = run.mesh
+    chosen = {path: value_of(run.experiment, path) for path in defaults_of(experiment)}
+    experiment = experiment.replace(chosen).replace({"compute": run.experiment.compute})
     training, functions = run.training, run.training.functions
     first, batch = largest_batch(experiment)
     with jax.set_mesh(mesh), spinner("compiling"):

@@ -16,7 +16,7 @@ from research.cost.expected_communication import traffic
 from research.cost.inspect_program import Choices, read_step, slow_types
 from research.cost.topology import compiling_for, devices_of
 from research.errors import UserError
-from research.hosts.system.hardware import GPUS
+from research.hosts.system.hardware import GPUS, Hardware
 from research.parallel.compiling.collectives import wire_share
 from research.parallel.compiling.excess_traffic import excess_traffic
 from research.parallel.jaxprs.rewriting import warnings_of
@@ -42,7 +42,7 @@ def inspect_step(step: Any, arguments: tuple[Tree, ...], topology: str | None) -
     devices. Raises UserError if the mesh does not fit them."""
     sharded: Sharded = step.sharded
     if topology is None:
-        return _inspect(step, sharded, arguments)
+        return inspect_sharded(step, sharded, arguments)
     name, count = topology.partition(":")[0], len(devices_of(topology))
     if not sharded._takes_all_devices:
         if sharded.mesh.size > count:
@@ -53,7 +53,7 @@ def inspect_step(step: Any, arguments: tuple[Tree, ...], topology: str | None) -
         topology = f"{name}:{sharded.mesh.size}" if name in GPUS else topology
     with compiling_for(topology) as devices, _moved(sharded, devices):
         moved_step = sharded.jit(step.__wrapped__, **step.options)
-        return _inspect(moved_step, sharded, arguments, is_moved=True)
+        return inspect_sharded(moved_step, sharded, arguments, is_moved=True)
 
 
 @contextmanager
@@ -68,9 +68,14 @@ def _moved(sharded: Sharded, devices: Sequence[jax.Device]) -> Iterator[None]:
         sharded.__dict__ = original
 
 
-def _inspect(
-    step: Any, sharded: Sharded, arguments: tuple[Tree, ...], is_moved: bool = False
+def inspect_sharded(
+    step: Any,
+    sharded: Sharded,
+    arguments: tuple[Tree, ...],
+    is_moved: bool = False,
+    hardware: Hardware | None = None,
 ) -> ShardInspection:
+    """Returns the cost of a step on the devices of `sharded`, at the rates of some `hardware`."""
     passes, settings = sharded._passes, sharded._settings
     like_weights: list[Tree] = []
     others: list[Tree] = []
@@ -108,7 +113,7 @@ def _inspect(
     gathered = bytes_per_device(without_fsdp(passes.stored)) - stored if settings.zero < 3 else 0
     held = stored, gathered, bytes_per_device(sharded._trees.shards), max(state - stored, 0), state
     parts = passes.stages, settings.zero, sharded._last.remat == "full", held, seconds
-    inspection, program, sent = read_step(compiled, sharded.mesh, weights, *parts)
+    inspection, program, sent = read_step(compiled, sharded.mesh, weights, *parts, hardware)
     traced = step.trace(*restore_static(arguments))
     slow += excess_traffic(program, sharded._needs(traced))
     if warning := sharded._warning_of_copies(traced, static_positions(step, step.options)):

@@ -12,16 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 from flax import nnx
 
 from research.algorithms import Synchronous
 from research.algorithms.algorithm import fits_any_order
-from research.base.optional_packages import install_command
+from research.base.configuration import is_shipped
 from research.cost.inspect_program import Inspection
 from research.cost.planner.own_time import Counts
 from research.cost.planner.search import (
-    MAX_TOO_LARGE,
     Budget,
     Implementation,
     Plan,
@@ -40,9 +38,9 @@ from research.cost.planner.search import (
 )
 from research.cost.planner.workload import Division, Saved, Workload
 from research.cost.topology import devices_of
-from research.data import load_data
+from research.data import Dataset, load_data
 from research.errors import UserError
-from research.experiment import Experiment
+from research.experiment import Experiment, MeshConfig
 from research.hosts.group.log import spinner
 from research.hosts.system.accelerators import JAX_MEMORY_SHARE, RAISED_SHARE
 from research.hosts.system.hardware import GPUS, HARDWARE, Hardware, reported_hardware
@@ -51,9 +49,26 @@ from research.models.frozen import is_frozen
 from research.models.specification import Specification
 from research.models.wrapping.lora import AdaptedModel, LoRA
 from research.parallel.kernels.attention_choice import FUSED
-from research.runs.planning.inspect import inspect_experiment, largest_batch, stated_shapes
-from research.runs.planning.plan_by_compiling import CANDIDATES, CompilingSearch
+from research.parallel.library.choice.choosing import Choice, Problem
+from research.parallel.library.choice.machine import Machine
+from research.parallel.library.choice.plans import Plan as ChosenPlan
+from research.runs.planning.inspect import (
+    data_for_shapes,
+    inspect_experiment,
+    inspect_on,
+    largest_batch,
+    stated_shapes,
+)
+from research.runs.planning.plan_by_compiling import COMPILED, Shortlist, absent_devices
+from research.runs.planning.problem import (
+    Values,
+    optimizer_bytes,
+    options_of,
+    problem_of,
+    settings_of,
+)
 from research.runs.plots.console import ProgressBar
+from research.runs.preparation.chosen_plan import before_choice
 
 COMPILING_THREADS = 4
 """Number of plans that are compiled at a time. Each takes about one core."""
@@ -65,12 +80,9 @@ NEEDS = {
     "pallas": "a TPU, H100 or H200, and sizes that are multiples of 128",
 }
 """The conditions of each kernel."""
-SAMPLE = 256
-"""Width of the matrix on which the size of the optimizer's state is measured."""
 NO_FLASH = "attention falls back to XLA's slower kernel; `research inspect --topology` says why"
 UNKNOWN_BASE = "the frozen weights are float32; --adapter.base-dtype bfloat16 halves them"
 ROUNDING = "these options select bfloat16, which changes the numbers: compare a short run's loss"
-DIVIDED = "microbatches change the results of layers that mix examples, such as BatchNorm"
 MORE_MEMORY = f"you set XLA_PYTHON_CLIENT_MEM_FRACTION={RAISED_SHARE}: JAX's default is too small"
 NO_REPLICAS = "--network changes these times, but DiLoCo is planned only for our transformer"
 
@@ -90,12 +102,13 @@ def plan_experiment(
 
     Without a `budget`, the run has the steps of the experiment. `with_replicas` also searches for
     the period of DiLoCo. With `num_compiled`, only so many of the fastest plans remain, corrected
-    by their compiled programs. For a model without formulas, it limits the compiled candidates.
+    by their compiled programs. Other models than our transformer get the ranking of `shard`.
 
     Raises UserError if the experiment cannot be planned, or no plan fits.
     """
     began = time.perf_counter()
-    _check_hosts(devices, hardware)
+    check_hosts(devices, hardware)
+    experiment = before_choice(experiment).replace({"sharding.plan": None})
     if (memory_gb := experiment.compute.memory_gb) is not None:  # the search chooses remat itself
         hardware = replace(hardware, usable=min(hardware.usable, 1e9 * memory_gb / hardware.memory))
         experiment = experiment.replace({"compute.memory_gb": None})
@@ -110,9 +123,7 @@ def plan_experiment(
         raise UserError(
             "--program megatron shards its optimizer over `data`: leave it out, or --sharding.zero"
         )
-    name = next(
-        (key for key, each in HARDWARE.items() if each.name == hardware.name), hardware.name
-    )
+    name = name_of(hardware)
     adapter, assumptions, (_, batch) = (
         experiment.adapter,
         hardware.assumptions,
@@ -139,21 +150,18 @@ def plan_experiment(
         if staged and program == "research":
             found["schedules"] = ranked_schedules(setting, staged[0])
     else:
-        _check_compiler(name, program)
-        num_compiled = num_compiled or CANDIDATES
-        search = CompilingSearch(experiment, hardware, f"{name}:{devices}", num_compiled)
-        search.progress = bar or search.progress
-        state_bytes = 2  # of a frozen weight
-        with suppress(Exception):  # a user's optimizer may need the model's own parameters
-            state_bytes = state_bytes if adapter else 4 + _optimizer_bytes(experiment)
-        plans = search.run(devices, state_bytes)
-        too_large = [plan for plan in search.compiled if plan not in plans]
-        found["too_large"] = tuple(too_large[:MAX_TOO_LARGE])
-        step, parameters = search.units, search.parameters
-        warnings = search.compiled[plans[0]].warnings + (NO_REPLICAS,) * with_replicas
+        if program != "research":
+            raise UserError(f"--program {program} needs our own transformer: leave it out")
+        data = data_for_shapes(experiment)
+        shortlist = _shortlist(experiment, data, hardware, name, devices, num_compiled, bar)
+        plans = shortlist.fitting
+        num_compiled = len(shortlist.inspections)
+        step = shortlist.units
+        parameters = sum(weight.size for weight in shortlist.choice.counts.weights)
+        warnings = shortlist.warnings + (NO_REPLICAS,) * with_replicas
         warnings += (ROUNDING,) * ("bfloat16" in plans[0].options)
-        warnings += (DIVIDED,) * (plans[0].division.microbatches > 1)
-        found |= {"left_out": search.left_out, "warnings": warnings, "unit": search.data.unit}
+        found |= {"too_large": shortlist.too_large, "left_out": shortlist.left_out}
+        found |= {"warnings": warnings, "unit": data.unit}
     is_limited = hardware.platform == "gpu" and hardware.usable < 1  # a report has JAX's share
     if is_limited and plans[0].memory.total > JAX_MEMORY_SHARE * hardware.memory:
         assumptions += (MORE_MEMORY,)
@@ -175,28 +183,63 @@ def plan_experiment(
     )
 
 
-def _check_compiler(name: str, program: Implementation) -> None:
-    cause = "research plan has no formulas for this model, and must compile it for GPUs"
-    if program != "research":
-        raise UserError(f"{cause}: leave out --program {program}")
-    if name not in GPUS:
-        raise UserError(
-            f"{cause}: use --hardware {', '.join(GPUS)}, or research inspect --topology"
-        )
-    try:
-        devices_of(name)
-    except UserError as error:
-        raise UserError(
-            f"{cause}: install the compiler, `{install_command('gpu-compiler')}`"
-        ) from error
+def _shortlist(
+    experiment: Experiment,
+    data: Dataset,
+    hardware: Hardware,
+    name: str,
+    count: int,
+    num_compiled: int,
+    bar: ProgressBar | None,
+) -> Shortlist:
+    """Returns the best plans for any model, on `count` devices with this `name`.
+
+    The config's mesh may be meant for other devices, so only its `expert` and `context` stay.
+    """
+    kept = {axis: max(getattr(experiment.mesh, axis), 1) for axis in ("expert", "context")}
+    stated = replace(experiment, mesh=MeshConfig(**kept))
+    tokens = data.specification.shape[0] if data.unit == "tokens" else 1
+    with absent_devices(name, count) as devices:
+        stated, problem, precision = _in_bfloat16(stated, data, (devices or jax.devices())[0])
+        choice = Choice(problem, Machine.absent(hardware, count))
+
+        def options(plan: ChosenPlan) -> str:
+            # They follow the config, and so replace all axes that it names.
+            settings = settings_of(replace(stated, mesh=experiment.mesh), plan)
+            return options_of({"mesh.data": plan.data} | settings | precision)
+
+        def inspect(plan: ChosenPlan) -> Inspection:
+            planned = stated.replace(settings_of(stated, plan))
+            planned.check()
+            return inspect_on(planned, devices, data, hardware)
+
+        shortlist = Shortlist(choice, options, largest_batch(experiment)[1] * tokens)
+        if devices is None:
+            shortlist.estimate()
+        else:
+            shortlist.compile(inspect, num_compiled or COMPILED, bar or ProgressBar())
+    return shortlist
+
+
+def _in_bfloat16(
+    experiment: Experiment, data: Dataset, device: jax.Device
+) -> tuple[Experiment, Problem, Values]:
+    """Returns `experiment` with bfloat16 if its model accepts that, its problem, and the change."""
+    path = "model.dtype" if is_shipped(type(experiment.model)) else "compute.dtype"
+    precision: Values = {path: "bfloat16"}
+    if experiment.compute.dtype is None:
+        with suppress(Exception):  # a user's code may refuse a dtype in any way
+            rounded = experiment.replace(precision)
+            return rounded, problem_of(rounded, data, device), precision
+    return experiment, problem_of(experiment, data, device), {}
 
 
 def with_options(experiment: Experiment, plan: Plan) -> Experiment:
     """Returns `experiment` with the options of a `plan`."""
     words = shlex.split(plan.options)
     pairs = zip((name[2:].replace("-", "_") for name in words[::2]), words[1::2], strict=True)
-    is_number = ("mesh.", "optimizer.", "sharding.zero")
-    return experiment.replace({n: int(x) if n.startswith(is_number) else x for n, x in pairs})
+    flags = {"True": True}
+    return experiment.replace({n: int(x) if x.isdigit() else flags.get(x, x) for n, x in pairs})
 
 
 def compiled_plans(experiment: Experiment, plans: Sequence[Plan], hardware: str) -> list[Plan]:
@@ -254,7 +297,7 @@ def setting_of(experiment: Experiment, hardware: Hardware) -> Setting:
         workload,
         hardware,
         experiment.pipeline,
-        _optimizer_bytes(experiment),
+        optimizer_bytes(experiment),
         named_axes=tuple(axis for axis, size in vars(experiment.mesh).items() if size != 1),
         zero=experiment.sharding.zero,
         batches=batches,
@@ -315,7 +358,8 @@ def configured_plan(experiment: Experiment, setting: Setting, devices: int) -> P
     return estimate(setting, mesh, saved.get(remat, remat))
 
 
-def _check_hosts(devices: int, hardware: Hardware) -> None:
+def check_hosts(devices: int, hardware: Hardware) -> None:
+    """Raises UserError unless the `devices` fill their hosts, or fit into one TPU slice."""
     per_host = hardware.devices_per_host
     if devices > per_host and hardware.platform == "tpu":
         raise UserError(
@@ -330,13 +374,10 @@ def _check_hosts(devices: int, hardware: Hardware) -> None:
         )
 
 
-def _optimizer_bytes(experiment: Experiment) -> int:
-    """Returns the bytes of the optimizer's state per parameter."""
-    optimizer = experiment.optimizer.build(experiment.run.steps)
-    matrix = {"matrix": jax.ShapeDtypeStruct((SAMPLE, SAMPLE), jnp.float32)}
-    state = jax.eval_shape(optimizer.init, matrix)
-    size = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(state))
-    return int(size // SAMPLE**2)
+def name_of(hardware: Hardware) -> str:
+    """Returns the name in `--hardware`, or else that in JAX."""
+    names = (key for key, each in HARDWARE.items() if each.name == hardware.name)
+    return next(names, hardware.name)
 
 
 def hardware_named(

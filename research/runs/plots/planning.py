@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from research.cost.advice import limit_of
-from research.cost.planner.search import Plan, Planning
+from research.cost.planner.search import Length, Plan, Planning
 from research.runs.plots.console import Answer, Fold, report_console, size_text, time_text
 from research.runs.plots.placement import mesh_text
 
@@ -55,7 +55,8 @@ def report(planning: Planning, top: int, in_notebook: bool = False) -> Group:
         parts.append(Fold("Pipeline schedules", Group(title, table)))
     if planning.replicated:
         parts.append(Fold("DiLoCo", Group(_replicated(planning, top))))
-    parts.append(Fold("Length of the run", Group(_length(planning))))
+    if planning.length is not None:
+        parts.append(Fold("Length of the run", Group(_length(planning, planning.length))))
     return Group(*parts)
 
 
@@ -72,7 +73,8 @@ def _answer(planning: Planning, in_notebook: bool) -> Answer:
         "limited by": f"{limit.name}, {limit.seconds / best.time.total:.0%} of the step",
     }
     if in_notebook:
-        sentences["use it"] = "item [0] has its `experiment` and its `shard_arguments`"
+        experiment = "its `experiment` and " if planning.length else ""
+        sentences["use it"] = f"item [0] has {experiment}its `shard_arguments`"
     return Answer(sentences)
 
 
@@ -215,8 +217,7 @@ def _replicated(planning: Planning, top: int) -> RenderableType:
     return Group(Text("\nDiLoCo: shortest period at which exchanges take 5 % of the time\n"), table)
 
 
-def _length(planning: Planning) -> Text:
-    length = planning.length
+def _length(planning: Planning, length: Length) -> Text:
     shares = ", ".join(f"{name} {100 * share:.1f} %" for name, share in planning.goodput.items())
     tokens = f"{_count(length.tokens)} {planning.unit}"
     hours = 24 * length.days

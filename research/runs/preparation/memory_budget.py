@@ -23,19 +23,21 @@ def setup_within_budget(
     budget = experiment.compute.memory_gb
     if budget is None:
         return build(experiment)
-    sizes = experiment.batch_sizes.parts
 
     @cache
     def setup_with(level: Level | None) -> RunSetup:
         return build(experiment.replace({"compute.remat": level, "compute.memory_gb": None}))
 
-    def compile_with(level: Level | None) -> Compiled:
-        training = setup_with(level).training
-        with jax.set_mesh(training.setup.mesh):
-            lowered = training.lowered_at(max(sizes, key=sizes.__getitem__))
-            return compile_program(lowered, training.deterministic)
-
-    level = level_within(budget, compile_with)
+    level = level_within(budget, lambda level: largest_step(setup_with(level)))
     setup = setup_with(level)
     setup.derived = f"{setup.derived} --compute.remat {level}".strip()
     return setup
+
+
+def largest_step(setup: RunSetup) -> Compiled:
+    """Returns the compiled step of the largest batch."""
+    sizes = setup.experiment.batch_sizes.parts
+    training = setup.training
+    with jax.set_mesh(setup.mesh):
+        lowered = training.lowered_at(max(sizes, key=sizes.__getitem__))
+        return compile_program(lowered, training.deterministic)

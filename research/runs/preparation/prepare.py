@@ -4,6 +4,7 @@ Checks of devices, network and disk space run before the first step, so that pro
 """
 
 from dataclasses import replace
+from functools import partial
 
 import jax
 import numpy as np
@@ -26,6 +27,7 @@ from research.losses import CrossEntropy
 from research.parallel.spmd.mesh import AXES
 from research.privacy.clipping import MIXED_EXAMPLES
 from research.privacy.keys import RunSecret
+from research.runs.preparation.chosen_plan import setup_with_chosen_plan
 from research.runs.preparation.distillation import label_data
 from research.runs.preparation.memory_budget import setup_within_budget
 from research.runs.preparation.pretrained import with_known_base
@@ -70,16 +72,22 @@ def prepare(
     experiment = with_data_for_model(with_known_base(experiment))
     experiment = replace(experiment, data=without_small_files(experiment.data))
     tune_process(experiment)
-    mesh = experiment.mesh.build() if mesh is None else mesh
+    if mesh is None and experiment.sharding.plan is None:
+        mesh = experiment.mesh.build()
     secret = secret or RunSecret.random()
     given, experiment = experiment.data, with_private_schema(experiment, secret)
     loaded = load_data(experiment.data)
     data = label_data(loaded, experiment.distillation, secret.labels)
     experiment = with_model_for_data(experiment, data)
     prepared = experiment.algorithm.prepare_data(data, experiment.run.seed)
-    run_setup = setup_within_budget(
-        experiment, lambda chosen: RunSetup(chosen, mesh, prepared, secret, given_weights)
-    )
+
+    def build(chosen: Experiment, mesh: Mesh) -> RunSetup:
+        return RunSetup(chosen, mesh, prepared, secret, given_weights)
+
+    if mesh is None:
+        run_setup = setup_with_chosen_plan(experiment, prepared, jax.devices(), build)
+    else:
+        run_setup = setup_within_budget(experiment, partial(build, mesh=mesh))
     loss = run_setup.training.setup.loss
     keeps_order = run_setup.training.functions.takes_any_batch and prepared.train is loaded.train
     if isinstance(given, TokensConfig) and given.weight_schedule and not keeps_order:

@@ -107,7 +107,7 @@ class RunSetup:
         self.keys = StepKeys(secret or RunSecret.random())
         specification = data.specification
         specification = replace(specification, example=specification.example_of(data.unit))
-        loss = _objective_of(experiment, model := computing_model(experiment), specification)
+        loss = objective_of(experiment, model := computing_model(experiment), specification)
         experiment, self.derived = with_derived_settings(
             experiment, model, loss, specification, mesh
         )
@@ -116,7 +116,7 @@ class RunSetup:
                 f"--distillation replaces class labels, which --loss {loss.name} does not use: "
                 "leave one of them out"
             )
-        mup = mup_of(experiment, _objective_of, specification, mesh)
+        mup = mup_of(experiment, objective_of, specification, mesh)
         optimizer = experiment.optimizer
         if isinstance(experiment.model, TreeModel):
             optimizer = on_user_tree(optimizer, abstract_module(model, specification))
@@ -240,7 +240,7 @@ def _with_tokens_for_size(
     return experiment
 
 
-def _objective_of(experiment: Experiment, model: Any, specification: Specification) -> Objective:
+def objective_of(experiment: Experiment, model: Any, specification: Specification) -> Objective:
     """Returns what `experiment` minimizes. Raises UserError if it does not fit model and data."""
     chosen, stated = experiment.objective, experiment.independent_examples
     if chosen is None:

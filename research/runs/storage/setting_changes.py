@@ -76,7 +76,7 @@ KERNEL = replace(PLACEMENT, at_repeat=Repeat.IGNORES)
 """Forms of a computation in which runs of earlier versions differ. They make no other run."""
 
 COUNTER = replace(KERNEL, is_in_identity=False)
-"""The counts that a run writes into its own settings, to track its budget."""
+"""The records that a run writes into its own settings, to track its budget and its plan."""
 
 OBSERVER = replace(TRAINING, is_in_identity=False, is_in_history=False)
 """Functions of the user that only look at a model, and may need that of their own steps."""
@@ -194,9 +194,9 @@ SETTINGS: Mapping[Meaning, Mapping[str, str]] = {
     PLACEMENT: {
         "": "sharding",
         "pipeline": "schedule rounds blocks recompute skip_idle",
-        "sharding": "rules axes zero shard_over_context",
+        "sharding": "rules axes zero shard_over_context plan",
     },
-    COUNTER: {"run": "consumed"},
+    COUNTER: {"run": "consumed", "sharding": "chosen"},
     KERNEL: {
         "": "loss_by_microbatch",
         "algorithm": "sends_frozen",

@@ -110,7 +110,7 @@ def plan(command: str, parser: Parser, rest: list[str]) -> int:
         default=0,
         metavar="N",
         help="compile the N fastest plans, and show their programs' memory and time; needs the "
-        "extra `cuda13`, but no GPU (0 for our transformer, up to 16 candidates for other models)",
+        "extra `cuda13`, but no GPU (0 for our transformer, 4 for other models)",
     )
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
     target, options, fields = read_target(command, parser, rest)

@@ -90,7 +90,8 @@ def _on_all_devices(experiment: "Experiment") -> "Experiment":
 
     from research.runs.preparation.setup import choose_dispatch
 
-    if -1 not in astuple(experiment.mesh) and processes.count() == 1:
+    takes_all = -1 in astuple(experiment.mesh) or experiment.sharding.plan is not None
+    if not takes_all and processes.count() == 1:
         choose_dispatch(experiment.run.initialize_from)
         experiment.mesh.sizes(jax.device_count())
     return experiment

@@ -135,7 +135,7 @@ def test_a_compiled_plan_has_the_memory_of_its_program(capsys: pytest.CaptureFix
         ("gpt2_124m --hardware rtx5090 --model.head-dim 256 --model.attention cudnn", "up to 128"),
         ("mixtral_8x7b --hardware b200 --model.expert-kernel pallas", "needs a TPU, H100 or H200"),
         (f"{TUNED} lora --adapter.matrices nose", "nose is no linear layer"),
-        (f"{TUNED} head --hardware v5e", "no formulas for this model"),
+        (f"{TUNED} head --hardware v5e", "does not know the head of a Transformer"),
         (f"{TUNED} lora --program megatron", "trains all parameters"),
         ("llama3_8b --devices 7 --model.layers 4", "no mesh can use --devices 7"),
         ("llama3_8b --devices 12", "each has 8: use 8 or 16"),
@@ -147,8 +147,7 @@ def test_a_compiled_plan_has_the_memory_of_its_program(capsys: pytest.CaptureFix
         ("llama3_8b --model.dtype float32", "add --model.dtype bfloat16"),
         ("llama3_8b --algorithm fedavg", "use --algorithm synchronous"),
         ("llama3_8b --compile 3 --network 10", "leave out --power, --network and --program"),
-        ("digits --hardware v5e", "must compile it for GPUs: use --hardware a100"),
-        ("digits --program megatron", "leave out --program megatron"),
+        ("digits --program megatron", "needs our own transformer: leave it out"),
         ("", "give the CONFIG right after `research plan`"),
     ],
 )

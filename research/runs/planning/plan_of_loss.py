@@ -1,0 +1,101 @@
+"""`research.plan` for a loss: the plans among which `research.shard` would choose."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import jax
+
+from research.base import Tree
+from research.base.spelling import spelled_as_arguments
+from research.cost.inspect_program import Inspection
+from research.cost.planner.search import Plan as Figures
+from research.cost.planner.search import Planning
+from research.errors import UserError
+from research.hosts.system.hardware import Hardware
+from research.parallel.library.choice.choosing import Choice
+from research.parallel.library.choice.machine import Machine
+from research.parallel.library.choice.plans import Plan
+from research.parallel.library.chosen import with_plan
+from research.parallel.library.shard import shard
+from research.parallel.library.trial_step import TrialStep
+from research.runs.planning.inspect_shard import inspect_sharded
+from research.runs.planning.plan import check_hosts
+from research.runs.planning.plan_by_compiling import COMPILED, Shortlist, absent_devices
+from research.runs.plots.console import ProgressBar
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class LossCandidate(Figures):
+    """A plan for a loss. Its `options` are Python's keyword arguments."""
+
+    plan: Plan
+
+    @property
+    def shard_arguments(self) -> dict[str, Tree]:
+        """The keyword arguments with which `research.shard` follows this plan."""
+        return self.plan.arguments
+
+    def __repr__(self) -> str:
+        return f"<Candidate {self.options}>"
+
+
+def plan_loss(
+    loss: Callable[..., Tree],
+    arguments: tuple[Tree, ...],
+    settings: dict[str, Tree],
+    hardware: Hardware,
+    name: str,
+    count: int,
+    num_compiled: int,
+) -> Planning:
+    """Returns the best plans of `shard(loss, *arguments, **settings)` on `count` devices.
+
+    Raises UserError if none fits.
+    """
+    began = time.perf_counter()
+    check_hosts(count, hardware)
+    if fixed := settings.keys() & {"mesh", "timed"}:
+        raise UserError(
+            f"`plan` ranks the meshes of absent devices, but {min(fixed)}= is given: leave it out, "
+            "or give a step of `shard` to `research.inspect`"
+        )
+    with absent_devices(name, count) as devices, spelled_as_arguments():
+        first = (devices or jax.local_devices())[0]
+        on_one_device = shard(
+            loss, *arguments, mesh=jax.make_mesh((1,), ("data",), devices=[first]), **settings
+        )
+        problem = on_one_device._problem_on(first)
+        choice = Choice(problem, Machine.absent(hardware, count))
+
+        def inspect(plan: Plan) -> Inspection:
+            assert devices is not None
+            sharded = with_plan(problem, plan, devices)
+            trial = TrialStep(problem, sharded)
+            return inspect_sharded(trial.step, sharded, trial.shapes(), hardware=hardware)
+
+        shortlist = Shortlist(choice, options=str, units=choice.counts.rows)
+        if devices is None:
+            shortlist.estimate()
+        else:
+            shortlist.compile(inspect, num_compiled or COMPILED, ProgressBar())
+        hint = choice.gain_of_bfloat16(next(choice.candidates()))
+    plans = (LossCandidate(**vars(each), plan=shortlist.plans[each]) for each in shortlist.fitting)
+    return Planning(
+        hardware=name,
+        devices=count,
+        parameters=sum(weight.size for weight in choice.counts.weights),
+        plans=tuple(plans),
+        configured=None,
+        replicated=(),
+        goodput={},
+        length=None,
+        seconds=time.perf_counter() - began,
+        is_compiled=devices is not None,
+        assumptions=hardware.assumptions,
+        left_out=shortlist.left_out,
+        warnings=(*shortlist.warnings, *filter(None, [hint])),
+        unit="examples",
+        too_large=shortlist.too_large,
+        usable_memory=1e9 * (choice.machine.memory_gb or 0),
+    )

@@ -1,0 +1,179 @@
+"""Translates between an experiment and the choice of a plan, which knows only `research.shard`.
+
+    Experiment  ──problem_of──►  a loss  ──Choice──►  Plan  ──settings_of──►  options
+
+A setting is *open* while it has its default. The choice keeps all others.
+"""
+
+import math
+from contextlib import suppress
+from dataclasses import asdict, fields, replace
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+from jax.extend.core import jaxpr_as_fun
+
+from research.algorithms import Synchronous
+from research.base import Tree
+from research.base.configuration import is_shipped, option_name
+from research.data import Dataset
+from research.errors import UserError, located
+from research.experiment import Experiment, MeshConfig
+from research.learner import Batch
+from research.learner.objectives import totals_of
+from research.models.wrapping.any_module import Structure
+from research.models.wrapping.building import abstract_module
+from research.models.wrapping.lora import AdaptedModel
+from research.models.wrapping.pipeline_stages import user_class
+from research.models.wrapping.tracing import Inputs, trace_of
+from research.parallel.library.choice.choosing import ADAM_STATE, Problem
+from research.parallel.library.choice.plans import REMATS, Open, Plan
+from research.parallel.library.meshes import as_mesh
+from research.parallel.library.settings import Settings
+from research.parallel.library.user_loss import UserLoss
+from research.runs.preparation.derived_settings import computing_model
+from research.runs.preparation.setup import objective_of
+
+SAMPLE = 256
+"""Width of the matrix on which the size of the optimizer's state is measured."""
+
+Values = dict[str, int | str | bool | None]
+"""Settings by their paths, such as `compute.remat`."""
+
+
+def problem_of(experiment: Experiment, data: Dataset, device: jax.Device) -> Problem:
+    """Returns the loss of the largest batch, as it is traced for a `device`."""
+    if not isinstance(experiment.algorithm, Synchronous) or experiment.mesh.replica != 1:
+        raise UserError(
+            "--sharding.plan chooses for synchronous training without --mesh.replica, and "
+            f"--algorithm is {option_name(experiment.algorithm)}: leave it out, and state the mesh"
+        )
+    specification = replace(data.specification, example=data.specification.example_of(data.unit))
+    model = computing_model(experiment)
+    objective = objective_of(experiment, model, specification)
+    if experiment.adapter is not None:
+        model = AdaptedModel(model, experiment.adapter)
+    module = abstract_module(model, specification)
+
+    def call(module: nnx.Module, batch: Batch) -> Tree:
+        totals, extras = totals_of(objective, module, batch, train=True)
+        return totals.loss, extras.penalties
+
+    sizes = experiment.batch_sizes.parts.values()
+    mesh = as_mesh({}, [device])
+    with located(user_class(module)):
+        trace = trace_of(Structure(module), call, specification.batch(max(sizes)), mesh)
+
+    def loss(parameters: Tree, batch: Batch, frozen: Tree, buffers: Tree, step: Tree) -> jax.Array:
+        inputs = jax.tree.leaves(Inputs(parameters, frozen, buffers, batch, step))
+        return jnp.stack([term.sum() for term in jaxpr_as_fun(trace.program)(*inputs)]).sum()
+
+    # Unless the proof divides the objective, each microbatch has its own penalties and buffers.
+    _, penalties = trace.outputs
+    is_settled = experiment.independent_examples is not None or experiment.loss_by_microbatch
+    is_proven = objective.may_compare_examples and not is_settled
+    is_sum = not (penalties or objective.needs_whole_batch or any(jax.tree.leaves(trace.changes)))
+    settings = Settings(
+        mesh=mesh,
+        rules=(),
+        zero=3,
+        microbatches=1,
+        remat=None,
+        dtype=experiment.compute.dtype,
+        kernels=experiment.compute.fused_attention,
+        bfloat16_attention=experiment.compute.bfloat16_attention,
+        pipeline=experiment.pipeline,
+        independent_examples=experiment.independent_examples if is_proven or is_sum else False,
+        memory_gb=experiment.compute.memory_gb,
+    )
+    parameters, frozen, buffers, batch, step = trace.inputs
+    return Problem(
+        UserLoss(loss, False, parameters),
+        parameters,
+        batch,
+        others=(frozen, buffers, step),
+        settings=settings,
+        values=_open_values(experiment)._replace(rows=math.gcd(*sizes)),
+        optimizer=None,
+        state_factor=_state_factor(experiment),
+    )
+
+
+def optimizer_bytes(experiment: Experiment) -> int:
+    """Returns the bytes of the optimizer's state per parameter."""
+    optimizer = experiment.optimizer.build(experiment.run.steps)
+    matrix = {"matrix": jax.ShapeDtypeStruct((SAMPLE, SAMPLE), jnp.float32)}
+    state = jax.eval_shape(optimizer.init, matrix)
+    size = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(state))
+    return int(size // SAMPLE**2)
+
+
+def _state_factor(experiment: Experiment) -> float:
+    with suppress(Exception):  # a user's optimizer may need the model's own parameters
+        return optimizer_bytes(experiment) / 4
+    return ADAM_STATE
+
+
+# The settings of a plan ---------------------------------------------------------------------------
+
+
+def defaults_of(experiment: Experiment) -> Values:
+    """Returns all settings that a plan may choose, with the values at which they are open."""
+    defaults: Values = {f"mesh.{axis}": size for axis, size in asdict(MeshConfig()).items()}
+    defaults |= {"sharding.zero": None, "sharding.shard_over_context": None}
+    defaults["optimizer.microbatches"] = 1
+    if not is_shipped(type(experiment.model)):
+        return defaults | {"compute.remat": None}
+    for field in fields(experiment.model):  # type: ignore[arg-type]
+        if field.name == "remat":
+            defaults["model.remat"] = str(field.default)
+    return defaults
+
+
+def value_of(experiment: Experiment, path: str) -> int | str | bool | None:
+    """Returns a setting such as `mesh.data`."""
+    part, name = path.split(".")
+    return getattr(getattr(experiment, part), name)
+
+
+def _open_values(experiment: Experiment) -> Open:
+    defaults = defaults_of(experiment)
+    stated = {path for path in defaults if value_of(experiment, path) != defaults[path]}
+    axes = {
+        axis: size
+        for axis, size in asdict(experiment.mesh).items()
+        if f"mesh.{axis}" in stated and size != -1
+    }
+    if not experiment.compute.fused_attention:  # `context` needs it
+        axes.setdefault("context", 1)
+    remats: list[str | None] = [None]
+    for path in defaults.keys() & {"model.remat", "compute.remat"}:
+        remats = [str(value_of(experiment, path))] if path in stated else [*REMATS]
+    microbatches = experiment.optimizer.microbatches
+    return Open(
+        zero=[experiment.sharding.zero] if experiment.sharding.zero else Open().zero,
+        remat=remats,
+        microbatches=microbatches if microbatches > 1 else None,
+        axes=axes,
+    )
+
+
+def settings_of(experiment: Experiment, plan: Plan) -> Values:
+    """Returns the settings in which `experiment` has to change for a `plan`."""
+    wanted: Values = {f"mesh.{axis}": getattr(plan, axis, 1) for axis in asdict(experiment.mesh)}
+    wanted["optimizer.microbatches"] = plan.microbatches
+    if plan.zero < 3:
+        wanted["sharding.zero"] = plan.zero
+    if plan.context > 1 and experiment.sharding.shard_over_context is None:
+        wanted["sharding.shard_over_context"] = True
+    if plan.remat is not None:
+        wanted["model.remat" if is_shipped(type(experiment.model)) else "compute.remat"] = (
+            plan.remat
+        )
+    return {path: value for path, value in wanted.items() if value != value_of(experiment, path)}
+
+
+def options_of(settings: Values) -> str:
+    """Returns the `settings` for a command line."""
+    return " ".join(f"--{path.replace('_', '-')} {value}" for path, value in settings.items())

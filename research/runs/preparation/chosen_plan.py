@@ -1,0 +1,149 @@
+"""Turns `--sharding.plan` into a mesh, microbatches, a stage of ZeRO and remat.
+
+They become ordinary settings, which a run prints and stores. `--sharding.chosen` lists them, so a
+later start knows which ones it may choose again. It keeps them if they still suit its devices.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from functools import cache, partial
+
+import jax
+from jax.sharding import Mesh
+
+from research.base import Tree
+from research.data import Dataset
+from research.experiment import Experiment
+from research.hosts.group.log import log
+from research.parallel.compiling.memory_budget import planned_bytes, too_large
+from research.parallel.library.choice.choosing import Choice
+from research.parallel.library.choice.machine import Machine
+from research.parallel.library.choice.plans import Plan
+from research.parallel.library.choice.ranking import Estimate
+from research.parallel.library.choice.timing import TIMED, describe_times, time_plans
+from research.parallel.spmd.compilation import compile_on_all_processes
+from research.runs.planning.problem import (
+    defaults_of,
+    options_of,
+    problem_of,
+    settings_of,
+    value_of,
+)
+from research.runs.preparation.kernels import choose_kernels
+from research.runs.preparation.memory_budget import largest_step
+from research.runs.preparation.setup import RunSetup
+
+Build = Callable[[Experiment, Mesh], RunSetup]
+
+
+def before_choice(experiment: Experiment) -> Experiment:
+    """Returns `experiment` as the user has stated it. A chosen setting is open again, unless the
+    user has changed it since."""
+    chosen = experiment.sharding.chosen
+    if chosen is None or experiment.sharding.plan is None:
+        return experiment
+    opened = {
+        path: default
+        for path, default in defaults_of(experiment).items()
+        if f"{options_of({path: value_of(experiment, path)})} " in f"{chosen} "
+    }
+    return experiment.replace(opened | {"sharding.chosen": None})
+
+
+def setup_with_chosen_plan(
+    experiment: Experiment,
+    data: Dataset,
+    devices: Sequence[jax.Device],
+    build: Build,
+    may_time: bool = True,
+) -> RunSetup:
+    """Returns the setup with the best plan whose compiled step fits the `devices`.
+
+    Raises UserError if there is none.
+    """
+    stated = before_choice(experiment)
+    choice = Choice(problem_of(stated, data, devices[0]), Machine.of(devices))
+    search = _Search(stated, choice, devices[: choice.machine.size], build)
+
+    candidates = choice.ranking if experiment.sharding.chosen else []
+    earlier = [
+        each for each in candidates if search.options(each.plan) == experiment.sharding.chosen
+    ]
+    if earlier and search.fits(earlier[0].plan):
+        return search.setup(earlier[0].plan)
+
+    times = search.times() if stated.sharding.plan == "timed" and may_time else {}
+    if times:
+        plan = next(iter(times))
+        reason = describe_times(times)
+    else:
+        estimate = search.first_that_fits()
+        plan = estimate.plan
+        reason = choice.reason_for(estimate)
+    log(f"--sharding.plan chose {search.options(plan)} for {choice.machine}: {reason}")
+    return search.setup(plan)
+
+
+class _Search:
+    """The setups of the plans for a `stated` experiment."""
+
+    def __init__(
+        self, stated: Experiment, choice: Choice, devices: Sequence[jax.Device], build: Build
+    ):
+        self._stated = stated
+        self._choice = choice
+        self._devices = devices
+        self._build = build
+        self.setup = cache(self._setup)
+        self._needed_gb: dict[Plan, float] = {}
+
+    def options(self, plan: Plan) -> str:
+        return options_of(settings_of(self._stated, plan))
+
+    def _setup(self, plan: Plan) -> RunSetup:
+        settings = settings_of(self._stated, plan)
+        settings |= {"sharding.chosen": self.options(plan), "compute.memory_gb": None}
+        experiment = self._stated.replace(settings)
+        experiment.check()
+        return self._build(experiment, experiment.mesh.build(self._devices))
+
+    def fits(self, plan: Plan) -> bool:
+        """Returns whether the compiled step fits. Any step does if the memory is unknown."""
+        memory_gb = self._choice.machine.memory_gb
+        if memory_gb is not None and plan not in self._needed_gb:
+            choose_kernels(self.setup(plan))
+            self._needed_gb[plan] = planned_bytes(largest_step(self.setup(plan))) / 1e9
+        return memory_gb is None or self._needed_gb[plan] <= memory_gb
+
+    def first_that_fits(self) -> Estimate:
+        choice = self._choice
+        for estimate, _ in choice.built(self.setup, choice.ever_smaller()):
+            if self.fits(estimate.plan):
+                return estimate
+            log(f"the compiled step needs too much memory with {self.options(estimate.plan)}")
+        machine = choice.machine
+        assert machine.memory_gb is not None
+        raise too_large(min(self._needed_gb.values()), machine.memory_gb, machine.size)
+
+    def times(self) -> dict[Plan, float]:
+        """Returns the times of the best few plans that fit."""
+        built = self._choice.built(self.setup, self._choice.shortlist(TIMED))
+        plans = [estimate.plan for estimate, _ in built if self.fits(estimate.plan)]
+        return time_plans({plan: partial(_start, self.setup(plan)) for plan in plans})
+
+
+def _start(setup: RunSetup) -> Callable[[], object]:
+    """Returns a function that takes a step with the first batch. It does not change the run."""
+    training = setup.training
+    with jax.set_mesh(setup.mesh), closing(training.feed(0)) as feed:  # type: ignore[type-var]
+        step = training.compile()
+        state: Tree = compile_on_all_processes(training.functions.init.lower())()
+        batch = next(feed)
+
+    def take_step() -> object:
+        nonlocal state
+        with jax.set_mesh(setup.mesh):
+            state, _ = step(state, batch)
+        return jax.block_until_ready(state)
+
+    return take_step

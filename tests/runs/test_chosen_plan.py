@@ -1,0 +1,81 @@
+"""With `--sharding.plan`, a run chooses its mesh, keeps it, and chooses again on other devices."""
+
+import jax
+import numpy as np
+import pytest
+
+import research
+from research.deployment.elastic.standby import requirements_of
+from research.errors import UserError
+from research.parallel.library.choice import timing
+from research.parallel.library.choice.ranking import Formulas
+from research.runs.preparation import chosen_plan
+
+EXPERIMENT = research.Experiment(
+    model=research.MLPConfig(widths=(64,)),
+    data=research.ImagesConfig(name="digits", batch=2),
+    run=research.RunConfig(steps=2, log_every=1),
+    sharding=research.ShardingConfig(plan="estimated"),
+)
+
+
+@pytest.fixture
+def use_devices(monkeypatch):
+    """Gives a function that leaves this process only so many of its devices."""
+    devices = jax.devices()
+    return lambda count: monkeypatch.setattr(jax, "devices", lambda *_: devices[:count])
+
+
+def test_a_run_keeps_its_plan_and_chooses_again_on_other_devices(
+    use_devices, tmp_path, capsys, monkeypatch
+):
+    use_devices(4)
+    experiment = EXPERIMENT.replace(directory=str(tmp_path / "run"))
+    first = research.train(experiment).experiment
+    assert first.mesh.named_devices == 4 and first.mesh.tensor > 1  # 2 rows need another axis
+    assert f"chose {first.sharding.chosen} for 4 × cpu" in capsys.readouterr().out
+    assert requirements_of(first, 1)["mesh"] == vars(EXPERIMENT.mesh)
+
+    with monkeypatch.context() as other_formulas:
+        ranked = Formulas.ranked
+        other_formulas.setattr(Formulas, "ranked", lambda *all: ranked(*all)[::-1])
+        assert research.prepare(first).experiment == first
+
+    use_devices(2)
+    run = research.train(experiment.replace(steps=3), if_exists="resume")
+    assert run.experiment.mesh.named_devices == 2
+    plain = experiment.replace(
+        {"sharding.plan": None, "mesh.data": 1, "directory": str(tmp_path / "plain")}
+    )
+    np.testing.assert_allclose(
+        run.metrics["loss"][:2], research.train(plain).metrics["loss"], rtol=1e-5
+    )
+
+
+def test_what_the_user_states_stays_also_in_a_timed_run(use_devices, monkeypatch, capsys):
+    use_devices(4)
+    monkeypatch.setattr(chosen_plan, "TIMED", 2)
+    monkeypatch.setattr(timing, "ROUNDS", 1)
+    stated = {"sharding.plan": "timed", "mesh.fsdp": 2, "optimizer.microbatches": 2, "batch": 8}
+    chosen = research.prepare(EXPERIMENT.replace(stated)).experiment
+    assert (chosen.mesh.fsdp, chosen.optimizer.microbatches, chosen.mesh.named_devices) == (2, 2, 4)
+    assert "the fastest of 2 timed plans" in capsys.readouterr().out
+
+
+def test_a_compiled_step_that_does_not_fit_gives_way(use_devices, monkeypatch, capsys):
+    def loss(weights, x):
+        return (jax.nn.gelu(x @ weights) ** 2).mean()
+
+    use_devices(1)
+    needed = Formulas._temporary_bytes
+    monkeypatch.setattr(Formulas, "_temporary_bytes", lambda *all: needed(*all) / 100)  # hopeful
+    experiment = research.Experiment.from_loss(loss, np.ones((4, 256)), np.ones((1024, 4)))
+    settings = {"sharding.plan": "estimated", "compute.memory_gb": 1024 * 256 * 4 / 1e9}
+    chosen = research.prepare(experiment.replace(settings)).experiment
+    assert chosen.optimizer.microbatches > 1
+    assert "needs too much memory with --mesh.data 1\n" in capsys.readouterr().out
+
+
+def test_other_algorithms_are_refused():
+    with pytest.raises(UserError, match="chooses for synchronous training .* state the mesh"):
+        research.prepare(EXPERIMENT.replace(algorithm="diloco", batch=16))
