@@ -263,7 +263,7 @@ class Functions:
         self.step = self.jit(step, donate_argnums=0, out_shardings=results)
         self.evaluate = self.jit(self._evaluate, out_shardings=self.replicated)
         self.evaluate_each = self.jit(self._evaluate_each, out_shardings=self.replicated)
-        self._definitions = {
+        self._definitions: dict[object, tuple[Callable[..., Tree], Callable[..., Tree]]] = {
             self.init: (partial(jax.jit, out_shardings=shardings), self._initial),
             self.step: (partial(self.jit, donate_argnums=0, out_shardings=results), step),
             self.evaluate: (partial(self.jit, out_shardings=self.replicated), self._evaluate),

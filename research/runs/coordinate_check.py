@@ -15,6 +15,7 @@ import jax
 import numpy as np
 
 from research.base.plain_text import listed
+from research.data.source import read_rows
 from research.errors import UserError
 from research.experiment import Change, Experiment
 from research.optimizers.groups import name_of
@@ -166,7 +167,7 @@ class _Measured(NamedTuple):
 def _measure(experiment: Experiment, steps: int) -> _Measured:
     stepper = Stepper(experiment.replace(optimizer=experiment.optimizer.constant()))
     examples = stepper._setup.data.train
-    batch = examples.rows(range(min(EXAMPLES, len(examples))))
+    batch = read_rows(examples, np.arange(min(EXAMPLES, len(examples))))
     multipliers = _multipliers(stepper)
     initial = _activations(stepper, batch)
     rows: list[dict[str, object]] = []

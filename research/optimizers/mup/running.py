@@ -5,7 +5,7 @@ and the parts that were marked by `scaled_by_mup` and `clipped_by_mup` then take
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import optax
 
@@ -13,7 +13,7 @@ from research.base import Tree
 from research.base.scoped import Scoped
 from research.optimizers.mup.parametrization import MuonScale, Parametrization
 
-Transformation = optax.GradientTransformation
+Transformation: TypeAlias = optax.GradientTransformation
 
 
 class RunningMuP(NamedTuple):

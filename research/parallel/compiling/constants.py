@@ -66,7 +66,7 @@ def run_with(
             operands = [*map(read, equation.invars, counterpart.invars)]
             if _has_differing_body(equation, counterpart):
                 pairs = zip(_programs(equation), _programs(counterpart), strict=True)
-                bodies = [partial(run_with, replacement, *pair) for pair in pairs]
+                bodies: list[Body] = [partial(run_with, replacement, *pair) for pair in pairs]
                 results = _AROUND_BODIES[equation.primitive.name](equation, bodies, operands)
             else:
                 results = bind(equation, operands)
@@ -157,9 +157,9 @@ def _while(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
 def _scan(equation: JaxprEqn, bodies: list[Body], operands: Arrays) -> Arrays:
     constants, first, stacks = scan_inputs(equation, operands)
 
-    def step(carry: Arrays, rows: Arrays) -> tuple[Arrays, Arrays]:
+    def step(carry: list[jax.Array], rows: Arrays) -> tuple[list[jax.Array], Arrays]:
         outputs = bodies[0](*constants, *carry, *rows)
-        return outputs[: len(carry)], outputs[len(carry) :]
+        return [*outputs[: len(carry)]], outputs[len(carry) :]
 
     options = {name: equation.params[name] for name in ("length", "reverse", "unroll")}
     last, stacked = jax.lax.scan(step, first, stacks, **options)

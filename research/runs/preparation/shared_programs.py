@@ -56,13 +56,15 @@ def _with_other_floats(value: Value, factors: Iterator[float], is_of_user: bool 
     if isinstance(value, float):
         return cast(Value, value * next(factors)) if is_of_user and value else value
     if type(value) is tuple:
-        items = [_with_other_floats(item, factors, is_of_user) for item in value]
-        is_same = all(new is old for new, old in zip(items, value, strict=True))
+        originals = cast(tuple[object, ...], value)
+        items = [_with_other_floats(item, factors, is_of_user) for item in originals]
+        is_same = all(new is old for new, old in zip(items, originals, strict=True))
         return value if is_same else cast(Value, tuple(items))
     if type(value) is dict and is_of_user:
-        entries = tuple(value.values())
+        by_key = cast(dict[object, object], value)
+        entries = tuple(by_key.values())
         varied = _with_other_floats(entries, factors, is_of_user)
-        return value if varied is entries else cast(Value, dict(zip(value, varied, strict=True)))
+        return value if varied is entries else cast(Value, dict(zip(by_key, varied, strict=True)))
     if not is_dataclass(value) or isinstance(value, type):
         return value
 

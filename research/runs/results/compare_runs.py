@@ -248,7 +248,7 @@ class Tuned(NamedTuple):
 
     def values(self, setting: str) -> set[float]:
         """Returns the numbers that it has tried for a `setting`."""
-        values = (group.settings.get(setting) for group in self.tried)
+        values = (group.settings[setting] for group in self.tried if setting in group.settings)
         return {value for value in values if type(value) in (int, float)}
 
     @property

@@ -16,7 +16,7 @@ import statistics
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeGuard
 
 import numpy as np
 from scipy.special import stdtrit
@@ -203,8 +203,8 @@ def _laws_of(
         if not (_is_positive(tuned.best.settings.get(size)) and math.isfinite(_loss(tuned.best))):
             warn(f"{tuned.best.name} is left out of the fit: it lacks its {size} or its final loss")
             continue
-        values = {"validation_loss": _loss(tuned.best), **_interpolated_best(tuned, settings)}
-        for quantity, value in values.items():
+        best = {"validation_loss": _loss(tuned.best), **_interpolated_best(tuned, settings)}
+        for quantity, value in best.items():
             points[quantity][tuned.best.settings[size]] = value
 
     laws = []
@@ -218,7 +218,7 @@ def _laws_of(
     return laws
 
 
-def _is_positive(value: object) -> bool:
+def _is_positive(value: object) -> TypeGuard[float]:
     return isinstance(value, int | float) and not isinstance(value, bool) and value > 0
 
 
@@ -231,20 +231,20 @@ def _loss(group: RunGroup) -> float:
 
 def _interpolated_best(tuned: Tuned, settings: Sequence[str]) -> dict[str, float]:
     """Returns the best values of the `settings` that a method has tried several values of."""
-    best = {name: tuned.best.settings.get(name) for name in settings}
+    best = tuned.best.settings
     grids = {name: tuned.values(name) for name in settings}
-    results = {name: best[name] for name in settings if len(grids[name]) > 1}
+    results = {name: best.get(name, math.nan) for name in settings if len(grids[name]) > 1}
     bounds = {}
     for name in results:
-        below = [value for value in grids[name] if 0 < value < (best[name] or 0)]
-        above = [value for value in grids[name] if value > (best[name] or 0)]
+        below = [value for value in grids[name] if 0 < value < (results[name] or 0)]
+        above = [value for value in grids[name] if value > (results[name] or 0)]
         if below and above:
             bounds[name] = max(below), min(above)
 
     def is_near(group: RunGroup, name: str) -> bool:
         value = group.settings.get(name)
         if name not in bounds:
-            return value == best[name]
+            return value == best.get(name)
         return _is_positive(value) and bounds[name][0] <= value <= bounds[name][1]
 
     near = [group for group in tuned.tried if all(is_near(group, name) for name in settings)]
