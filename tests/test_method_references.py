@@ -8,12 +8,12 @@ import pytest
 
 from research.aggregation import ATTACKS, EXCHANGES, STAGES
 from research.algorithms import ALGORITHMS
-from research.optimizers import OPTIMIZERS
+from research.optimizers import OPTIMIZERS, Parametrization
 from research.runs.loop.probe import LayerLog
 from tests.outside_code.stored import records
 
 ROOT = Path(__file__).parents[1]
-METHODS = ALGORITHMS | EXCHANGES | STAGES | OPTIMIZERS
+METHODS = ALGORITHMS | EXCHANGES | STAGES | OPTIMIZERS | {"mup": Parametrization}
 METRICS = {"gradient_noise_scale": LayerLog}
 
 

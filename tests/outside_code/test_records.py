@@ -2,13 +2,14 @@
 
 import re
 
+from research import MuP
 from research.aggregation import ATTACKS, EXCHANGES, STAGES
 from research.algorithms import ALGORITHMS
 from research.optimizers import OPTIMIZERS
 from research.runs.storage.metric_names import metric
 from tests.outside_code.stored import NUMBERS, RECORDS, records
 
-METHODS = ALGORITHMS | EXCHANGES | STAGES | ATTACKS | OPTIMIZERS
+METHODS = ALGORITHMS | EXCHANGES | STAGES | ATTACKS | OPTIMIZERS | {"mup": MuP}
 FIELDS = {
     *("method", "experiments", "repository", "commit"),
     *("by_authors", "compared", "difference", "tolerance"),

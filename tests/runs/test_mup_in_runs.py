@@ -70,7 +70,7 @@ def test_each_family_takes_the_step_of_a_users_loop(family):
         np.testing.assert_allclose(actual, expected, atol=1e-6)  # float32
 
 
-def test_at_the_base_width_a_run_has_the_program_and_the_weights_of_one_without_mup():
+def test_at_the_base_width_a_run_equals_one_without_mup():
     plain, with_mup = Stepper(of_loss(4)), Stepper(of_loss(4, mup=of_loss(4)))
     assert plain.step()["loss"] == with_mup.step()["loss"]
     jax.tree.map(np.testing.assert_array_equal, plain.state, with_mup.state)

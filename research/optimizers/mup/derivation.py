@@ -39,6 +39,8 @@ DRAWS = 8
 ROUNDING = 0.01
 """Relative difference below which two constants are equal. They may be rounded to bfloat16."""
 
+SCALE_ATTENTION = "scale the scores by √(base head_dim) / head_dim"
+
 
 class TracedModel:
     """A program whose first inputs are the `weights`, which may be abstract."""
@@ -287,17 +289,20 @@ def _width_multipliers(
             what = f"the output layer that is tied to {name}"
             absorb(site, multiplier, what, "multiply its result by base width / width")
 
+    unknown_places = [*products.kernels]
     for site, product in products.found.items():
-        if site.kind == "activations" and site in base_products.found:
-            head_growth = product.terms / base_products.found[site].terms
-            if head_growth != 1:
-                what = f"this product of two activations with {product.terms} terms"
-                fix = "scale attention by √(base head_dim) / head_dim, or add heads of equal width"
-                absorb(site, 1 / (head_growth * _gain(site, model, base)), what, fix)
-    for place in products.kernels:
+        if site.kind != "activations":
+            continue
+        if site not in base_products.found:
+            unknown_places.append(product.place or "the model")
+        elif (head_growth := product.terms / base_products.found[site].terms) != 1:
+            what = f"this product of two activations with {product.terms} terms"
+            fix = f"{SCALE_ATTENTION}, or add heads of equal width"
+            absorb(site, 1 / (head_growth * _gain(site, model, base)), what, fix)
+    for place in unknown_places:
         warn_once(
-            f"{place}: μP cannot look into this kernel: if its heads are wider than in the base "
-            "model, scale attention by √(base head_dim) / head_dim"
+            f"{place}: μP cannot compare this kernel or matmul with the base model's: if it is "
+            f"attention with wider heads, {SCALE_ATTENTION}"
         )
     return multipliers
 

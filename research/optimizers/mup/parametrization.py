@@ -20,15 +20,14 @@ Weight decay removes the same share of a weight in a step as in the base model.
 An update of Muon is orthogonal, and needs a spectral norm that grows by a·√(o/i) (Yang, Simon and
 Bernstein 2023, arXiv:2310.17813). Its u is that, divided by the growth of Muon's own factor.
 
-The authors' code: microsoft/mup, `optim.py` and `layer.py`, and the branch `completep` of
-EleutherAI/nanoGPT-mup, `model.py` (both read). Departures:
+Checked against the authors' code: microsoft/mup, and the branch `completep` of
+EleutherAI/nanoGPT-mup (run, from equal weights; the initialization was read). Departures:
 
 - `mup` leaves ε as it is. CompleteP divides it by the width and the depth for all weights. Here,
   the depth counts only inside the blocks, because the other gradients do not shrink with it.
 - Both clip the plain norm of the gradient. Here, each weight keeps its share of the base model's
-  norm, so the same bound clips the same steps.
-- Both initialize the output layer with a constant variance before the multiplier 1/i, as we do.
-  They scale attention by 1/d, and we by √(base d)/d, which leaves the base model as it is.
+  norm, so a bound means the same at every width.
+- They scale attention by 1/d, and we by √(base d)/d, which leaves the base model as it is.
 """
 
 import math

@@ -62,7 +62,7 @@ def mup_of(
             raise UserError("--mup needs a base model: add its sizes, as in --mup.base width 128")
         return RunningMuP()
     _check_parts(experiment)
-    copies = [_plain(each) for each in (experiment, base_experiment(experiment))]
+    copies = [_plain(each) for each in (experiment, _base_experiment(experiment, specification))]
     models = [computing_model(each) for each in copies]
     structures = [Structure(abstract_module(model, specification)) for model in models]
     shapes, base_shapes = (nnx.to_pure_dict(each.parameters) for each in structures)
@@ -82,8 +82,8 @@ def mup_of(
     return RunningMuP(parametrization, settings.muon)
 
 
-def base_experiment(experiment: Experiment) -> Experiment:
-    """Returns `experiment` with the base model of its μP."""
+def _base_experiment(experiment: Experiment, specification: Specification) -> Experiment:
+    """Returns `experiment` with the base model of its μP. Raises UserError if that is invalid."""
     settings = experiment.mup
     model = settings.base_model or experiment.model
     check_names(settings.base, [field.name for field in fields(model)], "--mup.base: the model")  # type: ignore[arg-type]
@@ -96,6 +96,7 @@ def base_experiment(experiment: Experiment) -> Experiment:
     )
     try:
         base.check()
+        abstract_module(computing_model(base), specification)
     except UserError as error:
         raise UserError(f"in the base model of --mup, {error}") from None
     return base
