@@ -282,10 +282,12 @@ class Functions:
     def shared(self, program: Any, *arguments: Any) -> Any:
         """Returns `init`, `step` or `evaluate`, lowered to a program that runs with other seeds
         and numbers share, if there is one."""
+        if program not in getattr(self, "_definitions", ()):  # as in an engine of a user
+            return program.lower(*arguments)
         names = [name for name in self.twins if getattr(self, name) is program]
         twin = self.twins[names[0]]() if names else None
         is_open = bool(vars(type(self)).get("takes_inputs")) and program is not self.evaluate
-        if not (is_open or twin) or program not in getattr(self, "_definitions", ()):
+        if not (is_open or twin):
             return program.lower(*arguments)
         inputs = self.single.inputs
         jit, function = self._definitions[program]

@@ -480,7 +480,9 @@ class ReplicatedLoop:
             )
         if self._rule.metrics is not None:
             if not isinstance(metrics, dict):
-                raise UserError("this algorithm has metrics: let your `step` return its in a dict")
+                raise UserError(
+                    "this algorithm adds metrics: let your `step` return a dict of them"
+                )
             metrics = metrics | metrics_of(self._rule, exchanged, rule_state, taken=metrics)
         # The metrics of a dropped replica are NaN.
         metrics = where(alive, metrics, jax.tree.map(jnp.zeros_like, metrics))

@@ -308,6 +308,20 @@ def test_replicas_with_own_data_follow_a_scheduled_outer_optimizer_and_log_their
         stepper.experiment.replace(outer_learning_rate=0.5).check()
 
 
+@dataclass(frozen=True)
+class WithOwnFields(DiLoCo):
+    outer_optimizer: str = "mine"
+    partition: int = 3
+
+
+def test_a_subclass_keeps_fields_with_the_names_of_our_later_settings():
+    algorithm = WithOwnFields(2, period=1, outer_learning_rate=1.0, outer_momentum=0.0)
+    stepper = Stepper(experiment_of(algorithm=algorithm))
+    stepper.step((X, Y))
+    close(weights_of(stepper), W - RATE * gradient(W, X, Y))
+    assert stepper.experiment.algorithm.outer_optimizer == "mine"
+
+
 def test_clients_can_have_one_central_test_set():
     """Ditto also scores the clients' own models, for which there are no examples here."""
     clients, test = [(X[:2], Y[:2]), (X[2:4], Y[2:4])], (X[4:], Y[4:])

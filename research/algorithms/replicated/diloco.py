@@ -93,15 +93,25 @@ class DiLoCo(AveragingAlgorithm):
 
     def __post_init__(self) -> None:
         """Makes a record of an outer optimizer of optax, which neither clips nor decays unasked."""
+        if not self._inherits_outer_optimizer:
+            return
         given: object = self.outer_optimizer
         if isinstance(given, optax.GradientTransformation | optax.MultiSteps):
             given = FinishedOptimizer(given)
         record = as_optimizer(given, learning_rate=0.7, schedule="constant", clip=None)
         object.__setattr__(self, "outer_optimizer", record)
 
+    @property
+    def _inherits_outer_optimizer(self) -> bool:
+        """Whether that field is ours. A user's subclass may have given the name another meaning."""
+        name = "outer_optimizer"
+        return self.__dataclass_fields__[name] is DiLoCo.__dataclass_fields__[name]
+
     def check(self, mesh: MeshConfig, optimizer: Optimizer, batch_size: int) -> None:
         super().check(mesh, optimizer, batch_size)
-        for name in ("outer_learning_rate", "outer_momentum") if self.outer_optimizer else ():
+        if self.outer_optimizer is None or not self._inherits_outer_optimizer:
+            return
+        for name in ("outer_learning_rate", "outer_momentum"):
             if getattr(self, name) != getattr(type(self), name):
                 raise UserError(
                     f"{setting(f'algorithm.{name}')} has no effect with an outer optimizer: set "
@@ -114,7 +124,7 @@ class DiLoCo(AveragingAlgorithm):
 
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
         optimizer = None
-        if self.outer_optimizer is not None:
+        if isinstance(self.outer_optimizer, Optimizer):
             optimizer = replicas.build_optimizer(self.outer_optimizer, self._exchanges(setup))
         return outer_rule(
             self.average(replicas),

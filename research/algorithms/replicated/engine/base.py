@@ -78,7 +78,7 @@ class ReplicatedAlgorithm(Algorithm):
 
     @property
     def allows_streams(self) -> bool:  # type: ignore[override]
-        return not self.needs_data
+        return not isinstance(self.partition, Partition)
 
     def rule(self, setup: Setup, replicas: Replicas) -> Rule:
         """Returns how replicas exchange gradients and parameters."""
