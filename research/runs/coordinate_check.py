@@ -13,12 +13,21 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import jax
 import numpy as np
+from flax import nnx
 
+from research.base import Tree
 from research.base.plain_text import listed
 from research.data.source import read_rows
 from research.errors import UserError
 from research.experiment import Change, Experiment
+from research.hosts.group.processes import to_host
+from research.learner import Batch
+from research.learner.objectives import totals_of
+from research.models.model import num_rows
+from research.models.wrapping.any_module import Structure
+from research.models.wrapping.tracing import trace_of
 from research.optimizers.groups import name_of
+from research.optimizers.mup.activations import Layers, Operand
 from research.runs.stepper import Stepper
 
 if TYPE_CHECKING:
@@ -107,7 +116,8 @@ def coordinate_check(
 ) -> CoordinateCheck:
     """Trains copies of a model for a few steps, and tests whether its layers keep their scale.
 
-    It uses the peak learning rate in every step, and writes no files. Layers are Flax modules.
+    It uses the peak learning rate in every step, and writes no files. Layers are Flax modules. In a
+    model without them, each matmul, convolution or lookup with a trained weight is a layer.
 
     Args:
         experiment: all settings, with or without `mup`.
@@ -138,6 +148,12 @@ def coordinate_check(
         raise UserError(
             f"a coordinate check needs 1 step and 2 sizes or more, but has {steps} and {len(sizes)}"
         )
+    for size in sizes:
+        if not (isinstance(size, Mapping | Experiment) or callable(size)):
+            raise UserError(
+                f"`sizes` has {size!r:.60}, but needs settings such as {{'width': 64}}, or "
+                "experiments"
+            )
     copies = [size if isinstance(size, Experiment) else experiment.replace(size) for size in sizes]
     measured = [_measure(copy, steps) for copy in copies]
     first = measured[0].entries
@@ -168,38 +184,66 @@ def _measure(experiment: Experiment, steps: int) -> _Measured:
     stepper = Stepper(experiment.replace(optimizer=experiment.optimizer.constant()))
     examples = stepper._setup.data.train
     batch = read_rows(examples, np.arange(min(EXAMPLES, len(examples))))
-    multipliers = _multipliers(stepper)
     initial = _activations(stepper, batch)
     rows: list[dict[str, object]] = []
     for step in range(steps + 1):
         if step:
             stepper.step()
         for layer, values in (_activations(stepper, batch) if step else initial).items():
-            multiplier = multipliers.get(layer, 1.0)
-            size = _root_mean_square(values) / multiplier
-            change = _root_mean_square(values - initial[layer]) / multiplier
+            size = _root_mean_square(values)
+            change = _root_mean_square(values - initial[layer])
             rows.append({"layer": layer, "step": step, "size": size, "change": change})
     return _Measured(rows, {layer: values.size for layer, values in initial.items()})
 
 
-def _activations(stepper: Stepper, batch: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
-    """Returns the floats in the output of each layer, as one vector."""
-    outputs = dict(stepper.activations(batch))
+def _activations(stepper: Stepper, batch: Batch) -> dict[str, np.ndarray]:
+    """Returns the floats in the output of each layer, as one vector. A multiplier that the layer
+    has absorbed belongs to the product after it, so it is taken out."""
+    outputs, multipliers = dict(stepper.activations(batch)), _multipliers(stepper)
+    if not outputs:
+        layers = _products(stepper, batch)
+        outputs = dict(layers.outputs)
+        if mup := stepper.mup:
+            multipliers = {
+                layer: mup.weights[weight].multiplier for layer, weight in layers.weights.items()
+            }
     with suppress(UserError):  # a model of `from_loss` has no outputs
         outputs[OUTPUTS] = stepper.model(batch["inputs"])
     vectors = {}
     for layer, tree in outputs.items():
         floats = [x for x in jax.tree.leaves(tree) if jax.dtypes.issubdtype(x.dtype, np.floating)]
         if floats:
-            vectors[layer] = np.concatenate([np.asarray(x, np.float32).ravel() for x in floats])
+            vector = np.concatenate([np.asarray(x, np.float32).ravel() for x in floats])
+            vectors[layer] = vector / multipliers.get(layer, 1.0)
     if not vectors:
-        raise UserError("a coordinate check looks at Flax modules, but this loss calls none")
+        raise UserError(
+            "a coordinate check needs layers, but this loss has no Flax module, and no matmul, "
+            "convolution or lookup with a trained weight"
+        )
     return vectors
 
 
+def _products(stepper: Stepper, batch: Batch) -> Layers:
+    """Returns the layers of a loss that calls no Flax module."""
+
+    def call(module: nnx.Module, batch: Batch) -> Tree:
+        return totals_of(stepper._probe.learner.loss, module, batch)[0].loss
+
+    structure = Structure(stepper.module)
+    states = structure.parameters, structure.frozen, structure.buffers
+    parameters, frozen, buffers = to_host([nnx.to_pure_dict(state) for state in states])
+    keys = jax.random.split(jax.random.key(0), num_rows(batch))
+    inputs = [
+        *(Operand(x, weight=name_of(path)) for path, x in jax.tree.leaves_with_path(parameters)),
+        *map(Operand, jax.tree.leaves((frozen, buffers))),
+        *(Operand(x, has_data=True) for x in jax.tree.leaves(batch | {"keys": keys})),
+        Operand(jax.numpy.int32(0)),  # the step
+    ]
+    return Layers(trace_of(structure, call, batch).program, inputs)
+
+
 def _multipliers(stepper: Stepper) -> dict[str, float]:
-    """Returns the multiplier that each layer has absorbed. It belongs to the product after the
-    layer, so the check takes it out."""
+    """Returns the multiplier that each Flax module has absorbed."""
     if stepper.mup is None:
         return {}
     return {

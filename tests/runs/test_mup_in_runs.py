@@ -124,6 +124,7 @@ def test_our_transformer_absorbs_the_multipliers_of_completep(options, expected)
     ("settings", "message"),
     [
         ({"mup": MuP(base={"width": 8})}, "did you mean `widths`"),
+        ({"mup": MuP(base={"widths": 0})}, "must be at least 1"),
         ({"mup": MuP(base_model=research.MLPConfig((8,)))}, "hidden/layer_1/bias is .* absent"),
         ({"mup": MuP(roles={"output": "input"})}, "needs a base model"),
         ({"optimizer": research.LAMB()}, "as in LAMB"),
@@ -134,6 +135,13 @@ def test_a_run_that_cannot_follow_all_rules_is_refused(settings, message):
     experiment = Experiment(model=research.MLPConfig(), data=DIGITS, mup=MuP(base={"widths": 8}))
     with pytest.raises(UserError, match=message):
         prepare(experiment.replace(**settings))
+
+
+def test_sizes_of_the_wrong_kind_name_the_right_one():
+    with pytest.raises(UserError, match="narrow model's experiment"):
+        prepare(of_loss(16, mup=MuP(base={"width": 4})))
+    with pytest.raises(UserError, match="has 4, but needs settings"):
+        research.coordinate_check(of_loss(16), [4, 16])
 
 
 class Convolutional(nn.Module):
@@ -172,3 +180,30 @@ def test_the_coordinate_check_passes_with_mup_and_fails_without(name):
     assert with_mup.passes
     assert "(outputs)" in plain.failures
     assert len(plain.figure().axes) == 3
+
+
+def tied_weights(key, width):
+    table, blocks = jax.random.split(key)
+    return {
+        "table": jax.random.normal(table, (16, width)),
+        "blocks": jax.random.normal(blocks, (2, width, width)) / width**0.5,
+    }
+
+
+def tied_loss(weights, tokens):
+    """Has no module, a scan, and the multiplier that μP asks for in a tied embedding."""
+    table = weights["table"]
+    x, _ = jax.lax.scan(lambda x, w: (jnp.tanh(x @ w), None), table[tokens], weights["blocks"])
+    logits = x @ table.T * (32 / table.shape[1])
+    return optax.softmax_cross_entropy_with_integer_labels(logits, (tokens + 1) % 16).mean()
+
+
+def test_the_coordinate_check_finds_the_layers_of_plain_functions():
+    narrow, wide = (
+        Experiment.from_loss(tied_loss, partial(tied_weights, width=width), np.arange(16))
+        for width in (32, 256)
+    )
+    with_mup = research.coordinate_check(wide, [narrow, wide.replace(mup=narrow)], steps=1)
+    assert with_mup.passes
+    assert list(with_mup.exponents.index) == ["table (lookup)", "blocks", "table (tied)"]
+    assert research.coordinate_check(wide, [narrow, wide], 1).failures == ["blocks", "table (tied)"]

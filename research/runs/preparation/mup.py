@@ -9,6 +9,7 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.algorithms import BatchEnsemble, DeMo, FedCM, FedDyn, Scaffold
+from research.algorithms.own_loss import TreeModel
 from research.base import Tree
 from research.base.configuration import check_names, option_name
 from research.base.plain_text import listed
@@ -86,7 +87,15 @@ def _base_experiment(experiment: Experiment, specification: Specification) -> Ex
     """Returns `experiment` with the base model of its μP. Raises UserError if that is invalid."""
     settings = experiment.mup
     model = settings.base_model or experiment.model
+    if settings.base and isinstance(model, TreeModel):
+        raise UserError(
+            "a model of `from_loss` has no sizes for --mup.base: give the narrow model's "
+            "experiment as `mup=`"
+        )
     check_names(settings.base, [field.name for field in fields(model)], "--mup.base: the model")  # type: ignore[arg-type]
+    for name, size in settings.base.items():
+        if size < 1:
+            raise UserError(f"--mup.base {name} must be at least 1, but is {size}")
     sizes = {name: _like(getattr(model, name), size) for name, size in settings.base.items()}
     base = replace(
         experiment,
