@@ -232,3 +232,6 @@ def test_the_reference_has_the_arguments_and_an_example_of_what_users_call(secti
     assert "| `name='run'` | start of the folder's name" in sections["research.train"]
     assert "**Returns:** A `Sharded`." in sections["research.shard"]
     assert "value_and_grad(parameters, batch, *others" in sections["Sharded.value_and_grad"]
+    for method in ("value_and_grad", "init", "place", "shardings", "jit", "check"):
+        text = sections[f"Sharded.{method}"]
+        assert "| argument | meaning |" in text and "**Returns:**" in text, method

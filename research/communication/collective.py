@@ -43,10 +43,13 @@ class Replicas:
     """The group of replicas: `per_device` on each of `devices` along the mesh axis `replica`."""
 
     devices: int
+    """Size of the mesh axis `replica`."""
     per_device: int = 1
+    """Number of replicas on each of these devices."""
     describe: Describe = field(default=without_model, compare=False, repr=False, kw_only=True)
     """`describe(name)` says which dimensions of a replica's parameter stack layers."""
     lists: StackedLists = field(default=NO_LISTS, compare=False, repr=False, kw_only=True)
+    """The lists of layers that are stored as stacks."""
     shapes: Tree = field(default=None, compare=False, repr=False, kw_only=True)
     """Shapes of all parameters, with the frozen ones that no exchange gets (None: unknown)."""
     build_optimizer: Callable[..., optax.GradientTransformation] = field(
@@ -190,10 +193,15 @@ class StepContext(NamedTuple):
     """The current step, this replica, and the group of all replicas."""
 
     replicas: Replicas
-    step: jax.Array  # [] int32: number of previous updates, equal on all replicas
-    number: jax.Array  # [] int32: index of this replica, from 0
-    key: jax.Array  # random key of this step, equal on all replicas
-    alive: jax.Array | None = None  # [] bool: whether this replica takes part (None: all do)
+    """The group of all replicas."""
+    step: jax.Array
+    """Number of previous updates, int32 []. It is equal on all replicas."""
+    number: jax.Array
+    """Index of this replica, int32 [], from 0."""
+    key: jax.Array
+    """Random key of this step, equal on all replicas."""
+    alive: jax.Array | None = None
+    """Whether this replica takes part, bool [] (None: all do)."""
     specs: tuple[PartitionSpec, ...] | None = None
     """Sharding of each leaf over the other axes of the mesh (None: XLA decides)."""
     as_input: Callable[[str, float], Any] = lambda name, value: value

@@ -34,9 +34,13 @@ class Message(NamedTuple):
     """One collective between replicas, as seen by one of its devices."""
 
     kind: Kind
-    dtype: str  # name of the NumPy type
-    elements: int  # number of elements of the operand on one device
-    parties: int  # number of devices that take part
+    """The collective, such as `all-reduce`."""
+    dtype: str
+    """Name of the NumPy type."""
+    elements: int
+    """Number of elements of the operand on one device."""
+    parties: int
+    """Number of devices that take part."""
     turn: int = 0
     """Position in a sequence. Messages of the same kind and turn are sent together."""
 

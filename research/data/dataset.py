@@ -194,8 +194,11 @@ class Dataset:
     """Training, validation and test examples, with their shapes, tokenizer and digest."""
 
     name: str
+    """Its name in the output of a run."""
     train: Source
+    """The examples for training."""
     validation: Source
+    """The examples that are evaluated during training."""
     test: Source
     """The validation source if there is no test split. Then `test_is_validation` is True."""
     specification: "Specification"
@@ -207,6 +210,7 @@ class Dataset:
     digest: str
     """SHA-256 (hexadecimal) of the data. A resumed run uses it to detect changes."""
     test_is_validation: bool = False
+    """Whether `test` only repeats `validation`."""
     columns: tuple[str, ...] = ()
     """Names of a table's features. Empty for images and text."""
     labels: tuple[str, ...] = ()

@@ -71,6 +71,7 @@ class FunctionLoss(Loss):
     """The loss of a user's `function`."""
 
     function: LossFunction
+    """`function(outputs, batch)`: the sum of the losses, their count, and sums of metrics."""
     compares_examples: bool = field(default=False, kw_only=True)  # type: ignore[misc]
     shared_outputs: tuple[int, ...] = field(default=(), kw_only=True)
     """Positions of the model's outputs that belong to the whole batch, such as scalars."""

@@ -92,8 +92,11 @@ class Budget:
     """Privacy budget: ε at δ, for one `unit`."""
 
     epsilon: float
+    """The largest ε that a run may spend."""
     delta: float
+    """The δ at which ε is stated."""
     unit: Unit
+    """What is protected, such as an example, a client or a person."""
     before: Spent = ()
     """Releases before the first step, such as the estimates in a schema. They use the budget
     too."""

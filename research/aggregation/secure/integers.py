@@ -47,7 +47,9 @@ class FixedPoint:
     """Encodes values of magnitude up to `limit` as integers of `bits` bits, including the sign."""
 
     limit: float
+    """The largest magnitude of a value."""
     bits: int = 20
+    """Bits of each integer, including the sign."""
 
     def __post_init__(self) -> None:
         if not 2 <= self.bits < RING_BITS:

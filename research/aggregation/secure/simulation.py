@@ -26,8 +26,10 @@ NEVER = len(STAGES)
 class Outcome:
     """The result and the cost of a round."""
 
-    total: np.ndarray  # uint32 [size]
-    survivors: tuple[int, ...]  # clients whose values are in the sum
+    total: np.ndarray
+    """The sum of the values, uint32 [size]."""
+    survivors: tuple[int, ...]
+    """The clients whose values are in the sum."""
     sent: dict[int, list[int]] = field(default_factory=dict)
     """Bytes that each client sent, per stage."""
     received: dict[int, list[int]] = field(default_factory=dict)

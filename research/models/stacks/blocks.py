@@ -193,6 +193,7 @@ class LayerNumber:
     """An argument of `Blocks` that each block receives as its number, int32 [], from `first` on."""
 
     first: Any = 0
+    """The number of the first block."""
 
 
 class Arguments(NamedTuple):

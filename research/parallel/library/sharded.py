@@ -292,8 +292,16 @@ class Sharded:
     ) -> tuple[Tree, Tree]:
         """Returns the same as `jax.value_and_grad(loss, has_aux=has_aux)`, with sharded gradients.
 
-        A leaf that is no array of floats gets None. Warns under a `jax.set_mesh` in which JAX
-        could not apply the gradients.
+        It warns under a `jax.set_mesh` in which JAX could not apply the gradients.
+
+        Args:
+            parameters: a tree like the one that `shard` got.
+            batch: the examples of all devices together.
+            *others: the further arguments of the loss, such as a key.
+            **named: its further arguments by name.
+
+        Returns:
+            The result of the loss, and the gradients. A leaf that is no array of floats gets None.
         """
         if not OUTERMOST.value.is_reference and (clash := clash_with_context(self.mesh)):
             warn_once(clash)
@@ -418,8 +426,15 @@ class Sharded:
     # The user's trees ---------------------------------------------------------------------------
 
     def init(self, function: Callable[..., Tree], *arguments: Tree) -> Tree:
-        """Returns `function(*arguments)`, such as parameters or the state of an optimizer, with its
-        `shardings`. Each device computes only its own shards."""
+        """Creates arrays on the mesh. Each device computes only its own shards.
+
+        Args:
+            function: returns parameters, the state of an optimizer, or any tree that has them.
+            *arguments: its arguments, such as a key.
+
+        Returns:
+            `function(*arguments)`, with its `shardings`.
+        """
         if OUTERMOST.value.is_reference:
             return function(*arguments)
 
@@ -444,19 +459,31 @@ class Sharded:
         return restore_static(moved(result, mesh, self.mesh))
 
     def place(self, tree: Tree) -> Tree:
-        """Returns existing arrays with their `shardings`. All processes must have the same ones.
+        """Puts existing arrays on the mesh.
 
         As with `jax.device_put`, a result may share its memory with the given array. A step that
         donates the one then deletes both.
+
+        Args:
+            tree: parameters, or any tree that has them. All processes must have the same arrays.
+
+        Returns:
+            The same arrays, with their `shardings`.
         """
         return restore_static(self._trees.place(self._loss.hide_static(tree)))
 
     def shardings(self, tree: Tree) -> Tree:
-        """Returns the sharding of each array or shape in `tree`, as a checkpoint needs it.
+        """Says how arrays are stored on the mesh, as a checkpoint needs it.
 
         An array is sharded like the parameter or the frozen weight whose path ends its own. In a
         tree that has all parameters under other paths, the shape decides. All other arrays are
         replicated.
+
+        Args:
+            tree: arrays or their shapes.
+
+        Returns:
+            A tree of the same form, with a `NamedSharding` for each array.
         """
         return self._trees.of(tree)
 
@@ -477,9 +504,14 @@ class Sharded:
         idle stages can skip their passes on every mesh. Its first call warns if the program sends
         far more than the mesh needs, or if `donate_argnums` would save much memory.
 
-        The step has `lower` and `trace`, as in JAX. Its `check(*arguments)` compares all its
-        results with those of `function` in plain JAX on one device. It has the verdicts of
-        `Sharded.check`, and donates no argument.
+        Args:
+            function: your step, which calls `value_and_grad` or the loss.
+            **options: those of `jax.jit`, such as `donate_argnums`.
+
+        Returns:
+            The step, with `lower` and `trace` as in JAX. Its `check(*arguments)` compares all its
+            results with those of `function` in plain JAX on one device. It has the verdicts of
+            `Sharded.check`, and donates no argument.
         """
         if function is None:
             return partial(self.jit, **options)
@@ -552,8 +584,18 @@ class Sharded:
         """Compares the loss, its further results and its gradients with plain JAX on one device.
 
         With fewer than 32 bits or on accelerators, it also runs both programs at full precision.
-        Returns True if they agree. Warns and returns False if rounding could hide a fault.
-        Raises RunError with the first array that differs by more than rounding explains.
+
+        Args:
+            parameters: arrays that fit one device.
+            batch: the examples of all devices together.
+            *others: the further arguments of the loss, such as a key.
+            **named: its further arguments by name.
+
+        Returns:
+            True if they agree. False, with a warning, if rounding could hide a fault.
+
+        Raises:
+            RunError: with the first array that differs by more than rounding explains.
         """
 
         def by_name(result: Tree, gradients: Tree) -> _Results:

@@ -34,7 +34,9 @@ class Method:
     """A method of training, with its settings."""
 
     name: str
+    """Its name in tables and figures."""
     algorithm: Algorithm
+    """The algorithm with all settings that are not tuned."""
     optimizer: Optimizer | None = None
     """Optimizer of the replicas (None: that of the comparison)."""
     values: tuple[float, ...] | None = None
@@ -50,8 +52,11 @@ class Size:
     """A model, and how long it is trained."""
 
     name: str
+    """Its name in tables and figures."""
     model: ModelConfig
+    """The model of this size."""
     steps: int
+    """Number of steps of each run."""
     batch: int
     """Number of examples per step, for all replicas together."""
     rate: float = 1.0
@@ -73,6 +78,7 @@ class Network:
     """A network between replicas, for estimates of the duration of training."""
 
     name: str
+    """Its name in tables."""
     bandwidth: float
     """Bits per second."""
     latency: float
@@ -86,7 +92,9 @@ class Claim:
     """An effect that a paper reports: the loss of one method is at most that of another."""
 
     text: str
+    """The effect, in one sentence."""
     source: str
+    """Where the paper reports it."""
     lower: tuple[str, ...]
     """The methods with the lower loss. Losses of several methods are multiplied, so that `lower=(A,
     b)` and `higher=(B, a)` state that A/a is at most B/b."""
@@ -101,7 +109,9 @@ class Scaling:
     """Methods that differ only in their number of replicas. One power law is fitted to them."""
 
     name: str
+    """The name of the group."""
     methods: tuple[str, ...]
+    """The names of its methods."""
 
 
 @dataclass(frozen=True)
@@ -109,21 +119,27 @@ class Comparison:
     """Methods that are compared with equal models, data, tokens and numbers of tuning runs."""
 
     title: str
+    """Heading of the page."""
     base: Experiment
     """Data, optimizer, mesh and evaluation of all runs."""
     methods: tuple[Method, ...]
     """The first method is the baseline, whose time per step is used for all methods."""
     sizes: tuple[Size, ...]
+    """The models on which all methods are compared."""
     quick: Size
     """Size for `--quick`."""
     values: tuple[float, ...]
     """Values of the tuned setting that each method tries."""
     seeds: tuple[int, ...] = (1, 2, 3)
+    """Seeds of the runs that are reported."""
     tuning_seed: int = 0
     """Seed of the runs that choose among `values`."""
     networks: tuple[Network, ...] = ()
+    """The networks for which the duration of training is estimated."""
     claims: tuple[Claim, ...] = ()
+    """Effects from papers, each of which gets a verdict."""
     scaling: tuple[Scaling, ...] = ()
+    """Groups of methods to which a power law is fitted."""
     introduction: str = ""
     """Text for the top of the page, in Markdown."""
     widenings: int = 0

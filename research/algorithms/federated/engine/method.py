@@ -54,8 +54,10 @@ else:
 class MeanUpdate(NamedTuple):
     """The mean of what the clients of a round have sent, or the result of a robust rule."""
 
-    delta: Tree  # mean of `ClientUpdate.delta`
-    extra: Tree  # mean of `ClientUpdate.extra`
+    delta: Tree
+    """Mean of `ClientUpdate.delta`."""
+    extra: Tree
+    """Mean of `ClientUpdate.extra`."""
     participation: jax.Array  # [] float32, |S|/N: share of all clients that answered
     """With the algorithm's `weighs_participation`, their share of the weights of all clients."""
 
@@ -65,10 +67,13 @@ class Server:
     """The server before or after a round."""
 
     parameters: Tree
+    """The weights of the global model."""
     state: Tree
     """Other arrays that the server keeps between rounds; () for none."""
     optimizer_state: Tree
+    """The state of `optimizer`."""
     optimizer: optax.GradientTransformation
+    """The server's optimizer, which `step` applies."""
 
     def step(self, gradient: Tree, state: Tree | None = None) -> "Server":
         """Returns the server after one step of its optimizer, and with a new `state` if one is
