@@ -148,10 +148,10 @@ def main() -> None:
     print(results.goal("workloads above 1.05 ×", sum(ratio > 1.05 for ratio in ratios), 2))
     print(results.goal("largest ratio", max(ratios), 1.2, " ×"))
     result = {"benchmark": "chosen_plans", "provenance": provenance, "workloads": compared}
-    if "llama-8b" in names:
-        seconds = seconds_of_choice(TASKS["llama-8b"])
-        result["CPU seconds of the choice"] = seconds
-        print(results.goal("CPU time of the choice for Llama 3 8B", seconds, 10, " s"))
+    timed = "llama-8b" if "llama-8b" in names else names[0]
+    seconds = seconds_of_choice(TASKS[timed])
+    result["CPU seconds of the choice"] = seconds
+    print(results.goal(f"CPU time of the choice for {timed}", seconds, 10, " s"))
     if options.output or not options.workloads:  # a part must not replace the published whole
         results.write("chosen_plans", result, options)
 
