@@ -149,8 +149,9 @@ class Setup(NamedTuple):
             any_order,
             self.shard_over_context,
             self.mup,
+            self.batch_size,
         )
-        learner.inputs, learner.batch_size = inputs, self.batch_size
+        learner.inputs = inputs
         learner.analysis.independent_examples = self.independent_examples
         learner.loss_by_microbatch = self.loss_by_microbatch
         if outside and is_schedule_free(learner.abstract_state.optimizer):

@@ -16,7 +16,6 @@ from research.cost.planner.time import PlannedTime
 from research.hosts.system.hardware import Hardware, calibrated
 from research.parallel.layer_stacks.remat import REPEATS_MLP
 from research.parallel.spmd.compilation import AMPERE
-from research.parallel.spmd.layout import is_huge_table
 
 SMALLEST_GAIN = 0.05
 """Share of a step's time below which a gain is within the error of its estimate."""
@@ -245,11 +244,13 @@ class _Rules:
         """Returns the seconds that a microbatch takes whatever its size: two passes read the
         weights, and their gradients are written and added. ZeRO-3 also sends them."""
         count = self.choices.microbatches
-        weights = self.memory.gradients * self.mesh["fsdp"]
+        weights: float = self.memory.gradients * self.mesh["fsdp"]
         if self.choices.zero == 3:
             sending = self._waiting("fsdp")
-            tables = sum(each.bytes for each in self.inspection.placed if is_huge_table(each.shape))
-            weights -= tables * (self.mesh["fsdp"] - 1)  # they are never gathered
+            # Some tables are never gathered. Other weights travel with at least half their bytes.
+            rows = [row for row in self.inspection.messages if "fsdp" in row["axes"]]
+            gathered = sum(row["sent"] for row in rows if row["collective"] == "all-gather")
+            weights = min(weights, self.memory.gradients + 2 * gathered / count)
         else:
             sending = self._waiting_for_statistics()
         assert self.inspection.time is not None

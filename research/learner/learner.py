@@ -77,6 +77,7 @@ from research.parallel.gradients.step import (
     summed_report,
 )
 from research.parallel.jaxprs.rewriting import Note
+from research.parallel.layer_stacks.paths import Path
 from research.parallel.layer_stacks.stored_parameters import Parameter
 from research.parallel.pipelines.schedules import PipelineConfig
 from research.parallel.spmd.fsdp import gather_once, placed_like
@@ -90,8 +91,6 @@ class Learner(PlacedModel):
     Raises UserError if the model cannot use the mesh.
     """
 
-    batch_size: int | None = None
-    """Number of examples in a step, if it is known."""
     loss_by_microbatch: bool = False
     """See `Experiment.loss_by_microbatch`."""
 
@@ -114,6 +113,7 @@ class Learner(PlacedModel):
         any_order: bool = False,
         shard_over_context: bool = False,
         mup: RunningMuP = NO_MUP,
+        batch_size: int | None = None,
     ):
         """`learning_rate` is only logged (None: unknown). `outside` are the mesh axes that the
         algorithm uses outside the model. `loss` is cross-entropy if it is None. `is_fixed` says by
@@ -121,6 +121,10 @@ class Learner(PlacedModel):
         gradients that are not finite. `after_step(module, context)` can change the module. `zero`
         is the stage of ZeRO. `any_order` says that the optimizer and the algorithm accept stacks
         with any `LayerOrder`. `mup` scales the initial weights and all `fitted` optimizers."""
+        self.batch_size = batch_size
+        """Number of examples in a step, if it is known."""
+        self.microbatches = microbatches
+        self.loss = loss or CrossEntropy()
         pipeline = pipeline or PipelineConfig()
         stages = mesh.shape["stage"]
         rounds = pipeline.rounds_of(stages, microbatches)
@@ -141,8 +145,6 @@ class Learner(PlacedModel):
         )
 
         self.mup = mup
-        self.microbatches = microbatches
-        self.loss = loss or CrossEntropy()
         self.skips = skips
         self._learning_rate = learning_rate
         self._outside = outside
@@ -158,12 +160,12 @@ class Learner(PlacedModel):
         """Where the state has the parameters of the module's lists."""
         if isinstance(self.loss, Turns):
             self.loss = replace(self.loss, lists=self.lists)
+            self.analysis.loss = self.loss
         self.fixed = jax.tree.map_with_path(
             lambda path, _: self.lists.mask(is_fixed, path), parameters
         )
         """Whether each parameter stays as it starts: a bool, or a mask of a stack's layers."""
 
-        self.analysis = Analysis(self.structure, self.loss, specification, mesh)
         self.draws = self.analysis.draws
         self.pipeline = None
         if stages > 1:
@@ -188,6 +190,19 @@ class Learner(PlacedModel):
             lambda weights=None: self._state_of(*self.start(weights)), out_shardings=self.shardings
         )
         """`init(weights=None)`: the state before the first step. See `start`."""
+
+    @cached_property
+    def analysis(self) -> Analysis:
+        """Facts about the model and its loss."""
+        return Analysis(self.structure, self.loss, self.specification, self.mesh)
+
+    def _tables_that_stay(self) -> set[Path]:
+        # Stages 1 and 2 of ZeRO gather all weights, and a `Model` names the axes of its own.
+        if self.zero < 3 or self.structure.is_model:
+            return set()
+        examples = self.batch_size / self.microbatches if self.batch_size else self.mesh.size
+        with located(user_class(self.shapes)):
+            return self.analysis.tables_that_stay(examples)
 
     def _state_of(self, parameters: Tree, buffers: Tree) -> TrainState:
         zero = jnp.zeros((), jnp.int32)

@@ -260,11 +260,18 @@ class PlacedModel:
             lambda states: tuple(map(self.to_pipeline_layout, states)),
             (self.structure.parameters, self.structure.frozen),
         )
+        tables = self._tables_that_stay()
         for state in states:
             for path, variable in nnx.to_flat_state(state):
+                if path in tables:
+                    variable.set_metadata(sends_rows=True)
                 if self._rounds > 1 and path[: len(self._blocks)] == self._blocks:
                     variable.set_metadata(rounds=1)  # a dimension before those of the layers
         return states
+
+    def _tables_that_stay(self) -> set[Path]:
+        """Returns the weights whose looked-up rows travel. That depends on a loss and a batch."""
+        return set()
 
     def start(
         self, weights: Tree = None, number: int | jax.Array = 0, count: int = 1

@@ -34,6 +34,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr
 
 from research.base import Tree
 from research.parallel.gradients.accumulation import (
@@ -57,16 +58,17 @@ from research.parallel.pipelines.pipeline import Batch, on_current_mesh, sums_an
 from research.parallel.pipelines.recomputation import Remat, with_remat
 from research.parallel.pipelines.stages import Stages
 from research.parallel.rewrites.grouped_convolutions import aligned_groups, aligned_when_lowered
-from research.parallel.rewrites.local_examples import with_local_examples
+from research.parallel.rewrites.local_examples import with_local_examples, with_local_lookups
 from research.parallel.rewrites.order import RewriteSettings, rewrites_for
 from research.parallel.rewrites.user_cudnn import local_attention
-from research.parallel.spmd.fsdp import gather_once, in_dtypes, whole_on_stages, whole_parameters
-from research.parallel.spmd.layout import (
-    from_microbatches,
-    into_microbatches,
-    is_huge_table,
-    is_split,
+from research.parallel.spmd.fsdp import (
+    are_whole,
+    gather_once,
+    in_dtypes,
+    whole_on_stages,
+    whole_parameters,
 )
+from research.parallel.spmd.layout import from_microbatches, into_microbatches, is_split
 from research.parallel.spmd.mesh import platform
 
 
@@ -315,8 +317,9 @@ class SummedFunction:
         weights = Weights(trained, frozen)
         call = partial(self.function, weights, batch, buffers)
         # Nothing gathers the weights here, unlike in a scan of ours.
-        is_constrained = is_split("embed") or is_split("sequence")
-        return self._rewritten(call, weights, batch if is_constrained else None)
+        if is_split("embed") or is_split("sequence"):
+            return self._rewritten(call, weights, partial(with_local_examples, batch))
+        return self._rewritten(call, weights)
 
     def _layered(self, layers: ModelLayers) -> Layered:
         """Returns the function with the weights of its layers as a separate argument.
@@ -343,10 +346,12 @@ class SummedFunction:
             shared, batch, _ = others
             weights = of_layers, shared, shared_frozen
             call = partial(as_written, of_layers, *others)
-            # The scan gathers all weights but huge tables, whose rows must go to their examples.
-            has_table = any(is_huge_table(each.shape) for each in jax.tree.leaves(shared))
-            is_constrained = (has_table and is_split("embed")) or is_split("sequence")
-            return self._rewritten(call, weights, batch if is_constrained else None)
+            if is_split("sequence"):
+                return self._rewritten(call, weights, partial(with_local_examples, batch))
+            # The scan gathers all weights but the tables whose rows go to their examples.
+            if is_split("embed") and not are_whole():
+                return self._rewritten(call, weights, partial(with_local_lookups, batch))
+            return self._rewritten(call, weights)
 
         stored = None if layers.gather_own_weights else self._shards_of_layers(layers)
         return Layered(rewritten, layers, stored)
@@ -356,15 +361,18 @@ class SummedFunction:
         trained, frozen = (split_at(tree, layers.stack.path).layers for tree in self.shards)
         return trained, frozen
 
-    def _rewritten(self, call: Callable[[], Tree], weights: Tree, batch: Tree = None) -> Tree:
-        """Returns `call()` with kernels and mixed precision, and the examples and the tokens of
-        `batch` in place.
+    def _rewritten(
+        self,
+        call: Callable[[], Tree],
+        weights: Tree,
+        finish: Callable[[ClosedJaxpr], ClosedJaxpr] | None = None,
+    ) -> Tree:
+        """Returns `call()` with kernels and mixed precision, and the constraints of `finish`.
 
         `call` closes over the `weights`. The rewrites need them to tell weights from other arrays.
         """
         notes: list[Note] = []
         weights = weights, self.closed_over
-        finish = None if batch is None else partial(with_local_examples, batch)
         result = with_rewrites(call, weights, rewrites_for(self.rewrites, notes), notes, finish)()
         add_notes(self.notes, notes)
         return result

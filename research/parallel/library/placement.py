@@ -9,10 +9,12 @@ from contextlib import suppress
 from functools import cached_property
 
 import jax
+from jax.extend.core import Var
 from jax.sharding import NamedSharding
 
 from research.errors import UserError
 from research.hosts.group.log import warn_once
+from research.parallel.dimensions.rules import shape as shape_of
 from research.parallel.layer_stacks.find import find_layers
 from research.parallel.layer_stacks.paths import Path
 from research.parallel.library.blocks import FoundBlocks
@@ -29,6 +31,7 @@ from research.parallel.spmd.layout import (
     rule_of,
     sharding_over_context,
 )
+from research.parallel.spmd.tables import batch_shares, lookups_in, sends_rows
 from research.parallel.weight_rules.axis_names import STAGE_NAMES, for_all_dimensions, resolve_axes
 from research.parallel.weight_rules.derived_rules import (
     Unplaced,
@@ -57,6 +60,7 @@ class Placement:
         self.mesh = settings.mesh
         self.rules = settings.rules
         self.zero = settings.zero
+        self.microbatches = settings.microbatches
         self.shard_over_context = settings.shard_over_context
         self.has_rounds = settings.chunks > settings.stages
         self.derived: dict[str, Axes] = {}
@@ -145,6 +149,14 @@ class Placement:
                 lists = find_layers(paths, self.jaxpr, None)[:1]
         return {number for layers in lists if layers.is_stacked for number in layers.leaves}
 
+    @cached_property
+    def _tables_that_stay(self) -> set[Var]:
+        """The inputs whose looked-up rows travel. Stages 1 and 2 of ZeRO gather all weights."""
+        if self.zero < 3:
+            return set()
+        found = lookups_in(self.jaxpr, batch_shares(self.mesh) * self.microbatches)
+        return {table for table in found if sends_rows(shape_of(table), found[table], self.mesh)}
+
     def _with_derived_axes(self, axes: list[Axes | None]) -> list[Axes | None]:
         weights = [
             Unplaced(leaf.name, leaf.shape, stated, leaf.argument, number >= len(self.trained))
@@ -208,6 +220,7 @@ class Placement:
             path = leaf.path or ("parameters",)
             stated = {"axes": names, "stated": names is not None}
             window = windows[self.jaxpr.invars[number]]
+            metadata["sends_rows"] = self.jaxpr.invars[number] in self._tables_that_stay
             arrays[path] = shape, {**stated, "window": window, **metadata}
             as_one_layer[path] = arrays[path]
             if number in in_first_layer:

@@ -39,6 +39,7 @@ from research.parallel.jaxprs.side_effects import pure_program, with_effects
 from research.parallel.jaxprs.tracing import make_jaxpr
 from research.parallel.kernels.embedding_lookup import OWN_MODULE
 from research.parallel.layer_stacks.counters import with_scanned_stacks
+from research.parallel.spmd.tables import Lookups, batch_shares, lookups_in
 
 _SCOPE = "pipeline_layer_"
 SMALL = 16
@@ -108,6 +109,11 @@ class LayerGraph:
         """The part of each layer in a stacked result of the layers."""
         self.remat: dict[str, Any] | None = None
         """The options of a `jax.checkpoint` that was around layers."""
+
+    def lookups(self) -> dict[int, Lookups]:
+        """Returns the lookups in the tables among the `others`, by the number of their array."""
+        found = lookups_in(self._traced.jaxpr, batch_shares(jax.sharding.get_abstract_mesh()))
+        return {number: found[array] for number, array in enumerate(self.others) if array in found}
 
     def flatten(self, unrolls: bool) -> None:
         """Lists the operations. If it `unrolls`, each iteration of a scan becomes a layer."""

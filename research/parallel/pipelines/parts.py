@@ -117,7 +117,7 @@ def in_a_scan(model: Layered, layers: Tree, others: Tree, stored: Tree) -> tuple
     shared, batch, buffers = others
     parts = model.cut(model.widened(at(layers, 0)), others)
     _, shared_dtypes = parts.types_in_use()
-    shared, _ = gather_arrays(shared, stored, shared_dtypes, ())
+    shared, _ = gather_arrays(shared, stored, shared_dtypes, (), parts.graph.lookups())
     scan = model.layers.scan
     if scan.remat == "full" and is_split("heads") and not parts.states_sharding():
         model = replace(model, layers=replace(model.layers, scan=replace(scan, saves_shares=True)))
@@ -189,7 +189,7 @@ def _run_layers(
         weights = model.widened((parameters, frozen))
         if model.stored is not None:
             layer_dtypes, _ = parts.types_in_use()
-            weights, x = gather_arrays(weights, model.stored, layer_dtypes, x)
+            weights, x = gather_arrays(weights, model.stored, layer_dtypes, x, lookups={})
         return function(x, weights, first, position)
 
     scan = model.layers.scan

@@ -55,10 +55,16 @@ from research.parallel.spmd.layout import (
     Name,
     axes_of_dimension,
     constrain_only,
-    is_huge_table,
     is_split,
     num_parts,
     partition_spec,
+)
+from research.parallel.spmd.tables import (
+    Lookups,
+    batch_shares,
+    lookups_in,
+    rows_of_lookup,
+    sends_rows,
 )
 
 READ_WEIGHTS = "dot_general", "conv_general_dilated", "gather"
@@ -99,6 +105,15 @@ def with_local_examples(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
         return constraints_in(body, nesting[:-1]).around(equation, original)
 
     return rewritten_program(program, rewrite)
+
+
+def with_local_lookups(batch: Tree, program: ClosedJaxpr) -> ClosedJaxpr:
+    """Returns `with_local_examples` if a table of the program sends its rows, or else `program`."""
+    mesh = jax.sharding.get_abstract_mesh()
+    tables = lookups_in(program.jaxpr, batch_shares(mesh))
+    if any(sends_rows(shape(table), lookups, mesh) for table, lookups in tables.items()):
+        return with_local_examples(batch, program)
+    return program
 
 
 class _Copy(NamedTuple):
@@ -443,9 +458,11 @@ def _should_stay(equation: JaxprEqn, operands: Splits) -> bool:
     weights = _weights_of(equation, operands)
     if weights is None:
         return False
-    is_lookup = equation.primitive.name == "gather" and is_huge_table(shape(weights))
-    if is_lookup and shape(weights)[1] % num_parts("embed") == 0:
-        return True  # an all-to-all then brings the rows
+    if (rows := rows_of_lookup(equation)) and shape(weights)[1] % num_parts("embed") == 0:
+        mesh = jax.sharding.get_abstract_mesh()
+        lookups = Lookups(rows / batch_shares(mesh), jnp.result_type(weights.aval).itemsize)
+        if sends_rows(shape(weights), lookups, mesh):
+            return True  # an all-to-all then brings the rows
     if _are_experts(weights):
         return False
     activations = (atom for atom in (*equation.invars, *equation.outvars) if atom is not weights)

@@ -15,7 +15,7 @@ P (n-1)/n bytes for them and as many for the gradients, which is as much as in d
 Within `sharding_over_context`, all that this file says of `fsdp` holds for `fsdp × context`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
@@ -37,13 +37,14 @@ from research.parallel.spmd.layout import (
     axes_of_dimension,
     constrain,
     fsdp_axes,
-    is_huge_table,
     is_split,
+    num_parts,
     path_text,
     rule_of,
     sharding_of_array,
     with_embed,
 )
+from research.parallel.spmd.tables import Lookups, sends_rows
 
 DATA_MOVEMENT = {
     *("sharding_constraint", "convert_element_type", "reshape", "transpose", "squeeze"),
@@ -220,34 +221,40 @@ def gather_parameter(parameter: jax.Array, axes: Axes) -> jax.Array:
 
 
 def gather_arrays(
-    arrays: Tree, stored: Tree, types: Sequence[DTypeLike], x: Tree
+    arrays: Tree, stored: Tree, types: Sequence[DTypeLike], x: Tree, lookups: Mapping[int, Lookups]
 ) -> tuple[Tree, Tree]:
     """Returns the gathered `arrays` of a layer, and its input `x`. Their dimensions are split like
-    the last ones of the abstract `stored` arrays, and they travel in these `types`."""
+    the last ones of the abstract `stored` arrays, and they travel in these `types`. The `lookups`
+    are those in tables, by the number of their array. A table stays if its rows travel faster."""
     if not is_split("embed"):
         return arrays, x
     if not are_whole():
         # Tied to the layer's input, the gather cannot run long before the layer.
         arrays, x = jax.lax.optimization_barrier((arrays, x))
 
-    def gather(array: jax.Array, like: jax.ShapeDtypeStruct, dtype: DTypeLike) -> jax.Array:
+    def gather(
+        number: int, array: jax.Array, like: jax.ShapeDtypeStruct, dtype: DTypeLike
+    ) -> jax.Array:
         axes = with_embed(sharding_of_array(like).spec)[like.ndim - array.ndim :]
-        if "embed" not in axes or (_sends_rows(like) and not are_whole()):
+        if "embed" not in axes or (number in lookups and _stays(array, axes, lookups[number])):
             return array
         sent = array if are_whole() else jax.lax.optimization_barrier(array.astype(dtype))
         return gather_parameter(sent, axes).astype(array.dtype)
 
     leaves, structure = jax.tree.flatten(arrays)
-    gathered = map(gather, leaves, jax.tree.leaves(stored), types)
+    gathered = map(gather, range(len(leaves)), leaves, jax.tree.leaves(stored), types)
     return jax.tree.unflatten(structure, gathered), x
 
 
-def _sends_rows(stored: jax.ShapeDtypeStruct) -> bool:
-    """Returns whether a table is still huge after an axis such as `tensor` splits its rows."""
-    if stored.ndim != 2:
+def _stays(table: jax.Array, axes: Axes, lookups: Lookups) -> bool:
+    """Returns whether a table sends its rows. An axis such as `tensor` may split them already."""
+    if are_whole():
         return False
-    rows = sharding_of_array(stored).shard_shape(stored.shape)[0]
-    return is_huge_table((rows, stored.shape[1]))
+    height, width = table.shape
+    by_features = axes[0] != "embed"
+    if by_features:
+        height //= num_parts(axes[0])
+    return sends_rows((height, width), lookups, jax.sharding.get_abstract_mesh(), by_features)
 
 
 @partial(jax.custom_vjp, nondiff_argnums=(1,))

@@ -238,9 +238,13 @@ def _stated_tensor_spec(
     return None
 
 
-def num_parts(name: str) -> int:
+def num_parts(name: Name) -> int:
     """Returns the number of parts into which the current mesh splits the logical axis `name`."""
-    mesh = jax.sharding.get_abstract_mesh()
+    return parts_of(name, jax.sharding.get_abstract_mesh())
+
+
+def parts_of(name: Name, mesh: Mesh | AbstractMesh) -> int:
+    """Returns the number of parts into which a `mesh` splits the logical axis `name`."""
     return 1 if mesh.empty else math.prod(mesh.shape[a] for a in _split_over(rule_of(name), mesh))
 
 
@@ -260,6 +264,7 @@ Metadata = Mapping[str, Any]
     stacked        the number of dimensions that count layers
     rounds         the number of further dimensions before them, which count rounds of a pipeline
     staged         whether `stage` may split a stack (default: True)
+    sends_rows     whether it is a table whose looked-up rows should travel: see `tables.py`
 """
 Annotated = tuple[Sequence[int], Metadata]
 """The shape of an array, and its metadata."""
@@ -290,7 +295,7 @@ def array_shardings(
             _check_division(path, names, layer_shape, mesh)
         if split_unnamed and leaves_fsdp_open and not _is_depthwise(path, layer_shape):
             window = metadata.get("window") or _window_of_flax(path, layer_shape)
-            names = _with_fsdp(names, layer_shape, mesh, window)
+            names = _with_fsdp(names, layer_shape, mesh, window, metadata.get("sends_rows", False))
         return NamedSharding(mesh, _spec_with_stages(names, shape, metadata, mesh))
 
     return {path: sharding(path, *annotated) for path, annotated in arrays.items()}
@@ -370,13 +375,9 @@ def _window_of_flax(path: ArrayPath, shape: Sequence[int]) -> range:
     return range(-len(shape), -2) if is_convolution else range(0)
 
 
-def is_huge_table(shape: Sequence[int]) -> bool:
-    """Returns whether a matrix is as tall as the embedding of a large vocabulary, or of a
-    recommender's items. A device looks up so few rows that it should not gather the table."""
-    return len(shape) == 2 and shape[0] >= max(2**16, 6 * shape[1])
-
-
-def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh, window: Container[int]) -> Axes:
+def _with_fsdp(
+    names: Axes, shape: Sequence[int], mesh: Mesh, window: Container[int], sends_rows: bool
+) -> Axes:
     """Returns `names` with `embed` for the largest dimension that has no name and divides."""
     free = [
         size if name is None and axis not in window else 0
@@ -386,7 +387,7 @@ def _with_fsdp(names: Axes, shape: Sequence[int], mesh: Mesh, window: Container[
     if not any(size and size % parts == 0 for size in free):
         parts = mesh.shape["fsdp"]
     sizes = [0 if size % parts else size for size in free]
-    if is_huge_table(shape) and sizes[1]:
+    if sends_rows and len(shape) == 2 and sizes[1]:
         sizes[0] = 0  # devices then exchange their features of the rows that they look up
     largest = sizes.index(max(sizes)) if any(sizes) else None
     return tuple("embed" if number == largest else name for number, name in enumerate(names))
