@@ -9,6 +9,9 @@ The result is then wrong, without an error. Both directions agree if the two arr
 XLA also aborts, or is wrong, if devices split the channels within a group. So constraints keep each
 group whole. Devices still split the examples of a grouped layer, such as ResNeXt's.
 
+XLA aborts too if devices split the rows of a transposed convolution whose padding is negative, as
+in U-Nets for periodic fields. So such a convolution computes its first rows, and then drops them.
+
 A user's `vmap` may create the groups after all our passes, under the user's own `jit`. There,
 `aligned_when_lowered` gives each convolution a primitive that survives JAX's transformations.
 """
@@ -21,22 +24,51 @@ import jax
 from jax.extend.core import JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
+from research.base import Tree
 from research.hosts.system import jax_internals
 from research.parallel.jaxprs.rewriting import Nesting, call_rewritten, inlined
 
 
 def aligned_groups(equation: JaxprEqn, _: Nesting) -> list[JaxprEqn] | None:
-    """Returns a grouped convolution with one layout for input and result, and with whole groups."""
+    """Returns a grouped convolution with one layout for input and result, and with whole groups.
+    No convolution keeps a negative padding before a dilated input."""
     if equation.primitive.name != "conv_general_dilated":
         return None
-    if equation.params["feature_group_count"] == equation.params["batch_group_count"] == 1:
+    has_groups = equation.params["feature_group_count"] * equation.params["batch_group_count"] > 1
+    if not (has_groups or any(_cropped_rows(equation))):
         return None
     mesh = jax_internals.mesh_of(equation)
     devices = math.prod(size for axis, size in mesh.shape.items() if axis not in mesh.manual_axes)
     if devices == 1:
         return None
-    convolve = partial(_convolve, equation, devices)
+    convolve = partial(_bind, equation)
+    if has_groups:
+        convolve = partial(_convolve, equation, devices)
     return inlined(equation, convolve, equation.invars, equation.outvars)
+
+
+def _cropped_rows(convolution: JaxprEqn) -> list[int]:
+    """Returns how many first rows of the result a negative padding before a dilated input removes,
+    for each spatial axis."""
+    options = convolution.params
+    axes = zip(options["padding"], options["lhs_dilation"], options["window_strides"], strict=True)
+    return [
+        math.ceil(-low / stride) if low < 0 and dilation > 1 else 0
+        for (low, _), dilation, stride in axes
+    ]
+
+
+def _bind(convolution: JaxprEqn, x: jax.Array, kernel: jax.Array, **changes: Tree) -> jax.Array:
+    """Computes a `convolution` with some `changes` of its options, and then crops its rows."""
+    options = convolution.params | changes
+    cropped = _cropped_rows(convolution)
+    axes = zip(options["padding"], cropped, options["window_strides"], strict=True)
+    options["padding"] = tuple((low + rows * stride, high) for (low, high), rows, stride in axes)
+    y = convolution.primitive.bind(x, kernel, **options)
+    for axis, rows in zip(options["dimension_numbers"].out_spec[2:], cropped, strict=True):
+        if rows:
+            y = jax.lax.slice_in_dim(y, rows, None, axis=axis)
+    return y
 
 
 def _convolve(equation: JaxprEqn, devices: int, x: jax.Array, kernel: jax.Array) -> jax.Array:
@@ -63,7 +95,7 @@ def _convolve(equation: JaxprEqn, devices: int, x: jax.Array, kernel: jax.Array)
     if has_batch_groups and jax.__version_info__ < (0, 12):
         x = _over_all_or_none(x, feature_axis, devices)
         kernel = _over_all_or_none(kernel, layout.rhs_spec[1], devices)
-    y = _whole_along(equation.primitive.bind(x, kernel, **options), *whole_axes)
+    y = _whole_along(_bind(equation, x, kernel, **options), *whole_axes)
     return y.transpose(order)
 
 

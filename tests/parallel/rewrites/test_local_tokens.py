@@ -126,6 +126,16 @@ def test_an_operation_along_the_tokens_costs_one_exchange_before_and_one_after(m
     assert not gathered
 
 
+@pytest.mark.parametrize(("stride", "groups"), [(1, 1), exhaustive(2, 1), exhaustive(1, 2)])
+def test_a_transposed_convolution_may_crop_its_rows(stride, groups):
+    def upsampled(h):  # as written, it ends the process in XLA's partitioner
+        kernel = np.stack([*WEIGHTS, WEIGHTS[0].T])[:, : WIDTH // groups]
+        names = "NWC", "WIO", "NWC"
+        return jax.lax.conv_general_dilated(h, kernel, [stride], [(-1, 0)], [2], [1], names, groups)
+
+    compiled_step(upsampled, (1, TOKENS, WIDTH), {"context": 4})
+
+
 def test_branches_that_share_their_program_each_get_the_exchanges():
     _, sent = compiled_step(in_equal_branches, (1, TOKENS, WIDTH), {"context": 4})
     assert {message.kind for message in sent} == {"all-to-all", "all-reduce"}
