@@ -4,7 +4,8 @@
 
 Both sides have the same model and options of XLA, and `research.inspect` reads both programs. By
 hand, the model also gets constraints on its activations, Megatron's shardings, cuDNN's attention,
-a checkpoint for each block if the workload has remat, and a scan that accumulates gradients.
+a checkpoint for each block if the workload has remat, a scan that accumulates gradients, and tiles
+for the logits of a large vocabulary.
 All figures are those of one device, and times are estimates. It needs the extra gpu-compiler.
 """
 
@@ -67,16 +68,22 @@ def main() -> None:
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, help="only these")
     parser.add_argument("--messages", action="store_true", help="print the largest collectives")
     parser.add_argument("--hand-from", type=Path, help="result file with the hand versions' costs")
+    parser.add_argument(
+        "--update", action="store_true", help="keep the other workloads of the result file"
+    )
     options = parser.parse_args()
     os.environ["XLA_FLAGS"] = os.environ.get("XLA_FLAGS", "") + FASTER_COMPILATION
     names = options.workloads or (["scan-8"] if options.quick else list(WORKLOADS))
     earlier = json.loads(options.hand_from.read_text())["workloads"] if options.hand_from else {}
     provenance = results.provenance()
 
-    compared = {}
+    path = options.output or results.RESULTS / "beside_plain_jax.json"
+    compared = json.loads(path.read_text())["workloads"] if options.update else {}
     for name in names:
         known = {"by hand": earlier[name]["by hand"]} if name in earlier else {}
-        compared[name] = compare(name, known, options.messages)
+        compared[name] = compare(name, known, options.messages) | {"commit": provenance["commit"]}
+    names = [name for name in WORKLOADS if name in compared]
+    compared = {name: compared[name] for name in names}
     ratios = {name: sides["ratio"] for name, sides in compared.items()}
     rows = [[name, *(f"{value:.2f}" for value in ratios[name].values())] for name in names]
     results.table(["Reigen ÷ by hand", *ratios[names[0]]], rows)
@@ -88,7 +95,8 @@ def main() -> None:
     mean = statistics.geometric_mean(ratios[name][TIME] for name in counted)
     print(results.goal("geometric mean of the times", mean, 1, " ×"))
 
-    if options.output or not options.workloads:  # a part must not replace the published whole
+    # A part must not replace the published whole.
+    if options.output or options.update or not options.workloads:
         result = {"benchmark": "beside_plain_jax", "provenance": provenance}
         result |= {"workloads": compared, "mean ratio of times": mean}
         results.write("beside_plain_jax", result, options)

@@ -2,12 +2,15 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
+from harness.by_hand import dropless, tiled_head
+from harness.by_hand.tiled_head import Head
 from harness.by_hand.workloads import BATCH_AXES, Workload
 from research import Tree
 
@@ -88,22 +91,34 @@ class Network:
         return self.pin(attended.reshape(projections[0].shape), "tensor")
 
     def mixture(self, w: Tree, x: jax.Array) -> tuple[jax.Array, jax.Array]:
-        """Returns Switch's layer with a capacity for each sequence, and its balance loss."""
+        """Returns Switch's layer, and its balance loss."""
+        gates = jax.nn.softmax(self.pin(x @ w["router"]).astype(jnp.float32))
+        chosen = jax.nn.one_hot(gates.argmax(-1), self.workload.experts)
+        if self.workload.has_capacity:
+            y = self.with_capacity(w, x, gates, chosen)
+        else:
+            layer = dropless.by_hand if self.by_hand else dropless.as_written
+            y = layer(x.reshape(-1, x.shape[-1]), gates.argmax(-1).ravel(), w["up"], w["down"])
+            y = y.reshape(x.shape) * narrow(gates.max(-1, keepdims=True))
+        return y, (gates.mean((0, 1)) * chosen.mean((0, 1))).sum()
+
+    def with_capacity(
+        self, w: Tree, x: jax.Array, gates: jax.Array, chosen: jax.Array
+    ) -> jax.Array:
+        """Returns the results of experts that take twice their share of each sequence at most, as
+        in MaxText's `dense_matmul`."""
         experts = self.workload.experts
 
         def at_experts(x: jax.Array) -> jax.Array:
             return self.constrained(x, "expert", ("data", "fsdp"))
 
-        gates = jax.nn.softmax(self.pin(x @ w["router"]).astype(jnp.float32))
-        chosen = jax.nn.one_hot(gates.argmax(-1), experts)
         place = (chosen.cumsum(1) * chosen).astype(int) - 1
         slots = jax.nn.one_hot(place, 2 * x.shape[1] // experts, dtype=x.dtype)
         sent = self.constrained(jnp.einsum("btd,btec->ebcd", x, slots), None, BATCH_AXES)
         hidden = at_experts(jnp.einsum("ebcd,edf->ebcf", at_experts(sent), w["up"]))
         y = at_experts(jnp.einsum("ebcf,efd->ebcd", jax.nn.gelu(hidden), w["down"]))
         y = self.constrained(y, None, BATCH_AXES)
-        y = jnp.einsum("ebcd,btec->btd", y, slots * narrow(gates[..., None]))
-        return y, (gates.mean((0, 1)) * chosen.mean((0, 1))).sum()
+        return jnp.einsum("ebcd,btec->btd", y, slots * narrow(gates[..., None]))
 
     def tower(
         self, blocks: Tree, x: jax.Array, condition: jax.Array | None = None
@@ -138,12 +153,18 @@ class Network:
             total += balance
         return norm(x), total
 
+    def head(self, w: Tree, tokens: jax.Array) -> tuple[Head, jax.Array]:
+        """Returns the factors of a decoder's logits, and its balance loss."""
+        table = narrow(w["embed"])
+        if not self.workload.has_large_head:  # as in MaxText, a large table sends only its rows
+            table = self.constrained(table, "tensor", None)
+        x, balance = self.tower(w["blocks"], self.pin(table[tokens]))
+        return Head(x, narrow(w["embed"].T if self.workload.is_tied else w["head"])), balance
+
     def logits(self, w: Tree, tokens: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Returns the logits of a decoder, and its balance loss."""
-        table = self.constrained(narrow(w["embed"]), "tensor", None)
-        x, balance = self.tower(w["blocks"], self.pin(table[tokens]))
-        head = narrow(w["embed"].T if self.workload.is_tied else w["head"])
-        return self.pin(x @ head, "tensor").astype(jnp.float32), balance
+        head, balance = self.head(w, tokens)
+        return self.pin(head.features @ head.matrix, "tensor").astype(jnp.float32), balance
 
 
 def blocks_of(workload: Workload, **further: tuple[int, ...]) -> Tree:
@@ -160,39 +181,83 @@ def blocks_of(workload: Workload, **further: tuple[int, ...]) -> Tree:
     return [{name: array(*shape) for name, shape in shapes.items()}] * workload.layers
 
 
+class Softmax(NamedTuple):
+    """The functions of the logits that a loss calls."""
+
+    cross_entropy: Callable[[jax.Array, jax.Array], jax.Array]
+    log_normalizer: Callable[[jax.Array], jax.Array]
+
+
+USUAL = Softmax(cross_entropy, partial(jax.nn.logsumexp, axis=-1))
+FUSED = Softmax(tiled_head.fused_cross_entropy, tiled_head.log_normalizer)
+
+
+def mean_over_tokens(
+    loss: str, softmax: Softmax, logits: jax.Array, reference: jax.Array | None, batch: Tree
+) -> tuple[jax.Array, Tree]:
+    """Returns a loss and its aux. A tile of the tokens returns its share of both."""
+    targets = batch["targets"]
+    cross_entropy = softmax.cross_entropy
+
+    def mean(values: jax.Array) -> jax.Array:
+        return (values * batch["mask"]).sum() / batch.get("count", batch["mask"]).sum()
+
+    match loss:
+        case "cross-entropy":
+            return mean(cross_entropy(logits, targets)), ()
+        case "z-loss":
+            penalty = 1e-4 * softmax.log_normalizer(logits) ** 2
+            accuracy = mean(logits.argmax(-1) == targets)
+            return mean(cross_entropy(logits, targets) + penalty), accuracy
+        case "returned logits":
+            return mean(cross_entropy(logits, targets)), logits
+        case "distillation":
+            return mean(optax.softmax_cross_entropy(logits, jax.nn.softmax(reference))), ()
+    rewards = batch["reward"].reshape(-1, ANSWERS)
+    advantage = (rewards - rewards.mean(1, keepdims=True)).reshape(-1, 1)
+    ratio = jnp.exp(cross_entropy(reference, targets) - cross_entropy(logits, targets))
+    return -mean(jnp.minimum(ratio * advantage, ratio.clip(0.8, 1.2) * advantage)), ()
+
+
+def gains(softmax: Softmax, logits: jax.Array, reference: jax.Array, batch: Tree) -> jax.Array:
+    """Returns how much more likely each answer is than for the reference model, as a logarithm."""
+    targets = batch["targets"]
+    gain = softmax.cross_entropy(reference, targets) - softmax.cross_entropy(logits, targets)
+    return (gain * batch["mask"]).sum(1)
+
+
+def preference(gains: jax.Array) -> tuple[jax.Array, Tree]:
+    """Returns DPO's loss. Neighboring rows are a chosen and a rejected answer."""
+    chosen, rejected = gains.reshape(-1, 2).T
+    return -jax.nn.log_sigmoid(0.1 * (chosen - rejected)).mean(), ()
+
+
 def decoder(network: Network) -> Problem:
     """Returns a language model with the workload's loss."""
     workload = network.workload
+    has_reference = workload.loss in ("distillation", "dpo", "grpo")
 
-    def loss(w: Tree, batch: Tree, frozen: Tree, _: jax.Array) -> tuple[jax.Array, Tree]:
-        def mean(values: jax.Array) -> jax.Array:
-            return (values * batch["mask"]).sum() / batch["mask"].sum()
-
+    def with_all_logits(w: Tree, batch: Tree, frozen: Tree, _: jax.Array) -> tuple[jax.Array, Tree]:
         if workload.lora_rank:
             w = frozen | {"blocks": frozen["blocks"] | w["blocks"]}
         logits, balance = network.logits(w, batch["inputs"])
-        targets = batch["targets"]
-        match workload.loss:
-            case "cross-entropy":
-                return mean(cross_entropy(logits, targets)) + 0.01 * balance, ()
-            case "z-loss":
-                penalty = 1e-4 * jax.nn.logsumexp(logits, -1) ** 2
-                accuracy = mean(logits.argmax(-1) == targets)
-                return mean(cross_entropy(logits, targets) + penalty), accuracy
-            case "returned logits":
-                return mean(cross_entropy(logits, targets)), logits
-        reference, _ = network.logits(frozen, batch["inputs"])
-        if workload.loss == "distillation":
-            return mean(optax.softmax_cross_entropy(logits, jax.nn.softmax(reference))), ()
-        gain = cross_entropy(reference, targets) - cross_entropy(logits, targets)
-        if workload.loss == "dpo":  # neighboring rows are a chosen and a rejected answer
-            chosen, rejected = (gain * batch["mask"]).sum(1).reshape(-1, 2).T
-            return -jax.nn.log_sigmoid(0.1 * (chosen - rejected)).mean(), ()
-        rewards = batch["reward"].reshape(-1, ANSWERS)
-        advantage = (rewards - rewards.mean(1, keepdims=True)).reshape(-1, 1)
-        ratio = jnp.exp(gain)
-        return -mean(jnp.minimum(ratio * advantage, ratio.clip(0.8, 1.2) * advantage)), ()
+        reference = network.logits(frozen, batch["inputs"])[0] if has_reference else None
+        if workload.loss == "dpo":
+            return preference(gains(USUAL, logits, reference, batch))
+        mean, aux = mean_over_tokens(workload.loss, USUAL, logits, reference, batch)
+        return (mean + 0.01 * balance if workload.loss == "cross-entropy" else mean), aux
 
+    def in_tiles(w: Tree, batch: Tree, frozen: Tree, _: jax.Array) -> tuple[jax.Array, Tree]:
+        head, _ = network.head(w, batch["inputs"])
+        reference = network.head(frozen, batch["inputs"])[0] if has_reference else None
+        if workload.loss == "dpo":
+            return preference(tiled_head.by_example(partial(gains, FUSED), head, reference, batch))
+        # The rows of each device add up to the count of all tokens.
+        counts = jnp.full(len(batch["mask"]), batch["mask"].sum() / workload.rows)
+        of_tile = partial(mean_over_tokens, workload.loss, FUSED)
+        return tiled_head.summed_over_tiles(of_tile, head, reference, batch | {"count": counts})
+
+    loss = in_tiles if network.by_hand and workload.has_large_head else with_all_logits
     width = workload.width
     weights = {"embed": array(workload.vocabulary, width), "blocks": blocks_of(workload)}
     if not workload.is_tied:
@@ -206,7 +271,6 @@ def decoder(network: Network) -> Problem:
             "lora_b": array(workload.layers, workload.lora_rank, width),
         }
         return Problem(loss, {"blocks": adapters}, batch, frozen=weights)
-    has_reference = workload.loss in ("distillation", "dpo", "grpo")
     return Problem(loss, weights, batch, frozen=weights if has_reference else None)
 
 

@@ -6,6 +6,7 @@ from typing import Literal
 
 AXES = ("data", "fsdp", "expert", "context", "tensor")
 BATCH_AXES = ("data", "fsdp", "expert")
+LARGE_VOCABULARY = 131_072
 
 
 @dataclass(frozen=True)
@@ -27,6 +28,8 @@ class Workload:
     width: int = 2048
     vocabulary: int = 32_768
     experts: int = 0
+    has_capacity: bool = False
+    """Whether full experts drop tokens, which einsums with one-hot arrays dispatch."""
     is_stacked: bool = True
     """Whether the model runs its blocks in its own `lax.scan`, and not in a Python loop."""
     remat: bool = True
@@ -50,13 +53,19 @@ class Workload:
         return {axis: getattr(self, axis) for axis in AXES}
 
     @property
+    def has_large_head(self) -> bool:
+        """Whether the hand version tiles its logits. With `tensor`, it splits their vocabulary."""
+        return self.vocabulary >= LARGE_VOCABULARY and self.tensor == 1
+
+    @property
     def batch(self) -> int:
         """The number of examples on all devices."""
         return self.rows * self.microbatches * self.data * self.fsdp * self.expert
 
 
 DEFAULTS = Workload(layers=16, remat=False)
-LARGE_HEAD = Workload(vocabulary=131_072)
+LARGE_HEAD = Workload(vocabulary=LARGE_VOCABULARY)
+EXPERTS = Workload(fsdp=8, expert=8, experts=8, tokens=1024)
 IMAGES = Workload(tokens=256, width=1024, attention="full", rows=128)
 
 WORKLOADS = {
@@ -73,7 +82,8 @@ WORKLOADS = {
     "fsdp-tensor": Workload(fsdp=8, tensor=8, remat=False),
     "three-axes": replace(LARGE_HEAD, data=2, fsdp=4, tensor=8, microbatches=4),
     "context": Workload(fsdp=8, context=8, tokens=32_768, rows=1),
-    "experts": Workload(fsdp=8, expert=8, experts=8, tokens=1024),
+    "experts": EXPERTS,
+    "experts-with-capacity": replace(EXPERTS, has_capacity=True),
     "lora": Workload(lora_rank=16, remat=False),
     "soft-cap": Workload(attention="soft cap", tokens=2048),
     "large-head": replace(LARGE_HEAD, fsdp=8, is_stacked=False, remat=False),
