@@ -151,12 +151,27 @@ def test_a_permute_without_pairs_sends_nothing() -> None:
 @pytest.mark.parametrize(("window", "share"), [(0, 1 / 2), (2048, 1 / 4 - 1 / 32)])
 def test_attention_takes_no_time_for_hidden_tokens(window: int, share: float) -> None:
     call = (
-        f'ROOT %z = {MATRIX} custom-call(%x), custom_call_target="__cudnn$fmhaSoftmax", '
+        f'ROOT %z = {MATRIX} custom-call(%x, %x, %x), custom_call_target="__cudnn$fmhaSoftmax", '
         'backend_config={"intermediate_tensor_shape": {"dimensions": ["1", "1", "8192", "8192"]}, '
         f'"mask_type": "CAUSAL", "sliding_window_length": {window}}}'
     )
     seconds = share * 4 * SIDE**3 / (0.455 * 989e12)
     assert at_best(parse(program(call)), {"data": 1}).matmuls == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("name", "widths"), [("", 192 + 128), ("Backward", 3 * 192 + 2 * 128)])
+def test_attention_with_narrow_values_counts_each_matmul_by_its_width(
+    name: str, widths: int
+) -> None:
+    text = program(
+        "%k = bf16[8192,192]{1,0} parameter(4)",
+        "%v = bf16[8192,128]{1,0} parameter(5)",
+        f"ROOT %z = {MATRIX} custom-call(%k, %k, %v), "
+        f'custom_call_target="__cudnn$fmhaSoftmax{name}", '
+        'backend_config={"intermediate_tensor_shape": {"dimensions": ["1", "1", "8192", "8192"]}}',
+    )
+    seconds = 2 * 8192**2 * widths / (0.455 * 989e12)
+    assert at_best(parse(text), {"data": 1}).matmuls == pytest.approx(seconds)
 
 
 def test_an_all_to_all_leaves_a_host_through_the_adapter_of_each_device() -> None:

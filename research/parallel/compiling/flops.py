@@ -101,8 +101,9 @@ def _attention(instruction: Instruction, computation: Computation) -> int:
     sizes = scores_of(instruction)
     if target is None or not sizes:
         return 0
-    matmuls = 5 if target[1].endswith("Backward") else 2
-    return 2 * matmuls * math.prod(sizes) * computation.operands(instruction)[0].shape[-1]
+    query, _, value, *_ = computation.operands(instruction)
+    of_keys, of_values = (3, 2) if target[1].endswith("Backward") else (1, 1)
+    return 2 * math.prod(sizes) * (of_keys * query.shape[-1] + of_values * value.shape[-1])
 
 
 def scores_of(attention: Instruction) -> list[int]:
