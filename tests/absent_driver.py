@@ -20,6 +20,7 @@ import jax.numpy as jnp
 
 from research.cost import topology
 from research.errors import UserError
+from research.parallel.kernels.attention_choice import Facts, Scores, choose_attention
 from research.parallel.kernels.choices import TARGET
 from research.parallel.kernels.cudnn_attention import (
     Call,
@@ -27,6 +28,8 @@ from research.parallel.kernels.cudnn_attention import (
     deterministic_workspace,
     obstacle_to_cudnn,
     pads_with_mask,
+    takes_documents,
+    trial_of,
 )
 from research.parallel.spmd.compilation import compile_program, compute_capability
 from research.parallel.spmd.mesh import MeshConfig
@@ -78,6 +81,17 @@ def installed_versions():
         yield
 
 
+@contextmanager
+def on_one(gpu, is_deterministic):
+    with (
+        installed_versions(),
+        topology.compiling_for(f"{gpu}:1") as devices,
+        jax.set_mesh(MeshConfig().build(devices)),
+        TARGET.changed(is_deterministic=is_deterministic),
+    ):
+        yield
+
+
 def plan_of(
     gpu,
     is_deterministic,
@@ -101,12 +115,7 @@ def plan_of(
     def shape(*sizes, dtype=jnp.bfloat16):
         return jax.ShapeDtypeStruct((2, *sizes), dtype, sharding=jax.P())
 
-    with (
-        installed_versions(),
-        topology.compiling_for(f"{gpu}:1") as devices,
-        jax.set_mesh(MeshConfig().build(devices)),
-        TARGET.changed(is_deterministic=is_deterministic),
-    ):
+    with on_one(gpu, is_deterministic):
         arrays = [shape(length, heads, width) for heads in (4, key_heads, key_heads)]
         mask = shape(1, length, length, dtype=bool) if has_mask else None
         bias = jax.ShapeDtypeStruct((1, 4, length, length), jnp.bfloat16, sharding=jax.P())
@@ -128,5 +137,26 @@ def plan_of(
     return plan | {"workspace": int(size)}
 
 
+def plan_of_trial(gpu, is_deterministic, traits):
+    """Returns whether we choose cuDNN for a call with these `traits`, and any error with which it
+    then refuses the program of the trial."""
+    call = Call(2, 4, 2, 4096, 4096, 128, True, has_window=False, has_mask=False)._replace(**traits)
+    with on_one(gpu, is_deterministic):
+        facts = Facts(call, jnp.dtype("bfloat16"), "gpu", Scores(1, None, True), is_split=False)
+        is_refused = call.is_packed and not takes_documents(call)
+        plan = {"call": call, "is_chosen": False}
+        if is_refused or choose_attention(facts).kernel != "cudnn":
+            return plan
+        plan["is_chosen"] = True
+        trial = trial_of(call)
+        arrays = [jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=jax.P()) for x in trial.shapes]
+        try:
+            compile_program(jax.jit(trial.program()).lower(*arrays), is_deterministic)
+        except (UserError, jax.errors.JaxRuntimeError) as error:
+            plan["error"] = str(error)
+    return plan
+
+
 if __name__ == "__main__":
-    print(json.dumps([plan_of(**form) for form in json.loads(sys.argv[1])]))
+    forms = json.loads(sys.argv[1])
+    print(json.dumps([(plan_of_trial if "traits" in form else plan_of)(**form) for form in forms]))

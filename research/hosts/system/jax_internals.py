@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
+    from jax import Array
     from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
     from jax.sharding import AbstractMesh
 
@@ -267,6 +268,40 @@ def assume_cudnn(capability: int, version: int) -> Iterator[None]:
         check_cudnn_version=lambda: version,
     ):
         yield
+
+
+def cudnn_attention(
+    query: "Array", key: "Array", value: "Array", mask_type: str, **options: object
+) -> tuple["Array", "Array"]:
+    """Returns cuDNN's attention, and its log normalizers in float32.
+
+    `jax.nn.dot_product_attention` rounds those, and takes no packed documents, no narrow values and
+    no function of the scores.
+    """
+    from jax._src.cudnn import fused_attention_stablehlo as cudnn
+
+    attend: Callable[..., tuple[Array, Array]] = cudnn.dot_product_attention
+    options |= {"mask_type": cudnn.MaskType[mask_type], "return_residual": True}
+    return attend(query, key, value, **options)
+
+
+def has_score_mod() -> bool:
+    """Returns whether `cudnn_attention` takes a function of the scores, as it does in JAX 0.12."""
+    import inspect
+
+    from jax._src.cudnn import fused_attention_stablehlo as cudnn
+
+    return "score_mod" in inspect.signature(cudnn.dot_product_attention).parameters
+
+
+def cudnn_version() -> int:
+    """Returns the version that JAX finds or assumes, such as 91000 for 9.10, or 0 without cuDNN."""
+    from jax._src.cudnn import fused_attention_stablehlo as cudnn
+
+    try:
+        return cudnn.check_cudnn_version()
+    except RuntimeError:
+        return 0
 
 
 def lower_convolution(context: Any, *operands: Any, **settings: Any) -> Any:

@@ -27,6 +27,8 @@ from research.parallel.kernels.cudnn_attention import (
     obstacle_to_cudnn,
     pads_with_mask,
     scores_on_device,
+    takes_cap,
+    takes_narrow_values,
     widest_head,
 )
 from research.parallel.spmd.compilation import compute_capability
@@ -116,7 +118,8 @@ class Choice(NamedTuple):
 def choose_attention(facts: Facts) -> Choice:
     """Returns the fastest kernel that computes an attention within a device's memory."""
     call = facts.call
-    if facts.fused == "cudnn" and not call.has_bias and pads_with_mask(call.keys, call.is_causal):
+    hides_keys = call.has_bias or call.is_packed
+    if facts.fused == "cudnn" and not hides_keys and pads_with_mask(call.keys, call.is_causal):
         facts = facts._replace(call=call._replace(has_mask=True))
     scores = facts.scores
     obstacle = None if facts.wanted == "xla" else _misfit(facts)
@@ -166,14 +169,9 @@ def _misfit_of_splash(facts: Facts) -> Obstacle | None:
         return Obstacle(
             "takes no array as its mask or bias",
             "causal=True or a window instead",
-            ONLY_BAND,
+            "keep only a causal mask, a window or packed documents, if the data allow it",
         )
-    if call.queries != call.keys:
-        return Obstacle(
-            "needs as many keys as queries",
-            edit=f"pad or split the queries into parts of {call.keys:,}",
-        )
-    if call.width > WIDEST_SPLASH_HEAD:
+    if max(call.width, call.width_of_values) > WIDEST_SPLASH_HEAD:
         return Obstacle(
             "needs heads of width 256 or less",
             "--model.head-dim 256",
@@ -186,16 +184,23 @@ def _misfit_of_cudnn(call: Call) -> Obstacle | None:
     largest = widest_head(compute_capability())
     if not largest:
         return Obstacle("has no flash attention for these GPUs", "NVIDIA GPUs from the A100 on")
-    if call.width % 8 or call.width > largest:
-        width = min(largest, call.width + -call.width % 8)
+    given = max(call.width, call.width_of_values)
+    is_latent = takes_narrow_values(call.width, call.width_of_values) and not call.is_packed
+    if not is_latent and (given % 8 or given > largest):
+        width = min(largest, given + -given % 8)
         edit = f"use more heads of width {width}"
-        if width > call.width:
+        if width > given:
             edit = f"pad queries, keys and values with zeros to width {width}, and keep the scale"
         return Obstacle(
             f"needs heads whose width is a multiple of 8, at most {largest} on these GPUs, but it "
-            f"is {call.width}",
+            f"is {given}",
             f"--model.head-dim {width}",
             edit,
+        )
+    if call.has_cap and not takes_cap():
+        return Obstacle(
+            "caps scores only on an H100 or a B200, from JAX 0.12 and cuDNN 9.13 on",
+            edit="use these, or leave out the cap if the model allows it",
         )
     if (call.has_mask or call.has_bias) and is_side_by_side():
         return Obstacle(

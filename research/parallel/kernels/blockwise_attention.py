@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -25,6 +25,14 @@ import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
 from research.base import Tree
+from research.parallel.kernels.attention_inputs import (
+    Band,
+    Documents,
+    Form,
+    Gathered,
+    Operands,
+    Terms,
+)
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.choices import FAILED, has_fault
 from research.parallel.kernels.custom_kernels import stating_work
@@ -86,16 +94,20 @@ def blockwise_attention(
     scale: float | None = None,
     *,
     reach: int | None = None,
+    cap: float | None = None,
+    sinks: jax.Array | None = None,
 ) -> jax.Array:
     """Returns the attention of `query` [batch, sequence, heads, head_dim] to the `visible` keys.
 
     `mask_inputs` are all arrays that `visible` reads: scalars, or [batch or 1, ...]. Pass `reach`
     if a query sees at most so many keys, which end with its own. Blocks then skip most other keys,
-    and a query that sees no key gets an arbitrary finite result.
+    and a query that sees no key gets an arbitrary finite result. A soft `cap` and `sinks`
+    [1, heads] need a mesh whose `context` does not split the arrays.
     """
     positions = jnp.arange(query.shape[1])
     if not is_split("sequence"):
-        return _attend(query, key, value, positions, mask_inputs, visible, scale, reach)
+        return _attend(query, key, value, positions, mask_inputs, visible, scale, reach, cap, sinks)
+    assert cap is None and sinks is None
     # Each device loops over its own queries. XLA's partitioner would sum the gradients of keys and
     # values over the devices in every iteration.
     mesh = jax.sharding.get_abstract_mesh()
@@ -131,6 +143,8 @@ def _attend(
     visible: Visible,
     scale: float | None,
     reach: int | None = None,
+    cap: float | None = None,
+    sinks: jax.Array | None = None,
 ) -> jax.Array:
     batch, length, *rest = query.shape
     count = math.ceil(length / BLOCK)
@@ -147,8 +161,10 @@ def _attend(
         queries, rows = block
         keys, values = (array[:, read].astype(key.dtype) for array in widened)
         mask = visible(rows, mask_inputs)[..., read]
-        if reach is not None and platform() == "cpu":  # its rows without a key are arbitrary
-            return _attention_on_cpu(queries, keys, values, mask, scale)
+        is_plain = cap is None and sinks is None and keys.shape == values.shape
+        is_faster = platform() == "cpu" and reach is not None and num_spans(length) > 1
+        if is_faster or not is_plain:
+            return _with_added_mask(queries, keys, values, mask, scale, cap, sinks)
         return xla_attention(queries, keys, values, mask=mask, scale=scale)
 
     blocks = query.reshape(batch, count, -1, *rest).swapaxes(0, 1)  # [count, batch, rows, ...]
@@ -157,15 +173,22 @@ def _attend(
         recomputed = jax.checkpoint(partial(of_block, span.keys))
         by_span.append(jax.lax.map(recomputed, (blocks[span.blocks], positions[span.blocks])))
     attended = checkpoint_name(jnp.concatenate(by_span), ATTENDED)
-    return attended.swapaxes(0, 1).reshape(batch, -1, *rest)[:, :length]
+    return attended.swapaxes(0, 1).reshape(batch, -1, *attended.shape[3:])[:, :length]
 
 
-def _attention_on_cpu(
-    query: jax.Array, key: jax.Array, value: jax.Array, mask: jax.Array, scale: float | None
+def _with_added_mask(
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    mask: jax.Array,
+    scale: float | None,
+    cap: float | None,
+    sinks: jax.Array | None,
 ) -> jax.Array:
-    """Returns `xla_attention` for finite scores, in about a fifth less time.
+    """Returns `xla_attention` for finite scores. Its rows without a key are arbitrary.
 
-    XLA's CPU backend fuses a matmul with an added mask and a plain softmax, but not with a `where`.
+    On a CPU it takes about a fifth less time. XLA's backend there fuses a matmul with an added mask
+    and a plain softmax, but not with a `where`.
     """
     batch, rows, _, width = query.shape
     key_heads = key.shape[2]
@@ -175,12 +198,21 @@ def _attention_on_cpu(
     value = value.swapaxes(1, 2)
     scores = jnp.einsum("bhgqd,bhkd->bhgqk", grouped, key, preferred_element_type=jnp.float32)
     scores *= width**-0.5 if scale is None else scale
+    if cap is not None:
+        scores = cap * jnp.tanh(scores / cap)
     scores += jnp.where(mask[:, :, None], 0, HIDDEN_SCORE)
-    powers = jnp.exp(scores - jax.lax.stop_gradient(scores.max(-1, keepdims=True)))
-    weights = (powers / powers.sum(-1, keepdims=True)).astype(value.dtype)
+    highest = jax.lax.stop_gradient(scores.max(-1, keepdims=True))
+    if sinks is not None:
+        sinks = sinks.reshape(key_heads, -1, 1, 1).astype(jnp.float32)
+        highest = jnp.maximum(highest, jax.lax.stop_gradient(sinks))
+    powers = jnp.exp(scores - highest)
+    normalizer = powers.sum(-1, keepdims=True)
+    if sinks is not None:
+        normalizer += jnp.exp(sinks - highest)
+    weights = (powers / normalizer).astype(value.dtype)
     # `einsum` would swap these operands, and XLA would then transpose the weights.
     attended = jax.lax.dot_general(weights, value, (((4,), (2,)), ((0, 1), (0, 1))))
-    return attended.transpose(0, 3, 1, 2, 4).reshape(query.shape)
+    return attended.transpose(0, 3, 1, 2, 4).reshape(*query.shape[:3], -1)
 
 
 def _in_blocks(positions: jax.Array) -> jax.Array:
@@ -202,7 +234,7 @@ def num_spans(length: int) -> int:
 
 
 def _spans(length: int, reach: int | None) -> list[_Span]:
-    if reach is None:
+    if reach is None or num_spans(length) == 1:
         return [_Span(blocks=slice(None), keys=slice(None))]
     num_blocks = math.ceil(length / BLOCK)
     rows = math.ceil(length / num_blocks)
@@ -248,15 +280,50 @@ def splash_attention(
     A token sees only the tokens of its own document in `documents` [batch, sequence], and only the
     last `window` of them. With `interpret`, the kernels run on any device.
     """
+    form = Form(query.shape[3] ** -0.5 if scale is None else scale, Band(is_causal, window))
+    terms = Terms()
+    if documents is not None:
+        terms = Terms(documents=Documents(documents, documents, bound=2**31 - 1))
+    return splash_attention_with(form, Operands(query, key, value), terms, interpret=interpret)
+
+
+def splash_attention_with(
+    form: Form,
+    operands: Operands,
+    terms: Terms,
+    gathered: Gathered | None = None,
+    interpret: bool = False,
+) -> jax.Array:
+    """Returns `splash_attention` with documents or sinks. Causal queries may see `gathered` keys,
+    whose chunks have whole blocks."""
     from jax.experimental.pallas.ops.tpu import splash_attention as splash
 
-    batch, length, heads, size = query.shape
-    padding = -length % SMALLEST_BLOCK
-    if padding and not is_causal and documents is None:
-        documents = jnp.zeros((batch, length), jnp.int32)  # the padding gets another number
-    padded_length = length + padding
-    block = math.gcd(padded_length, LARGEST_BLOCK)
-    shape = padded_length, padded_length
+    query, key, value = operands
+    batch, length, heads, width = query.shape
+    is_causal, window = form.band
+    documents = None
+    if terms.documents is not None:
+        documents = terms.documents.of_queries, terms.documents.of_keys
+    if gathered is not None:
+        key, value = map(gathered.in_order, (gathered.key, gathered.value))
+        if (of_all := gathered.terms.documents) is not None:
+            documents = of_all.of_queries, gathered.in_order(of_all.of_keys)
+    if key.shape[1] % SMALLEST_BLOCK and not is_causal and documents is None:
+        # The padding gets another number.
+        documents = jnp.zeros((1, length), jnp.int32), jnp.zeros((1, key.shape[1]), jnp.int32)
+    segments = None
+    if documents is not None:
+        sides = (_in_whole_blocks(side.astype(jnp.int32), fill=-1) for side in documents)
+        segments = splash.SegmentIds(*(jnp.broadcast_to(x, (batch, x.shape[1])) for x in sides))
+    scaled = (query.astype(jnp.float32) * form.scale).astype(query.dtype)
+    # -> [batch, heads, sequence, head_dim]
+    query, key, value = (_in_whole_blocks(x).swapaxes(1, 2) for x in (scaled, key, value))
+
+    num_keys = key.shape[2]
+    rows = query.shape[2] if gathered is None else gathered.size
+    num_chunks = 1 if gathered is None else len(gathered.chunks)
+    block = math.gcd(rows, num_keys, LARGEST_BLOCK)
+    shape = num_chunks * rows, num_keys
     mask: splash.Mask = splash.CausalMask(shape) if is_causal else splash.FullMask(shape)
     if window is not None:
         mask = splash.LocalMask(shape, (window - 1, 0), 0)
@@ -269,49 +336,73 @@ def splash_attention(
         block_q_dq=block,
         block_kv_dq=block,
     )
-    kernel = splash.make_splash_mha_single_device(
+    kernel = splash.make_splash_mha(
         splash.MultiHeadMask([mask] * heads),
         block_sizes=block_sizes,
+        head_shards=1,
+        q_seq_shards=num_chunks,
+        attn_logits_soft_cap=form.cap,
         residual_checkpoint_name=SAVED,
         interpret=interpret,
     )
-    segments = None
-    if documents is not None:
-        numbers = jnp.pad(documents.astype(jnp.int32), ((0, 0), (0, padding)), constant_values=-1)
-        segments = splash.SegmentIds(numbers, numbers)
-    divisor = math.sqrt(size) if scale is None else 1 / scale
-    scaled = (query.astype(jnp.float32) / divisor).astype(query.dtype)
-    # -> [batch, heads, sequence, head_dim]
-    widths = ((0, 0), (0, padding), (0, 0), (0, 0))
-    arrays = [jnp.pad(x, widths).swapaxes(1, 2) for x in (scaled, key, value)]
-    scores = _computed_blocks(padded_length // block, block, is_causal, window) * block**2
-    with stating_work(2 * batch * heads * scores * size):
-        attended = cast(jax.Array, jax.vmap(kernel)(*arrays, segments))  # it has no residuals
-    return attended.swapaxes(1, 2)[:, :length]
+    scores = rows * num_keys
+    if is_causal:  # the mean of all chunks
+        scores = _computed_blocks(num_keys // block, block, True, window) * block**2 // num_chunks
+
+    def attend(kernel: Callable[..., Tree], part: slice) -> jax.Array:
+        own = segments and segments._replace(q=segments.q[:, part])
+        with_sinks = partial(kernel, sinks=None if terms.sinks is None else terms.sinks[0])
+        with stating_work(batch * heads * scores * (width + value.shape[3])):
+            return jax.vmap(with_sinks)(query[:, :, part], key, value, own)
+
+    if gathered is None:
+        return attend(kernel, slice(None)).swapaxes(1, 2)[:, :length]
+    parts = [
+        attend(_kernel_of_chunk(kernel, number, num_chunks), slice(n * rows, (n + 1) * rows))
+        for n, number in enumerate(gathered.own_chunks)
+    ]
+    return jnp.concatenate(parts, axis=2).swapaxes(1, 2)
+
+
+def _in_whole_blocks(x: jax.Array, fill: int = 0) -> jax.Array:
+    """Returns `x` [batch, sequence, ...], whose sequence is padded to whole blocks."""
+    widths = [(0, 0), (0, -x.shape[1] % SMALLEST_BLOCK), *[(0, 0)] * (x.ndim - 2)]
+    return jnp.pad(x, widths, constant_values=fill)
+
+
+def _kernel_of_chunk(kernel: Tree, number: jax.Array, count: int) -> Tree:
+    """Returns a splash `kernel` with the tables of one of its `count` chunks of queries."""
+
+    def of_chunk(table: jax.Array | None, axis: int) -> jax.Array | None:
+        if table is None:
+            return None
+        size = table.shape[axis] // count
+        return jax.lax.dynamic_slice_in_dim(table, number * size, size, axis)
+
+    axes = {"data_next": 1, "mask_next": 1, "block_mask": 1, "q_sequence": 0}
+    tables = [
+        each._replace(**{name: of_chunk(getattr(each, name), axis) for name, axis in axes.items()})
+        for each in (kernel.fwd_mask_info, kernel.dq_mask_info, kernel.dkv_mask_info)
+    ]
+    return type(kernel)(*tables, **kernel.kwargs)
 
 
 def obstacle_to_splash(call: Call) -> str | None:
     """Returns why splash attention must not compute this `call`, in words that follow its name."""
-    trial = AttentionTrial(
-        "splash attention",
-        splash_in_trial,
-        width=call.width,
-        is_causal=call.is_causal,
-        has_window=call.has_window,
-        has_mask=call.has_mask,
-        shares_keys=call.key_heads < call.heads,
-    )
+    trial = AttentionTrial.of("splash attention", splash_in_trial, call)
     return FAILED if has_fault(trial) else None
 
 
 def splash_in_trial(
-    trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array
+    trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array, *sinks: jax.Array
 ) -> jax.Array:
     """Returns the `splash_attention` of a trial."""
-    documents = None if trial.documents is None else jnp.asarray(trial.documents)
-    return splash_attention(
-        query, key, value, documents, is_causal=trial.is_causal, window=trial.window
-    )
+    if trial.has_mask:  # our transformer states its documents so
+        documents = jnp.asarray(trial.documents)
+        return splash_attention(
+            query, key, value, documents, is_causal=trial.is_causal, window=trial.window
+        )
+    return trial.call(splash_attention_with, Operands(query, key, value), *sinks)
 
 
 def _computed_blocks(count: int, block: int, is_causal: bool, window: int | None) -> int:

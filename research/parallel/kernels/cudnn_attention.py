@@ -4,14 +4,20 @@ The facts about deterministic gradients come from the plans that cuDNN 9.20 buil
 """
 
 import math
+from dataclasses import replace
 
 import jax
 import jax.numpy as jnp
 from jax.typing import ArrayLike
 
+from research.hosts.system import jax_internals
+from research.parallel.kernels.attention_inputs import Band, Form, Gathered, Mask, Operands, Terms
 from research.parallel.kernels.attention_trials import AttentionTrial, Call
 from research.parallel.kernels.blockwise_attention import LONGEST_WHOLE
 from research.parallel.kernels.choices import FAILED, TARGET, has_fault, max_workspace
+from research.parallel.kernels.cudnn_calls import HIDDEN_BIAS
+from research.parallel.kernels.cudnn_parts import attention_in_parts
+from research.parallel.kernels.sharded_attention import padded
 from research.parallel.spmd.compilation import (
     AMPERE,
     BLACKWELL,
@@ -24,8 +30,14 @@ from research.parallel.spmd.side_by_side import num_side_by_side
 
 TILE = 128
 """Keys that the backward pass reads at once."""
-HIDDEN_BIAS = -(2.0**41)
-"""The bias of an added key. JAX turns a mask into the same one."""
+LARGEST_MASK = 8192
+"""Most queries and keys in one mask of causal attention. It takes 0.2 GB for each example."""
+SMALLEST_CHUNK = 2048
+"""Fewest queries in a chunk. Shorter ones would leave most cores of a GPU idle."""
+LATENT_CUDNN = 91000
+"""The first version of cuDNN whose values may be narrower than its keys."""
+CAPPING_CUDNN = 91300
+"""The first version of cuDNN to which JAX gives a function of the scores."""
 
 
 def cudnn_attention(
@@ -44,40 +56,147 @@ def cudnn_attention(
     `mask` [batch or 1, 1, queries, keys] is false for further keys that a query must not see.
     `bias` [1, heads, queries, keys] is added to the scores.
     """
+    form = Form(query.shape[3] ** -0.5 if scale is None else scale, Band(is_causal, window))
+    terms = Terms(None if mask is None else Mask.of(jnp.asarray(mask)), bias=bias)
+    return _in_one_call(form, Operands(query, key, value), terms)
+
+
+def cudnn_attention_with(
+    form: Form, operands: Operands, terms: Terms, gathered: Gathered | None = None
+) -> jax.Array:
+    """Returns `cudnn_attention` with any `terms`, for values of any width. Causal queries may also
+    see `gathered` keys, whose chunks have whole tiles."""
+    query, key, value = operands
+    length = query.shape[1]
+    value_width = value.shape[3]
+    of_keys, of_values = _widths(key.shape[3], value_width, is_packed=terms.documents is not None)
+    operands = Operands(
+        padded(query, 3, of_keys), padded(key, 3, of_keys), padded(value, 3, of_values)
+    )
+    if gathered is not None:
+        key = padded(gathered.key, 3, of_keys)
+        value = padded(gathered.value, 3, of_values)
+        gathered = gathered._replace(key=key, value=value)
+    needs_band = has_band_in_mask(form.cap is not None, form.band.is_causal)
+    mask = terms.mask
+    if needs_band and mask is None:
+        mask = Mask.of(jnp.ones((1, 1, 1, 1), bool))
+    size = None if mask is None else chunk_for_mask(length, form.band)
+    if mask is not None and size is not None and length % size:
+        positions = jnp.arange(length + -length % size)
+        operands = Operands(*(padded(x, 1, len(positions)) for x in operands))
+        mask = mask.showing_all_to(positions[None] >= length)  # for finite gradients
+    if mask is not None and needs_band:  # after the padding, which the band must hide too
+        mask = mask.within(form.band, operands.query.shape[1])
+    terms = terms._replace(mask=mask)
+    if size is None and gathered is None:
+        attended = _in_one_call(form, operands, terms)
+    else:
+        attended = attention_in_parts(form, size, operands, terms, gathered)
+    return attended[:, :length, :, :value_width]
+
+
+def _in_one_call(form: Form, operands: Operands, terms: Terms) -> jax.Array:
+    query, key, value = operands
     num_queries = query.shape[1]
     num_keys = key.shape[1]
-    if mask is None and bias is None and pads_with_mask(num_keys, is_causal):
+    _, documents, bias, sinks = terms
+    mask = None if terms.mask is None else terms.mask.array(num_queries, num_keys)
+    hides_keys = mask is not None or bias is not None or documents is not None
+    if not hides_keys and pads_with_mask(num_keys, form.band.is_causal):
         mask = jnp.ones((1, 1, num_queries, num_keys), bool)
     added_queries = num_queries % 2  # JAX refuses the gradient at odd lengths
     added_keys = _added_keys(num_keys, has_array=mask is not None or bias is not None)
-    if added_queries:
-        query = jnp.pad(query, ((0, 0), (0, added_queries), (0, 0), (0, 0)))
+    query = padded(query, 1, num_queries + added_queries)
     if added_keys:
-        key = jnp.pad(key, ((0, 0), (0, added_keys), (0, 0), (0, 0)))
+        key = padded(key, 1, num_keys + added_keys)
         # A wholly masked row gets the mean of all values, which must stay the same.
         mean = value.mean(axis=1, keepdims=True)
         value = jnp.concatenate([value, jnp.repeat(mean, added_keys, axis=1)], axis=1)
 
-    def padded(array: ArrayLike, visible: ArrayLike, hidden: ArrayLike) -> jax.Array:
+    def extended(array: ArrayLike, visible: ArrayLike, hidden: ArrayLike) -> jax.Array:
         """An added query sees all real keys, so that its unused result is finite."""
         rows = jnp.pad(array, ((0, 0), (0, 0), (0, added_queries), (0, 0)), constant_values=visible)
         return jnp.pad(rows, ((0, 0), (0, 0), (0, 0), (0, added_keys)), constant_values=hidden)
 
     if added_queries or added_keys:
-        mask = None if mask is None else padded(mask, True, False)
-        bias = None if bias is None else padded(bias, 0, HIDDEN_BIAS)
+        mask = None if mask is None else extended(mask, True, False)
+        bias = None if bias is None else extended(bias, 0, HIDDEN_BIAS)
+        documents = documents and documents.padded(added_queries, added_keys)
+    is_plain = documents is None and sinks is None and form.cap is None and key.shape == value.shape
+    if not is_plain:
+        terms = Terms(None if mask is None else Mask.of(mask), documents, bias, sinks)
+        operands = Operands(query, key, value)
+        return attention_in_parts(form, None, operands, terms, None)[:, :num_queries]
     attended = jax.nn.dot_product_attention(
         query,
         key,
         value,
         bias=None if bias is None else bias.astype(query.dtype),
         mask=mask,
-        scale=scale,
-        is_causal=is_causal,
-        local_window_size=(window - 1, 0) if window else None,
+        scale=form.scale,
+        is_causal=form.band.is_causal,
+        local_window_size=(form.band.window - 1, 0) if form.band.window else None,
         implementation="cudnn",
     )
     return attended[:, :num_queries]
+
+
+def as_cudnn_gets(call: Call, band: Band) -> Call:
+    """Returns a `call` with the mask and the chunks that `cudnn_attention_with` adds to it."""
+    has_mask = call.has_mask or has_band_in_mask(call.has_cap, call.is_causal)
+    has_chunks = call.has_chunks or (has_mask and chunk_for_mask(call.queries, band) is not None)
+    return call._replace(has_mask=has_mask, has_chunks=has_chunks)
+
+
+def has_band_in_mask(has_cap: bool, is_causal: bool) -> bool:
+    """Returns whether a mask has to state the causal band. cuDNN takes no band beside a cap."""
+    return has_cap and is_causal
+
+
+def chunk_for_mask(length: int, band: Band) -> int | None:
+    """Returns the size of the chunks that compute their own part of a mask (None: it is whole)."""
+    if not band.is_causal or length <= LARGEST_MASK:
+        return None
+    # With chunks of a window's size, a query computes the scores of one and a half windows.
+    largest = min(max(band.window or length, SMALLEST_CHUNK), LARGEST_MASK)
+    size = math.ceil(length / math.ceil(length / largest))
+    return size + -size % TILE
+
+
+def _widths(of_keys: int, of_values: int, is_packed: bool) -> tuple[int, int]:
+    """Returns the widths of the keys and of the values that cuDNN gets. Zeros pad the others."""
+    if takes_narrow_values(of_keys, of_values) and not is_packed:  # JAX gives both one offset
+        return of_keys, of_values
+    return max(of_keys, of_values), max(of_keys, of_values)
+
+
+def takes_narrow_values(of_keys: int, of_values: int) -> bool:
+    """Returns whether cuDNN trains these widths as they are, on the current GPUs."""
+    if of_values >= of_keys or of_keys % 8 or of_values % 8:
+        return False
+    capability = compute_capability()
+    if capability not in (HOPPER, BLACKWELL) or jax_internals.cudnn_version() < LATENT_CUDNN:
+        return False
+    return of_keys <= widest_head(capability) or (of_keys, of_values) == (192, 128)  # DeepSeek's
+
+
+def takes_cap() -> bool:
+    """Returns whether cuDNN can cap the scores on the current GPUs."""
+    is_recent = jax_internals.has_score_mod() and jax_internals.cudnn_version() >= CAPPING_CUDNN
+    return is_recent and compute_capability() in (HOPPER, BLACKWELL)
+
+
+def takes_documents(call: Call) -> bool:
+    """Returns whether cuDNN's packed layout is better for the documents of a `call` than a mask."""
+    # The sort changes the distances in a document whose tokens are not contiguous.
+    is_expressible = not (call.has_window or call.has_cap or call.has_bias)
+    # The workspace of deterministic gradients would have all scores for each document.
+    is_supported = compute_capability() in (HOPPER, BLACKWELL) and not _is_deterministic()
+    rows = _on_device(call.batch, "batch") * _on_device(call.heads, "heads")
+    width = max(call.width, call.width_of_values)
+    offsets_fit = rows * (max(call.queries, call.keys) + 1) * width < 2**31  # JAX's are int32
+    return is_expressible and is_supported and offsets_fit
 
 
 def widest_head(capability: int) -> int:
@@ -140,25 +259,14 @@ def deterministic_workspace(scores: int, capability: int) -> int:
 
 def trial_of(call: Call) -> AttentionTrial:
     """Returns the trial with the form of this `call`."""
-    return AttentionTrial(
-        "cuDNN's attention",
-        _attend_in_trial,
-        width=call.width,
-        is_causal=call.is_causal,
-        has_window=call.has_window,
-        has_mask=call.has_mask,
-        has_bias=call.has_bias,
-        shares_keys=call.key_heads < call.heads,
-        is_deterministic=_is_deterministic(),
-    )
+    trial = AttentionTrial.of("cuDNN's attention", _attend_in_trial, call)
+    return replace(trial, is_deterministic=_is_deterministic())
 
 
 def _attend_in_trial(
-    trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array, *bias: jax.Array
+    trial: AttentionTrial, query: jax.Array, key: jax.Array, value: jax.Array, *of_heads: jax.Array
 ) -> jax.Array:
-    return cudnn_attention(
-        query, key, value, trial.mask, *bias, is_causal=trial.is_causal, window=trial.window
-    )
+    return trial.call(cudnn_attention_with, Operands(query, key, value), *of_heads)
 
 
 def _is_deterministic() -> bool:

@@ -51,7 +51,7 @@ a roll along this dimension.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
 import jax
@@ -70,33 +70,34 @@ def attend_locally(
     query: jax.Array,
     key: jax.Array,
     value: jax.Array,
-    *mask_inputs: jax.Array | None,
-    bias: jax.Array | None = None,
+    *mask_inputs: Tree,
+    of_heads: Sequence[jax.Array | None] = (),
 ) -> jax.Array:
     """Returns `attend(query, key, value, *mask_inputs)`, with a device's part of the arrays.
 
     The arrays are [batch, sequence, heads, head_dim]. `mask_inputs` are scalars or [batch or 1,
-    ...]. `attend` gets its heads of a `bias` [1, heads, queries, keys] after them.
+    ...]. After them, `attend` gets its part of the arrays `of_heads` [1, heads, ...].
     """
     mesh = jax.sharding.get_abstract_mesh()
-    biases = () if bias is None else (bias.astype(jnp.float32),)  # devices add up its gradient
+    # Devices add up their gradients.
+    of_heads = jax.tree.map(lambda array: array.astype(jnp.float32), of_heads)
     automatic_axes = {*mesh.axis_names} - {*mesh.manual_axes}
     if not automatic_axes or mesh.size == 1:
-        return attend(query, key, value, *mask_inputs, *biases)
+        return attend(query, key, value, *mask_inputs, *of_heads)
     spec = partition_spec(AXES, query.shape, mesh, strict=False)
     batch_axes, _, head_axes, _ = spec
     mask_specs = specs_of_masks(mask_inputs, batch_axes)
-    bias_specs = [P(None, head_axes)] * len(biases)
+    head_specs = [P(None, head_axes)] * len(of_heads)
     if head_axes:
         key = heads_for_all_devices(key)
         value = heads_for_all_devices(value)
     return jax.shard_map(
         attend,
-        in_specs=(spec, spec, spec, *mask_specs, *bias_specs),
+        in_specs=(spec, spec, spec, *mask_specs, *head_specs),
         out_specs=spec,
         axis_names=automatic_axes,
         check_vma=False,
-    )(query, key, value, *mask_inputs, *biases)
+    )(query, key, value, *mask_inputs, *of_heads)
 
 
 def specs_of_masks(mask_inputs: Tree, batch_axes: Name) -> Tree:
@@ -131,6 +132,13 @@ def heads_for_all_devices(x: jax.Array) -> jax.Array:
     """Returns keys or values with copies of their heads, if there are fewer heads than devices."""
     copies = _copies_of_heads(x, num_parts("heads"))
     return x if copies == 1 else constrain(jnp.repeat(x, copies, axis=2), *AXES)
+
+
+def padded(x: jax.Array, axis: int, size: int) -> jax.Array:
+    """Returns `x` with zeros at the end of an `axis`, up to this `size`."""
+    if x.shape[axis] == size:
+        return x
+    return jnp.pad(x, [(0, size - n if i == axis else 0) for i, n in enumerate(x.shape)])
 
 
 def _copies_of_heads(x: jax.Array, num_devices: int) -> int:

@@ -195,6 +195,28 @@ def test_the_real_cudnn_has_a_plan_for_exactly_the_forms_that_we_choose(gpu, tmp
             assert_as_assumed(plan)
 
 
+TRAITS = [
+    {"is_packed": True, "has_chunks": True, "has_sinks": True},
+    {"is_packed": True, "is_causal": False, "value_width": 64},
+    {"width": 192, "value_width": 128, "has_chunks": True},
+    {"width": 96, "value_width": 64, "has_mask": True},
+    {"has_cap": True, "has_mask": True, "has_window": True, "has_chunks": True},
+    {"has_cap": True, "is_causal": False},
+    {"has_sinks": True, "has_window": True, "width": 64},
+]
+
+
+@needs_compiler
+@needs_cudnn
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_deterministic", [False, True])
+@pytest.mark.parametrize("gpu", ["a100", "h100", "b200"])
+def test_the_real_cudnn_has_a_plan_for_each_trial_that_we_choose(gpu, is_deterministic, tmp_path):
+    forms = [{"gpu": gpu, "is_deterministic": is_deterministic, "traits": each} for each in TRAITS]
+    chosen = [plan for plan in real_plans(tmp_path, forms) if plan["is_chosen"]]
+    assert chosen and [plan for plan in chosen if "error" in plan] == []
+
+
 def assert_as_assumed(plan):
     """Beside the assumed workspace, cuDNN keeps up to five arrays of the queries' size in float32,
     and rounds the lengths up to whole tiles."""
