@@ -165,6 +165,33 @@ def named_like(function: Function, program: "Jaxpr | ClosedJaxpr") -> Function:
     return function
 
 
+def options_with_constants(call: "JaxprEqn", count: int) -> dict[str, object]:
+    """Returns the parameters of a call or a scan that gets `count` further first operands.
+
+    Tracing its body again would take as long as the model's own trace, and lose its source lines.
+    """
+    from jax._src.sharding_impls import UNSPECIFIED
+
+    options = dict(call.params)
+    of_operand = {
+        "in_shardings": UNSPECIFIED,
+        "in_layouts": None,
+        "donated_invars": False,
+        "prevent_cse": False,
+    }
+    for name, entry in of_operand.items():
+        if isinstance(options.get(name), tuple):
+            options[name] = (entry,) * count + options[name]
+    if "num_consts" in options:
+        options["num_consts"] += count
+    if "ft_in" in options:  # newer versions have a tree of the constants, the carry and the stacks
+        from jax._src import flattree
+
+        constants, *others = options["ft_in"].unpack()
+        options["ft_in"] = flattree.pack(((flattree.nones(count), constants), *others))
+    return options
+
+
 def variable_of(value: Any) -> Any:
     """Returns the variable or the literal for which a tracer of `make_jaxpr` stands, or None."""
     return value.val if type(value).__name__ == "DynamicJaxprTracer" else None

@@ -111,12 +111,39 @@ class Graph:
         for output in program.outvars:
             self.readers[id(output)].append(None)
         origins: dict[int, Origin] = {id(v): e for e in self.equations for v in e.outvars}
+        self._inner = {*origins}
         origins |= zip(map(id, program.constvars), known_constants(program), strict=False)
         self.origins = ChainMap(origins, *outer_origins)
         self.roles: Callable[[], Roles] = lambda: Roles(set(), set(), set(), set(), set())
         """Returns the roles of the program's variables. Few patterns need them."""
         self.footprint = Footprint(program)
         """The memory of the outermost program."""
+        self.outer: Graph | None = None
+        """The graph around this one, if their call can pass further operands."""
+        self.borrowed: dict[Atom, Var] = {}
+        """A further input of the program for each variable of the `outer` one that it now reads."""
+        results = (result for equation in program.eqns for result in equation.outvars)
+        self._variables = {*map(id, [*program.constvars, *program.invars, *results])}
+
+    def can_read(self, atom: Atom) -> bool:
+        """Returns whether a replacement may take an `atom` as an input. A mask that is computed
+        before the loop over layers is made of variables of an outer program."""
+        return self._has(atom) or (self.outer is not None and self.outer._can_lend(atom))
+
+    def _has(self, atom: Atom) -> bool:
+        return isinstance(atom, Literal) or id(atom) in self._variables or id(atom) in self._inner
+
+    def _can_lend(self, atom: Atom) -> bool:
+        # JAX's functions before the call have been handed out, and cannot be opened any more.
+        return id(atom) in self._variables or (
+            self.outer is not None and self.outer._can_lend(atom)
+        )
+
+    def as_local(self, atom: Atom) -> Atom:
+        """Returns an `atom` that the program `can_read` as one of its own."""
+        if self._has(atom) or self.outer is None:
+            return atom
+        return self.borrowed.setdefault(self.outer.as_local(atom), Var(atom.aval))
 
     def is_learned(self, atom: Atom) -> bool:
         """Returns whether a variable depends on a parameter, also within an opened function."""
@@ -196,6 +223,7 @@ class Graph:
             raise TypeError(f"the replacement returns {found}, but the pattern has {expected}")
         if traced.constvars:
             raise NearMiss("one of its functions has an array as a constant")
+        inputs = [*map(self.as_local, inputs)]
         self.exposed.update(map(id, inputs))
         self.edits |= {id(equation): [] for equation in (*old, *moved)}
         self.edits[id(old[-1])] = [*_inlined(traced, old[-1], inputs, outputs), *moved]
@@ -231,6 +259,7 @@ class _PatternRewrite:
         self._find = find
         self._notes = notes
         self._graphs: dict[tuple[int, ...], Graph] = {}
+        self._borrowers: dict[tuple[int, ...], Graph] = {}
         self._roles_in = RoleFinder()
 
     def __call__(self, updated: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
@@ -240,8 +269,20 @@ class _PatternRewrite:
         inner = {id(result) for part in parts for result in part.outvars}
         inner -= {*map(id, equation.outvars)}
         if inner.isdisjoint(graph.exposed) and not any(id(part) in graph.edits for part in parts):
-            return None  # JAX's function stays closed
+            return self._with_borrowed(updated, nesting)  # JAX's function stays closed
         return [new for part in parts for new in graph.edits.get(id(part), [part])]
+
+    def _with_borrowed(self, call: JaxprEqn, nesting: Nesting) -> list[JaxprEqn] | None:
+        """Returns a `call` that also passes the variables that its body borrows, if it has any."""
+        borrower = self._borrowers.get(tuple(id(item) for level in nesting for item in level))
+        if borrower is None or not borrower.borrowed:
+            return None
+        body = call.params["jaxpr"]
+        program = getattr(body, "jaxpr", body)
+        extended = program.replace(invars=[*borrower.borrowed.values(), *program.invars])
+        options = jax_internals.options_with_constants(call, len(borrower.borrowed))
+        options["jaxpr"] = extended if body is program else body.replace(jaxpr=extended)
+        return [call.replace(invars=[*borrower.borrowed, *call.invars], params=options)]
 
     def _graph(self, nesting: Nesting) -> Graph:
         """Returns the searched graph of the innermost program."""
@@ -258,6 +299,10 @@ class _PatternRewrite:
             passed = dict(zip(map(id, program.invars), origins, strict=False))
             graph = Graph(program, passed, outer.origins)
             graph.footprint = outer.footprint
+            # The effects of a ref name it by its position among the operands.
+            if call.primitive.name in ("scan", "jit", "remat2") and not call.effects:
+                graph.outer = outer
+                self._borrowers[key[:-1]] = graph
         else:
             graph = Graph(program)
         graph.roles = lambda: self._roles_in(nesting)
