@@ -9,8 +9,9 @@
 
     match_softmax          follows the scores to the second matmul      attention_pattern.py
     identify_operands      finds q, k and v, and labels their axes      attention_pattern.py
-    read_terms             turns masks into a band, arrays and a bias   attention_masks.py
+    read_terms             finds a band, documents, formulas, a bias    attention_masks.py
     _choose_kernel         states the facts that decide on a kernel     attention_choice.py
+    divide                 divides it over `context`                    attention_division.py
     _in_terms_of_kernel    moves the user's axes to the kernel's, and back
 
 An attention has one of four outcomes. Its note says which:
@@ -27,50 +28,41 @@ A long attention without the fused kernel of its accelerator also gets a warning
 """
 
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from functools import partial, reduce
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn, jaxprs_in_params
 
-from research.base.spelling import setting
-from research.parallel.dimensions.execution import run
 from research.parallel.dimensions.rules import shape
-from research.parallel.dimensions.steps import Part, Program
 from research.parallel.jaxprs.rewriting import JAX, equations_of, shape_of
 from research.parallel.kernels.attention_choice import (
     NAMES,
     NO_BIAS,
     ONE_PRODUCT,
     Facts,
-    KernelName,
     Obstacle,
     Scores,
     choose_attention,
     has_fused_kernel,
-    split_sequence,
 )
+from research.parallel.kernels.attention_division import Division, divide
+from research.parallel.kernels.attention_inputs import Form, Mask, Operands, Terms
+from research.parallel.kernels.attention_kernel import Kernel
 from research.parallel.kernels.attention_trials import Call
 from research.parallel.kernels.blockwise_attention import (
     BLOCK,
     LONGEST_WHOLE,
-    blockwise_attention,
     num_spans,
     sees_any_key,
-    splash_attention,
 )
-from research.parallel.kernels.cudnn_attention import (
-    cudnn_attention,
-)
-from research.parallel.kernels.sharded_attention import attend_by_heads, attend_locally
-from research.parallel.rewrites.attention_blocks import replace_by_blocks, rows_of_masks
+from research.parallel.kernels.cudnn_attention import as_cudnn_gets, takes_documents
+from research.parallel.rewrites.attention_blocks import replace_by_blocks
 from research.parallel.rewrites.attention_masks import (
     LARGEST_SCORE,
     USUAL_SCORE,
-    Band,
     Masking,
     is_repeated,
     read_terms,
@@ -79,17 +71,15 @@ from research.parallel.rewrites.attention_masks import (
 from research.parallel.rewrites.attention_pattern import (
     DTYPES,
     FEATURES,
+    VALUE_FEATURES,
     Attention,
     Labelled,
     Softmax,
     identify_operands,
     match_softmax,
 )
-from research.parallel.rewrites.hidden_rows import (
-    result_of_hidden_rows,
-    with_hidden_rows,
-    with_zeros_in_hidden_rows,
-)
+from research.parallel.rewrites.hidden_rows import result_of_hidden_rows
+from research.parallel.rewrites.mask_formulas import arrays_of_leaves, inputs_of, mask_of
 from research.parallel.rewrites.masks import repeats
 from research.parallel.rewrites.patterns import (
     Costly,
@@ -101,6 +91,7 @@ from research.parallel.rewrites.patterns import (
     sums_products,
 )
 from research.parallel.rewrites.tiling import Region
+from research.parallel.rewrites.user_cudnn import divide_over_context
 from research.parallel.spmd.layout import is_split, num_parts
 from research.parallel.spmd.mesh import platform
 from research.parallel.spmd.side_by_side import num_side_by_side
@@ -127,74 +118,6 @@ class AttentionOptions(NamedTuple):
 DEFAULTS = AttentionOptions()
 
 
-@dataclass(frozen=True)
-class Kernel:
-    """A kernel with its settings. Its arrays are [batch, tokens, heads, features]."""
-
-    library: KernelName
-    scale: float
-    band: Band
-    by_heads: bool
-    """Whether the devices along `context` exchange their tokens for heads around it."""
-    skips_keys: bool = False
-    """Whether blocks leave out keys that the band hides. The fused kernels always do."""
-
-    def __call__(
-        self,
-        query: jax.Array,
-        key: jax.Array,
-        value: jax.Array,
-        mask: jax.Array | None = None,
-        bias: jax.Array | None = None,
-    ) -> jax.Array:
-        if self.by_heads:
-            return attend_by_heads(self._on_device, query, key, value, mask)
-        if self.library == "blocks":
-            return self._on_device(query, key, value, mask)
-        # XLA cannot partition a fused kernel.
-        return attend_locally(self._on_device, query, key, value, mask, bias=bias)
-
-    def _on_device(
-        self,
-        query: jax.Array,
-        key: jax.Array,
-        value: jax.Array,
-        mask: jax.Array | None,
-        bias: jax.Array | None = None,
-    ) -> jax.Array:
-        is_causal, window = self.band
-        if self.library == "cudnn":
-            return cudnn_attention(
-                query, key, value, mask, bias, is_causal=is_causal, window=window, scale=self.scale
-            )
-        if self.library == "splash":
-            return splash_attention(
-                query, key, value, is_causal=is_causal, window=window, scale=self.scale
-            )
-        length = key.shape[1]
-
-        def visible(rows: jax.Array, mask: jax.Array | None) -> jax.Array:
-            """Returns which keys the queries at these `rows` see: [batch or 1, 1, rows, keys]."""
-            if mask is not None:  # it includes the band
-                return mask[:, :, rows]
-            distance = (rows[:, None] - jnp.arange(length))[None, None]
-            return ((distance >= 0) & (distance < (window or length))) | (not is_causal)
-
-        reach = (window or length) if self.skips_keys else None
-        return blockwise_attention(query, key, value, visible, mask, self.scale, reach=reach)
-
-    def describe(self) -> str:
-        """Returns the words that follow "attention" in a note."""
-        parts = [f"runs in {NAMES.get(self.library, self.library)}"]
-        if self.band.is_causal:
-            parts.append("causal")
-        if self.band.window:
-            parts.append(f"in a window of {self.band.window}")
-        if self.by_heads:
-            parts.append("by heads over `context`")
-        return ", ".join(parts)
-
-
 def find_attention(
     graph: Graph, first: JaxprEqn, options: AttentionOptions = DEFAULTS
 ) -> Replacement | None:
@@ -203,7 +126,7 @@ def find_attention(
     This test is cheap, and keeps other matmuls from getting a note.
     """
     if is_split("sequence") and is_call_of(first, f"_dot_product_attention at {JAX}"):
-        return partial(_split_cudnn, graph, first)  # the model calls cuDNN itself
+        return partial(divide_over_context, graph, first)  # the model calls cuDNN itself
     if not sums_products(first):
         return None
     _, (batch_axes, _) = first.params["dimension_numbers"]
@@ -311,25 +234,20 @@ def _replace_by_kernel(
         copies=_copies_of_heads(graph, attention),
         dtype=_dtype(graph, attention, options),
     )
-    kernel, miss = _choose_kernel(graph, match, scores, options)
+    _check_terms(graph, match)
+    kernel, is_packed, miss = _choose_kernel(graph, match, scores, options)
 
     inputs = [attention.query.array, attention.key.array, attention.value.array]
-    masks = [mask.operand for mask in masking.masks]
-    mask_rows = None
-    if masks and kernel.skips_keys:  # each block computes its rows, so no whole mask exists
-        mask_rows = rows_of_masks(graph, region, attention, masks)
-        inputs += [value.atom for value in mask_rows.inputs]
-    else:
-        inputs += [mask.array for mask in masks]
     text = kernel.describe()
-    if masks:
-        text += ", with a mask"
-    if masking.absorbed < LARGEST_SCORE:
-        text += f" (a query that sees no key must have scores within ±{masking.absorbed:g})"
-    if masking.bias is not None:
-        inputs.append(masking.bias.array)
-        text += ", with a bias"
-    attend = _in_terms_of_kernel(graph, match, kernel, mask_rows)
+    if masking.masks:
+        text += ", with packed documents" if is_packed else ", with a mask"
+    if match.absorbed < LARGEST_SCORE:
+        text += f" (a query that sees no key must have scores within ±{match.absorbed:g})"
+    if match.of_heads is not None:
+        inputs.append(match.of_heads.array)
+        text += ", with a bias" if masking.bias else ", with sinks"
+    inputs += inputs_of(masking.formulas)
+    attend = _in_terms_of_kernel(match, kernel, is_packed)
     graph.replace(softmax.equations, attend, inputs, [attention.output.array])
     return text if miss is None else _without_kernel(text, miss)
 
@@ -346,9 +264,47 @@ class _Match(NamedTuple):
     dtype: jnp.dtype
 
     @property
+    def sinks(self) -> Labelled | None:
+        sinks = self.softmax.weights.sinks
+        return sinks and sinks.operand
+
+    @property
+    def of_heads(self) -> Labelled | None:
+        """The bias or the sinks. No kernel takes both."""
+        return self.masking.bias or self.sinks
+
+    @property
+    def hides_to_zero(self) -> bool:
+        """Whether a query that sees no key has the output 0. A sink takes all its weight."""
+        return self.softmax.weights.is_masked_again or self.sinks is not None
+
+    @property
+    def absorbed(self) -> float:
+        """The bound of the scores up to which a query that sees no key keeps its plain result."""
+        return math.inf if self.sinks is not None else self.masking.absorbed
+
+    @property
     def hidden_slope(self) -> float:
         """The derivative of a hidden score by q·k."""
         return self.softmax.weights.scale if self.masking.is_added else 0
+
+
+def _check_terms(graph: Graph, match: _Match) -> None:
+    """Raises NearMiss if no kernel takes the cap or the sinks together with the other terms."""
+    attention = match.attention
+    masking = match.masking
+    weights = match.softmax.weights
+    is_special = weights.cap or match.sinks or attention.width > attention.value_width
+    if masking.bias is not None and is_special:
+        raise NearMiss("it has a bias beside a cap, sinks or narrow values", NO_BIAS)
+    if match.sinks and not is_repeated(graph, match.sinks, [*attention.batch, attention.queries]):
+        raise NearMiss("its sinks may differ between queries", "give each head one sink")
+    if weights.cap and masking.fill is not None and masking.is_added and not match.hides_to_zero:
+        # The gradient of such a query would depend on each of its scores.
+        raise NearMiss(
+            "it adds a mask to capped scores, which may hide all keys from a query",
+            "apply the mask as booleans in `jnp.where`",
+        )
 
 
 def _copies_of_heads(graph: Graph, attention: Attention) -> int:
@@ -380,38 +336,67 @@ def _dtype(graph: Graph, attention: Attention, options: AttentionOptions) -> jnp
 # The kernel ---------------------------------------------------------------------------------------
 
 
+class _Choice(NamedTuple):
+    """The kernel of an attention."""
+
+    kernel: Kernel
+    is_packed: bool = False
+    """Whether it gets the documents, and not the mask."""
+    miss: NearMiss | None = None
+    """The reason if it is no fused kernel."""
+
+
 def _choose_kernel(
     graph: Graph, match: _Match, scores: Scores, options: AttentionOptions
-) -> tuple[Kernel, NearMiss | None]:
-    """Returns the best kernel, and the reason if it is no fused one.
+) -> _Choice:
+    """Returns the best kernel.
 
     Raises NearMiss if the user's own equations are best. `_replace` may still run them in blocks.
     """
     _check_arithmetic(match)
-    attention = match.attention
+    weights = match.softmax.weights
+    band = match.masking.band
+    form = Form(weights.scale, band, weights.cap)
     call = _call(match)
-    num_heads = attention.size(attention.heads + attention.group)
-    by_heads = _exchanges_heads(num_heads, call.queries, call.keys)
-    facts = Facts(
-        call,
-        match.dtype,
-        platform(),
-        scores,
-        is_split=is_split("sequence") and not by_heads,
-        misfit=_misfit(graph, match, scores, by_heads, options),
-    )
-    name, obstacle = choose_attention(facts)
-    if obstacle is None:
-        return Kernel(name, match.softmax.weights.scale, match.masking.band, by_heads), None
+    in_blocks = divide(call, band, is_fused=False)
+    # The tokens of a short attention, as in Swin's windows, are rarely those that `context` splits.
+    if in_blocks and in_blocks.by_heads().is_padded and min(call.queries, call.keys) < BLOCK:
+        raise NearMiss("it is short, and `context` does not divide its heads or its tokens")
 
-    if facts.is_split and obstacle == split_sequence():
-        obstacle = _undivided(num_heads, call)
+    misfit = _misfit(graph, match, scores, options)
+    for division, on_device in _fused_forms(match, scores.is_long):
+        facts = Facts(on_device, match.dtype, platform(), scores, is_split=False, misfit=misfit)
+        name, obstacle = choose_attention(facts)
+        if obstacle is None:
+            return _Choice(Kernel(name, form, division), on_device.is_packed)
+
+    assert obstacle is not None
     miss = _miss(facts, obstacle)
-    needs_kernel = name == "blocks" or by_heads  # only a kernel exchanges tokens for heads
-    blocks = _blockwise_kernel(match, by_heads, scores.is_long) if needs_kernel else None
-    if blocks is None:
+    needs_kernel = name == "blocks" or is_split("sequence")  # only a kernel divides the attention
+    if not (needs_kernel and _gains_from_blocks(match, scores.is_long)):
         raise miss
-    return blocks, miss
+    return _Choice(Kernel("blocks", form, in_blocks), miss=miss)
+
+
+def _fused_forms(match: _Match, is_long: bool) -> Iterator[tuple[Division | None, Call]]:
+    """Yields the divisions for a fused kernel, with the call on each device, the best one first.
+
+    The later ones ask less of the kernel, and so may pass a trial that an earlier one has failed.
+    """
+    band = match.masking.band
+    is_tpu = platform() == "tpu"
+    calls = [_call(match)]
+    if match.masking.packing is not None:
+        calls.insert(0, calls[0]._replace(has_mask=False, is_packed=True))
+    for call in calls:
+        best = divide(call, band, is_fused=True)
+        for division in [best, best.by_heads()] if best and best.is_balanced else [best]:
+            on_device = division.on_device() if division else call
+            if not is_tpu:
+                on_device = as_cudnn_gets(on_device, band)
+            # A short mask costs less than sorting the tokens.
+            if not call.is_packed or is_tpu or (is_long and takes_documents(on_device)):
+                yield division, on_device
 
 
 def _miss(facts: Facts, obstacle: Obstacle) -> NearMiss:
@@ -422,27 +407,6 @@ def _miss(facts: Facts, obstacle: Obstacle) -> NearMiss:
     if facts.dtype != jnp.bfloat16 and not facts.scores.is_long:  # no warning names the option
         reason += ", which the option `bfloat16_attention` would round"
     return NearMiss(reason, obstacle.edit or f"use {obstacle.remedy}")
-
-
-def _undivided(num_heads: int, call: Call) -> Obstacle:
-    """Returns why the devices along `context` cannot exchange their tokens for heads."""
-    parts = num_parts("sequence")
-    needs = f"needs whole sequences, for which `context` = {parts} must divide"
-    for length in (call.queries, call.keys):
-        if length % parts:
-            edit = f"pad them to {length + -length % parts:,} tokens, and mask the padding"
-            return Obstacle(f"{needs} their {length:,} tokens", edit=edit)
-    tensor = num_parts("heads")
-    heads = f"the {num_heads} heads"
-    if tensor > 1:
-        heads += f", together with `tensor` = {tensor}"
-    edit = (
-        f"pad queries, keys and values with zeros to {num_heads + -num_heads % (parts * tensor)} "
-        "heads, after repeating any grouped keys and values, and slice the output"
-    )
-    if num_heads % tensor == 0:
-        edit = f"use {setting('mesh.context', math.gcd(num_heads // tensor, parts))}, or {edit}"
-    return Obstacle(f"{needs} {heads}", edit=edit)
 
 
 def _check_arithmetic(match: _Match) -> None:
@@ -457,67 +421,60 @@ def _check_arithmetic(match: _Match) -> None:
         raise NearMiss(f"no kernel computes in {match.dtype}", "compute it in bfloat16")
 
 
-def _blockwise_kernel(match: _Match, by_heads: bool, is_long: bool) -> Kernel | None:
-    """Returns the kernel "blocks" for an attention, or None if the user's equations are better."""
+def _gains_from_blocks(match: _Match, is_long: bool) -> bool:
+    """Returns whether the kernel "blocks" is better for an attention than the user's equations."""
     masking = match.masking
     if masking.bias is not None:  # the kernel takes none
-        return None
-    if masking.absorbed < LARGEST_SCORE:  # the user's equations need no bound of the scores
-        return None
-    num_queries = match.attention.sizes[match.attention.queries]
-    # A span is a loop over blocks that read the same keys. With only one, no key is left out.
-    skips_keys = masking.band.is_causal and num_spans(num_queries) > 1
-    scale = match.softmax.weights.scale
-    kernel = Kernel("blocks", scale, masking.band, by_heads, skips_keys)
-    if not masking.masks:
-        return kernel
-
-    # A whole mask grows with the square of the length, so each block computes its rows of a long
-    # one. Sequences that `context` splits get the whole mask all the same.
-    reads_whole_mask = not is_long or is_split("sequence")
-    if reads_whole_mask:
-        return Kernel("blocks", scale, Band(), by_heads)  # the mask includes the band
+        return False
+    if match.absorbed < LARGEST_SCORE:  # the user's equations need no bound of the scores
+        return False
+    is_plain = not (match.softmax.weights.cap or match.sinks or (masking.masks and is_long))
+    if is_plain or is_split("sequence"):
+        return True
     # The user's equations in blocks need no whole mask either, so the kernel gains only by skipping
-    # keys. On an accelerator, its scores of 32 bits may still move more bytes than the user's.
-    return kernel if skips_keys and platform() == "cpu" else None
+    # keys. A span is a loop over blocks that read the same keys, so one span skips none.
+    num_queries = match.attention.sizes[match.attention.queries]
+    skips_keys = masking.band.is_causal and num_spans(num_queries) > 1
+    # On an accelerator, the kernel's scores of 32 bits may still move more bytes than the user's.
+    return skips_keys and platform() == "cpu"
 
 
 def _misfit(
-    graph: Graph, match: _Match, scores: Scores, by_heads: bool, options: AttentionOptions
+    graph: Graph, match: _Match, scores: Scores, options: AttentionOptions
 ) -> Obstacle | None:
     """Returns a reason against a fused kernel that only the traced program shows."""
     masking = match.masking
     if options.is_portable:
         return Obstacle("does not run on other devices")
     if masking.bias is not None and (
-        masking.masks or by_heads or not is_repeated(graph, masking.bias, match.attention.batch)
+        masking.masks
+        or is_split("sequence")
+        or not is_repeated(graph, masking.bias, match.attention.batch)
     ):
         return Obstacle(
             "would need a bias as large as the scores", edit=f"{ONE_PRODUCT}, or {NO_BIAS}"
         )
-    if masking.absorbed < USUAL_SCORE:
+    if match.absorbed < USUAL_SCORE:
         return Obstacle(
             f"needs a mask that absorbs hidden scores, but it adds only {masking.fill:.3g}",
             edit=ABSORBING_MASK,
         )
-    if masking.absorbed < LARGEST_SCORE:
+    if match.absorbed < LARGEST_SCORE:
         # A bound of the scores is not worth memory too. A mask is like the scores of one head.
-        heads = max(_call(match).heads // num_parts("heads"), 1)
+        heads = max(_call(match).heads // (num_parts("heads") * num_parts("sequence")), 1)
         if not scores._replace(size=scores.size // heads).fit():
             return Obstacle("has no room for the whole mask", edit=ABSORBING_MASK)
     return None
 
 
 def _call(match: _Match) -> Call:
-    """Returns the sizes of a fused kernel. Each device along `context` gets a share of the heads,
-    and those of the keys are repeated until the devices divide them."""
+    """Returns the sizes and the form of the whole attention."""
     attention = match.attention
     masking = match.masking
-    parts = num_parts("sequence")
     return Call(
         batch=attention.size(attention.batch),
-        heads=attention.size(attention.heads + attention.group) // parts,
-        key_heads=math.lcm(attention.size(attention.heads) // match.copies, parts) // parts,
+        heads=attention.size(attention.heads + attention.group),
+        key_heads=attention.size(attention.heads) // match.copies,
         queries=attention.sizes[attention.queries],
         keys=attention.sizes[attention.keys],
         width=attention.width,
@@ -525,57 +482,50 @@ def _call(match: _Match) -> Call:
         has_window=masking.band.window is not None,
         has_mask=bool(masking.masks),
         has_bias=masking.bias is not None,
+        value_width=None if attention.value_width == attention.width else attention.value_width,
+        has_cap=match.softmax.weights.cap is not None,
+        has_sinks=match.sinks is not None,
     )
-
-
-def _exchanges_heads(num_heads: int, num_queries: int, num_keys: int) -> bool:
-    """Returns whether `context` divides the tokens, and also the heads that `tensor` leaves."""
-    parts = num_parts("sequence")
-    divides_heads = num_heads % (parts * num_parts("heads")) == 0
-    return parts > 1 and divides_heads and num_queries % parts == 0 and num_keys % parts == 0
 
 
 # The new program ----------------------------------------------------------------------------------
 
 
-def _in_terms_of_kernel(
-    graph: Graph, match: _Match, kernel: Kernel, mask_rows: Program | None
-) -> Callable[..., jax.Array]:
+def _in_terms_of_kernel(match: _Match, kernel: Kernel, is_packed: bool) -> Callable[..., jax.Array]:
     """Returns the function from the user's arrays to the user's output, in their own axes.
 
-    Its arguments are q, k and v, and then the masks, the bias, or the inputs of `mask_rows`.
+    Its arguments are q, k and v, then any bias or sinks, and then the inputs of the masks.
     """
     attention = match.attention
-    masking = match.masking
     all_heads = attention.heads + attention.group
-    query_groups = attention.batch, [attention.queries], all_heads, [FEATURES]
-    key_groups = attention.batch, [attention.keys], attention.heads, [FEATURES]
+    query_groups = attention.batch, [attention.queries], all_heads
+    key_groups = attention.batch, [attention.keys], attention.heads
 
-    def attend(q: jax.Array, k: jax.Array, v: jax.Array, *terms: jax.Array) -> jax.Array:
+    def attend(q: jax.Array, k: jax.Array, v: jax.Array, *others: jax.Array) -> jax.Array:
         # -> [batch, tokens, heads, features]
-        q = _grouped(attention, q, attention.query, query_groups)
-        k = _grouped(attention, k, attention.key, key_groups)
-        v = _grouped(attention, v, attention.value, key_groups)
+        q = _grouped(attention, q, attention.query, [*query_groups, [FEATURES]])
+        k = _grouped(attention, k, attention.key, [*key_groups, [FEATURES]])
+        v = _grouped(attention, v, attention.value, [*key_groups, [VALUE_FEATURES]])
         # Keep one copy of each head.
-        by_copy = *k.shape[:2], -1, match.copies, attention.width
-        k, v = (x.reshape(by_copy)[..., 0, :] for x in (k, v))
+        k, v = (x.reshape(*x.shape[:2], -1, match.copies, x.shape[3])[..., 0, :] for x in (k, v))
         q, k, v = (x.astype(match.dtype) for x in (q, k, v))
-        if masking.bias is not None:
-            y = kernel(q, k, v, bias=_by_pairs(attention, terms[0], masking.bias, attention.batch))
-        elif not masking.masks:
-            y = kernel(q, k, v)
-        elif mask_rows is not None:
-            y = _attend_by_rows_of_masks(graph, match, mask_rows, q, k, v, terms)
-        elif masking.fill is None:  # every query sees a key
-            y = kernel(q, k, v, _visible(graph, match, terms))
-        elif match.softmax.weights.is_masked_again:
-            y = with_zeros_in_hidden_rows(kernel, q, k, v, _visible(graph, match, terms))
+        terms = Terms()
+        if match.masking.bias is not None:
+            terms = Terms(bias=_by_pairs(attention, others[0], match.masking.bias, attention.batch))
+        elif match.sinks is not None:
+            sinks = _by_pairs(
+                attention, others[0], match.sinks, [*attention.batch, attention.queries]
+            )
+            terms = Terms(sinks=sinks[:, :, 0, 0])
+        if match.masking.masks:
+            mask_inputs = others if match.of_heads is None else others[1:]
+            y = _attend_with_masks(match, kernel, is_packed, Operands(q, k, v), terms, mask_inputs)
         else:
-            visible = _visible(graph, match, terms)
-            y = with_hidden_rows(kernel, q, k, v, visible, masking.fill, match.hidden_slope)
+            y = kernel(Operands(q, k, v), terms)
 
         # [batch, tokens, heads, features] -> an axis for each label -> the axes of the output
         labels = [label for group in query_groups for label in group if _size(attention, label) > 1]
+        labels.append(VALUE_FEATURES)
         order = [label for axis in attention.output.axes for label in axis if label in labels]
         y = y.reshape([_size(attention, label) for label in labels])
         y = y.transpose([*map(labels.index, order)]).reshape(shape(attention.output.array))
@@ -584,50 +534,50 @@ def _in_terms_of_kernel(
     return attend
 
 
-def _attend_by_rows_of_masks(
-    graph: Graph,
+def _attend_with_masks(
     match: _Match,
-    mask_rows: Program,
-    query: jax.Array,
-    key: jax.Array,
-    value: jax.Array,
+    kernel: Kernel,
+    is_packed: bool,
+    operands: Operands,
+    terms: Terms,
     mask_inputs: Sequence[jax.Array],
 ) -> jax.Array:
-    """Returns causal attention in blocks, of which each computes its own `mask_rows`."""
-    attention = match.attention
+    """Returns the attention with its masks, and the plain result for queries that see no key."""
     masking = match.masking
-    length = query.shape[1]
+    packing = masking.packing
+    query, key, value = operands
+    arrays = arrays_of_leaves(match.attention, masking.formulas, mask_inputs)
+    mask = mask_of(masking.masks, masking.formulas, arrays)
+    if packing is not None and is_packed:
+        terms = terms._replace(documents=packing.documents(arrays))
+    if masking.fill is None:  # every query sees a key
+        return kernel(operands, terms if is_packed else terms._replace(mask=mask))
 
-    def visible(rows: jax.Array, inputs: Sequence[jax.Array]) -> jax.Array:
-        masks = run(mask_rows, inputs, Part(size=len(rows), count=length, rows=rows))
-        # `_visible` reshapes by the sizes of the labels, and a block has fewer queries.
-        sizes = [*attention.sizes]
-        sizes[attention.queries] = len(rows)
-        of_block = match._replace(attention=attention._replace(sizes=tuple(sizes)))
-        return _visible(graph, of_block, masks)
-
-    scale = match.softmax.weights.scale
-    reach = masking.band.window or length
-    attended = blockwise_attention(query, key, value, visible, mask_inputs, scale, reach=reach)
-    if masking.fill is None:
-        return attended
-    if match.softmax.weights.is_masked_again:
+    if packing is not None:
+        sees_key = packing.sees_any_key(arrays)
+    else:
+        sees_key = _sees_any_key(mask, query.shape[1], key.shape[1])
+    if not is_packed:  # the unused results then have finite gradients
+        terms = terms._replace(mask=mask.showing_all_to(~sees_key))
+    if match.hides_to_zero:
         hidden = jnp.zeros((), query.dtype)
     else:
         hidden = result_of_hidden_rows(query, key, value, masking.fill, match.hidden_slope)
-    return jnp.where(sees_any_key(visible, mask_inputs, length), attended, hidden)
+    return jnp.where(sees_key[:, :, None, None], kernel(operands, terms), hidden)
 
 
-def _visible(graph: Graph, match: _Match, arrays: Sequence[jax.Array]) -> jax.Array:
-    """Returns which keys each query sees: bool [batch or 1, 1, queries, keys]."""
-    attention = match.attention
-    visible = []
-    for mask, array in zip(match.masking.masks, arrays, strict=True):
-        repeated = attention.heads + attention.group
-        if is_repeated(graph, mask.operand, attention.batch):
-            repeated += attention.batch
-        visible.append(_by_pairs(attention, array, mask.operand, repeated) == mask.value_if_visible)
-    return reduce(jnp.logical_and, visible)
+def _sees_any_key(mask: Mask, num_queries: int, num_keys: int) -> jax.Array:
+    """Returns whether each query sees a key, [batch or 1, queries]."""
+    if platform() == "cpu" and num_queries > LONGEST_WHOLE:  # its compiler would store the mask
+
+        def visible(rows: jax.Array, mask: Mask) -> jax.Array:
+            return mask.at(rows, None).array(len(rows), num_keys)
+
+        return sees_any_key(visible, mask, num_queries)[:, :, 0, 0]
+    sees_key = mask.array(num_queries, num_keys).any(axis=(1, 3))
+    if is_split("sequence") and num_queries % num_parts("sequence") == 0:
+        return jax.lax.with_sharding_constraint(sees_key, jax.P(jax.P.UNCONSTRAINED, "context"))
+    return sees_key
 
 
 def _by_pairs(
@@ -660,24 +610,5 @@ def _grouped(
 
 
 def _size(attention: Attention, label: int) -> int:
-    return attention.width if label == FEATURES else attention.sizes[label]
-
-
-# A model that calls cuDNN itself ------------------------------------------------------------------
-
-
-def _split_cudnn(graph: Graph, call: JaxprEqn) -> str:
-    """Lets the devices along `context` divide the heads of a user's own `call` of cuDNN."""
-    options = call.params["call_jaxpr"].eqns[0].params  # of cuDNN's primitive in JAX's function
-    query, key, value, *further = call.invars
-    # The `layout` is 0 for [batch, tokens, heads, features], the only order that `Kernel` takes.
-    has_option = any(options.get(name) for name in ("dropout_rate", "layout", "score_mod"))
-    has_array = any(math.prod(shape(atom)) for atom in further)  # JAX passes empty ones for None
-    is_plain = not (has_option or has_array or call.outvars[1:]) and shape(key) == shape(value)
-    _, num_queries, num_heads, _ = shape(query)
-    if not (is_plain and _exchanges_heads(num_heads, num_queries, shape(key)[1])):
-        raise NearMiss("`context` cannot divide its heads, or it has a mask, a bias or dropout")
-    band = Band(options["mask_type"].name == "CAUSAL", options["sliding_window_length"])
-    kernel = Kernel("cudnn", options["scale"], band, by_heads=True)
-    graph.replace([call], lambda *arrays: kernel(*arrays), [query, key, value], call.outvars)
-    return kernel.describe()
+    widths = {FEATURES: attention.width, VALUE_FEATURES: attention.value_width}
+    return widths[label] if label in widths else attention.sizes[label]

@@ -4,24 +4,19 @@ Whatever lies between the two matmuls stays as it is written: soft caps, biases,
 dropout. Each block also computes its own rows of the masks and the random numbers.
 
 A block is a tile of `tiling.py`. The kernel "blocks" of `attention.py` is another thing: it has its
-own softmax, and takes only `rows_of_masks` from this file.
+own softmax.
 """
 
 import math
-from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 
 import jax
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import JaxprEqn
 
-from research.parallel.dimensions.proof import Options, Proof
 from research.parallel.dimensions.rules import rule_of, shape
-from research.parallel.dimensions.splits import Split
-from research.parallel.dimensions.steps import Program, Step, Value
+from research.parallel.dimensions.steps import Program
 from research.parallel.layer_stacks.remat import ATTENDED
-from research.parallel.rewrites.attention_pattern import Attention, Labelled
 from research.parallel.rewrites.patterns import Graph, NearMiss, has_size, sums_products
 from research.parallel.rewrites.tiling import (
     Arrays,
@@ -30,7 +25,6 @@ from research.parallel.rewrites.tiling import (
     in_tiles,
     program_of_tile,
     with_constant_shift,
-    with_small_iota,
 )
 from research.parallel.spmd.mesh import platform
 
@@ -84,34 +78,6 @@ def _largest_block(num_queries: int, num_scores: int) -> int:
         return 0
     fitting = MAX_SCORES * num_queries // max(num_scores, 1)
     return min(LARGEST_BLOCK, fitting, num_queries // FEWEST_BLOCKS)
-
-
-def rows_of_masks(
-    graph: Graph, region: Region, attention: Attention, masks: Sequence[Labelled]
-) -> Program:
-    """Returns the program that computes some queries' rows of the `masks`, from whole inputs."""
-    num_queries = attention.sizes[attention.queries]
-    recomputed = _masks_and_biases(graph, region, num_queries * attention.sizes[attention.keys])
-    proof = Proof(Options(num_queries))
-    for equation in reversed(recomputed):
-        proof.add([*map(Step.whole, with_small_iota(equation))])
-    # A block computes its rows of these arrays where it can. `early` and `of_batch` make inputs of
-    # the others, so that no block computes a whole one.
-    large = {result for equation in recomputed for result in equation.outvars}
-    outputs = [Value(mask.array, _place_of_queries(attention, mask)) for mask in masks]
-    program = proof.program(outputs, early=large, of_batch=large)
-    # All blocks get the same whole inputs, from which `run` selects their rows.
-    whole_inputs = dict.fromkeys(Value(atom, None) for atom, _ in program.inputs)
-    return replace(program, inputs=[*whole_inputs])
-
-
-def _place_of_queries(attention: Attention, mask: Labelled) -> Split | None:
-    """Returns where a `mask` has the queries, or None if it has one row for all of them."""
-    for number, axis in enumerate(mask.axes):
-        if attention.queries in axis and shape(mask.array)[number] > 1:
-            minor_labels = axis[axis.index(attention.queries) + 1 :]
-            return Split(number, stride=attention.size(minor_labels))
-    return None
 
 
 def _masks_and_biases(graph: Graph, region: Region, pairs: int) -> list[JaxprEqn]:

@@ -15,6 +15,7 @@ The band is the narrowest one around `may_see`. If `must_see` fills it, the kern
 """
 
 import math
+from collections.abc import Hashable, Mapping
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -25,22 +26,17 @@ from research.parallel.dimensions.rules import Atom, shape
 from research.parallel.dimensions.steps import variables
 from research.parallel.jaxprs.rewriting import shape_of
 from research.parallel.kernels.attention_choice import NO_BIAS, ONE_PRODUCT
+from research.parallel.kernels.attention_inputs import Band
+from research.parallel.rewrites.attention_documents import Packing, Reading, prove_packing
 from research.parallel.rewrites.attention_pattern import HIDDEN, Attention, Labelled, Term
-from research.parallel.rewrites.masks import MOVES, NO_AXES, MaskReader, repeats
+from research.parallel.rewrites.mask_formulas import Formula, formula_of
+from research.parallel.rewrites.masks import MOVES, NO_AXES, Diagonals, MaskReader, repeats
 from research.parallel.rewrites.patterns import Graph, NearMiss
 
 LARGEST_SCORE = 2.0**12
 """Bound of the scores that an added mask must absorb in a row that it hides wholly."""
 USUAL_SCORE = 2.0**4
 """The lower bound with which cuDNN still gets such a mask, and a note. -1e9 in float32 has 32."""
-
-
-class Band(NamedTuple):
-    """A mask that depends only on the distance from a key to its query. It needs no array."""
-
-    is_causal: bool = False
-    window: int | None = None
-    """Number of keys that a query sees, with its own (None: all earlier ones)."""
 
 
 class Masking(NamedTuple):
@@ -52,6 +48,10 @@ class Masking(NamedTuple):
     fill: float | None = None
     """The value of all scores of a query that sees no key (None: every query sees one)."""
     bias: Labelled | None = None
+    formulas: tuple[Formula, ...] = ()
+    """What each of the `masks` is made of."""
+    packing: Packing | None = None
+    """The documents, if the `masks` only separate these."""
 
     @property
     def absorbed(self) -> float:
@@ -112,9 +112,25 @@ def read_terms(graph: Graph, attention: Attention, terms: tuple[Term, ...]) -> M
             raise NearMiss(
                 "its heads may have different masks", "give the mask size 1 along the heads"
             )
+    terms = tuple(mask.term for mask in masks)
+    formulas = tuple(formula_of(graph, attention, term.operand) for term in terms)
+
+    def read(assumed: Mapping[Hashable, bool]) -> Reading:
+        may_see = must_see = np.ones_like(allowed_by_band)
+        for term, formula in zip(terms, formulas, strict=True):
+            mask = _with_cases(term, formula.cases(reader, attention, assumed), reader.length)
+            if mask is None:
+                return Reading(hides_all=False, shows_band=False)
+            may_see = may_see & mask.may_see
+            must_see = must_see & mask.must_see
+        return Reading(not may_see.any(), shows_band=np.array_equal(must_see, allowed_by_band))
+
+    packing = prove_packing(attention, formulas, read) if is_square else None
     sees_itself = bool(must_see[reader.length - 1])  # at distance 0; then no row is wholly hidden
+    if packing is not None:
+        sees_itself = not packing.hides_rows
     fill = None if sees_itself else _fill_of_hidden_rows(masks)
-    return Masking(band, tuple(mask.term for mask in masks), fill, bias)
+    return Masking(band, terms, fill, bias, formulas, packing)
 
 
 def _as_mask(reader: MaskReader, attention: Attention, term: Term) -> _Mask | None:
@@ -124,9 +140,13 @@ def _as_mask(reader: MaskReader, attention: Attention, term: Term) -> _Mask | No
     full_axes = {axis: number for number, axis in enumerate(axes) if shape(array)[number] > 1}
     positions = full_axes.get((attention.queries,)), full_axes.get((attention.keys,))
     cases = reader.cases(array, positions if reader.length > 1 else NO_AXES)
+    return _with_cases(term, cases, reader.length)
+
+
+def _with_cases(term: Term, cases: list[Diagonals] | None, length: int) -> _Mask | None:
     # A case with a slope depends on the position of the key, and not only on the distance.
     if cases is None or any(case.slope for case in cases):
-        return None if term.fill is None else _unknown(term, term.fill, reader.length)
+        return None if term.fill is None else _unknown(term, term.fill, length)
     values = np.array([case.values for case in cases])  # [cases, distances]
     is_visible = values == term.value_if_visible
     fill = term.fill

@@ -20,6 +20,7 @@ says which operands are the queries, keys and values, and what each label means.
 
 import math
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 import jax.numpy as jnp
@@ -36,6 +37,8 @@ Name = TypeVar("Name")
 """A label, or an `Axis`."""
 FEATURES = -1
 """Label of the axis within a head, which the scores lack."""
+VALUE_FEATURES = -2
+"""Label of that axis in the values and the output. In latent attention, it has another size."""
 
 HIDDEN = -1e8
 """The highest score that hides a key. A mask with a higher one, such as -1e4, is a bias."""
@@ -43,7 +46,7 @@ DTYPES = jnp.bfloat16, jnp.float32
 """The dtypes that the kernels take."""
 
 NO_PLAIN_FORM = (
-    "its keys and values differ in shape, or get no plain softmax",
+    "its keys and values differ in their axes, or get no plain softmax",
     "write it as `jax.nn.dot_product_attention` does, or call that function",
 )
 IS_READ = "something else reads its scores", "use only its output, not its scores or weights"
@@ -51,10 +54,12 @@ IS_READ = "something else reads its scores", "use only its output, not its score
 
 SOFTMAX_STEPS = {
     ("reduce_max", "scores"): "max",
+    ("reduce_max", "shifted"): "max",  # gpt-oss shifts the scores before its softmax does
     ("max", "max"): "max",  # with its initial value
     ("broadcast_in_dim", "max"): "shift",
     ("stop_gradient", "shift"): "shift",
     ("sub", "scores", "shift"): "shifted",
+    ("sub", "shifted", "shift"): "shifted",
     ("exp", "shifted"): "exp",
     ("reduce_sum", "exp"): "sum",
     ("broadcast_in_dim", "sum"): "divisor",
@@ -82,6 +87,15 @@ class Term(NamedTuple):
     """The score that it selects elsewhere (None: the term is added)."""
 
 
+class Sinks(NamedTuple):
+    """A further column of scores, which takes part in the softmax and then is dropped."""
+
+    operand: Labelled
+    is_first: bool
+    """Whether it comes before the scores of the keys."""
+    is_dropped: bool = False
+
+
 class Value(NamedTuple):
     """The content of a variable between the two matmuls."""
 
@@ -99,6 +113,13 @@ class Value(NamedTuple):
     shift, so the numerator and the divisor of the softmax must have equal ones, which cancel."""
     is_masked_again: bool = False
     """Whether the one mask also sets weights to 0, which changes only wholly hidden rows."""
+    cap: float | None = None
+    """The soft cap: the scaled product s has become `cap · tanh(s / cap)`."""
+    sinks: Sinks | None = None
+
+    @property
+    def has_sink_column(self) -> bool:
+        return self.sinks is not None and not self.sinks.is_dropped
 
 
 class Softmax(NamedTuple):
@@ -135,8 +156,12 @@ class Attention(NamedTuple):
 
     @property
     def width(self) -> int:
-        """The number of features of a head."""
+        """The number of features in a head of the queries and the keys."""
         return shape(self.query.array)[self.query.axes.index((FEATURES,))]
+
+    @property
+    def value_width(self) -> int:
+        return shape(self.value.array)[self.value.axes.index((VALUE_FEATURES,))]
 
     def size(self, labels: Sequence[int]) -> int:
         """Returns the number of entries that these `labels` have together."""
@@ -149,7 +174,7 @@ class Attention(NamedTuple):
 def match_softmax(graph: Graph, first: JaxprEqn) -> Softmax:
     """Follows the result of the `first` matmul up to the next one.
 
-    Raises NearMiss if anything but a scale, masks, biases and the steps of a softmax reads it.
+    Raises NearMiss if anything but a scale, a cap, masks, biases, sinks and a softmax reads it.
     """
     scores = first.outvars[0]
     sizes = shape(scores)
@@ -193,8 +218,10 @@ def _step(
     first_known = equation.invars[operands.index(known[0])]
     is_larger = has_size(equation.outvars, math.prod(shape(first_known)) + 1)
     if is_larger:
+        if name == "concatenate" and (extended := _with_sinks(equation, operands)):
+            return extended
         raise NearMiss(
-            "it repeats its scores or adds further ones, such as sinks",
+            "it repeats its scores, or adds more than a column of sinks",
             "leave that out if the model allows it",
         )
     kind = SOFTMAX_STEPS.get((name, *(value.kind for value in known)))
@@ -215,13 +242,43 @@ def _step(
         raise NearMiss(f"no kernel computes in {dtype}", "compute it in bfloat16")
     if result is None:
         raise NearMiss(
-            f"it has a cap, dropout or another operation on its scores ({name})",
-            "keep only a scale, masks in `jnp.where` and the softmax, if the model allows it",
+            f"it has dropout or another operation on its scores ({name})",
+            "keep only a scale, a soft cap and masks in `jnp.where`, if the model allows it",
         )
     if result.kind in ("max", "shift"):
         step = f"{name} to {shape_of(equation.outvars[0]).dtype}"
         return result._replace(shift=(*result.shift, step))
     return result
+
+
+def _with_sinks(concatenate: JaxprEqn, operands: list[Value | None]) -> Value | None:
+    """Returns scores with a further column, or None if `concatenate` adds anything else."""
+    known = [value for value in operands if value is not None]
+    if len(operands) != 2 or len(known) != 1:
+        return None
+    [scores] = known
+    column = concatenate.invars[operands.index(None)]
+    axis = concatenate.params["dimension"]
+    is_column = shape(column)[axis] == 1 and len(scores.axes[axis]) == 1
+    if scores.kind != "scores" or scores.sinks is not None or not is_column:
+        return None
+    axes = [() if number == axis else labels for number, labels in enumerate(scores.axes)]
+    sinks = Sinks(Labelled(column, axes), is_first=operands[0] is None)
+    return scores._replace(sinks=sinks, keys=scores.axes[axis][0])
+
+
+def _without_sinks(equation: JaxprEqn, weights: Value) -> Value | None:
+    """Returns the result of a `slice` that drops exactly the column of sinks, or else None."""
+    if weights.sinks is None or weights.sinks.is_dropped:
+        return None
+    is_keys = [axis == (weights.keys,) for axis in weights.axes]
+    starts = tuple(int(flag and weights.sinks.is_first) for flag in is_keys)
+    sizes = tuple(n - flag for n, flag in zip(shape(equation.invars[0]), is_keys, strict=True))
+    is_dense = {*(equation.params["strides"] or ())} <= {1}
+    keeps_keys = equation.params["start_indices"] == starts and shape(equation.outvars[0]) == sizes
+    if is_dense and keeps_keys:
+        return weights._replace(sinks=weights.sinks._replace(is_dropped=True))
+    return None
 
 
 def _is_lowest(graph: Graph, floor: Atom) -> bool:
@@ -249,7 +306,10 @@ def _softmax_step(equation: JaxprEqn, kind: str, operands: list[Value]) -> Value
     # Both operands of `sub` and `div` must come from the same scores. The right one has been
     # reduced, so it knows the keys. `exp` and `stop_gradient` have one operand, which passes.
     right = operands[-1]
-    is_same = (left.axes, left.scale, left.terms) == (right.axes, right.scale, right.terms)
+    traits = attrgetter("axes", "scale", "terms", "cap", "sinks")
+    is_same = traits(left) == traits(right) and left.keys in (None, right.keys)
+    if name == "sub":
+        right = right._replace(shift=(*left.shift, *right.shift))
     if name == "div" and (left.keys, left.shift) != (right.keys, right.shift):
         return None
     return right._replace(kind=kind) if is_same else None
@@ -266,7 +326,7 @@ def _moved(equation: JaxprEqn, value: Value, sizes: Sequence[int]) -> Value | No
     is_reshape = name == "reshape" and options["dimensions"] is None
     if has_all_labels and name == "broadcast_in_dim":  # it adds only axes of size 1
         return value._replace(axes=_broadcast(equation, value.axes, new=()))
-    if has_all_labels and (is_reshape or name == "squeeze"):
+    if has_all_labels and (is_reshape or name == "squeeze") and not value.has_sink_column:
         axes = _regrouped(value.axes, shape(equation.outvars[0]), sizes)
         return None if axes is None else value._replace(axes=axes)
     is_conversion = "new_dtype" in options and options["new_dtype"] in DTYPES
@@ -299,18 +359,24 @@ def _broadcast(equation: JaxprEqn, axes: list[Axis], new: Axis) -> list[Axis]:
 def _scaled_or_masked(
     graph: Graph, equation: JaxprEqn, operands: list[Value | None]
 ) -> Value | None:
-    """Returns the result of an equation that scales or masks the scores, or else None."""
+    """Returns the result of an equation that scales, caps or masks the scores, or else None."""
     name = equation.primitive.name
     scores = next(value for value in operands if value is not None)
     others = [atom for atom, value in zip(equation.invars, operands, strict=True) if value is None]
-    if scores.kind != "scores" or len(others) != len(operands) - 1 or not others:
+    if scores.kind != "scores" or scores.sinks is not None or len(others) != len(operands) - 1:
+        return None
+    if name == "tanh" and scores.cap is None and not scores.terms:
+        return scores._replace(cap=1.0)
+    if not others:
         return None
     number = constant(graph, others[-1])  # the factor of `mul` or `div`, or the fill of `select_n`
     if number is not None and number > 0 and not scores.terms:  # the kernels scale first
-        if name == "mul":
-            return scores._replace(scale=scores.scale * number)
-        if name == "div" and operands[0] is not None:
-            return scores._replace(scale=scores.scale * (1 / number))
+        is_divided = name == "div" and operands[0] is not None
+        if name == "mul" or is_divided:
+            factor = 1 / number if is_divided else number
+            return scores._replace(
+                scale=scores.scale * factor, cap=scores.cap and scores.cap * factor
+            )
     operand = Labelled(others[0], scores.axes)  # the term of `add`, or the predicate of `select_n`
     if shape(operand.array) == ():
         return None
@@ -329,7 +395,9 @@ def _after_softmax(graph: Graph, equation: JaxprEqn, operands: list[Value | None
     name = equation.primitive.name
     weights = next(value for value in operands if value is not None)
     others = [atom for atom, value in zip(equation.invars, operands, strict=True) if value is None]
-    if not others or len(others) != len(operands) - 1:
+    if name == "slice":
+        return _without_sinks(equation, weights)
+    if not others or len(others) != len(operands) - 1 or weights.has_sink_column:
         return None
     number = constant(graph, others[-1])
     # BERT multiplies the weights by a mask of heads, with an `einsum` that sums nothing. If that
@@ -360,7 +428,7 @@ def identify_operands(softmax: Softmax) -> Attention:
     last = softmax.equations[-1]
     weights = softmax.weights
     keys = weights.keys
-    if weights.kind != "weights" or keys is None:
+    if weights.kind != "weights" or keys is None or weights.has_sink_column:
         raise NearMiss(*NO_PLAIN_FORM)
 
     # A matmul's result has the shared axes, then the free ones of its left operand, and then those
@@ -395,12 +463,10 @@ def identify_operands(softmax: Softmax) -> Attention:
     fits_first = has_one_axis_of_keys and has_one_axis_of_features
     if not (fits_first and sums_over_keys and keeps_all_axes and values_have_one_width):
         raise NearMiss(*NO_PLAIN_FORM)
-    key_width = shape(key)[_matmul_axes(first, key_side).summed[0]]
-    _check_widths(key_width, math.prod(shape(value)) * key_width // math.prod(shape(key)))
 
     query_labels = _in_order_of_operand(first, query_side, shared, FEATURES, rows)
     key_labels = _in_order_of_operand(first, key_side, shared, FEATURES, [keys])
-    features: Axis = (FEATURES,)
+    features: Axis = (VALUE_FEATURES,)
     value_axes = _in_order_of_operand(last, value_side, paired, (keys,), [features])
     not_free = {*of_weights.shared, *of_weights.summed}
     output_rows = [axis for number, axis in enumerate(weights.axes) if number not in not_free]
@@ -425,17 +491,6 @@ def identify_operands(softmax: Softmax) -> Attention:
         queries=queries,
         keys=keys,
     )
-
-
-def _check_widths(of_keys: int, of_values: int) -> None:
-    """Raises NearMiss if the heads of keys and values differ, as in DeepSeek's latent attention."""
-    if of_values == of_keys:
-        return
-    if of_values < of_keys:
-        remedy = f"pad the values with zeros to width {of_keys}, and slice the output"
-    else:
-        remedy = f"pad the queries and keys with zeros to width {of_values}, and keep the scale"
-    raise NearMiss(f"its values have width {of_values}, but its keys {of_keys}", remedy)
 
 
 class _MatmulAxes(NamedTuple):

@@ -94,14 +94,26 @@ class MaskReader:
             found = self._of_constant(origin, shape(atom), axes, dtype)
         return self._any_booleans() if found is None and dtype == BOOL else found
 
-    def _filled(self, value: np.ndarray | np.generic) -> Diagonals:
+    def of_operation(
+        self, equation: JaxprEqn, operands: Sequence[list[Diagonals] | None]
+    ) -> list[Diagonals] | None:
+        """Returns the `cases` of an elementwise `equation`, given those of its `operands`."""
+        dtype = shape_of(equation.outvars[0]).dtype
+        known = [cases for cases in operands if cases is not None]
+        found = None
+        if _is_computed(equation.primitive.name, dtype) and len(known) == len(operands):
+            found = _combined(equation.primitive.name, known, dtype)
+        return self._any_booleans() if found is None and dtype == BOOL else found
+
+    def filled(self, value: np.ndarray | np.generic) -> Diagonals:
+        """Returns the case in which all entries have this `value`."""
         return Diagonals(0, np.full(2 * self.length - 1, value))
 
     def _of_constant(
         self, array: np.ndarray, sizes: Sequence[int], axes: Axes, dtype: np.dtype
     ) -> list[Diagonals] | None:
         if math.prod(sizes) == 1:
-            return [self._filled(np.asarray(array, dtype).ravel())]
+            return [self.filled(np.asarray(array, dtype).ravel())]
         is_range = len(sizes) == 1 and 0 in axes and np.array_equal(array, np.arange(sizes[0]))
         return self._positions(0, axes, dtype) if is_range else None  # from `np.arange`
 
@@ -123,9 +135,7 @@ class MaskReader:
         if name == "gt" and constant(self.graph, equation.invars[1]) == 0:
             operand = equation.invars[0]
             return self._is_positive(operand, _axes_before(equation, operand, axes))
-        divides_integers = name == "div" and dtype.kind in "iu"  # NumPy would not truncate
-        is_followed = name in (*IN_NUMPY, *MOVES) and not divides_integers
-        if not is_followed:
+        if not (name in MOVES or _is_computed(name, dtype)):
             return None
         operands = []
         for operand in equation.invars:
@@ -143,11 +153,16 @@ class MaskReader:
             found = _combined("and", parts, BOOL) if origin.primitive.name == "min" else parts[0]
         else:
             numbers = self.cases(atom, axes)
-            found = numbers and _combined("gt", [numbers, [self._filled(np.False_)]], BOOL)
+            found = numbers and _combined("gt", [numbers, [self.filled(np.False_)]], BOOL)
         return found or self._any_booleans()
 
     def _any_booleans(self) -> list[Diagonals]:
-        return [self._filled(np.False_), self._filled(np.True_)]
+        return [self.filled(np.False_), self.filled(np.True_)]
+
+
+def _is_computed(name: str, dtype: np.dtype) -> bool:
+    divides_integers = name == "div" and dtype.kind in "iu"  # NumPy would not truncate
+    return name in IN_NUMPY and not divides_integers
 
 
 def _combined(

@@ -102,9 +102,9 @@ def test_a_loss_runs_in_blocks_if_cudnn_is_refused(monkeypatch, capsys):
 def test_a_resumed_run_keeps_its_kernels(monkeypatch, tmp_path, capsys):
     calls, file = [], tmp_path / "run/kernels.json"
 
-    def working_cudnn(*arrays, is_causal, window):
-        calls.append(arrays[0].shape)
-        return jax.nn.dot_product_attention(*arrays[:3], is_causal=is_causal)
+    def working_cudnn(form, operands, terms):
+        calls.append(operands.query.shape)
+        return jax.nn.dot_product_attention(*operands, is_causal=form.band.is_causal)
 
     for module in (our_attention, kernels):
         monkeypatch.setattr(module, "platform", lambda: "gpu")
@@ -128,8 +128,7 @@ def test_a_resumed_run_keeps_its_kernels(monkeypatch, tmp_path, capsys):
         return setup
 
     choices._fault_on_device.cache_clear()
-    for module in (our_attention, cudnn_attention):
-        monkeypatch.setattr(module, "cudnn_attention", working_cudnn)
+    monkeypatch.setattr(cudnn_attention, "_in_one_call", working_cudnn)
     setup = continued()
     assert not calls and setup.kernels.max_workspace == 1e9
     assert json.loads(file.read_text()) == stored
@@ -152,16 +151,16 @@ import research
 from research.parallel.kernels import cudnn_attention
 from research.parallel.rewrites import attention, order
 
-def only_process_0_has_cudnn(*arrays, is_causal, window, scale=None):
+def only_process_0_has_cudnn(form, operands, terms):
     assert processes.index() == 0, "no cuDNN"
-    return jax.nn.dot_product_attention(*arrays[:3], is_causal=is_causal, scale=scale)
+    return jax.nn.dot_product_attention(*operands, is_causal=form.band.is_causal, scale=form.scale)
 
 def loss(w, x):
     x = (x @ w).reshape(2, 128, 2, 8)
     return jax.nn.dot_product_attention(x, x, x, is_causal=True).sum()
 
 attention.platform = order.platform = lambda: "gpu"
-attention.cudnn_attention = cudnn_attention.cudnn_attention = only_process_0_has_cudnn
+cudnn_attention._in_one_call = only_process_0_has_cudnn
 w, x = (jax.ShapeDtypeStruct(shape, jnp.bfloat16) for shape in ((16, 16), (2, 128, 16)))
 sharded = research.shard(loss, w, x, mesh={"data": 2})
 jax.eval_shape(sharded.value_and_grad, w, x)

@@ -16,12 +16,12 @@ from research.cost.topology import compiling_for
 from research.parallel.jaxprs.bodies import scan_inputs
 from research.parallel.jaxprs.rewriting import equations_of, is_float, pruned
 from research.parallel.jaxprs.tracing import make_jaxpr
-from research.parallel.kernels import attention_choice, blockwise_attention
-from research.parallel.kernels.blockwise_attention import splash_attention
+from research.parallel.kernels import attention_choice, attention_kernel, blockwise_attention
 from research.parallel.kernels.custom_kernels import TOLERANCE, difference
 from research.parallel.rewrites import attention
 from research.parallel.spmd.mesh import AXES
 from tests.absent_gpus import on_absent_gpu
+from tests.cudnn_stand_in import use_stand_in
 from tests.parallel.rewrites.test_attention_rewrite import (
     AS_WRITTEN,
     HEADS,
@@ -205,12 +205,12 @@ def test_blocks_take_no_derivative_by_the_maximum_of_a_softmax():
         equations = gradient_equations(function, *inputs())
         return sum(each.primitive.name == "eq" and is_float(each.invars[0]) for each in equations)
 
-    capped = IN_BLOCKS["soft cap"]
+    capped = IN_BLOCKS["two caps"]
     assert comparisons(rewritten(capped, [])) == comparisons(capped)
 
 
 def test_blocks_read_keys_in_bfloat16_and_sum_their_gradients_in_float32():
-    capped = IN_BLOCKS["soft cap"]
+    capped = IN_BLOCKS["two caps"]
     arrays = inputs(dtype=jnp.bfloat16)
     equations = gradient_equations(rewritten(capped, []), *arrays)
     *_, backward = (each for each in equations if each.primitive.name == "scan")
@@ -318,14 +318,7 @@ IN_CUDNN = {
 @pytest.fixture
 def xla_for_cudnn(monkeypatch):
     """XLA's attention in float32 stands for cuDNN's, which cannot run here."""
-    plain = jax.nn.dot_product_attention
-    monkeypatch.setattr(
-        jax.nn,
-        "dot_product_attention",
-        lambda *x, implementation=None, **options: plain(*x, **options),
-    )
-    monkeypatch.setattr(attention_choice, "_misfit", lambda *_: None)
-    monkeypatch.setattr(attention_choice, "obstacle_to_cudnn", lambda _: None)
+    use_stand_in(monkeypatch)
 
 
 @pytest.mark.parametrize("name", IN_CUDNN)
@@ -391,7 +384,7 @@ def test_blocks_on_a_gpu_grow_while_their_scores_are_few(batch, length, blocks, 
     monkeypatch.setattr(attention, "BLOCK", 128)
     x = jax.ShapeDtypeStruct((batch, length, HEADS, WIDTH), jnp.bfloat16)
     with on_absent_gpu("h100"):
-        program = make_jaxpr(rewritten(IN_BLOCKS["soft cap"], []))(x, x, x, None)
+        program = make_jaxpr(rewritten(IN_BLOCKS["two caps"], []))(x, x, x, None)
     [loop] = [each for each in program.eqns if each.primitive.name == "scan"]
     assert loop.params["length"] == blocks
 
@@ -445,6 +438,7 @@ def test_splash_attention_has_the_plain_results_in_the_interpreter(monkeypatch):
         attention_choice, "_misfit", lambda *_: None
     )  # so that it computes in float32
     monkeypatch.setattr(attention_choice, "obstacle_to_splash", lambda _: None)
-    monkeypatch.setattr(attention, "splash_attention", partial(splash_attention, interpret=True))
+    interpreted = partial(blockwise_attention.splash_attention_with, interpret=True)
+    monkeypatch.setattr(attention_kernel, "splash_attention_with", interpreted)
     assert_same_results(windowed, notes := [], inputs())
     assert notes[0].text == "attention runs in splash attention, causal, in a window of 5"

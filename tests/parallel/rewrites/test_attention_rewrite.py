@@ -171,7 +171,7 @@ REPLACED = {
     "two masks": (with_two_masks, MASKED),
 }
 LEFT = {
-    "soft cap": (partial(by_einsum, before=lambda x: causal(jnp.tanh(x))), "(tanh)"),
+    "two caps": (partial(by_einsum, before=lambda x: causal(jnp.tanh(jnp.tanh(x)))), "(tanh)"),
     "bias": (partial(by_einsum, before=lambda x: causal(x - 0.1 * distances())), "(sub)"),
     "dropout": (partial(by_einsum, after=dropout), "dropout"),
     "table of ALiBi": (
@@ -264,17 +264,17 @@ def test_rows_without_keys_stay_undefined_if_hidden_scores_are_infinite():
 
 
 @pytest.mark.parametrize(
-    ("name", "mesh", "heads", "by_heads"),
+    ("name", "mesh", "heads"),
     [
-        ("einsum", {"data": 2, "context": 2, "tensor": 2}, 4, True),
-        ("padding", {"data": 2, "context": 4}, 4, True),
-        ("window", {"data": 1, "context": 2, "tensor": 4}, 6, False),
+        ("einsum", {"data": 2, "context": 2, "tensor": 2}, 4),
+        ("padding", {"data": 2, "context": 4}, 4),
+        ("window", {"data": 1, "context": 2, "tensor": 4}, 6),
     ],
 )
-def test_a_split_sequence_has_the_results_of_the_whole(name, mesh, heads, by_heads):
+def test_a_split_sequence_has_the_results_of_the_whole(name, mesh, heads):
     with jax.set_mesh(MeshConfig(**mesh).build()):
         assert_same_results(REPLACED[name][0], notes := [], inputs(heads=heads))
-    assert notes[0].is_replaced and ("by heads" in notes[0].text) == by_heads
+    assert notes[0].is_replaced and "over `context`" in notes[0].text
 
 
 def settings_of_cudnn(jaxpr):

@@ -40,11 +40,6 @@ def attend(x, **options):
     return by_einsum(x, x, x, None, **options)
 
 
-def padded(x, axis, size):
-    widths = [(0, size - x.shape[axis] if number == axis else 0) for number in range(x.ndim)]
-    return jnp.pad(x, widths)
-
-
 def is_present(x):
     return x[:, None, None, :, 0, 0] > 0
 
@@ -76,9 +71,10 @@ def with_read_weights(x):
     return attend(x, after=lambda weights: kept.append(weights) or weights) + kept[0].max()
 
 
-def with_sinks(x):
+def with_sinks(x, queries=1):
     def softmax(scores):
-        return jax.nn.softmax(jnp.concatenate([scores, scores[..., :1] * 0], -1))[..., :-1]
+        sinks = jnp.broadcast_to(x[0, :queries, :, 0].T[..., None], (*scores.shape[:3], 1))
+        return jax.nn.softmax(jnp.concatenate([scores, sinks], -1))[..., :-1]
 
     return attend(x, softmax=softmax)
 
@@ -136,25 +132,6 @@ class Case(NamedTuple):
 
 PLAIN = {"function": attend}
 CASES = {
-    "heads, by the mesh": Case(
-        Setup(context=8, heads=28), '28 heads: use mesh["context"] = 4, or', {"context": 4}
-    ),
-    "heads, by padding": Case(
-        Setup(context=8, heads=28),
-        "with zeros to 32 heads",
-        {"function": lambda x: attend(padded(x, 2, 32))[:, :, :28]},
-    ),
-    "tokens": Case(Setup(context=4, tokens=2050), "to 2,052 tokens", {"tokens": 2052}),
-    "narrow values": Case(
-        Setup(lambda x: by_einsum(x, x, x[..., :128], None), width=192),
-        "width 128, but its keys 192: pad the values with zeros to width 192",
-        {"function": lambda x: by_einsum(x, x, padded(x[..., :128], 3, 192), None)[..., :128]},
-    ),
-    "wide values": Case(
-        Setup(lambda x: by_einsum(x[..., :32], x[..., :32], x, None)),
-        "pad the queries and keys with zeros to width 64",
-        {"function": lambda x: by_einsum(*[padded(x[..., :32], 3, 64)] * 2, x, None)},
-    ),
     "two products": Case(
         Setup(with_two_products),
         "concatenating their features",
@@ -165,9 +142,12 @@ CASES = {
     "float32": Case(Setup(dtype="float32"), "with bfloat16_attention=True", {"rounds": True}),
     "float16": Case(Setup(dtype="float16"), "compute it in bfloat16", {"dtype": "bfloat16"}),
     "precision": Case(Setup(partial(attend, precision="highest")), "out `precision`", PLAIN),
-    "soft cap": Case(Setup(partial(attend, before=jnp.tanh)), "(tanh): keep only", PLAIN),
+    "sine": Case(Setup(partial(attend, before=jnp.sin)), "(sin): keep only", PLAIN),
+    "soft cap": Case(Setup(partial(attend, before=jnp.tanh), "a100"), "leave out the cap", PLAIN),
     "dropout": Case(Setup(partial(attend, after=dropout)), "keep only a scale", PLAIN),
-    "sinks": Case(Setup(with_sinks), "if the model allows it", PLAIN),
+    "sinks of queries": Case(
+        Setup(partial(with_sinks, queries=LONG)), "each head one sink", {"function": with_sinks}
+    ),
     "read weights": Case(Setup(with_read_weights), "use only its output", PLAIN),
     "weak mask": Case(
         Setup(partial(with_added_mask, fill=-1e8), dtype="float32", rounds=True),
@@ -210,11 +190,6 @@ ONLY_TRACED = {
     ),
     "mask on a TPU": Case(Setup(with_padding, "tpu"), "only a causal mask", PLAIN),
     "wide heads on a TPU": Case(Setup(device="tpu", width=512), "of width 256", {"width": 256}),
-    "cross-attention on a TPU": Case(
-        Setup(lambda x: jax.nn.dot_product_attention(x[:, :1280], x, x), "tpu"),
-        "queries into parts of 2,048",
-        {"function": lambda x: jax.nn.dot_product_attention(padded(x[:, :1280], 1, LONG), x, x)},
-    ),
 }
 
 
@@ -246,6 +221,33 @@ def test_a_lost_kernel_has_one_warning_whose_remedy_brings_it_back(name, capsys)
     assert "gets no fused kernel" in warning and ".py:" in warning and advice in warning
     assert is_fused(setup._replace(**remedy))
     assert not capsys.readouterr().err
+
+
+def with_narrow_values(x):
+    return by_einsum(x, x, x[..., : 2 * x.shape[3] // 3], None)
+
+
+FUSED = {
+    "28 heads": Setup(context=8, heads=28),
+    "more devices than heads": Setup(context=8, heads=2),
+    "tokens": Setup(context=4, tokens=2050),
+    "narrow values": Setup(with_narrow_values, width=192),
+    "narrow values on an A100": Setup(with_narrow_values, "a100", width=96),
+    "wide values": Setup(lambda x: by_einsum(x[..., :32], x[..., :32], x, None)),
+    "soft cap on a TPU": Setup(partial(attend, before=jnp.tanh), "tpu"),
+    "sinks on a TPU": Setup(with_sinks, "tpu"),
+    "other keys on a TPU": Setup(lambda x: jax.nn.dot_product_attention(x[:, :1280], x, x), "tpu"),
+}
+
+
+@pytest.mark.parametrize("name", FUSED)
+def test_no_shape_of_heads_or_tokens_loses_the_kernel(name, capsys):
+    assert is_fused(FUSED[name])
+    assert not capsys.readouterr().err
+
+
+def test_an_h100_caps_the_scores_if_jax_can_tell_it_to():
+    assert is_fused(Setup(partial(attend, before=jnp.tanh))) == (jax.__version_info__ >= (0, 12))
 
 
 @pytest.mark.parametrize("change", [{"tokens": 1024}, {"device": "cpu"}, {"device": "t4"}], ids=str)

@@ -37,7 +37,7 @@ def note_of(function, weights, x, fsdp=1, **settings):
     return text
 
 
-def attend(x, change=jnp.tanh):
+def attend(x, change=jnp.sin):  # no fused kernel has a sine
     scores = change(jnp.einsum("bqhd,bkhd->bhqk", x, x).astype(jnp.float32))
     return jnp.einsum("bhqk,bkhd->bqhd", jax.nn.softmax(scores).astype(x.dtype), x)
 
