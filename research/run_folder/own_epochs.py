@@ -31,15 +31,28 @@ from research.base import Tree
 from research.base.formats import Json
 from research.errors import UserError
 from research.hosts.group.processes import count, index
+from research.run_folder.own_loaders import (
+    PersistentLoaders,
+    has_persistent_workers,
+    set_generators,
+    set_state,
+    state_of,
+    state_of_generators,
+)
 from research.run_folder.own_loop import OwnLoop
-from research.run_folder.own_position import accessors_of, of_all_processes
-from research.run_folder.own_values import decoded, encoded, is_tensor
+from research.run_folder.own_position import of_all_processes
+from research.run_folder.own_values import is_tensor
 from research.run_folder.recorder import Agenda
 
 Batch = TypeVar("Batch")
 
 GLOBAL_GENERATORS = ("random", "numpy.random", "torch")
 """The modules with whose random numbers loaders shuffle."""
+
+NOT_PERSISTENT = (
+    "no checkpoint has the random generators of persistent workers, so create the loader with "
+    "`persistent_workers=False` for an exact resume"
+)
 
 _END = object()
 """Stands for the batch after the last one."""
@@ -70,6 +83,8 @@ class _Cursor:
     """State of a loader's own generator, before the batches of this epoch."""
     first_loader: int | None = None
     """Checksum of that state in the first epoch."""
+    started_loaders: list[str] = dataclasses.field(default_factory=list)
+    """The loaders whose persistent workers ran when the epoch before ended."""
 
 
 class EpochLoop(OwnLoop):
@@ -111,6 +126,10 @@ class EpochLoop(OwnLoop):
     def turns(self) -> Iterator[int]:
         """Yields the numbers of the remaining epochs."""
         self.enter_loop()
+        if self.is_over:
+            return
+        self._persistent = PersistentLoaders()
+        self._persistent.start(self._cursor.started_loaders)
         while not self.is_over:
             self._begin_epoch()
             yield self._cursor.epoch
@@ -215,7 +234,8 @@ class EpochLoop(OwnLoop):
         self.is_in_step = False  # after a `break` before the step
         if self._loader is not None:
             self._rare_steps.add(self.step)
-            cursor.loader = _state_of_generators(self._loader)
+            cursor.loader = state_of_generators(self._loader)
+        cursor.started_loaders = self._persistent.started()
         cursor.length = cursor.batches or 1
         cursor.epoch += 1
         cursor.batches = 0
@@ -262,7 +282,7 @@ class EpochLoop(OwnLoop):
     def _python_side(self) -> Json:
         """Returns all that a checkpoint has besides the state and the cursor."""
         modules = [name for name in GLOBAL_GENERATORS if name in sys.modules]
-        generators = {name: _state_of(sys.modules[name]) for name in modules}
+        generators = {name: state_of(sys.modules[name]) for name in modules}
         return super()._saved_parts() | {"generators": of_all_processes(generators)}
 
     def _saved_parts(self) -> Json:
@@ -301,7 +321,7 @@ class EpochLoop(OwnLoop):
             self._position.restore(saved)
         for name, state in _own_part(python_side["generators"]).items():
             if name in sys.modules:
-                _set_state(sys.modules[name], state)
+                set_state(sys.modules[name], state)
 
     def _prepare(self, loader: Iterable[Batch]) -> None:
         """Lets the first loader after a resume shuffle as it would have done without one."""
@@ -310,16 +330,13 @@ class EpochLoop(OwnLoop):
         if self._is_loader_resumed:
             self._is_loader_resumed = False
             # A script that seeds the generator for each epoch has another state than the first.
-            is_as_created = _checksum(_state_of_generators(loader)) == cursor.first_loader
+            is_as_created = _checksum(state_of_generators(loader)) == cursor.first_loader
             states = cursor.loader if cursor.batches or is_as_created else None
-            states = states or _state_of_generators(loader)
-            if cursor.epoch and getattr(_unwrapped(loader), "persistent_workers", False):
-                before = self._python_side()
-                iter(_unwrapped(loader))  # only its first epoch draws a seed for the workers
-                self._return_to(before)
-            for generator, state in zip(_generators_of(loader), states, strict=False):
-                _set_state(generator, state)
-        cursor.loader = _state_of_generators(loader)
+            set_generators(loader, states or [])
+            # Within an epoch, `_skip` sees whether the workers' random numbers matter.
+            if cursor.epoch and not cursor.batches and has_persistent_workers(loader):
+                self.warn(f"any random augmentations differ after this resume: {NOT_PERSISTENT}")
+        cursor.loader = state_of_generators(loader)
         if cursor.first_loader is None:
             cursor.first_loader = _checksum(cursor.loader)
         length = cursor.length
@@ -343,42 +360,16 @@ class EpochLoop(OwnLoop):
         batch = self._fetch(iterator)
         self._resumed = None
         if cursor.next_batch not in (None, _checksum(batch)):
-            self.warn(
-                f"epoch {cursor.epoch} has other batches than before the resume: give the "
-                "generator that shuffles to `run.register`, or derive its seed from `epoch`"
-            )
+            advice = "give the generator that shuffles to `run.register`, or seed it with `epoch`"
+            if has_persistent_workers(self._loader):
+                advice = NOT_PERSISTENT
+            self.warn(f"epoch {cursor.epoch} has other batches than before the resume: {advice}")
         return batch
 
 
 def _own_part(saved: list[Tree]) -> Tree:
     """Returns this process's part of `of_all_processes`. Further processes repeat the parts."""
     return saved[index() % len(saved)]
-
-
-def _unwrapped(loader: object) -> Tree:
-    return getattr(loader, "iterable", loader)  # of tqdm
-
-
-def _generators_of(loader: object) -> list[object]:
-    """Returns the random generators that a DataLoader and its sampler were given."""
-    loader = _unwrapped(loader)
-    owners = loader, getattr(loader, "sampler", None)
-    generators = (getattr(owner, "generator", None) for owner in owners)
-    return [generator for generator in generators if accessors_of(generator)]
-
-
-def _state_of_generators(loader: object) -> list[Tree]:
-    return [_state_of(generator) for generator in _generators_of(loader)]
-
-
-def _state_of(generator: object) -> Tree:
-    accessors = accessors_of(generator)
-    return accessors and encoded(accessors.get(), "a random generator")
-
-
-def _set_state(generator: object, state: Tree) -> None:
-    if accessors := accessors_of(generator):
-        accessors.set(decoded(state))
 
 
 def _checksum(batch: object) -> int:

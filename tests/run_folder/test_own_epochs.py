@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import random
 import signal
+from functools import partial
 
 import numpy as np
 import pytest
@@ -71,21 +72,29 @@ def test_a_shuffled_loop_resumes_within_an_epoch_and_at_its_end(tmp_path, capsys
         lambda _: {"num_workers": 1, "persistent_workers": True},
     ],
 )
-def test_a_loader_of_pytorch_has_the_same_order_after_a_resume(options, tmp_path):
+def test_a_loader_of_pytorch_has_the_same_order_after_a_resume(options, tmp_path, capsys):
     torch = pytest.importorskip("torch")
 
-    loaders = []
-
-    def new_loader():
+    @contextlib.contextmanager
+    def new_loaders():
         torch.manual_seed(0)
-        loaders.append(torch.utils.data.DataLoader(range(5), shuffle=True, **options(torch)))
-        return loaders[-1]
+        create = partial(torch.utils.data.DataLoader, **options(torch))
+        loaders = create(range(5), shuffle=True), create(range(1))
+        yield loaders
+        for loader in loaders:  # if the garbage collector ends the workers, it waits for seconds
+            loader._iterator = None
 
-    loader = new_loader()
-    expected = [int(batch) for _ in range(3) for batch in loader]
+    expected = []
+    with new_loaders() as (loader, validation):
+        for _ in range(3):
+            expected += map(int, loader)
+            list(validation)
     for _ in range(3):
-        loader = new_loader()
-        with contextlib.suppress(Preempted), open_run(tmp_path, epochs=3) as run:
+        with (
+            new_loaders() as (loader, validation),
+            contextlib.suppress(Preempted),
+            open_run(tmp_path, epochs=3) as run,
+        ):
             run.restore_or(lambda: 0)
             run.register(seen=(seen := []))
             for _ in run:
@@ -94,10 +103,9 @@ def test_a_loader_of_pytorch_has_the_same_order_after_a_resume(options, tmp_path
                     run.record(0)
                     if run.step in (5, 7):
                         signal.raise_signal(signal.SIGTERM)
+                list(validation)
     assert seen == expected
-    for loader in loaders:  # their workers have outlived the runs, and so must not hold the lock
-        if loader.persistent_workers:
-            loader._iterator._shutdown_workers()
+    assert capsys.readouterr().out.count("persistent_workers=False") == loader.persistent_workers
 
 
 @pytest.mark.parametrize("signals", [[], [2]])
