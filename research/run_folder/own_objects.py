@@ -1,8 +1,8 @@
 """Saves the Python objects that a loop registers, and fills them again at a resume.
 
 An object with methods for its state, such as a random generator, is asked for that state. Any other
-one is followed through its items and attributes, down to numbers, texts and arrays. Functions are
-constants, which the script creates again.
+one is followed through its items and attributes, down to numbers, texts and arrays. Functions,
+devices and dtypes are constants, which the script creates again.
 
 Nothing is pickled, and no checkpoint can make a resume call code. A resume creates only containers,
 named tuples and dataclasses. Every other object must exist when it is registered.
@@ -25,7 +25,7 @@ import numpy as np
 from research.base import Tree
 from research.errors import UserError, in_one_line
 from research.hosts.group.log import warn
-from research.run_folder.own_constants import attributes_of, is_same
+from research.run_folder.own_constants import attributes_of, is_immutable, is_same
 from research.run_folder.own_position import (
     accessors_of,
     is_library_loader,
@@ -290,9 +290,16 @@ def _is_value(value: object) -> bool:
 
 
 def _is_constant(value: object) -> bool:
-    # Such as a compiled function or a device.
-    is_of_library = type(value).__module__.partition(".")[0] in ("jax", "jaxlib")
-    return isinstance(value, CONSTANTS) or is_of_library
+    if isinstance(value, CONSTANTS):
+        return True
+    kind = type(value)
+    package = kind.__module__.partition(".")[0]
+    if package in ("jax", "jaxlib"):  # such as a compiled function or a device
+        return True
+    if package == "torch" and kind.__name__ in ("dtype", "layout", "memory_format"):
+        return True
+    has_contents = isinstance(value, CONTAINERS) or is_tensor(value) or _has_only_attributes(value)
+    return is_immutable(value) and not has_contents  # such as a date, or a device of PyTorch
 
 
 def _has_only_attributes(value: object) -> bool:

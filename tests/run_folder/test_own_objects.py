@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import datetime
 import enum
 import json
 import random
@@ -78,6 +79,20 @@ def test_the_generators_of_pytorch_continue():
     expected = [torch.rand(1), torch.rand(1, generator=generator)]
     objects.restore(json.loads(saved))
     assert [torch.rand(1), torch.rand(1, generator=generator)] == expected
+
+
+def test_a_buffer_may_hold_devices_dtypes_and_dates_beside_its_tensors():
+    torch = pytest.importorskip("torch")
+    constants = [torch.device("cpu"), torch.float32, datetime.timedelta(1)]
+    objects = OwnObjects()
+    objects.add("buffer", buffer := [torch.zeros(1), *constants])
+    saved = json.dumps(objects.saved())
+    buffer[0] += 1
+    objects.restore(json.loads(saved))
+    assert buffer == [0, *constants]
+    buffer[-1] *= 2
+    with pytest.raises(UserError, match=r"buffer\[3\] has become datetime.timedelta"):
+        objects.saved()
 
 
 @pytest.mark.parametrize(
