@@ -101,6 +101,8 @@ class _Layout(NamedTuple):
     structure: PyTreeDef
     names: list[str]
     fields: Fields
+    constants: list[tuple[int, str]]
+    """The position and the name of each leaf that is not stored."""
 
 
 class OwnTree:
@@ -125,7 +127,7 @@ class OwnTree:
         if not self._stored:
             raise UserError("the state has no array: let the function of `restore_or` return it")
         self._watch_every = 1 + sum(watch.cost for watch in self._watches) // COMPARISONS_PER_STEP
-        self._layout = _Layout(jax.tree.structure(state), self._names, fields={})
+        self._layout = self._new_layout(jax.tree.structure(state), self._names, fields={})
         self._forms: list[object] = []  # of the last leaves that were found to fit
 
     # Restoring ----------------------------------------------------------------------------------
@@ -188,11 +190,9 @@ class OwnTree:
             for name in self._stored:
                 self._check_stored(name, leaves[name])
             self._forms = forms
-        if self._static:
-            leaves = recorded.by_name()
-            for name, first in self._static.items():
-                if leaves[name] is not first:
-                    _check_constant(name, first, leaves[name])
+        for position, name in self._layout.constants:
+            if flat[position] is not self._static[name]:
+                _check_constant(name, self._static[name], flat[position])
         if step % self._watch_every == 0:
             self._check_watches()
         return recorded
@@ -259,7 +259,11 @@ class OwnTree:
                     f"{name} is new, so a resume would lose it: let the function of `restore_or` "
                     "create it too, or give a list that grows to `run.register`"
                 )
-        return _Layout(structure, list(leaves), self._nodes.changed_fields(state))
+        return self._new_layout(structure, list(leaves), self._nodes.changed_fields(state))
+
+    def _new_layout(self, structure: PyTreeDef, names: list[str], fields: Fields) -> _Layout:
+        constants = [(place, name) for place, name in enumerate(names) if name in self._static]
+        return _Layout(structure, names, fields, constants)
 
     def _check_stored(self, name: str, leaf: Tree) -> None:
         if not isinstance(leaf, NUMBERS):
@@ -341,15 +345,23 @@ def _is_equal(first: PyTreeDef, second: PyTreeDef) -> bool:
 
 
 def _forms_of(leaves: list[Tree]) -> list[object]:
-    """Returns all that decides whether the leaves can be stored. Each step pays for this."""
-    forms: list[object] = []
-    for leaf in leaves:
-        if hasattr(leaf, "is_deleted"):  # faster than `isinstance` for an array of JAX
-            forms.append(leaf.is_deleted() or leaf.aval)
-        elif isinstance(leaf, np.ndarray):
-            forms.append((leaf.shape, leaf.dtype))
+    """Returns all that decides whether the leaves can be stored.
+
+    Each step pays for this, so it loops over the few types, and leaves their arrays to `map`.
+    """
+    types = list(map(type, leaves))
+    distinct = dict.fromkeys(types)
+    forms: list[object] = [types]
+    for kind in distinct:
+        is_of_jax = hasattr(kind, "is_deleted")
+        if not (is_of_jax or issubclass(kind, np.ndarray)):
+            continue
+        arrays = leaves if len(distinct) == 1 else [x for x in leaves if type(x) is kind]
+        if is_of_jax:
+            forms.append(sum(map(kind.is_deleted, arrays)))
+            forms.append([array.aval for array in arrays])
         else:
-            forms.append(type(leaf))
+            forms.append([(array.shape, array.dtype) for array in arrays])
     return forms
 
 

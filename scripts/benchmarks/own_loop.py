@@ -4,7 +4,8 @@
 
 The step multiplies matrices for about 100 ms, and donates a state of 300 arrays. Blocks of 20 steps
 alternate between a bare loop and one that records each step, with the default logs and page.
-Goal: at most 2 % more time.
+Goal: at most 2 % more time. The noise of a machine can exceed that, so a second line has the time
+of `record` alone. That bounds the cost, even if none of it overlaps with the step.
 
 Saves of 300 MB then alternate with those of Orbax's `CheckpointManager` with its defaults. The
 pause is the time until the loop may continue. Goal: no longer than Orbax's. All takes two minutes.
@@ -86,6 +87,18 @@ def compare_steps(folder: Path, rounds: int, block: int) -> None:
         steps(records=True)  # the run saves the last recorded state, which no step may have donated
 
 
+def time_record(folder: Path, calls: int) -> None:
+    """Prints the mean time of `record` after a step that has ended, with its logs."""
+    seconds = []
+    with research.open_run(folder, calls + 2, checkpoint_every=0) as run:
+        state = run.restore_or(lambda: new_state(256))
+        for _ in run:
+            state, loss = jax.block_until_ready(step(state, 0))
+            seconds.append(seconds_of(partial(run.record, state, loss=loss)))
+    mean = np.mean(seconds[1:-1])  # the first call checks all arrays, and the last one saves
+    print(f"record alone: {1e6 * mean:.0f} µs, which is 2 % of a step of {50_000 * mean:.1f} ms")
+
+
 def compare_saves(folder: Path, rounds: int, size: int) -> None:
     """Compares the pauses for a save. No save begins before the last one is on the disk."""
     options = ocp.CheckpointManagerOptions(max_to_keep=2)
@@ -122,6 +135,7 @@ def main() -> None:
     rounds, block, size = (1, 2, 256) if options.quick else (options.rounds, 20, 250_000)
     with tempfile.TemporaryDirectory() as folder:
         compare_steps(Path(folder, "steps"), rounds, block)
+        time_record(Path(folder, "record"), calls=10 * rounds * block)
         compare_saves(Path(folder), rounds, size)
 
 
