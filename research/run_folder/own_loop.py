@@ -7,6 +7,7 @@ run, where `train` lets the run call an algorithm.
 import gc
 import json
 import shlex
+import signal
 import sys
 import threading
 import time
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from functools import cache, partial
+from pathlib import Path
 from typing import ClassVar
 
 import jax
@@ -47,6 +49,10 @@ class _Exit(Preempted, SystemExit):
     """A stop that ends a script as it ends the `research` command, without a traceback."""
 
 
+class _InterruptedExit(Interrupted, SystemExit):
+    """The same for Ctrl-C. A script can still catch it as a KeyboardInterrupt."""
+
+
 @contextmanager
 def running(
     opening: LoopOpening,
@@ -56,7 +62,8 @@ def running(
     kind: Callable[..., "OwnLoop"],
 ) -> Iterator["OwnLoop"]:
     """Yields a restored run, and closes it. It is `run_to_end.running` without an algorithm."""
-    folder, config = opening.folder, RunConfig(**opening.settings)
+    folder = opening.folder
+    config = RunConfig(**opening.settings)
     # A second call of `create` would advance the user's random generators.
     first_state = cache(create)
     tree = OwnTree(first_state())
@@ -98,11 +105,21 @@ def running(
                         loop.leave()
         pass_on_signal(stop, folder, loop.result())
     except Preempted as stopped:
-        if isinstance(stopped, Interrupted) or is_interactive():
+        if is_interactive():
             raise
-        ending = _Exit(str(stopped), partial(load_run, folder.path))
+        raise _exit_for(stopped, folder.path) from None
+
+
+def _exit_for(stopped: Preempted, path: Path) -> SystemExit:
+    """Returns the error that ends a script, with the status of the `research` command."""
+    ending: SystemExit
+    if isinstance(stopped, Interrupted):
+        ending = _InterruptedExit(str(stopped), partial(load_run, path))
+        ending.code = 128 + signal.SIGINT
+    else:
+        ending = _Exit(str(stopped), partial(load_run, path))
         ending.code = Preempted.STATUS if Preempted.is_enabled() else 0
-        raise ending from None
+    return ending
 
 
 def _warn_of_other_config(opening: LoopOpening, loop: "OwnLoop") -> None:

@@ -1,6 +1,5 @@
 """Checks the metrics of a user's own loop, and tells its evaluations from its other steps."""
 
-import re
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
 
@@ -14,13 +13,10 @@ from research.base.run_config import RunConfig
 from research.errors import UserError
 from research.hosts.group.processes import count
 from research.run_folder.own_tree import NUMBERS, Array
-from research.run_folder.storage.kept_steps import AUTO, Criterion
+from research.run_folder.storage.kept_steps import AUTO, EVALUATIONS, Criterion, words_of
 
 TAKEN_NAMES = ("step", "seconds", "steps_per_second")
 """Metrics that the run logs itself."""
-
-EVALUATIONS = {"validation", "valid", "val", "evaluation", "eval", "test"}
-"""Words that mark a metric as the result of an evaluation, as in `val_loss` or `eval/return`."""
 
 
 def check_metrics(metrics: Mapping[str, ArrayLike]) -> None:
@@ -95,4 +91,4 @@ class MetricNames:
 
 @cache
 def _is_evaluation(name: str) -> bool:
-    return not EVALUATIONS.isdisjoint(re.split(r"[\W_]", name.lower()))
+    return not EVALUATIONS.isdisjoint(words_of(name))

@@ -67,8 +67,8 @@ def open_run(
         keep_every: number of steps between checkpoints that are never deleted (None: none).
         tensorboard: whether the folder also gets TensorBoard events.
         wandb_project: Weights & Biases project that also receives the metrics (None: none).
-        keep_best: metric of `record` whose best step is saved and kept too, such as val_accuracy
-            or max:reward (auto: validation_loss, in a single process; None: none).
+        keep_best: metric of `record` whose best step is saved and kept too, such as val_acc or
+            max:score (auto: validation_loss, in a single process; None: none).
 
     Returns:
         A context that locks the folder, and yields an `OwnRun`.

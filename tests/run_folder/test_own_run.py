@@ -19,6 +19,7 @@ from research.run_folder import recorder
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.storage.checkpoints import StoredArrays
 from research.run_folder.storage.folder import LAUNCH_FINISHED, complete_steps
+from research.run_folder.storage.kept_steps import Criterion
 from research.tools.cli.main import main
 
 open_run = partial(research.open_run, tensorboard=False)
@@ -120,6 +121,16 @@ def test_a_signal_saves_the_position_of_grain_and_ends_the_script(tmp_path, monk
     assert stopped.value.run == research.load(tmp_path)
     train(tmp_path, 4, step=step, data=(batches := iter(grain.MapDataset.range(9))))
     assert seen == [0, 1, 2, 3]
+
+
+def test_ctrl_c_ends_a_script_without_a_traceback(tmp_path):
+    def step(state):
+        signal.raise_signal(signal.SIGINT)
+        return state
+
+    with pytest.raises(KeyboardInterrupt) as stopped:
+        train(tmp_path, 2, step=step)
+    assert isinstance(stopped.value, SystemExit) and stopped.value.code == 130
 
 
 def test_a_run_saves_by_time_and_a_rewind_lets_its_launch_start_again(tmp_path):
@@ -267,6 +278,24 @@ def test_the_best_step_is_kept_across_a_resume(name, keep_best, sign, tmp_path):
                 run.record(number + 1, **{name: sign * [3, 1, 4, 2, np.nan, 5][number]})
     assert saved(tmp_path) == [2, 6]
     assert research.load(tmp_path, step="best").restore(0) == 2
+
+
+def test_the_usual_names_of_metrics_have_a_direction():
+    signs = {"val_acc": -1, "Loss/test": 1, "eval/return_mean": -1, "valid_ppl": 1, "min:acc": 1}
+    assert {name: Criterion.of_own_loop(name).sign for name in signs} == signs
+    for name in ("loss_scale", "val", "score"):
+        with pytest.raises(UserError, match="low or high"):
+            Criterion.of_own_loop(name)
+
+
+def test_a_loop_over_epochs_is_shown_without_a_validation_loss_or_a_number_of_steps(tmp_path):
+    with open_run(tmp_path, epochs=1, keep_best="val_acc") as run:
+        run.restore_or(lambda: 0)
+        for _ in run:
+            run.record(0, loss=2.0, val_acc=0.5)
+    loaded = research.load(tmp_path)
+    assert loaded.plot().axes[0].lines[0].get_ydata().tolist() == [0.5]
+    assert "finished at step 1, after" in loaded._repr_mimebundle_()["text/plain"]
 
 
 def test_a_best_metric_that_no_evaluation_has_is_reported(tmp_path, capsys):

@@ -79,6 +79,17 @@ DIRECTIONS = {
 }
 """Last words of the names of metrics whose direction is known."""
 
+OWN_DIRECTIONS = {
+    "min": (*DIRECTIONS["min"], "err", "ppl", "nll", "bpb", "mse", "rmse", "mae", "wer", "fid"),
+    "max": (*DIRECTIONS["max"], "acc", "auroc", "iou", "miou", "bleu", "psnr", "reward", "return"),
+}
+"""The same for a user's own loop, which also has the usual abbreviations."""
+
+EVALUATIONS = frozenset({"validation", "valid", "val", "evaluation", "eval", "test"})
+"""Words that mark a metric as the result of an evaluation, as in `val_loss` or `eval/return`."""
+
+QUALIFIERS = EVALUATIONS | {"mean", "avg", "top1", "top5"}
+"""Words that do not change the direction of a metric, as in `Loss/test` or `reward_mean`."""
 
 SPLIT = "validation split"
 
@@ -148,8 +159,8 @@ class Criterion(NamedTuple):
         direction, _, name = str(setting).rpartition(":")
         if setting in (None, AUTO):
             name = "validation_loss"
-        last_word = re.split(r"[\W_]", name)[-1]
-        known = [key for key, words in DIRECTIONS.items() if last_word in words]
+        words = [word for word in words_of(name) if word not in QUALIFIERS]
+        known = [key for key, last in OWN_DIRECTIONS.items() if words and words[-1] in last]
         if not direction and known:
             direction = known[0]
         if direction not in DIRECTIONS or not name:
@@ -179,6 +190,11 @@ class Criterion(NamedTuple):
             and (among is None or record["step"] in among)
         ]
         return min(evaluated, key=lambda record: self.sign * record[self.name], default=None)
+
+
+def words_of(metric: str) -> list[str]:
+    """Returns the words in the name of a user's metric, in lower case."""
+    return re.split(r"[\W_]", metric.lower())
 
 
 Step = int | Literal["best"] | None

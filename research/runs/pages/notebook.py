@@ -50,7 +50,9 @@ def run_card(folder: RunFolder, chosen: int | str | None = None) -> dict[str, st
 def _facts(folder: RunFolder, records: list[Record], steps: int) -> dict[str, str]:
     last = records[-1] if records else {}
     step = max([int(last.get("step", 0)), *complete_steps(folder.checkpoints)])
-    state = f"{state_of(folder, step, steps)} at step {step:,} of {steps:,}"
+    state = f"{state_of(folder, step, steps)} at step {step:,}"
+    if steps:  # a loop over epochs does not know its number of steps
+        state += f" of {steps:,}"
     evaluated = next((each for each in reversed(records) if "validation_loss" in each), {})
     scores = [
         f"{name.removeprefix('validation_')} {value:.4g}"

@@ -4,7 +4,7 @@ import math
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
@@ -16,6 +16,7 @@ from research.base.plain_text import figure_text
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.run_folder.storage.folder import RunFolder
+from research.run_folder.storage.kept_steps import Criterion
 from research.runs.plots.curves import BANDS, draw_scores, draw_seeds
 from research.runs.results.compare_runs import (
     AXES,
@@ -66,7 +67,8 @@ def plot_runs(
 
     Args:
         runs: a run, a folder with runs, a list of them, or a dict that gives them labels.
-        metric: name of a logged metric.
+        metric: name of a logged metric. Your own loops without a validation_loss show their
+            metric of `keep_best` in its place, or else their loss.
         over: horizontal axis: steps, seconds, tokens, examples, bytes or flops. With `parameters`,
             or a setting such as `learning_rate`, each method has a line through its runs' scores.
         path: file that also gets the figure: .svg, .png or .pdf (None: no file).
@@ -109,9 +111,17 @@ def plot_runs(
         facts: dict[str, object] = {"parent": run.origin.run, "path": run.path, "label": run.label}
         if over == "parameters":
             facts["settings"] = run.settings | {over: run.parameters}
+        facts["substitute"] = _substitute(run) if metric == "validation_loss" else None
         return _points(run, metric, over, at) | facts | {"scores": run.scores(at)}
 
+    if isinstance(runs, Iterator):  # they may be read twice
+        runs = list(runs)
     tried = read_groups(runs, labels, read)
+    substitutes = {run["substitute"] for group in tried for run in group.runs}
+    if len(substitutes) == 1 and None not in substitutes:
+        metric = substitutes.pop()
+        warn(f"no run has logged a validation_loss, so this shows {metric}")
+        tried = read_groups(runs, labels, read)
     tuned = full_names(best, tried)
     groups = at_best(tuned, tried)
     if parents:
@@ -134,6 +144,14 @@ def plot_runs(
 
     file = None if path is None else Path(expand_home(os.fspath(path)))
     return draw_picture(6.4, 4.0, draw, file)
+
+
+def _substitute(run: StoredRun) -> str | None:
+    """Returns the metric that stands for the validation loss of a user's own loop without one."""
+    if not run.folder.is_of_own_loop or "validation_loss" in run.columns:
+        return None
+    criterion = Criterion.of_own_loop(run.config["run"].get("keep_best"))
+    return next((name for name in (criterion.name, "loss") if name in run.columns), None)
 
 
 def _points(run: StoredRun, metric: str, over: str, at: str) -> dict[str, Any]:
