@@ -349,14 +349,16 @@ def _forms_of(leaves: list[Tree]) -> list[object]:
 
     Each step pays for this, so it loops over the few types, and leaves their arrays to `map`.
     """
-    types = list(map(type, leaves))
+    types: list[Tree] = list(map(type, leaves))
     distinct = dict.fromkeys(types)
     forms: list[object] = [types]
     for kind in distinct:
         is_of_jax = hasattr(kind, "is_deleted")
         if not (is_of_jax or issubclass(kind, np.ndarray)):
             continue
-        arrays = leaves if len(distinct) == 1 else [x for x in leaves if type(x) is kind]
+        arrays: list[Tree] = (
+            leaves if len(distinct) == 1 else [x for x in leaves if type(x) is kind]
+        )
         if is_of_jax:
             forms.append(sum(map(kind.is_deleted, arrays)))
             forms.append([array.aval for array in arrays])

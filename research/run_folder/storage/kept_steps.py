@@ -52,7 +52,8 @@ class Retention:
         ordered = sorted(steps)
         regular = [step for step in ordered if step not in self.extra]
         multiples = [step for step in regular if self.every and step % self.every == 0]
-        multiples += [s for s in ordered for end, n in self.earlier if s < end and s % n == 0]
+        for end, every in self.earlier:
+            multiples += [step for step in ordered if step < end and step % every == 0]
         chosen = [step for step in ordered if step == self.best or step in self.linked]
         return {*regular[-self.newest :], *multiples, *chosen}
 
@@ -65,9 +66,12 @@ class Retention:
 def kept_for_good(folder: RunFolder) -> list[tuple[int, int]]:
     """Returns each `keep_every` that a run has had, after the step before which it has held."""
     end = max(complete_steps(folder.checkpoints), default=-1) + 1
-    configs = [*folder.earlier_configs(), {"before": end, "config": folder.read("config", True)}]
-    found = [(e["before"], e["config"].get("run", {}).get("keep_every")) for e in configs]
-    return [(min(before, end), every) for before, every in found if every]
+    current = {"before": end, "config": folder.read("config", missing_ok=True)}
+    periods = []
+    for entry in [*folder.earlier_configs(), current]:
+        if every := entry["config"].get("run", {}).get("keep_every"):
+            periods.append((min(entry["before"], end), every))
+    return periods
 
 
 AUTO = "auto"

@@ -502,7 +502,10 @@ def is_copied(name: str) -> bool:
 
 def copied_files(folder: Path) -> list[str]:
     """Returns the names of the files of a run folder that are copied, apart from checkpoints."""
-    entries = [path for path in folder.iterdir() if is_copied(path.name + "/" * path.is_dir())]
+    entries = []
+    for path in folder.iterdir():
+        if is_copied(f"{path.name}/" if path.is_dir() else path.name):
+            entries.append(path)
     files = [path for entry in entries for path in (entry, *files_below(entry)) if path.is_file()]
     return [name for file in files if is_copied(name := file.relative_to(folder).as_posix())]
 
