@@ -8,13 +8,15 @@ run.predict("new_images/")
 
 import functools
 import math
+import os
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path, PosixPath
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Unpack
 
 import numpy as np
+from flax import nnx
 
 from research.base import Tree
 from research.data.schema import Schema
@@ -32,7 +34,7 @@ from research.runs.preparation.restore import LoadedRun
 from research.runs.preparation.saved_experiment import own_source, saved_experiment, stored_schema
 from research.runs.results.figures import plot_runs
 from research.runs.results.predictions import Predictions
-from research.runs.results.trained_model import TrainedModel
+from research.runs.results.trained_model import RecordOptions, TrainedModel
 
 if TYPE_CHECKING:
     import pandas
@@ -75,33 +77,37 @@ class Run(PosixPath):
     _step: Step = None
     _mesh: ChosenMesh = None
 
-    def __new__(cls, path: Path | str, *arguments: Any, **options: Any) -> Any:
+    def __new__(cls, path: Path | str, *arguments: object, **options: object) -> "Run":
         return run_at(RunFolder.existing(path).path, cls)
 
     def __init__(self, path: Path | str, step: Step = None, mesh: ChosenMesh = None):
         """Raises UserError if `path` is no run folder."""
-        self._step, self._mesh = chosen_step(path, step), mesh or getattr(path, "_mesh", None)
+        self._step = chosen_step(path, step)
+        self._mesh = mesh or getattr(path, "_mesh", None)
 
     # pathlib creates parents and children with these methods. They are plain paths, and no runs.
     if sys.version_info >= (3, 12):
 
-        def with_segments(self, *segments: Any) -> Any:
+        def with_segments(self, *segments: str | os.PathLike[str]) -> Path:  # type: ignore[override]
             return Path(*segments)
 
     else:
         _from_parts = PosixPath._from_parts  # type: ignore[attr-defined]
         _from_parsed_parts = PosixPath._from_parsed_parts  # type: ignore[attr-defined]
 
-    cwd, home = PosixPath.cwd, PosixPath.home  # type: ignore[assignment]
+    cwd = PosixPath.cwd  # type: ignore[assignment]
+    home = PosixPath.home  # type: ignore[assignment]
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        choices = {n: v for n, v in vars(self).items() if n in ("_step", "_mesh", "_personal")}
+    def __reduce__(self) -> tuple[object, ...]:
+        kept = ("_step", "_mesh", "_personal")
+        choices = {name: value for name, value in vars(self).items() if name in kept}
         return run_at, (self.path, type(self)), choices
 
     def __eq__(self, other: object) -> bool:
         """Compares the folders, and of two runs also the chosen steps."""
-        is_other_step = isinstance(other, Run) and other._step != self._step
-        return False if is_other_step else super().__eq__(other)
+        if isinstance(other, Run) and other._step != self._step:
+            return False
+        return super().__eq__(other)
 
     __hash__ = PosixPath.__hash__
 
@@ -131,7 +137,7 @@ class Run(PosixPath):
         return TrainedModel.of(loaded, lambda: stored_schema(self._folder, loaded.step))
 
     @functools.cached_property
-    def module(self) -> Any:
+    def module(self) -> nnx.Module:
         """The Flax module of `model` with its trained weights, in evaluation mode.
 
         Raises UserError for an ensemble, whose members are in `model.modules`.
@@ -146,7 +152,7 @@ class Run(PosixPath):
         """
         return read_own_state(self._folder, self._step, like)
 
-    def activations(self, inputs: Any, layers: str | Iterable[str] | None = None) -> Arrays:
+    def activations(self, inputs: Tree, layers: str | Iterable[str] | None = None) -> Arrays:
         """Returns the outputs of layers for encoded `inputs` or a batch, in evaluation mode.
 
         `layers` are names or patterns such as `blocks/*/mlp`, and include their inner layers (None:
@@ -157,7 +163,8 @@ class Run(PosixPath):
 
     def shardings(self) -> "pandas.DataFrame":
         """Returns a row for each parameter: its shape, its mesh axes, and a device's shard."""
-        trained, functions = read_json(self.path / "step.json"), self.model._functions
+        trained = read_json(self.path / "step.json")
+        functions = self.model._functions
         if trained.get("mesh", functions.mesh.shape) != dict(functions.mesh.shape):
             warn(
                 "this process has loaded the run on another mesh than that of its training: for "
@@ -168,7 +175,8 @@ class Run(PosixPath):
     def norms(self, step: int | None = None) -> "pandas.DataFrame":
         """Returns a row for each layer, with the norms of its `parameter`s, its `gradient` and its
         `update` in a `step` that `log_layers` has logged (None: the last one)."""
-        tables = {r["step"]: r for r in read(self._folder.metrics) if has_norms(r)}
+        records = read(self._folder.metrics)
+        tables = {record["step"]: record for record in records if has_norms(record)}
         if not tables:
             raise UserError(
                 f"{self.path} has logged no layers: train with log_layers=True, or use "
@@ -186,12 +194,12 @@ class Run(PosixPath):
         """How raw records become inputs, and what the outputs mean."""
         return stored_schema(self._folder)
 
-    def predict(self, records: Any, **options: Any) -> Predictions:
+    def predict(self, records: object, **options: Unpack[RecordOptions]) -> Predictions:
         """Returns the predictions of `model` for raw records. See `TrainedModel.predict`."""
         with own_source(self._folder):
             return self.model.predict(records, **options)
 
-    def _repr_mimebundle_(self, **options: Any) -> dict[str, str]:
+    def _repr_mimebundle_(self, **options: object) -> dict[str, str]:
         """Returns the state, the scores, the mesh, the settings and the curve for a notebook."""
         try:
             return run_card(self._folder, self._step)
@@ -211,7 +219,8 @@ def run_at(path: Path, kind: type[Run] = Run) -> Run:
         PosixPath.__init__(run, path)
     else:
         run = super(Run, kind)._from_parts([path])  # type: ignore[misc]
-    run.path, run._folder = path, RunFolder(path)
+    run.path = path
+    run._folder = RunFolder(path)
     _OPEN[id(run)] = run
     return run
 
@@ -228,12 +237,14 @@ def runs_in(folder: Path) -> list[Run]:
 def follow(run: Run, folder: Path) -> None:
     """Points `run` to the `folder` to which its files have moved."""
     moved = run_at(folder)
-    for slot in (slot for kind in Path.__mro__ for slot in getattr(kind, "__slots__", ())):
-        if hasattr(moved, slot):
-            setattr(run, slot, getattr(moved, slot))
-        elif hasattr(run, slot):  # a cache of pathlib
-            delattr(run, slot)
-    run.path, run._folder = moved.path, moved._folder
+    for kind in Path.__mro__:
+        for slot in getattr(kind, "__slots__", ()):
+            if hasattr(moved, slot):
+                setattr(run, slot, getattr(moved, slot))
+            elif hasattr(run, slot):  # a cache of pathlib
+                delattr(run, slot)
+    run.path = moved.path
+    run._folder = moved._folder
 
 
 def forget(run: Run) -> None:

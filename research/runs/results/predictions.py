@@ -2,16 +2,19 @@
 
 import csv
 import functools
+import math
 import types
-from collections.abc import Iterable, Iterator
-from typing import Any, TextIO
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Protocol, TextIO
 
 import jax
 import numpy as np
 
+from research.base import Tree
 from research.base.plain_text import csv_cell, listed, printable
 from research.data.new_records import Chunk
 from research.data.schema import Classes, Labels, Values
+from research.data.schema.record import Targets
 from research.data.source import map_arrays
 from research.data.user_examples import count
 from research.errors import UserError
@@ -19,24 +22,31 @@ from research.errors import UserError
 BATCH_VALUES = 2**18
 """Number of input values that the model gets at a time, which bounds its activations."""
 
-
+MIN_BATCH = 8
 MAX_BATCH = 4096
-
 
 MAX_LINES = 30
 """Number of entries of a result that IPython shows."""
 
 
-class ShortDict(dict[str, Any]):
+class _Printer(Protocol):
+    """The part of IPython's printer that a result uses."""
+
+    def text(self, text: str) -> None: ...
+
+
+class ShortDict(dict[str, Tree]):
     """A dict that IPython shows with one short line for each of its first entries."""
 
-    def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
-        lines = [f"{name!r:.60}: {_short(value)}" for name, value in [*self.items()][:MAX_LINES]]
-        lines += [f"... and {len(self) - MAX_LINES:,} more"] * (len(self) > MAX_LINES)
+    def _repr_pretty_(self, printer: _Printer, cycle: bool) -> None:
+        shown = list(self.items())[:MAX_LINES]
+        lines = [f"{name!r:.60}: {_short(value)}" for name, value in shown]
+        if len(self) > MAX_LINES:
+            lines.append(f"... and {len(self) - MAX_LINES:,} more")
         printer.text("{" + ",\n ".join(lines) + "}")
 
 
-def _short(value: Any) -> str:
+def _short(value: object) -> str:
     with np.printoptions(threshold=6, precision=4):
         text = f"{value:.6g}" if isinstance(value, float) else " ".join(repr(value).split())
     if len(text) <= 120:
@@ -72,30 +82,26 @@ class Predictions(ShortDict):
         return np.stack([self[f"probability_{name}"] for name in self.classes], axis=1)
 
 
-def prediction_columns(results: dict[str, Any], targets: Any, chunk: Chunk) -> Predictions:
+Columns = dict[str, np.ndarray]
+
+
+def prediction_columns(
+    results: dict[str, Tree], targets: Targets | None, chunk: Chunk
+) -> Predictions:
     """Returns the decoded `results` of a chunk of records as columns with the targets' names."""
-    columns, classes = {}, ()
-    if "outputs" in results:
-        if not jax.tree.leaves(results["outputs"]):
-            raise UserError("this model has no output for each record: return one from its call")
-        for path, array in jax.tree_util.tree_leaves_with_path(results["outputs"]):
-            columns[
-                "_".join(["output", *(jax.tree_util.keystr((k,), simple=True) for k in path)])
-            ] = array
+    classes: tuple[str, ...] = ()
+    if targets is None or "outputs" in results:
+        columns = _output_columns(results["outputs"])
     elif isinstance(targets, Values):
         names = [column.name for column in targets.columns]
-        columns |= _named("prediction", results["values"], names)
+        columns = _named("prediction", results["values"], names)
+        if "deviation" in results:
+            columns |= _named("deviation", results["deviation"], names)
     else:
-        names, probabilities = targets.names, results["probabilities"]
-        classes = names
-        if isinstance(targets, Classes):
-            columns["prediction"] = np.array(names, object)[probabilities.argmax(axis=1)]
-            columns["prediction"][np.isnan(probabilities).any(axis=1)] = None
-        elif isinstance(targets, Labels):
-            columns |= _named("prediction", probabilities > 0.5, names)
-        columns |= {f"probability_{n}": p for n, p in zip(names, probabilities.T, strict=True)}
-    if "deviation" in results:
-        columns |= _named("deviation", results["deviation"], names)
+        classes = targets.names or ()
+        columns = _class_columns(results["probabilities"], targets, classes)
+        if "deviation" in results:
+            columns |= _named("deviation", results["deviation"], classes)
     columns |= {name: results[name] for name in ("entropy", "disagreement") if name in results}
     if chunk.is_usable is not None and not chunk.is_usable.all():
         for name, values in columns.items():
@@ -108,64 +114,111 @@ def prediction_columns(results: dict[str, Any], targets: Any, chunk: Chunk) -> P
     return predictions
 
 
-def _named(prefix: str, values: np.ndarray, names: Any) -> dict[str, np.ndarray]:
+def _output_columns(outputs: Tree) -> Columns:
+    """Returns a column for each array of a model whose outputs the schema does not explain."""
+    columns = {}
+    for path, array in jax.tree.leaves_with_path(outputs):
+        keys = [jax.tree_util.keystr((key,), simple=True) for key in path]
+        columns["_".join(["output", *keys])] = array
+    if not columns:
+        raise UserError("this model has no output for each record: return one from its call")
+    return columns
+
+
+def _class_columns(
+    probabilities: np.ndarray, targets: Classes | Labels, names: Sequence[str]
+) -> Columns:
+    """Returns the predicted class or labels, and each of the `probabilities` [records, names]."""
+    if isinstance(targets, Classes):
+        likeliest = np.array(names, object)[probabilities.argmax(axis=1)]
+        likeliest[np.isnan(probabilities).any(axis=1)] = None
+        columns = {"prediction": likeliest}
+    else:
+        columns = _named("prediction", probabilities > 0.5, names)
+    for name, column in zip(names, probabilities.T, strict=True):
+        columns[f"probability_{name}"] = column
+    return columns
+
+
+def _named(prefix: str, values: np.ndarray, names: Sequence[str]) -> Columns:
     if len(names) == 1:
         return {prefix: values[:, 0]}
     return {f"{prefix}_{name}": column for name, column in zip(names, values.T, strict=True)}
 
 
-def in_batches(function: Any, inputs: Any) -> Any:
+def in_batches(function: Callable[[Tree], Tree], inputs: Tree) -> Tree:
     """Returns `function(inputs)`, computed in batches. An output without a row for each record,
     such as a penalty, becomes None."""
-    parts = []
-    for rows, used in batch_rows(inputs):
-        outputs = function(map_arrays(lambda array, rows=rows: array[rows], inputs))
-        shape = rows.shape
-        parts.append(
-            jax.tree.map(lambda x, n=used, s=shape: x[:n] if x.shape[:1] == s else None, outputs)
-        )
+
+    def outputs_for(rows: np.ndarray, used: int) -> Tree:
+        outputs = function(map_arrays(lambda array: array[rows], inputs))
+        return jax.tree.map(lambda x: x[:used] if x.shape[:1] == rows.shape else None, outputs)
+
+    parts = [outputs_for(rows, used) for rows, used in batch_rows(inputs)]
     return jax.tree.map(lambda *arrays: np.concatenate(arrays), *parts)
 
 
-def batch_rows(inputs: Any) -> Iterator[tuple[np.ndarray, int]]:
+def batch_rows(inputs: Tree) -> Iterator[tuple[np.ndarray, int]]:
     """Yields the rows of each batch of `inputs`, and how many of them are no padding.
 
     The size of the batches is a power of 2, so that few programs are compiled.
     """
     records = count({"inputs": inputs})
-    values = sum(array[:1].size for array in jax.tree.leaves(inputs))
-    most = np.clip(BATCH_VALUES // max(values, 1), 8, MAX_BATCH)
-    size = min(2 ** int(np.log2(most)), max(2 ** (records - 1).bit_length(), 8))
+    values_per_record = sum(array[:1].size for array in jax.tree.leaves(inputs))
+    limit = np.clip(BATCH_VALUES // max(values_per_record, 1), MIN_BATCH, MAX_BATCH)
+    size_that_fits = 2 ** int(np.log2(limit))
+    size_for_all = max(2 ** (records - 1).bit_length(), MIN_BATCH)
+    size = min(size_that_fits, size_for_all)
     for start in range(0, records, size):
-        yield np.minimum(np.arange(start, start + size), records - 1), min(size, records - start)
+        rows = np.minimum(np.arange(start, start + size), records - 1)  # the last record pads
+        yield rows, min(size, records - start)
 
 
-def write_csv(parts: Iterable[Predictions], file: TextIO, kept: Iterable[str] = ()) -> int:
+def write_csv(parts: Iterable[Predictions], file: TextIO, kept: Collection[str] = ()) -> int:
     """Writes the predictions as CSV, and returns their number. The columns `kept` are not rounded.
 
     Texts cannot act as formulas in a spreadsheet, or as commands in a terminal.
     """
     # Python quotes a text with a carriage return only if the rows end with one.
     line_feeds = types.SimpleNamespace(write=lambda row: file.write(row[:-2] + "\n"))
-    writer, records = csv.writer(line_feeds, lineterminator="\r\n"), 0
+    writer = csv.writer(line_feeds, lineterminator="\r\n")
 
-    def text(value: Any) -> Any:
-        return csv_cell(printable(value) if file.isatty() and isinstance(value, str) else value)
+    def text(value: object) -> object:
+        if isinstance(value, str) and file.isatty():
+            value = printable(value)
+        return csv_cell(value)
 
-    def cells(name: str, values: np.ndarray) -> list[Any]:
-        if values.dtype.kind in "Obiu":
+    def cells(name: str, values: np.ndarray) -> list[object]:
+        if values.dtype.kind in "Obiu":  # texts, flags and whole numbers
             return list(map(functools.cache(text), values.tolist()))
-        digits = "%.15g" if name in kept else "%.9g" if name.startswith("prediction") else "%.6g"
-        return ["" if value != value else digits % value for value in values.astype(float).tolist()]
+        pattern = _number_format(name, kept)
+        numbers = values.astype(float).tolist()
+        return ["" if math.isnan(number) else pattern % number for number in numbers]
 
+    records = 0
     for part in parts:
-        columns: dict[str, Any] = {}
+        columns = {}
         for name, values in part.items():
-            flat = values.reshape(len(values), -1).T
-            names = [name] if values.ndim == 1 else [f"{name}_{i}" for i in range(len(flat))]
-            columns |= {each: cells(name, column) for each, column in zip(names, flat, strict=True)}
+            for heading, column in _flat_columns(name, values).items():
+                columns[heading] = cells(name, column)
         if not records:
             writer.writerow(map(text, columns))
         writer.writerows(zip(*columns.values(), strict=True))
         records += len(next(iter(columns.values())))
     return records
+
+
+def _flat_columns(name: str, values: np.ndarray) -> Columns:
+    """Returns `values` [records, ...] as columns with one value for each record."""
+    if values.ndim == 1:
+        return {name: values}
+    flat = values.reshape(len(values), -1)
+    return {f"{name}_{number}": column for number, column in enumerate(flat.T)}
+
+
+def _number_format(name: str, kept: Collection[str]) -> str:
+    if name in kept:
+        return "%.15g"
+    if name.startswith("prediction"):
+        return "%.9g"  # all digits of a float32
+    return "%.6g"

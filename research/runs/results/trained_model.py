@@ -8,7 +8,7 @@
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import TypedDict, Unpack, cast
 
 import jax
 import numpy as np
@@ -16,18 +16,21 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from research.algorithms import Functions
+from research.algorithms.ensembles.engine import EnsembleFunctions
 from research.algorithms.own_loss import TreeModule, Trees
+from research.base import Tree
 from research.base.plain_text import printable
 from research.data.new_records import NewRecords
-from research.data.readers.table import ReadOptions
+from research.data.readers.table import Decimal, ReadOptions
 from research.data.schema import Schema
 from research.data.schema.encoding import decoded, uncertainty
-from research.data.schema.record import Missing
+from research.data.schema.record import Missing, Targets
 from research.data.shapes import Zeros
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.hosts.group.processes import to_host
-from research.losses import BinaryCrossEntropy, Loss, Totals
+from research.learner.learner import Learner
+from research.losses import BinaryCrossEntropy, Objective, Totals
 from research.models.model import inputs_of
 from research.models.wrapping.modes import in_mode
 from research.parallel.layer_stacks.rows import Layers
@@ -35,6 +38,27 @@ from research.parallel.spmd.layout import num_parts
 from research.runs.loop.probe import Arrays, Probe
 from research.runs.preparation.restore import LoadedRun, stored_modules
 from research.runs.results.predictions import Predictions, in_batches, prediction_columns
+
+Call = Callable[[Tree, Tree], Tree]
+"""A compiled function of the training state and of a batch of inputs."""
+
+
+class Dialect(TypedDict, total=False):
+    """The facts about a file of records that it may not show."""
+
+    separator: str | None
+    decimal: Decimal | None
+    encoding: str | None
+    sheet: str | None
+
+
+class RecordOptions(Dialect, total=False):
+    """The arguments of `TrainedModel.records`."""
+
+    client: str | None
+    missing: Missing | None
+    keep: Sequence[str]
+    with_targets: bool
 
 
 class TrainedModel:
@@ -44,19 +68,21 @@ class TrainedModel:
         self,
         functions: Functions,
         mesh: Mesh,
-        state: Any,
+        state: Tree,
         step: int,
         schema: Callable[[], Schema] = Schema,
     ):
         """`schema()` is called when the schema is first needed."""
         self.step = step
         """Number of training steps."""
-        self._functions: Any = functions
-        self._mesh, self._state, self._schema = mesh, state, schema
+        self._functions = functions
+        self._mesh = mesh
+        self._state = state
+        self._schema = schema
         with jax.set_mesh(self._mesh):
             self._parts = num_parts("batch")
 
-        def call(state: Any, batch: Any) -> Any:
+        def call(state: Tree, batch: Tree) -> Tree:
             model = functions.model(state)
             return model(inputs_of(getattr(model, "module", model), batch))
 
@@ -68,7 +94,7 @@ class TrainedModel:
         """Returns the model of a loaded checkpoint."""
         return cls(loaded.functions, loaded.mesh, loaded.state, loaded.step, schema)
 
-    def __call__(self, inputs: Any) -> Any:
+    def __call__(self, inputs: Tree) -> Tree:
         """Returns the outputs for `inputs` [examples, ...], such as the logits of classes.
 
         `inputs` are encoded like the training data; `predict` takes raw records. A batch, which is
@@ -82,17 +108,20 @@ class TrainedModel:
             inputs = inputs["inputs"]
         return self._apply(self._call, inputs)
 
-    def totals(self, batch: dict[str, Any]) -> Totals:
+    def totals(self, batch: dict[str, Tree]) -> Totals:
         """Returns the sums of the loss and of its metrics over a `batch` of encoded examples."""
         with jax.set_mesh(self._mesh):
             return jax.device_get(self._functions.evaluate(self._state, batch))
 
-    def _apply(self, function: Any, inputs: Any) -> Any:
+    def _apply(self, function: Call, inputs: Tree) -> Tree:
         count = len(jax.tree.leaves(inputs)[0])
         missing = -count % self._parts  # the examples have to divide over the devices
-        padded = jax.tree.map(
-            lambda x: np.concatenate([x, np.repeat(np.asarray(x)[-1:], missing, axis=0)]), inputs
-        )
+
+        def pad(array: np.ndarray) -> np.ndarray:
+            last = np.asarray(array)[-1:]
+            return np.concatenate([array, np.repeat(last, missing, axis=0)])
+
+        padded = jax.tree.map(pad, inputs)
         with jax.set_mesh(self._mesh):
             outputs = function(self._state, padded)
         return jax.tree.map(lambda x: x[:count] if x.ndim else x, to_host(outputs))
@@ -104,7 +133,7 @@ class TrainedModel:
         """How raw records become inputs, and what the outputs mean."""
         return self._schema()
 
-    def predict(self, records: Any, **options: Any) -> Predictions:
+    def predict(self, records: object, **options: Unpack[RecordOptions]) -> Predictions:
         """Returns class names and probabilities, or values in their own units, for raw `records`.
 
         These are a file, a folder of images, a data frame, a dict of columns, a list of rows as
@@ -122,7 +151,7 @@ class TrainedModel:
         missing: Missing | None = None,
         keep: Sequence[str] = (),
         with_targets: bool = False,
-        **dialect: Any,
+        **dialect: Unpack[Dialect],
     ) -> NewRecords:
         """Returns the reader of raw records.
 
@@ -138,7 +167,8 @@ class TrainedModel:
         if missing not in (None, "refuse", "drop", "fill"):
             raise UserError(f"--missing is {missing!r}, but must be refuse, drop or fill")
         columns = (keep,) if isinstance(keep, str) else tuple(keep)
-        specification, options = self._functions.specification, ReadOptions(**dialect)
+        specification = self._functions.specification
+        options = ReadOptions(**dialect)
         return NewRecords(
             self.schema, specification, client, missing, columns, options, with_targets
         )
@@ -146,14 +176,15 @@ class TrainedModel:
     # What the outputs are -------------------------------------------------------------------------
 
     @property
-    def input_types(self) -> Any:
+    def input_types(self) -> Tree:
         """The `ArrayType` of the encoded inputs of one example, or a dict of them."""
         return self._functions.specification.example_of("examples")["inputs"]
 
     @property
-    def loss(self) -> Loss:
+    def loss(self) -> Objective:
         """The loss with which the model was trained."""
-        return getattr(self._functions, "single", self._functions).loss  # or a single learner
+        functions = self._functions
+        return functions.loss if isinstance(functions, Learner) else functions.single.loss
 
     @property
     def has_logits(self) -> bool:
@@ -161,12 +192,12 @@ class TrainedModel:
         return isinstance(self.loss, BinaryCrossEntropy)
 
     @property
-    def modules(self) -> list[Any]:
+    def modules(self) -> list[nnx.Module]:
         """The Flax module with its trained weights, or one for each member of an ensemble."""
         return trained_modules(self._functions, self._state)
 
     @property
-    def module(self) -> Any:
+    def module(self) -> nnx.Module:
         """The only one of `modules`, in evaluation mode. Raises UserError for an ensemble."""
         if self.is_ensemble:
             raise UserError("this ensemble has several modules: use `model.modules`")
@@ -183,13 +214,17 @@ class TrainedModel:
             raise UserError("only a model of `Experiment.from_loss` has trees: use `module`")
         with jax.set_mesh(self._mesh):
             modules = self._functions.modules(self._state)
-        if member not in (range(len(modules)) if self.is_ensemble else [None]):
-            fix = f"choose 0 to {len(modules) - 1}" if self.is_ensemble else "leave it out"
-            kind = "an ensemble" if self.is_ensemble else "one model"
-            raise UserError(f"member={member!r}, but this algorithm trains {kind}: {fix}")
-        return Trees(*map(modules[member or 0].tree_of, Trees._fields))
+        if self.is_ensemble and member not in range(len(modules)):
+            raise UserError(
+                f"member={member!r}, but this algorithm trains an ensemble: choose 0 to "
+                f"{len(modules) - 1}"
+            )
+        if not self.is_ensemble and member is not None:
+            raise UserError(f"member={member!r}, but this algorithm trains one model: leave it out")
+        module = modules[member or 0]
+        return Trees(*map(module.tree_of, Trees._fields))
 
-    def activations(self, inputs: Any, layers: str | Iterable[str] | None = None) -> Arrays:
+    def activations(self, inputs: Tree, layers: str | Iterable[str] | None = None) -> Arrays:
         """Returns the outputs of layers. See `Run.activations`."""
         with jax.set_mesh(self._mesh):
             return Probe(self._functions).activations(self._state, inputs, layers)
@@ -202,52 +237,64 @@ class TrainedModel:
         """Whether the outputs combine those of several members."""
         return self._functions.is_ensemble
 
-    def members(self, inputs: Any) -> np.ndarray:
+    @property
+    def _ensemble(self) -> EnsembleFunctions:
+        return cast(EnsembleFunctions, self._functions)
+
+    def members(self, inputs: Tree) -> np.ndarray:
         """Returns the outputs of an ensemble's members, `[examples, members, ...]`:
         log-probabilities or numbers, and NaN for a member that is frozen."""
         return self._apply(self._members, inputs)
 
     @functools.cached_property
-    def _members(self) -> Any:
-        def members(state: Any, inputs: Any) -> jax.Array:
+    def _members(self) -> Call:
+        def members(state: Tree, inputs: Tree) -> jax.Array:
             count = len(jax.tree.leaves(inputs)[0])
-            batch = Zeros(self._functions.specification, "examples", count).rows(np.arange(count))
-            predictions = self._functions.predict(state, batch | {"inputs": inputs})
+            zeros = Zeros(self._functions.specification, "examples", count)
+            batch = zeros.rows(np.arange(count))
+            predictions = self._ensemble.predict(state, batch | {"inputs": inputs})
             return predictions.log_probabilities.swapaxes(0, 1)
 
         return self._functions.jit(members)
 
-    def combine(self, outputs: Any) -> jax.Array:
+    def combine(self, outputs: Tree) -> jax.Array:
         """Returns the outputs of an ensemble from those of its `modules`, `[members, ...]`."""
         return self._combine(outputs)
 
     @functools.cached_property
-    def _combine(self) -> Any:
-        return jax.jit(self._functions.combine)
+    def _combine(self) -> Callable[[Tree], jax.Array]:
+        return jax.jit(self._ensemble.combine)
 
 
-def trained_modules(functions: Functions, state: Any) -> list[nnx.Module]:
+def trained_modules(functions: Functions, state: Tree) -> list[nnx.Module]:
     """Returns the trained model, or the members of an ensemble that are not frozen.
 
     With several processes, all must call this.
     """
-    for module in (modules := stored_modules(functions, state)):
+    modules = stored_modules(functions, state)
+    for module in modules:
         arrays = nnx.state(module, nnx.Not(nnx.RngState))
         nnx.update(module, jax.tree.map(lambda array: Layers.of(array).on_host(), arrays))
     return modules
 
 
-def predict(model: TrainedModel, records: NewRecords, source: Any) -> Predictions:
+def predict(model: TrainedModel, records: NewRecords, source: object) -> Predictions:
     """Returns the predictions for all records of `source`."""
     parts = list(predict_chunks(model, records, source))
-    result = Predictions({name: np.concatenate([p[name] for p in parts]) for name in parts[0]})
-    result.classes, result.notes = parts[0].classes, tuple(map(printable, records.notes))
+    result = Predictions()
+    for name in parts[0]:
+        result[name] = np.concatenate([part[name] for part in parts])
+    result.classes = parts[0].classes
+    result.notes = tuple(map(printable, records.notes))
     return result
 
 
-def predict_chunks(model: TrainedModel, records: NewRecords, source: Any) -> Iterator[Predictions]:
+def predict_chunks(
+    model: TrainedModel, records: NewRecords, source: object
+) -> Iterator[Predictions]:
     """Yields the predictions for the records of `source`, in order and in bounded memory."""
-    targets, is_empty = records.schema.targets, True
+    targets = records.schema.targets
+    is_empty = True
     for chunk in records.chunks(source):
         is_empty = False
         if model.is_ensemble:
@@ -259,7 +306,7 @@ def predict_chunks(model: TrainedModel, records: NewRecords, source: Any) -> Ite
         raise UserError("there are no records to predict for: give at least one")
 
 
-def _of_ensemble(model: TrainedModel, targets: Any, inputs: Any) -> dict[str, Any]:
+def _of_ensemble(model: TrainedModel, targets: Targets | None, inputs: Tree) -> dict[str, Tree]:
     """Returns the combined results and their uncertainty, from one call of each member."""
     members = list(model.members(inputs).swapaxes(0, 1))
     active = [each for each in members if not np.isnan(each).all()] or members  # others are frozen

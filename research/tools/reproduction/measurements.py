@@ -125,7 +125,8 @@ def compare(
         if number.name not in measured:
             hint = nearest(number.name, measured)
             raise UserError(f"the paper's number {number.name!r} is not measured: {hint}")
-    return with_numbers([_row(m, list(seeds), provenance) for m in measurements], numbers)
+    rows = [_row(measurement, list(seeds), provenance) for measurement in measurements]
+    return with_numbers(rows, numbers)
 
 
 def with_numbers(rows: Sequence[Row], numbers: Sequence[Number]) -> list[Row]:

@@ -2,14 +2,18 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeVar, get_args
+from typing import Literal, NamedTuple, TypeVar, get_args
 
 from research.base.configuration import check_names
+from research.base.formats import Json
 from research.errors import UserError
 from research.run_folder.storage.disk_errors import matching
 from research.run_folder.storage.folder import read_json
 
 Holds = Literal["equal", "at most", "at least"]
+
+RELATIONS = ("above", "below", "near")
+"""The fields of a `Claim` of which one has its right side."""
 
 
 class Number(NamedTuple):
@@ -76,24 +80,35 @@ def load_paper(path: Path, full: bool = False) -> Paper:
     The file needs `title`, `authors`, `year`, `url` and `numbers`. Its numbers and claims have the
     fields of `Number` and `Claim`. Raises UserError if one is missing or malformed.
     """
-    content, prefix = _paper(path), "full_" * full
-    numbers = [_record(Number, n, f"{path}, a number") for n in content.get(f"{prefix}numbers", ())]
-    # A claim without a test is a note, which may have any form.
-    notes = content.get(f"{prefix}claims", ())
-    tested = [c for c in notes if isinstance(c, dict) and c.keys() & {"result", *RELATIONS}]
-    claims = [_record(Claim, claim, f"{path}, a claim") for claim in tested]
+    content = _paper(path)
+    prefix = "full_" if full else ""
+    entries = content.get(f"{prefix}numbers", ())
+    numbers = [_record(Number, entry, f"{path}, a number") for entry in entries]
+    entries = content.get(f"{prefix}claims", ())
+    claims = [_record(Claim, entry, f"{path}, a claim") for entry in entries if _has_test(entry)]
     for claim in claims:
-        sides = [side for name in RELATIONS if (side := getattr(claim, name)) is not None]
-        if len(sides) != 1 or not claim.result or (claim.near is not None and claim.margin <= 0):
-            raise UserError(
-                f"{path}: the claim {claim.text!r} needs a `result`, and one of `above`, `below`, "
-                "or `near` with a `margin` above 0"
-            )
+        _check_test(claim, path)
     if full:
         return Paper(numbers, claims)
     folder = path.absolute().parent
-    programs = [p for p in read_programs(folder.parent) if folder.name in p.experiments]
+    programs = read_programs(folder.parent)
+    programs = [program for program in programs if folder.name in program.experiments]
     return Paper(numbers, claims, content.get("same_setting", True), programs)
+
+
+def _has_test(entry: object) -> bool:
+    """Returns whether a claim is tested. Any other one is a note, which may have any form."""
+    return isinstance(entry, dict) and not entry.keys().isdisjoint({"result", *RELATIONS})
+
+
+def _check_test(claim: Claim, path: Path) -> None:
+    relations = [name for name in RELATIONS if getattr(claim, name) is not None]
+    lacks_margin = claim.near is not None and claim.margin <= 0
+    if len(relations) != 1 or not claim.result or lacks_margin:
+        raise UserError(
+            f"{path}: the claim {claim.text!r} needs a `result`, and one of `above`, `below`, "
+            "or `near` with a `margin` above 0"
+        )
 
 
 def read_programs(experiments: Path) -> list[OutsideComparison]:
@@ -109,7 +124,7 @@ def is_same_setting(path: Path) -> bool:
     return bool(_paper(path).get("same_setting"))
 
 
-def _paper(path: Path) -> dict[str, Any]:
+def _paper(path: Path) -> Json:
     if not path.exists():
         raise UserError(f"{path} does not exist: create it with the paper's numbers")
     content = dict(read_json(path, fix="correct it"))
@@ -121,10 +136,7 @@ def _paper(path: Path) -> dict[str, Any]:
 Entry = TypeVar("Entry", Number, Claim, OutsideComparison)
 
 
-RELATIONS = ("above", "below", "near")
-
-
-def _record(kind: type[Entry], entry: Any, where: str) -> Entry:
+def _record(kind: type[Entry], entry: object, where: str) -> Entry:
     if not isinstance(entry, dict):
         raise UserError(f"{where} is {entry!r}, but must be an object with {kind._fields[0]}")
     needed = [name for name in kind._fields if name not in kind._field_defaults]
@@ -140,9 +152,7 @@ def _record(kind: type[Entry], entry: Any, where: str) -> Entry:
     return kind(**entry)
 
 
-def _check_keys(
-    content: dict[str, Any], needed: Sequence[str], optional: Sequence[str], where: str
-) -> None:
+def _check_keys(content: Json, needed: Sequence[str], optional: Sequence[str], where: str) -> None:
     check_names(content, [*needed, *optional], where)
     for name in needed:
         if name not in content:

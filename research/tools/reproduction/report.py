@@ -1,6 +1,6 @@
 """Shows measurements and their verdicts: on the terminal, and as Markdown in a README."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from rich import box
@@ -15,13 +15,11 @@ from research.tools.reproduction.verdicts import CLAIM, NUMBERS, PROGRAM, Findin
 
 MEASURED = ("measurement", "ours", "unit", "seeds")
 
-
 MAX_MEASUREMENTS = 16
 """Largest number of measurements without a verdict that a README lists."""
 
-
-SPREAD = "After our mean, ± is the standard deviation over seeds."
-
+LONG_LIST = 8
+"""Number of rows above which a note does not name them."""
 
 HEADINGS = {
     NUMBERS: ("result", "source", "ours", "verdict"),
@@ -34,18 +32,23 @@ def print_rows(
     rows: Sequence[Row], title: str, console: Console | None = None, paper: Paper | None = None
 ) -> None:
     """Prints all measurements, then the verdicts, and the causes of misses."""
-    console, findings = console or report_console(), judge(rows, paper or Paper())
-    tables = [(title, MEASURED, [cells(row) for row in rows])]
+    console = console or report_console()
+    findings = judge(rows, paper or Paper())
+    console.print(_table(title, MEASURED, map(cells, rows)), highlight=False)
     for kind in (NUMBERS, CLAIM):
-        if lines := [finding[1:5] for finding in findings if finding.kind == kind]:
-            tables.append((kind, HEADINGS[kind], lines))  # type: ignore[arg-type]
-    for name, headings, texts in tables:
-        table = Table(*headings, title=name, title_justify="left", box=box.SIMPLE_HEAD)
-        for line in texts:
-            table.add_row(*map(Text, line))
-        console.print(table, highlight=False)
+        chosen = [finding for finding in findings if finding.kind == kind]
+        lines = [(each.name, each.expected, each.ours, each.verdict) for each in chosen]
+        if lines:
+            console.print(_table(kind, HEADINGS[kind], lines), highlight=False)
     for sentence in statement(rows, paper):
         console.print(sentence, highlight=False, soft_wrap=True, markup=False)
+
+
+def _table(title: str, headings: Sequence[str], lines: Iterable[Sequence[str]]) -> Table:
+    table = Table(*headings, title=title, title_justify="left", box=box.SIMPLE_HEAD)
+    for line in lines:
+        table.add_row(*map(Text, line))
+    return table
 
 
 def cells(row: Row) -> tuple[str, ...]:
@@ -56,52 +59,82 @@ def cells(row: Row) -> tuple[str, ...]:
 def statement(rows: Sequence[Row], paper: Paper | None = None) -> list[str]:
     """Returns sentences that count the verdicts, give the causes of misses, and say which runs
     the means exclude."""
-    findings, lines = judge(rows, paper or Paper()), []
+    findings = judge(rows, paper or Paper())
+    lines = []
     for kind, good, counted in (
         (NUMBERS, "agrees", "numbers agree with the paper's"),
         (CLAIM, "holds", "claims hold"),
     ):
         verdicts = [finding.verdict for finding in findings if finding.kind == kind]
         decided = sum(verdict in (good, "misses", "fails") for verdict in verdicts)
-        lines += [f"{verdicts.count(good)} of {decided} {counted}."] * bool(decided)
-    lines += _notes(findings, "cause")
-    averaged = [row for row in rows if row.ours is not None]
-    lines += [SPREAD] * any(row.spread is not None for row in averaged)
-    conditions = ["did not diverge"] if any(row.diverged for row in averaged) else []
-    conditions += ["reached the goal"] if any(row.missed for row in averaged) else []
-    lines += [f"Means are over the seeds that {' and '.join(conditions)}."] * bool(conditions)
+        if decided:
+            lines.append(f"{verdicts.count(good)} of {decided} {counted}.")
+    lines += _causes(findings)
+    lines += _about_means(rows)
     if not_run := sum(not row.was_run for row in rows):
         lines.append(f"{not_run} of {len(rows)} rows were not run here.")
     return lines
 
 
-LONG_LIST = 8
-"""Number of rows above which a note does not name them."""
+def _about_means(rows: Sequence[Row]) -> list[str]:
+    """Returns sentences that explain the spread of the means, and which seeds they include."""
+    averaged = [row for row in rows if row.ours is not None]
+    sentences = []
+    if any(row.spread is not None for row in averaged):
+        sentences.append("After our mean, ± is the standard deviation over seeds.")
+    conditions = []
+    if any(row.diverged for row in averaged):
+        conditions.append("did not diverge")
+    if any(row.missed for row in averaged):
+        conditions.append("reached the goal")
+    if conditions:
+        sentences.append(f"Means are over the seeds that {' and '.join(conditions)}.")
+    return sentences
 
 
-def _notes(findings: Sequence[Finding], field: str) -> list[str]:
-    """Returns each different text in a field of the findings once, after those that it is for."""
+def _about_commits(rows: Sequence[Row]) -> list[str]:
+    """Returns sentences on rows that do not come from one commit."""
+    commits = [row.commit for row in rows if row.was_run]
+    hashes = sorted({commit[:8] for commit in commits})
+    sentences = []
+    if len(hashes) > 1:
+        listed = ", ".join(hashes)
+        sentences.append(f"The rows come from separate commands, at the commits {listed}.")
+    if any("+changes" in commit for commit in commits):
+        sentences.append("Some runs were made in a checkout with uncommitted changes.")
+    return sentences
+
+
+def _causes(findings: Sequence[Finding]) -> list[str]:
+    """Returns each cause of a miss once, after the names of its findings."""
+    negative = [finding for finding in findings if finding.is_negative]
+    groups = _names_by_text(negative, lambda finding: finding.cause or "not examined")
+    return [f"Cause ({_listed(names)}): {text.rstrip('.')}." for text, names in groups.items()]
+
+
+def _notes(title: str, findings: Sequence[Finding], text_of: Callable[[Finding], str]) -> list[str]:
+    """Returns each different text once, after the names of its findings unless all have it."""
+    groups = _names_by_text(findings, text_of)
+    commonest = max(groups, key=lambda text: len(groups[text]))
+    have_all_a_text = "" not in groups
+    if have_all_a_text and LONG_LIST < len(groups[commonest]) < len(findings):
+        del groups[commonest]  # so that it comes last
+        groups[commonest] = ["all other rows"]
+    groups.pop("", None)
+    notes = []
+    for text, names in groups.items():
+        heading = f"{title} ({_listed(names)})" if len(names) < len(findings) else title
+        notes.append(f"{heading}: {text.rstrip('.')}.")
+    return notes
+
+
+def _names_by_text(
+    findings: Sequence[Finding], text_of: Callable[[Finding], str]
+) -> dict[str, list[str]]:
     groups: dict[str, list[str]] = {}
     for finding in findings:
-        if field != "cause":
-            groups.setdefault(getattr(finding, field), []).append(finding.name)
-        elif finding.is_negative:
-            groups.setdefault(finding.cause or "not examined", []).append(finding.name)
-    most = max(groups, key=lambda text: len(groups[text]), default="")
-    if (
-        field != "cause"
-        and "" not in groups
-        and LONG_LIST < len(groups.get(most, ())) < len(findings)
-    ):
-        del groups[most]
-        groups[most] = ["all other rows"]
-    groups.pop("", None)
-    title = {"cause": "Cause", "note": "Note", "source": "Source"}[field]
-    return [
-        f"{title}{f' ({_listed(names)})' * (field == 'cause' or len(names) < len(findings))}: "
-        f"{text.rstrip('.')}."
-        for text, names in groups.items()
-    ]
+        groups.setdefault(text_of(finding), []).append(finding.name)
+    return groups
 
 
 def _listed(names: Sequence[str]) -> str:
@@ -111,24 +144,34 @@ def _listed(names: Sequence[str]) -> str:
 def markdown(rows: Sequence[Row], paper: Paper | None = None) -> str:
     """Returns a table for each kind of evidence with its notes, and the other measurements."""
     paper = paper or Paper()
-    findings, parts = judge(rows, paper), []
-    for kind, headings in HEADINGS.items():
+    findings = judge(rows, paper)
+    parts = []
+    for kind in HEADINGS:
         if chosen := [finding for finding in findings if finding.kind == kind]:
-            notes = [line for name in ("cause", "note", "source") for line in _notes(chosen, name)]
-            parts += [f"**{kind}**", markdown_table(headings, [each.cells for each in chosen])]
-            parts += ["\n".join(f"- {note}" for note in notes)] * bool(notes)
-    shown = {name for c in paper.claims for name in (c.result, c.above, c.below, c.near)}
+            parts += _section(kind, chosen)
+    shown: set[object] = set()
+    for claim in paper.claims:
+        shown |= {claim.result, claim.above, claim.below, claim.near}
     others = [row for row in rows if row.paper is None and row.name not in shown]
     if len(others) > MAX_MEASUREMENTS:
         parts.append(f"The file of results has {len(others)} more measurements.")
     elif others:
         parts += ["**Without a verdict**", markdown_table(MEASURED, map(cells, others))]
-    notes = [line for line in statement(rows) if line.startswith(("Means", SPREAD))]
-    if len(commits := sorted({row.commit[:8] for row in rows if row.was_run})) > 1:
-        notes.append(f"The rows come from separate commands, at the commits {', '.join(commits)}.")
-    if any("+changes" in row.commit for row in rows if row.was_run):
-        notes.append("Some runs were made in a checkout with uncommitted changes.")
-    return "\n\n".join(parts + [" ".join(notes)] * bool(notes))
+    if sentences := _about_means(rows) + _about_commits(rows):
+        parts.append(" ".join(sentences))
+    return "\n\n".join(parts)
+
+
+def _section(kind: str, findings: Sequence[Finding]) -> list[str]:
+    """Returns the paragraphs for one kind of evidence: its title, its table and any notes."""
+    table = markdown_table(HEADINGS[kind], [finding.cells for finding in findings])
+    paragraphs = [f"**{kind}**", table]
+    notes = _causes(findings)
+    notes += _notes("Note", findings, lambda finding: finding.note)
+    notes += _notes("Source", findings, lambda finding: finding.source)
+    if notes:
+        paragraphs.append("\n".join(f"- {note}" for note in notes))
+    return paragraphs
 
 
 def markdown_table(headings: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
@@ -138,7 +181,8 @@ def markdown_table(headings: Sequence[str], lines: Iterable[Sequence[str]]) -> s
     return "\n".join(f"| {' | '.join(line)} |" for line in (headings, rule, *texts))
 
 
-BEGIN, END = "<!-- results -->", "<!-- end of results -->"
+BEGIN = "<!-- results -->"
+END = "<!-- end of results -->"
 """Comments around the table in a README."""
 
 

@@ -17,7 +17,10 @@ from research.errors import UserError
 from research.tools.reproduction.measurements import Row
 from research.tools.reproduction.paper import RELATIONS, Claim, Number, OutsideComparison, Paper
 
-NUMBERS, PROGRAM, CLAIM = "Same numbers", "Same program", "Same claim"
+NUMBERS = "Same numbers"
+PROGRAM = "Same program"
+CLAIM = "Same claim"
+
 AFTER_RUNS = "The test was written after the runs."
 CONFIDENCE = 0.95
 """Of the one-sided Welch test that decides a claim."""
@@ -55,7 +58,8 @@ def judge(rows: Sequence[Row], paper: Paper) -> list[Finding]:
 
     Raises UserError if the paper names a measurement that is not among the `rows`.
     """
-    by_name, numbers = {row.name: row for row in rows}, {n.name: n for n in paper.numbers}
+    by_name = {row.name: row for row in rows}
+    numbers = {number.name: number for number in paper.numbers}
     compared = [
         _judge_number(row, numbers.get(row.name), by_name, paper.same_setting)
         for row in rows
@@ -80,22 +84,35 @@ def _judge_number(
     varied = [row, *(_named(name, rows) for name in number.varied)]
     sign = {"equal": "", "at most": "≤ ", "at least": "≥ "}[number.holds or "equal"]
     expected = sign + _with_unit(row.paper, row)
-    ours, note, cause = _with_seeds(row), number.tolerance_from, number.cause or row.because
+    ours = _with_seeds(row)
+    note = number.tolerance_from
     if not row.was_run:
         verdict = "not run"
     elif row.seeds and not same_setting:
-        verdict, note = "other setting", "Numbers of another model or data set are not compared."
+        verdict = "other setting"
+        note = "Numbers of another model or data set are not compared."
     elif number.open:
-        verdict, note = "undetermined", f"The source leaves open: {number.open}"
+        verdict = "undetermined"
+        note = f"The source leaves open: {number.open}"
         ours += _range(varied)
     else:
         verdict = "misses" if row.misses else "agrees"
         if row.holds == "equal" and row.tolerance:
             expected += f" (tolerance {_with_unit(row.tolerance, row)})"
         if not row.misses and (weakness := _weakness(row, number)):
-            verdict, note = "undetermined", f"{weakness} {note}".strip()
-    basis = "trained" if row.seeds else "computed or compiled"
-    return Finding(NUMBERS, row.name, expected, ours, verdict, number.source, note, cause, basis)
+            verdict = "undetermined"
+            note = f"{weakness} {note}".strip()
+    return Finding(
+        kind=NUMBERS,
+        name=row.name,
+        expected=expected,
+        ours=ours,
+        verdict=verdict,
+        source=number.source,
+        note=note,
+        cause=number.cause or row.because,
+        basis="trained" if row.seeds else "computed or compiled",
+    )
 
 
 def _weakness(row: Row, number: Number) -> str:
@@ -109,10 +126,12 @@ def _weakness(row: Row, number: Number) -> str:
 
 def _range(choices: Sequence[Row]) -> str:
     """Returns the range of several means as text. A missed goal counts as over the limit."""
-    ends = [(row.ours, "") for row in choices if row.ours is not None]
-    ends += [
-        (row.limit, "over ") for row in choices if row.ours is None and row.missed and row.limit
-    ]
+    ends = []
+    for row in choices:
+        if row.ours is not None:
+            ends.append((row.ours, ""))
+        elif row.missed and row.limit:
+            ends.append((row.limit, "over "))
     texts = [word + _with_unit(value, choices[0]) for value, word in sorted(ends)]
     return f"; {len(texts)} choices give {texts[0]} to {texts[-1]}" if len(texts) > 1 else ""
 
@@ -120,51 +139,106 @@ def _range(choices: Sequence[Row]) -> str:
 def judge_program(program: OutsideComparison) -> Finding:
     """Returns the finding of a comparison with outside code."""
     address = f"https://github.com/{program.repository}/tree/{program.commit}"
-    code = f"[{program.repository}]({address})" + ", the authors'" * program.by_authors
+    code = f"[{program.repository}]({address})"
+    if program.by_authors:
+        code += ", the authors'"
     difference = f"{program.difference:.2g} (allowed: {program.tolerance:.2g})"
     verdict = "agrees" if program.difference <= program.tolerance else "misses"
     return Finding(PROGRAM, f"`{program.method}`: {program.compared}", code, difference, verdict)
 
 
+class _Test(NamedTuple):
+    """What a claim asks of the difference between its left and its right side."""
+
+    text: str
+    start: float
+    end: float
+
+    def verdict(self, low: float, high: float) -> str:
+        """Returns the verdict on a difference that lies between `low` and `high`."""
+        is_above_start = self.start < low or self.start == -math.inf
+        is_below_end = high < self.end or self.end == math.inf
+        if is_above_start and is_below_end:
+            return "holds"
+        if high <= self.start or self.end <= low:
+            return "fails"
+        return "undecided"
+
+
+def _test_of(claim: Claim, right_side: str, margin: str) -> _Test:
+    """Returns the test of a claim, given the texts of its right side and of its margin."""
+    if claim.factor != 1:
+        right_side = f"{rounded(claim.factor)} × {right_side}"
+    if claim.above is not None:
+        text = f"> {right_side} + {margin}" if claim.margin else f"> {right_side}"
+        return _Test(text, claim.margin, math.inf)
+    if claim.below is not None:
+        text = f"< {right_side} − {margin}" if claim.margin else f"< {right_side}"
+        return _Test(text, -math.inf, -claim.margin)
+    return _Test(f"within {margin} of {right_side}", -claim.margin, claim.margin)
+
+
 def _judge_claim(claim: Claim, rows: Mapping[str, Row]) -> Finding:
     relation = next(name for name in RELATIONS if getattr(claim, name) is not None)
-    left, side = _named(claim.result, rows), getattr(claim, relation)
+    side = getattr(claim, relation)
+    left = _named(claim.result, rows)
     if isinstance(side, str):
         right = _named(side, rows)
+        right_side = f"[{side}]"
+        ours = f"{mean_text(left, left.unit)} against {_with_seeds(right)}"
     else:
         right = replace(left, ours=side, spread=None, seeds=[], diverged=[], missed=[])
+        right_side = _with_unit(side, left)
+        ours = _with_seeds(left)
     if left.unit != right.unit:
         raise UserError(f"the claim {claim.text!r} compares {left.unit!r} with {right.unit!r}")
-    other = f"{rounded(claim.factor)} × " * (claim.factor != 1)
-    other += f"[{side}]" if isinstance(side, str) else _with_unit(side, left)
-    margin = _with_unit(claim.margin, left)
-    test = {
-        "above": f"> {other}" + f" + {margin}" * bool(claim.margin),
-        "below": f"< {other}" + f" − {margin}" * bool(claim.margin),
-        "near": f"within {margin} of {other}",
-    }[relation]
-    start, end = {
-        "above": (claim.margin, math.inf),
-        "below": (-math.inf, -claim.margin),
-        "near": (-claim.margin, claim.margin),
-    }[relation]
-    low, high = difference_interval(left, right, claim.factor)
-    ours = _with_seeds(left)
-    if isinstance(side, str):
-        ours = f"{mean_text(left, left.unit)} against {_with_seeds(right)}"
+    test = _test_of(claim, right_side, margin=_with_unit(claim.margin, left))
     if not (left.was_run and right.was_run):
-        verdict, ours = "not run", "not run here"
+        verdict = "not run"
+        ours = "not run here"
     elif left.commit != right.commit:
-        verdict, ours = "undecided", f"{ours}, from different code"
-    elif (start < low or start == -math.inf) and (high < end or end == math.inf):
-        verdict = "holds"
+        verdict = "undecided"
+        ours += ", from different code"
     else:
-        verdict = "fails" if high <= start or end <= low else "undecided"
-    note = AFTER_RUNS * claim.after_runs
-    expected = f"[{claim.result}] {test}"
-    basis = f"test written {'after' if claim.after_runs else 'before'} the runs"
+        verdict = test.verdict(*difference_interval(left, right, claim.factor))
     return Finding(
-        CLAIM, claim.text, expected, ours, verdict, claim.source, note, claim.cause, basis
+        kind=CLAIM,
+        name=claim.text,
+        expected=f"[{claim.result}] {test.text}",
+        ours=ours,
+        verdict=verdict,
+        source=claim.source,
+        note=AFTER_RUNS if claim.after_runs else "",
+        cause=claim.cause,
+        basis=f"test written {'after' if claim.after_runs else 'before'} the runs",
+    )
+
+
+class _Estimate(NamedTuple):
+    """A mean over seeds, and how certain it is."""
+
+    mean: float
+    variance: float
+    """The variance of that mean."""
+    degrees: int
+    """Number of degrees of freedom."""
+
+
+def _estimate(row: Row, scale: float) -> _Estimate:
+    """Returns `scale` × the mean over all seeds. A seed that missed its goal has the limit."""
+    count = len(row.seeds) or 1
+    missed = len(row.missed)
+    reached = count - missed
+    mean = row.ours or 0.0
+    gap = (row.limit or 0.0) - mean
+    # The sum of squares within the seeds that reached the goal, and between these and the others.
+    squares = (row.spread or 0.0) ** 2 * max(reached - 1, 0)
+    squares += gap**2 * reached * missed / count
+    degrees = max(count - 1, 1)
+    return _Estimate(
+        mean=scale * (mean + gap * missed / count),
+        variance=scale**2 * squares / degrees / count,
+        degrees=degrees,
     )
 
 
@@ -176,28 +250,28 @@ def difference_interval(left: Row, right: Row, factor: float = 1.0) -> tuple[flo
     """
     from scipy.stats import t
 
-    means, variances, degrees = [], [], []
-    for row, scale in ((left, 1.0), (right, factor)):
-        if not row.was_run or row.diverged or len(row.seeds) == 1:
-            return -math.inf, math.inf
-        count, mean, limit = len(row.seeds) or 1, row.ours or 0.0, row.limit or 0.0
-        reached = count - len(row.missed)
-        squares = (row.spread or 0.0) ** 2 * max(reached - 1, 0)
-        squares += (limit - mean) ** 2 * reached * len(row.missed) / count
-        means.append(scale * (mean + (limit - mean) * len(row.missed) / count))
-        degrees.append(max(count - 1, 1))
-        variances.append(scale**2 * squares / degrees[-1] / count)
-    difference, width = means[0] - means[1], 0.0
-    if variance := sum(variances):
-        freedom = 1 / sum((v / variance) ** 2 / d for v, d in zip(variances, degrees, strict=True))
-        width = float(t.ppf(CONFIDENCE, freedom)) * math.sqrt(variance)
-    low, high = difference - width, difference + width
-    return -math.inf if right.missed else low, math.inf if left.missed else high
+    if any(not row.was_run or row.diverged or len(row.seeds) == 1 for row in (left, right)):
+        return -math.inf, math.inf
+    first = _estimate(left, 1.0)
+    second = _estimate(right, factor)
+    difference = first.mean - second.mean
+    variance = first.variance + second.variance
+    width = 0.0
+    if variance:
+        # The equation of Welch and Satterthwaite.
+        terms = [(side.variance / variance) ** 2 / side.degrees for side in (first, second)]
+        width = float(t.ppf(CONFIDENCE, 1 / sum(terms))) * math.sqrt(variance)
+    low = -math.inf if right.missed else difference - width
+    high = math.inf if left.missed else difference + width
+    return low, high
 
 
 def _with_seeds(row: Row) -> str:
-    count = len(row.seeds)
-    return mean_text(row, row.unit) + f" ({count} seed{'s' * (count > 1)})" * bool(count)
+    text = mean_text(row, row.unit)
+    if not row.seeds:
+        return text
+    noun = "seed" if len(row.seeds) == 1 else "seeds"
+    return f"{text} ({len(row.seeds)} {noun})"
 
 
 def _with_unit(value: float, row: Row) -> str:
@@ -226,7 +300,8 @@ def rounded(value: float, spread: float | None = None) -> str:
 
     Without a spread, it has four significant digits.
     """
-    size, digits = (abs(spread), 2) if spread else (abs(value), 4)
+    size = abs(spread or value)
+    digits = 2 if spread else 4
     places = digits - 1 - math.floor(math.log10(size)) if size else 0
     text = f"{value:,.{max(places, 0)}f}"
     return text.rstrip("0").rstrip(".") if "." in text and not spread else text
