@@ -32,7 +32,7 @@ from research.hosts.group.stopping import BY_BREAK, StopRequest, has_loader_work
 from research.run_folder.hooks import attach_folder_features
 from research.run_folder.lifecycle import OpenRun, life_of_run, load_run, pass_on_signal
 from research.run_folder.opening import LoopOpening
-from research.run_folder.own_metrics import MetricNames, check_metrics, criterion_of
+from research.run_folder.own_metrics import MetricNames, criterion_of
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition
 from research.run_folder.own_tree import Array, Notes, OwnTree, Recorded, beside_arrays
@@ -282,7 +282,6 @@ class OwnLoop(OpenRun):
 
     def take_results(self, state: Tree, metrics: dict[str, ArrayLike]) -> None:
         """Counts a step, or adds to the results of one that is not finished."""
-        check_metrics(metrics)
         if self._failure is not None:
             raise self._failure
         self.recorded = self._checked(state)

@@ -2,12 +2,14 @@
 
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
+from typing import cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
+from research.base import Tree
 from research.base.configuration import nearest
 from research.base.run_config import RunConfig
 from research.errors import UserError
@@ -15,20 +17,44 @@ from research.hosts.group.processes import count
 from research.run_folder.own_tree import NUMBERS, Array
 from research.run_folder.storage.kept_steps import AUTO, EVALUATIONS, Criterion, words_of
 
-TAKEN_NAMES = ("step", "seconds", "steps_per_second")
-"""Metrics that the run logs itself."""
+RENAMED = {name: f"loop_{name}" for name in ("step", "seconds", "steps_per_second")}
+"""The run logs these metrics itself, so those of a loop get other names."""
+
+Metric = ArrayLike | None | Mapping[str, "Metric"]
+"""What `record` takes: a number, None in a step without it, or a dict of further metrics."""
 
 
-def check_metrics(metrics: Mapping[str, ArrayLike]) -> None:
-    """Raises UserError for a metric that cannot be logged."""
-    for name, value in metrics.items():
-        if name in TAKEN_NAMES:
-            raise UserError(f"the run logs `{name}` itself: give your metric another name")
-        if isinstance(value, jax.core.Tracer):
-            raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
-        if not isinstance(value, NUMBERS) or np.ndim(value) or jnp.iscomplexobj(value):
-            kind = f"an array {np.shape(value)}" if isinstance(value, Array) else f"{value!r:.40}"
-            raise UserError(f"the metric `{name}` is {kind}: give one real number, such as a mean")
+def flat_metrics(metrics: Mapping[str, Metric], prefix: str = "") -> dict[str, ArrayLike]:
+    """Returns the numbers by the names under which they are logged, such as `train/loss`.
+
+    Raises UserError for a metric that cannot be logged.
+    """
+    numbers: dict[str, ArrayLike] = {}
+    for key, value in metrics.items():
+        name = RENAMED.get(f"{prefix}{key}", f"{prefix}{key}")
+        if value is None:
+            continue
+        if isinstance(value, Mapping):
+            added = flat_metrics(value, prefix=f"{name}/")
+        else:
+            added = {name: _scalar(name, value)}
+        if twice := added.keys() & numbers.keys():
+            raise UserError(f"two metrics would be logged as `{min(twice)}`: rename one of them")
+        numbers |= added
+    return numbers
+
+
+def _scalar(name: str, value: Tree) -> ArrayLike:
+    if isinstance(value, jax.core.Tracer):
+        raise UserError(f"the metric `{name}` is traced: call `record` outside of `jax.jit`")
+    if not isinstance(value, NUMBERS) or np.size(value) != 1 or jnp.iscomplexobj(value):
+        kind = f"an array {np.shape(value)}" if isinstance(value, Array) else f"{value!r:.40}"
+        raise UserError(f"the metric `{name}` is {kind}: give one real number, such as a mean")
+    if isinstance(value, np.ndarray):  # an environment may fill the same array in its next step
+        return value.flat[0]
+    if isinstance(value, jax.Array) and value.ndim:
+        return value.reshape(())
+    return cast(ArrayLike, value)
 
 
 def criterion_of(config: RunConfig) -> Criterion | None:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TypeVar
 
 import jax
-from jax.typing import ArrayLike
 
 from research.base import Tree
 from research.base.configuration import check, field_types, normalized
@@ -26,6 +25,7 @@ from research.run_folder.opening import LoopOpening, opened_for_loop
 from research.run_folder.own_config import hyperparameters
 from research.run_folder.own_epochs import Batch, EpochLoop
 from research.run_folder.own_loop import OwnLoop, running
+from research.run_folder.own_metrics import Metric, flat_metrics
 from research.run_folder.own_objects import OwnObjects
 from research.run_folder.own_position import OwnPosition, accessors_of, is_library_loader
 from research.run_folder.storage.kept_steps import Criterion
@@ -212,16 +212,19 @@ class OwnRun:
         self._loop.is_exhausted = True
         self._life.close()
 
-    def record(self, state: Tree, /, **metrics: ArrayLike) -> None:
+    def record(self, state: Tree, /, **metrics: Metric) -> None:
         """Ends a step: logs its scalar `metrics` and saves `state`, when these are due.
 
         It waits for the device only before a save, and the next step may donate `state`. Each
         evaluation is logged: a metric such as `validation_loss`, or one that other steps lack.
         After the `batches` of an epoch, one more call adds to its last step.
 
+        A metric that is None is absent in this step, and a dict gives names such as `train/loss`.
+        The run logs `step`, `seconds` and `steps_per_second` itself, so yours get `loop_` in front.
+
         Raises UserError if a resume could not bring `state` back.
         """
-        self._loop.end_step(state, metrics)
+        self._loop.end_step(state, flat_metrics(metrics))
 
     def save(self) -> None:
         """Saves the current step in the background: at once after `record`, or else in `record`."""

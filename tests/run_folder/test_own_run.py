@@ -201,7 +201,7 @@ def test_a_mistake_shows_by_the_first_step(options, message, tmp_path):
         (lambda run: None, "step 1 was not recorded"),
         (lambda run: [run.record(0), run.record(0)], "once in each turn"),
         (lambda run: run.record(0, loss=np.ones(2)), "give one real number"),
-        (lambda run: run.record(0, step=1), "logs `step` itself"),
+        (lambda run: run.record(0, step=1, loop_step=2), "logged as `loop_step`"),
         (lambda run: train(run.path, 9), "is in use by process"),
     ],
 )
@@ -211,6 +211,25 @@ def test_a_wrong_loop_is_told_so(body, message, tmp_path):
         for _ in run:
             body(run)
     assert not saved(tmp_path)
+
+
+def test_a_script_may_record_its_dict_of_metrics_as_it_is(tmp_path):
+    reward = np.zeros(1)
+    with open_run(tmp_path, 2, log_every=1) as run:
+        run.restore_or(lambda: 0)
+        for number in run:
+            reward[0] = number + 5
+            loss = jnp.full(1, 0.5) if number else None
+            run.record(0, step=number, reward=reward, train={"loss": loss, "seconds": 7})
+    expected = {
+        "step": [1, 2],
+        "loop_step": [0, 1],
+        "reward": [5, 6],
+        "train/loss": [np.nan, 0.5],
+        "train/seconds": [7, 7],
+    }
+    metrics = research.load(tmp_path).metrics
+    np.testing.assert_equal({name: np.asarray(metrics[name]) for name in expected}, expected)
 
 
 def test_a_caught_error_saves_neither_half_a_step_nor_a_diverged_one(tmp_path):
