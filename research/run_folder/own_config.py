@@ -3,6 +3,7 @@
 import dataclasses
 import enum
 import math
+import os
 import re
 from collections.abc import Mapping
 
@@ -20,12 +21,17 @@ SECRET = re.compile(
 )
 """Names of texts that must not get into a run folder. Scripts pass all their arguments."""
 
+FOLDER = re.compile(r"dir|path|folder|out|run", re.IGNORECASE)
+"""Names of arguments that may give the run's directory."""
+
 MAX_NUMBERS = 100
 """Size of the largest array that counts as a hyperparameter."""
 
 
-def hyperparameters(config: object) -> Json:
+def hyperparameters(config: object, directory: str) -> Json:
     """Returns the values of a `config` by names such as `optimizer.learning_rate`.
+
+    The run's `directory` is no hyperparameter: it would keep the seeds of one experiment apart.
 
     Raises UserError if it has no named values.
     """
@@ -35,6 +41,9 @@ def hyperparameters(config: object) -> Json:
             "dataclass or the result of argparse"
         )
     values = _flattened(config, prefix="")
+    for name, value in values.items():
+        if FOLDER.search(name) and _is_path_of(value, directory):
+            values[name] = "(directory)"
     for name in ("type", IMPORT):  # in config.json, these name a class
         if name in values:
             values[f"{name}_"] = values.pop(name)
@@ -52,6 +61,12 @@ def differences(saved: Json, given: Json) -> list[str]:
         elif given[name] != saved[name]:
             phrases.append(f"{name}={given[name]!r} (was {saved[name]!r})")
     return phrases
+
+
+def _is_path_of(value: object, directory: str) -> bool:
+    if not isinstance(value, str) or not value:
+        return False
+    return os.path.abspath(os.path.expanduser(value)) == os.path.abspath(directory)
 
 
 def _fields_of(config: Tree) -> Mapping[Tree, object] | None:

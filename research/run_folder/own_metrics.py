@@ -90,8 +90,15 @@ class MetricNames:
                 "and record this metric in all of them"
             )
         self._all.update(names)
-        if not had_evaluation and any(map(_is_evaluation, names)):
-            self.check_criterion()
+        evaluations = sorted(filter(_is_evaluation, names))
+        if had_evaluation or not evaluations:
+            return
+        self.check_criterion()
+        if self._config.keep_best == AUTO and "validation_loss" not in self._all:
+            self._warn(
+                "without a validation_loss, no best step is kept: pass a metric such as "
+                f"{evaluations[0]} as `keep_best`, or None"
+            )
 
     def check_criterion(self) -> None:
         """Warns if the user has named a metric for the best step that no step has had."""

@@ -121,7 +121,7 @@ def open_run(
         check(RunConfig(**settings), "open_run")
     Criterion.of_own_loop(keep_best)
     position = None if data is None else OwnPosition(data)
-    values = None if config is None else hyperparameters(config)
+    values = None if config is None else hyperparameters(config, settings["directory"])
     join_for_run()
     check_same_run(**settings, epochs=epochs)
     with opened_for_loop(settings) as opening, ExitStack() as life:

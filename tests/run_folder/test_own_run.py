@@ -317,9 +317,44 @@ def test_a_loop_over_epochs_is_shown_without_a_validation_loss_or_a_number_of_st
     assert "finished at step 1, after" in loaded._repr_mimebundle_()["text/plain"]
 
 
-def test_a_best_metric_that_no_evaluation_has_is_reported(tmp_path, capsys):
-    train(tmp_path, 3, keep_best="val_loss")
-    assert "no step has recorded val_loss" in capsys.readouterr().out
+def test_runs_are_compared_and_tuned_by_their_own_metric(tmp_path):
+    accuracies = {(0.1, 0): [0.5, 0.6], (0.2, 0): [0.9, 0.1], (0.2, 1): [0.7, 0.2]}
+    for (rate, seed), values in accuracies.items():
+        folder = tmp_path / f"{rate}-{seed}"
+        config = {"rate": rate, "seed": seed, "output_dir": folder}
+        with open_run(folder, 2, config=config, keep_best="val_acc") as run:
+            run.restore_or(lambda: 0)
+            for number in run:
+                run.record(0, loss=rate, val_acc=values[number])
+    table = research.run_table(tmp_path)[["val_acc", "best_step"]]
+    assert table.values.tolist() == [[0.6, 2], [0.9, 1], [0.7, 1]]
+    assert research.compare_runs(tmp_path).to_pandas()["val_acc"].tolist() == [0.8, 0.6]
+    for at, rate in [("best", 0.2), ("last", 0.1)]:
+        [row] = research.compare_runs(tmp_path, ["loss"], at=at, best="rate").to_pandas()["loss"]
+        assert row == rate
+    [line] = research.plot_runs(tmp_path, over="rate").axes[0].lines[:1]
+    assert line.get_ydata().tolist() == [0.6, 0.8]
+
+
+def test_runs_without_an_evaluation_are_compared_by_their_last_loss(tmp_path):
+    train(tmp_path / "a", 2)
+    train(tmp_path / "b", 1)
+    table = research.compare_runs(tmp_path).to_pandas()
+    assert table[["group", "loss"]].values.tolist() == [["b", 0], ["a", 1]]
+
+
+@pytest.mark.parametrize(
+    ("keep_best", "message"),
+    [("val_loss", "no step has recorded val_loss"), ("auto", "such as val_acc as `keep_best`")],
+)
+def test_an_evaluation_whose_best_step_is_not_kept_is_reported(
+    keep_best, message, tmp_path, capsys
+):
+    with open_run(tmp_path, 1, keep_best=keep_best) as run:
+        run.restore_or(lambda: 0)
+        for _ in run:
+            run.record(0, val_acc=0.5)
+    assert message in capsys.readouterr().out
 
 
 def test_a_loop_can_ask_for_a_save_before_or_after_its_record(tmp_path):

@@ -131,6 +131,7 @@ def entry_of(run: LoggedRun, metrics: Iterable[str]) -> Json:
         "settings": run.settings,
         "data": run.data,
         "scores": run.scores(),
+        "criterion": list(run.criterion),
         "best": {name: value for name, value in run.evaluation().items() if name in METRICS},
         "columns": page_columns(columns, MAX_POINTS) if run.step else {},
     }

@@ -196,6 +196,10 @@ class Criterion(NamedTuple):
         return min(evaluated, key=lambda record: self.sign * record[self.name], default=None)
 
 
+VALIDATION_LOSS = Criterion("validation_loss", 1)
+TRAINING_LOSS = Criterion("loss", 1)
+
+
 def words_of(metric: str) -> list[str]:
     """Returns the words in the name of a user's metric, in lower case."""
     return re.split(r"[\W_]", metric.lower())

@@ -21,7 +21,13 @@ from research.run_folder.storage.folder import (
     RunFolder,
     state_of,
 )
-from research.run_folder.storage.kept_steps import have_same_examples
+from research.run_folder.storage.kept_steps import (
+    AUTO,
+    TRAINING_LOSS,
+    VALIDATION_LOSS,
+    Criterion,
+    have_same_examples,
+)
 from research.run_folder.storage.metrics import read_columns
 from research.run_folder.storage.remote_runs import read_file
 
@@ -86,6 +92,19 @@ class LoggedRun:
         """Why the run has failed, if it has."""
         return Outcome.read(self.path).error if self.state == "failed" else None
 
+    @cached_property
+    def criterion(self) -> Criterion:
+        """The metric by which this run is ranked among others.
+
+        A user's own loop has that of `keep_best`, or else its validation loss, or else its loss.
+        """
+        if self.config.get("type") != OWN_LOOP:
+            return VALIDATION_LOSS
+        keep_best = self.config["run"].get("keep_best")
+        if keep_best not in (None, AUTO):
+            return Criterion.of_own_loop(keep_best)
+        return VALIDATION_LOSS if "validation_loss" in self.columns else TRAINING_LOSS
+
     def evaluation(self, at: str = "best") -> dict[str, float]:
         """Returns the record with the lowest validation loss, or the `last` one that has any."""
         if at not in ("best", "last"):
@@ -99,11 +118,22 @@ class LoggedRun:
             if name == "step" or name.startswith("validation_"):
                 scores["validation_step" if name == "step" else name] = value
         scores |= self._test_scores()
+        has_evaluations = "validation_loss" in self.columns
         for name, column in self.columns.items():
-            if name != "step" and not name.startswith("validation_"):
+            if name != "step" and not (has_evaluations and name.startswith("validation_")):
                 logged = column[~np.isnan(column)]
                 scores[name] = logged[-1].item() if len(logged) else math.nan
-        return scores
+        return scores | self._score_of_criterion(at)
+
+    def _score_of_criterion(self, at: str) -> dict[str, float]:
+        """Returns the best or last value of a loop's own metric of `keep_best`, with its step."""
+        name, sign = self.criterion
+        values = self.columns.get(name, np.zeros(0))
+        rows = np.flatnonzero(np.isfinite(values))
+        if self.criterion in (VALIDATION_LOSS, TRAINING_LOSS) or not len(rows):
+            return {}
+        row = rows[np.argmin(sign * values[rows]) if at == "best" else -1]
+        return {name: values[row].item(), f"{at}_step": self.columns["step"][row].item()}
 
     def _test_scores(self) -> dict[str, float]:
         return {}

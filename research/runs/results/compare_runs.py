@@ -29,7 +29,7 @@ from research.base.paths import expand_home, shown_path
 from research.base.plain_text import clock, csv_cell, printable
 from research.errors import UserError
 from research.hosts.group.log import warn
-from research.run_folder.storage.kept_steps import Criterion
+from research.run_folder.storage.kept_steps import TRAINING_LOSS, VALIDATION_LOSS, Criterion
 from research.run_folder.storage.logged_run import is_run
 from research.run_folder.storage.seeds import INTERVAL, groups_of
 from research.runs.pages.index_page import page_entry, read_runs
@@ -157,6 +157,22 @@ def read_groups(
     ]
 
 
+def shared_criterion(groups: Sequence[RunGroup]) -> Criterion:
+    """Returns the metric that ranks these groups. It is the validation loss unless all are users'
+    own loops that agree on another one."""
+    runs = (run for group in groups for run in group.runs)
+    criteria = {Criterion(*run.get("criterion", VALIDATION_LOSS)) for run in runs}
+    if len(criteria) > 1:  # a loop may not have reached its first evaluation
+        criteria.discard(TRAINING_LOSS)
+    return criteria.pop() if len(criteria) == 1 else VALIDATION_LOSS
+
+
+def _mean_cost(group: RunGroup, criterion: Criterion) -> float:
+    """Returns a number that is lower for a better group, and infinite without a score."""
+    values = group.values(criterion.name)
+    return criterion.sign * statistics.fmean(values) if values else math.inf
+
+
 def differences(groups: Sequence[RunGroup]) -> list[str]:
     """Returns the names of the settings in which the groups differ.
 
@@ -264,12 +280,15 @@ class Tuned(NamedTuple):
 
 
 def tuned_methods(settings: Sequence[str], groups: Sequence[RunGroup]) -> list[Tuned]:
-    """Returns each method with the values of `settings` that have the lowest mean validation loss.
+    """Returns each method with the values of `settings` that have the best mean `shared_criterion`.
     Warns of each value at the edge of its grid."""
+    criterion = shared_criterion(groups)
+    if not any(group.values(criterion.name) for group in groups):
+        warn(f"no run has a {criterion.name}, so each method shows its first values, not its best")
 
     def rank(group: RunGroup) -> tuple[bool, float]:  # one lucky seed must not hide diverged ones
         is_broken = any(run["state"] in ("failed", "diverged") for run in group.runs)
-        return is_broken, statistics.fmean(group.values("validation_loss") or [math.inf])
+        return is_broken, _mean_cost(group, criterion)
 
     names, grids = apart_from(settings, groups), defaultdict(list)
     for group in groups:
@@ -340,6 +359,8 @@ def compare_runs(
         folder: a folder with runs, whose best rows come first. A list of runs or of such folders,
             or a dict that gives them labels, keeps its order.
         metrics: columns, such as `accuracy` or `epsilon` (None: the loss, and any accuracy).
+            Your own loops are shown and ranked by their metric of `keep_best`, if they name one,
+            and by their last loss if they have no validation loss.
         split: examples on which the metrics were measured. Test scores are those of `evaluate`.
         at: evaluation whose validation scores count: that with the lowest loss, or the last.
         target: a loss, or a metric with its value, such as `{"accuracy": 0.9}`. Adds the steps,
@@ -377,6 +398,7 @@ def compare_runs(
     groups = _listed(folder) if is_folder and at == "best" and not (goal or labels) else []
     groups = groups or read_groups(folder, labels, read)
     tuned = full_names(best, groups)
+    criterion = shared_criterion(groups)
     groups = at_best(tuned, groups)
     runs = [run for group in groups for run in group.runs]
     numbers = {name for run in runs for name in run["scores"]}
@@ -385,7 +407,11 @@ def compare_runs(
         _check_tested(runs, folder)
     if goal and "steps_to_target" not in numbers:
         raise UserError(f"no run has logged {goal[0]} for --target: {nearest(goal[0], known)}")
-    columns = [f"{prefix}loss", *({f"{prefix}accuracy"} & numbers)]
+    order = Criterion(f"{prefix}loss", 1)
+    if split == "validation" and criterion != VALIDATION_LOSS:
+        order = criterion
+        prefix = ""  # a user's own loop gives its metrics their full names
+    columns = [order.name, *({f"{prefix}accuracy"} & numbers)]
     if metrics:
         metrics = [metrics] if isinstance(metrics, str) else metrics
         columns = [_column(name.replace("-", "_"), prefix, known) for name in metrics]
@@ -395,23 +421,35 @@ def compare_runs(
         if warning := max(run["privacy_warning"] for run in group.runs):
             warn(f"{group.name}: {warning}")
     if is_folder:
-        losses = {id(group): group.values(f"{prefix}loss") or [math.inf] for group in groups}
-        groups.sort(key=lambda group: (group.data, statistics.fmean(losses[id(group)])))
+        groups.sort(key=lambda group: (group.data, _mean_cost(group, order)))
     columns = [*dict.fromkeys(columns), *(c for c in TO_TARGET if c in numbers)]
-    return RunGroups(groups, columns, caption_of(columns, at, tuned), tuned)
+    return RunGroups(groups, columns, caption_of(columns, at, tuned, criterion), tuned)
 
 
-def caption_of(columns: Sequence[str], at: str, best: Sequence[str]) -> list[str]:
+def caption_of(
+    columns: Sequence[str], at: str, best: Sequence[str], criterion: Criterion = VALIDATION_LOSS
+) -> list[str]:
     """Returns sentences that say which step and which runs the `columns` show."""
-    steps = {
-        "validation": f"Validation scores are from the {at} evaluation of each run",
-        "test": "Test scores are from the checkpoint that `research evaluate` has tested",
-    }
-    splits = [column.partition("_")[0] for column in columns if column not in TO_TARGET]
-    lines = dict.fromkeys(steps.get(s, "Training metrics are from the last step") for s in splits)
-    if not best:
-        return [*lines]
-    return [*lines, f"Each method has its best {' and '.join(best)}, by validation loss"]
+    scores = [column for column in columns if column not in TO_TARGET]
+    lines = list(dict.fromkeys(_origin_of(column, at, criterion) for column in scores))
+    if best:
+        metric = criterion.name.replace("_", " ")
+        lines.append(f"Each method has its best {' and '.join(best)}, by {metric}")
+    return lines
+
+
+def _origin_of(column: str, at: str, criterion: Criterion) -> str:
+    """Returns a sentence that says from which step a column is."""
+    if criterion != VALIDATION_LOSS:  # of users' own loops
+        if column == criterion.name and criterion != TRAINING_LOSS:
+            return f"Each run has its {at} {column.replace('_', ' ')}"
+        if not column.startswith("validation_"):
+            return f"Each run has its last {column.replace('_', ' ')}"
+    if column.startswith("validation_"):
+        return f"Validation scores are from the {at} evaluation of each run"
+    if column.startswith("test_"):
+        return "Test scores are from the checkpoint that `research evaluate` has tested"
+    return "Training metrics are from the last step"
 
 
 def _listed(folder: Any) -> list[RunGroup]:

@@ -16,7 +16,6 @@ from research.base.plain_text import figure_text
 from research.errors import UserError
 from research.hosts.group.log import warn
 from research.run_folder.storage.folder import RunFolder
-from research.run_folder.storage.kept_steps import Criterion
 from research.runs.plots.curves import BANDS, draw_scores, draw_seeds
 from research.runs.results.compare_runs import (
     AXES,
@@ -29,6 +28,7 @@ from research.runs.results.compare_runs import (
     full_name,
     full_names,
     read_groups,
+    shared_criterion,
     without_values,
 )
 from research.runs.storage.table import Place, Runs, StoredRun
@@ -111,15 +111,15 @@ def plot_runs(
         facts: dict[str, object] = {"parent": run.origin.run, "path": run.path, "label": run.label}
         if over == "parameters":
             facts["settings"] = run.settings | {over: run.parameters}
-        facts["substitute"] = _substitute(run) if metric == "validation_loss" else None
         return _points(run, metric, over, at) | facts | {"scores": run.scores(at)}
 
     if isinstance(runs, Iterator):  # they may be read twice
         runs = list(runs)
     tried = read_groups(runs, labels, read)
-    substitutes = {run["substitute"] for group in tried for run in group.runs}
-    if len(substitutes) == 1 and None not in substitutes:
-        metric = substitutes.pop()
+    criterion = shared_criterion(tried)
+    is_logged = any(group.values(metric) for group in tried)
+    if metric == "validation_loss" and metric != criterion.name and not is_logged:
+        metric = criterion.name
         warn(f"no run has logged a validation_loss, so this shows {metric}")
         tried = read_groups(runs, labels, read)
     tuned = full_names(best, tried)
@@ -139,19 +139,11 @@ def plot_runs(
         axis = AXIS_NAMES.get(over, re.sub("[-_.]", " ", over))
         axes.set_xlabel(figure_text(xlabel or axis))
         axes.set_ylabel(figure_text(ylabel or metric.replace("_", " ")))
-        caption = "\n".join(caption_of([metric] if setting else [], at, tuned))
+        caption = "\n".join(caption_of([metric] if setting else [], at, tuned, criterion))
         axes.set_title(figure_text(title) if title is not None else caption)
 
     file = None if path is None else Path(expand_home(os.fspath(path)))
     return draw_picture(6.4, 4.0, draw, file)
-
-
-def _substitute(run: StoredRun) -> str | None:
-    """Returns the metric that stands for the validation loss of a user's own loop without one."""
-    if not run.folder.is_of_own_loop or "validation_loss" in run.columns:
-        return None
-    criterion = Criterion.of_own_loop(run.config["run"].get("keep_best"))
-    return next((name for name in (criterion.name, "loss") if name in run.columns), None)
 
 
 def _points(run: StoredRun, metric: str, over: str, at: str) -> dict[str, Any]:

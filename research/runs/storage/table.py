@@ -50,6 +50,7 @@ def run_table(runs: Runs = "runs", at: Literal["best", "last"] = "best") -> "pan
         A frame of pandas. `run` is the name of a run. `group` is the same for runs that differ only
         in their seed. `state` is finished, running, stopped, diverged or failed, and `error` says
         why. `validation_*` are the scores of `validation_step`, and `test_*` those of `evaluate`.
+        Your own loop's metric of `keep_best` is that of `best_step`, or of `last_step`.
         Other metrics, such as `loss`, are the last ones. Settings have names such as `run.steps`.
         They are the last ones too: `history` has those that a resume replaced, and any parent.
         `parameters` is the size of the model, and `flops` the work of its training so far.
