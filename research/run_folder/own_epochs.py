@@ -65,7 +65,7 @@ class _Phase(Enum):
     IN_BATCHES = auto()
     AFTER_BATCHES = auto()
     RECORDED = auto()
-    """It has called `record` outside of the batches."""
+    """It has added an evaluation to its last step, or recorded an epoch without batches."""
 
 
 @dataclasses.dataclass
@@ -170,6 +170,7 @@ class EpochLoop(OwnLoop):
             self.is_in_step = True
             yield batch
             self.check_recorded()
+            self._phase_of_epoch = _Phase.IN_BATCHES  # also after a step with an evaluation
             stops = self._plan_ahead().stops
             try:
                 batch = self._fetch(iterator)
@@ -218,7 +219,7 @@ class EpochLoop(OwnLoop):
         elif self._phase_of_epoch is _Phase.RECORDED or self._resumed:
             raise UserError(
                 "`record` ends a step: call it once in each turn of `for batch in run.batches("
-                "loader)`, and at most once after that loop"
+                "loader)`, and at most once more for an evaluation, in that turn or after that loop"
             )
         else:
             self._phase_of_epoch = _Phase.RECORDED

@@ -151,12 +151,23 @@ def test_an_early_stop_keeps_the_best_epoch_and_stays_stopped(tmp_path):
     assert research.load(tmp_path, step="best").restore(0) == 0
 
 
+def test_several_steps_of_an_epoch_may_add_an_evaluation(tmp_path):
+    with open_run(tmp_path, epochs=1) as run:
+        run.restore_or(lambda: 0)
+        for _ in run:
+            for batch in run.batches([3, 1, 2]):
+                run.record(batch, loss=0.0)
+                run.record(batch, validation_loss=batch)
+    assert research.load(tmp_path).metrics["validation_loss"].tolist() == [3, 1, 2]
+    assert research.load(tmp_path, step="best").restore(0) == 1
+
+
 @pytest.mark.parametrize(
     ("body", "message"),
     [
         (lambda run: None, "epoch 0 has recorded no step"),
         (lambda run: list(run.batches([1, 2])), "step 1 was not recorded"),
-        (lambda run: [run.record(0), run.record(0)], "at most once after that loop"),
+        (lambda run: [run.record(0), run.record(0)], "at most once more"),
         (lambda run: [run.record(0), *run.batches([1])], "before any `record`"),
     ],
 )
