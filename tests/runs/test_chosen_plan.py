@@ -34,7 +34,8 @@ def test_a_run_keeps_its_plan_and_chooses_again_on_other_devices(
     first = research.train(experiment).experiment
     assert first.mesh.named_devices == 4 and first.mesh.tensor > 1  # 2 rows need another axis
     assert f"chose {first.sharding.chosen} for 4 × cpu" in capsys.readouterr().out
-    assert requirements_of(first, 1)["mesh"] == vars(EXPERIMENT.mesh)
+    assert requirements_of(first, 1) == requirements_of(experiment, 1)
+    assert requirements_of(first, 1)["mesh"] == {}  # an elastic launch leaves it to the run
 
     with monkeypatch.context() as other_formulas:
         ranked = Formulas.ranked

@@ -51,7 +51,7 @@ class Layout:
 
     def __str__(self) -> str:
         if not self.mesh:
-            return "of the script"
+            return "of its own choice"
         sizes = [f"{axis} {size}" for axis, size in self.mesh.items() if size > 1]
         return " × ".join(sizes) or "1 device"
 

@@ -81,10 +81,15 @@ class Run:
         """Number of steps between snapshots; 0 without snapshots, and None if they are timed."""
         return self._requirements.snapshot_every if self._requirements else 0
 
+    @property
+    def _chooses_mesh(self) -> bool:
+        """Whether the processes build their own mesh: in a script, or with --sharding.plan."""
+        return self._is_script or (self._requirements is not None and not self._requirements.mesh)
+
     def fit(self, available: int) -> Layout:
         """Returns the largest layout for the `available` number of processes. Raises UserError if
         there is none."""
-        if self._is_script:
+        if self._chooses_mesh:
             return self._fit_script(available)
         found = self._requirements
         assert found is not None
@@ -103,7 +108,8 @@ class Run:
         for processes in range(most, self._options.min_processes - 1, -1):
             if processes not in self._refusals:
                 return Layout(processes, {})
-        raise UserError(f"the script refuses {count_processes(most)}: {self._refusals.get(most)}")
+        who = "the script" if self._is_script else "the run"
+        raise UserError(f"{who} refuses {count_processes(most)}: {self._refusals.get(most)}")
 
     def avoids(self, layout: Layout, mistake: str, has_trained: bool) -> bool:
         """Returns whether another layout may avoid a `mistake` that came before the first step.
@@ -113,7 +119,7 @@ class Run:
         """
         is_complete = layout.processes == self._options.max_processes
         is_last_choice = layout.processes == self._options.min_processes and not has_trained
-        if not self._is_script or is_complete or is_last_choice:
+        if not self._chooses_mesh or is_complete or is_last_choice:
             return False
         self._refusals[layout.processes] = mistake
         return True
@@ -131,7 +137,7 @@ class Run:
     def mesh(self, layout: Layout) -> dict[str, int] | None:
         """Returns the mesh of a generation. Its elastic axis has the size -1, because the run
         stores this mesh, and the same axis has to be elastic in its next launch."""
-        if self._is_script:
+        if self._chooses_mesh:
             return None
         assert self._requirements is not None
         return layout.mesh | {elastic_axis(self._requirements.mesh): -1}

@@ -74,7 +74,7 @@ def requirements_of(experiment: Experiment, devices: int | None) -> Json:
     content = re.sub(r"object-[0-9a-f]{32}", "object", content)  # a random name of data in memory
     kinds = ["cpu"] * devices if devices else _device_kinds()
     return {
-        "mesh": asdict(experiment.mesh),
+        "mesh": {} if experiment.sharding.plan else asdict(experiment.mesh),
         "replicas": experiment.algorithm.num_models(),
         "batch": math.gcd(*experiment.batch_sizes.parts.values())
         if experiment.algorithm.splits_batch
