@@ -102,6 +102,22 @@ def test_only_layers_that_keep_the_examples_apart_get_microbatches(use_devices, 
     assert ("microbatches=" in capsys.readouterr().out) != mixes
 
 
+def test_no_plan_has_microbatches_if_only_a_late_layer_mixes_examples():
+    """Without blocks, that layer could run after the microbatches. With remat or stages, not."""
+
+    def mixes_late(weights, x):
+        for block in weights:
+            hidden = x @ block["up"]
+            if block is weights[-1]:
+                hidden -= hidden.mean(0)
+            x = x + jnp.tanh(hidden) @ block["down"]
+        return (x**2).mean()
+
+    sharded = research.shard(mixes_late, blocks(floats, 64, 256, 4), floats(64, 64), mesh={})
+    choice = Choice(sharded._problem_on(DEVICE), Machine.absent(GPUS["h100"], 2))
+    assert {estimate.plan.microbatches for estimate in choice.candidates()} == {1}
+
+
 def test_the_next_plan_takes_over_if_the_compiled_step_does_not_fit(
     use_devices, monkeypatch, capsys
 ):

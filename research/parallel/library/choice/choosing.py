@@ -304,7 +304,12 @@ class Choice:
         if settings.independent_examples is False:
             return _Parts(are_exact=False)
         count = divisors(self.counts.rows)[1]
-        request = Request(self._problem.loss, self._example, microbatches=count, devices=1)
+        # Layers after the parts are exact, but not once remat or stages make blocks of them.
+        counts = self.counts
+        in_layers = {number for matmul in counts.matmuls for number in matmul.weights}
+        in_layers |= {number for layers in counts.lists for number in layers.leaves}
+        blocks = frozenset(number for number in in_layers if number < counts.num_trained)
+        request = Request(self._problem.loss, self._example, count, devices=1, blocks=blocks)
         with (
             use_abstract_mesh(AbstractMesh((), ())),
             use_abstract_mesh(settings.mesh.abstract_mesh),
