@@ -5,7 +5,6 @@ so that a terminal is never silent.
 """
 
 import contextlib
-import functools
 import sys
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -40,8 +39,23 @@ def warn(line: str) -> None:
         print(f"warning: {printable(worded(line))}", file=sys.stderr, flush=True)
 
 
-warn_once = functools.cache(warn)
-"""Prints a warning, unless this process has printed the same one."""
+class _WarnOnce:
+    """Prints a warning, unless this process has printed the same one."""
+
+    def __init__(self) -> None:
+        self._printed: set[str] = set()
+
+    def __call__(self, line: str) -> None:
+        if line not in self._printed and not _is_silenced.get():
+            self._printed.add(line)
+            warn(line)
+
+    def cache_clear(self) -> None:
+        """Forgets the warnings that were printed."""
+        self._printed.clear()
+
+
+warn_once = _WarnOnce()
 
 
 @contextlib.contextmanager

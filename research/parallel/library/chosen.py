@@ -8,8 +8,9 @@ import jax
 
 from research.base import Tree
 from research.errors import UserError
-from research.hosts.group.log import log
+from research.hosts.group.log import log, silenced
 from research.parallel.compiling.memory_budget import Limit
+from research.parallel.gradients.planned import ALONE
 from research.parallel.jaxprs.surroundings import Attempt
 from research.parallel.library.choice.choosing import Choice, Problem
 from research.parallel.library.choice.machine import Machine
@@ -66,11 +67,17 @@ def with_plan(
         shard_over_context=plan.context > 1,
         microbatches=plan.microbatches,
         remat=plan.remat,
+        is_chosen=True,
     )
     build = partial(Sharded, problem.loss, settings, problem.parameters, problem.batch)
     if plan.stage > 1:  # only a trace shows whether stages accept all operations of the loss
-        trial = TrialStep(problem, build(problem.others))
-        trial.step.trace(*trial.shapes())  # type: ignore[attr-defined]
+        with silenced():
+            traced = build(problem.others)
+            trial = TrialStep(problem, traced)
+            trial.step.trace(*trial.shapes())  # type: ignore[attr-defined]
+        for note in traced.notes:
+            if note.text == ALONE:
+                raise UserError(f"on stages, {ALONE}").at(note.place)
     return build(problem.others, limit)
 
 
@@ -94,19 +101,23 @@ def _times(problem: Problem, choice: Choice, devices: Sequence[jax.Device], batc
     memory_gb = choice.machine.memory_gb
 
     def build(plan: Plan) -> TrialStep:
+        log(f"`shard` compiles {plan}, as one of at most {TIMED} plans to time")
         attempts = [Attempt(plan.remat, plan.microbatches)]
         limit = None if memory_gb is None else Limit(memory_gb, lambda: attempts)
-        return TrialStep(problem, with_plan(problem, plan, devices, limit))
+        with silenced():  # the warnings of the fastest plan come when it is built for the user
+            return TrialStep(problem, with_plan(problem, plan, devices, limit))
 
     starts: dict[Plan, Start] = {}
     for estimate, trial in choice.built(build, choice.shortlist(TIMED)):
         try:
-            trial.start(batch)()
+            with silenced():
+                trial.start(batch)()
         except UserError as error:
             log(f"{estimate.plan} is not timed: {error}")
         else:
             starts[estimate.plan] = partial(trial.start, batch)
-    return time_plans(starts)
+    with silenced():
+        return time_plans(starts)
 
 
 def _question(problem: Problem, choice: Choice) -> list[object]:

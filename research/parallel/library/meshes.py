@@ -29,7 +29,8 @@ def as_mesh(mesh: Mapping[str, int] | Mesh, devices: Sequence[jax.Device] | None
     given = mesh.shape if isinstance(mesh, Mesh) else mesh
     if not isinstance(given, Mapping):
         raise UserError(
-            f'mesh={mesh!r} does not name its axes: write it as {{"fsdp": 2, "stage": 2}}'
+            f'mesh={mesh!r} does not name its axes: write it as {{"fsdp": 2, "stage": 2}}, or '
+            "leave it out to let Reigen choose"
         )
     sizes = {USUAL_NAMES.get(name, name): size for name, size in given.items()}
     unknown = sizes.keys() - AXES

@@ -39,6 +39,8 @@ class Settings:
     independent_examples: bool | None
     memory_gb: float | None = None
     shard_over_context: bool = False
+    is_chosen: bool = False
+    """Whether Reigen has chosen the mesh, and so has weighed what it leaves replicated."""
 
     def __post_init__(self) -> None:
         if not callable(self.pipeline.schedule):

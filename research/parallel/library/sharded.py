@@ -131,7 +131,8 @@ class Sharded:
         self._derived_rules = placement.derived
         rounded = _rounded_weights(loss, example, settings) if settings.zero == 1 else []
         self._trees = TreeShardings(loss, weights, shardings, self.mesh, settings.zero, rounded)
-        self._warn_of_replicated_weights()
+        if not settings.is_chosen:
+            self._warn_of_replicated_weights()
         if any(self.mesh.shape[axis] > 1 for axis in LAYOUT["batch"].mesh_axes):
             warning = warning_of_undivided_work(jaxpr, len(weights.trained), rows)
             if warning:

@@ -240,8 +240,9 @@ def plan(
             experiment.mesh.named_devices if isinstance(experiment, Experiment) else 1
         )
     devices = normalized(int, devices)  # it may be a number of NumPy
-    if not all(isinstance(n, int) for n in (devices, compile)) or devices < 1 or compile < 0:
-        raise UserError(f"devices={devices!r} must be 1 or more, and compile={compile!r} 0 or more")
+    for argument, number, least in ("devices", devices, 1), ("compile", compile, 0):
+        if not isinstance(number, int) or number < least:
+            raise UserError(f"{argument}={number!r} must be {least} or more, and a whole number")
     if compile and hardware not in GPUS:
         raise UserError(f"compile={compile} is for {', '.join(GPUS)}: leave it out for {hardware}")
     if not isinstance(experiment, Experiment):

@@ -127,7 +127,15 @@ class _Search:
 
     def times(self) -> dict[Plan, float]:
         """Returns the times of the best few plans that fit."""
-        built = self._choice.built(self.setup, self._choice.shortlist(TIMED))
+
+        def build(plan: Plan) -> RunSetup:
+            log(f"compiling {self.options(plan)}, as one of at most {TIMED} plans to time")
+            setup = self.setup(plan)
+            if self.fits(plan):
+                _start(setup)
+            return setup
+
+        built = self._choice.built(build, self._choice.shortlist(TIMED))
         plans = [estimate.plan for estimate, _ in built if self.fits(estimate.plan)]
         return time_plans({plan: partial(_start, self.setup(plan)) for plan in plans})
 
