@@ -108,8 +108,17 @@ PLAIN_FLAX = [
 ]
 
 BY_HAND = json.loads((BENCHMARKS / "results" / "beside_plain_jax.json").read_text())["workloads"]
+CHOSEN = json.loads((BENCHMARKS / "results" / "chosen_plans.json").read_text())["workloads"]
 
 FIGURES = {
+    "chosen_plans": [
+        f"for {sum(each['ratio'] <= 1.05 for each in CHOSEN.values())} of {len(CHOSEN)} workloads",
+        *(
+            f"| {each['chosen']['plan']} | {{workloads/{name}/ratio:.2f}} |"
+            for name, each in CHOSEN.items()
+        ),
+        "takes {CPU seconds of the choice:.1f} s of CPU time more",
+    ],
     "beside_plain_jax": [
         "an estimated {mean ratio of times:.2f} times",
         *(

@@ -165,6 +165,7 @@ TASKS = {
             plan(fsdp=2, context=4, remat="dots"),
             plan(context=8, remat="dots"),
             plan(fsdp=2, context=2, tensor=2, remat="dots"),
+            plan(data=2, context=2, tensor=2, remat="dots"),
         ],
     ),
     "long-sequence": Task(
@@ -179,6 +180,7 @@ TASKS = {
             plan(fsdp=4, context=4, tensor=2, remat="narrow_dots"),
             plan(fsdp=2, context=16, microbatches=2, remat="dots"),
             plan(context=32, microbatches=4, remat="dots"),
+            plan(fsdp=4, context=4, tensor=2, remat="dots"),
         ],
     ),
     "experts": Task(
