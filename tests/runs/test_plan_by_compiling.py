@@ -192,3 +192,14 @@ def test_inspect_names_derived_options_stored_scores_and_the_largest_batch(capsy
     )
     assert f"compiling.py:{attend.__code__.co_firstlineno + 1} stores its scores" in report
     assert (2, 32 // 4, 64 // 2, 16) in [each.shape for each in found.saved]  # data 4, tensor 2
+
+
+def test_a_long_attention_in_float32_needs_no_room_for_all_its_scores():
+    """They would take 69 GB, and a v5e has 16. The blockwise kernel holds only some."""
+
+    def loss(weights, x):
+        heads = (x @ weights).reshape(1, -1, 4, 64)
+        return jax.nn.dot_product_attention(heads, heads, heads, is_causal=True).mean()
+
+    shapes = (jax.ShapeDtypeStruct(shape, "float32") for shape in [(256, 256), (1, 2**16, 256)])
+    assert research.plan(loss, *shapes, hardware="v5e", devices=1)[0].memory.total < 2e9

@@ -98,6 +98,17 @@ class Counts:
         """The activations that the matmuls of all passes read and write, for each pass of three."""
         return sum(self._touched(each) * (2 + bool(each.gradients)) / 3 for each in self.matmuls)
 
+    @cached_property
+    def held_bytes(self) -> float:
+        """Those of them that exist whole. A long attention has only one block of its scores."""
+        scores = (each for each in self.matmuls if each.role == "scores")
+        in_blocks = (each for each in scores if each.keys > LONGEST_WHOLE)
+        never_whole = sum(
+            (self._touched(each) - each.input_bytes) * (2 + bool(each.gradients)) / 3
+            for each in in_blocks
+        )
+        return self.touched_bytes - never_whole
+
     def _touched(self, matmul: Matmul) -> float:
         if matmul.role == "scores":
             is_stored = not self._is_fused(matmul)

@@ -228,9 +228,9 @@ class Formulas:
         saved = unsplit + (activations.saved_bytes - unsplit) * self._tensor_share(plan)
         return saved * self._token_share(plan) * self._stage_share(plan)
 
-    def _touched_bytes(self, plan: Plan) -> float:
+    def _activation_share(self, plan: Plan) -> float:
         share = UNSPLIT_BY_TENSOR + (1 - UNSPLIT_BY_TENSOR) * self._tensor_share(plan)
-        return self._counts.touched_bytes * share * self._token_share(plan)
+        return share * self._token_share(plan)
 
     # Memory -------------------------------------------------------------------------------------
 
@@ -240,7 +240,8 @@ class Formulas:
         total = in_flight * self._saved_bytes(plan, activations) / plan.microbatches
 
         # The backward pass of one block, or else the head, has its own arrays.
-        of_block = self._touched_bytes(plan) / counts.num_blocks / plan.microbatches
+        of_blocks = counts.held_bytes * self._activation_share(plan)
+        of_block = of_blocks / counts.num_blocks / plan.microbatches
         logits = counts.logits * self._token_share(plan) / plan.tensor / plan.microbatches
         total += max(of_block, COPIES_OF_LOGITS * 2 * min(logits, 2 * MAX_LOGITS))
 
@@ -268,7 +269,8 @@ class Formulas:
     def _moving(self, plan: Plan, activations: Activations, weights: _Weights) -> float:
         """Returns the seconds in which a device reads and writes its memory."""
         passes = PASSES_WITH_CHECKPOINT if activations.is_checkpointed else PASSES
-        moved = passes * self._touched_bytes(plan) * self._stage_share(plan)
+        touched = self._counts.touched_bytes * self._activation_share(plan)
+        moved = passes * touched * self._stage_share(plan)
         # A CPU copies a result faster than it computes it again.
         if activations.is_in_loop and not self._hardware.is_cpu:
             moved += COPIES_IN_LOOP * self._saved_bytes(plan, activations)
