@@ -31,21 +31,12 @@ def use_stand_in(monkeypatch):
 
 
 def attention(
-    query,
-    key,
-    value,
-    mask_type,
-    scale,
-    sliding_window_length=None,
-    score_mod=None,
-    base=math.e,
-    **arrays,
+    query, key, value, mask_type, scale, sliding_window_length=None, base=math.e, **arrays
 ):
     """`base` is that of the normalizer's logarithm, with which a test imitates another library."""
-    assert score_mod is None or mask_type == "NO_MASK"  # cuDNN 9.20 refuses anything else
     assert query.shape[1] % 2 == key.shape[1] % 2 == 0
     assert "q_offsets" not in arrays or key.shape == value.shape
-    settings = "CAUSAL" in mask_type, sliding_window_length, scale, score_mod, math.log(base)
+    settings = "CAUSAL" in mask_type, sliding_window_length, scale, math.log(base)
     return _attention(settings, query, key, value, arrays)
 
 
@@ -59,11 +50,9 @@ def _segments(arrays, side, tokens):
 
 
 def _scores(settings, query, key, arrays):
-    is_causal, window, scale, score_mod, _ = settings
+    is_causal, window, scale, _ = settings
     query, key = (x.astype(jnp.float32) for x in (query, _for_all_heads(key, query)))
     scores = jnp.einsum("bqhd,bkhd->bhqk", query, key) * scale
-    if score_mod is not None:
-        scores = score_mod(scores)
     if "mask" in arrays:
         scores += jnp.where(arrays["mask"], 0, MASK_BIAS)
     has_query, rows = _segments(arrays, "q", query)

@@ -16,8 +16,8 @@ from research.parallel.spmd.compilation import AMPERE
 
 KNOWN = f"GPUs such as {', '.join(f'{name}:8' for name in GPUS)}, or TPUs such as v5e:2x4"
 
-CUDNN_VERSION = 91300
-"""Version of cuDNN that JAX assumes for absent GPUs: 9.13, the first one with a soft cap."""
+CUDNN_VERSION = 91000
+"""Version of cuDNN that is assumed for absent GPUs: 9.10."""
 
 
 def devices_of(topology: str) -> list[Any]:

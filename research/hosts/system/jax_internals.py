@@ -302,23 +302,13 @@ def cudnn_attention(
 ) -> tuple["Array", "Array"]:
     """Returns cuDNN's attention, and its log normalizers in float32.
 
-    `jax.nn.dot_product_attention` rounds those, and takes no packed documents, no narrow values and
-    no function of the scores.
+    `jax.nn.dot_product_attention` rounds those, and takes no packed documents or narrow values.
     """
     from jax._src.cudnn import fused_attention_stablehlo as cudnn
 
     attend: Callable[..., tuple[Array, Array]] = cudnn.dot_product_attention
     options |= {"mask_type": cudnn.MaskType[mask_type], "return_residual": True}
     return attend(query, key, value, **options)
-
-
-def has_score_mod() -> bool:
-    """Returns whether `cudnn_attention` takes a function of the scores, as it does in JAX 0.12."""
-    import inspect
-
-    from jax._src.cudnn import fused_attention_stablehlo as cudnn
-
-    return "score_mod" in inspect.signature(cudnn.dot_product_attention).parameters
 
 
 def cudnn_version() -> int:

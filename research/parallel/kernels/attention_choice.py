@@ -27,7 +27,6 @@ from research.parallel.kernels.cudnn_attention import (
     obstacle_to_cudnn,
     pads_with_mask,
     scores_on_device,
-    takes_cap,
     takes_narrow_values,
     widest_head,
 )
@@ -197,11 +196,10 @@ def _misfit_of_cudnn(call: Call) -> Obstacle | None:
             f"--model.head-dim {width}",
             edit,
         )
-    if call.has_cap and not takes_cap():
-        return Obstacle(
-            "caps scores only on an H100 or a B200, from JAX 0.12 and cuDNN 9.13 on",
-            edit="use these, or leave out the cap if the model allows it",
-        )
+    if call.has_cap:
+        # With JAX's `score_mod`, XLA must find the forward call behind the backward call's operands
+        # ("Can't find fmha fwd custom call"). A small trial cannot show that it will in a step.
+        return Obstacle("takes no soft cap", edit="leave out the cap if the model allows it")
     if (call.has_mask or call.has_bias) and is_side_by_side():
         return Obstacle(
             "cannot apply a mask or a bias with per-example gradients or --algorithm.schedule vmap",

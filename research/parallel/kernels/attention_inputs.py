@@ -93,18 +93,6 @@ class Mask:
         arrays = [*self.arrays, queries[:, None, :, None]]
         return Mask(arrays, lambda arrays: formula(arrays[:-1]) | arrays[-1])
 
-    def within(self, band: Band, length: int) -> "Mask":
-        """Returns the mask that also hides the keys outside of a causal `band`."""
-        formula = self.formula
-        positions = jnp.arange(length)
-        arrays = [*self.arrays, positions.reshape(1, 1, -1, 1), positions.reshape(1, 1, 1, -1)]
-
-        def in_band(arrays: Sequence[jax.Array]) -> jax.Array:
-            *others, rows, columns = arrays
-            return formula(others) & band.shows(rows - columns)
-
-        return Mask(arrays, in_band)
-
     def array(self, num_queries: int, num_keys: int) -> jax.Array:
         """Returns the mask as bool [batch or 1, 1, queries, keys]."""
         visible = self.formula(self.arrays)

@@ -36,8 +36,6 @@ SMALLEST_CHUNK = 2048
 """Fewest queries in a chunk. Shorter ones would leave most cores of a GPU idle."""
 LATENT_CUDNN = 91000
 """The first version of cuDNN whose values may be narrower than its keys."""
-CAPPING_CUDNN = 91300
-"""The first version of cuDNN to which JAX gives a function of the scores."""
 
 
 def cudnn_attention(
@@ -66,6 +64,7 @@ def cudnn_attention_with(
 ) -> jax.Array:
     """Returns `cudnn_attention` with any `terms`, for values of any width. Causal queries may also
     see `gathered` keys, whose chunks have whole tiles."""
+    assert form.cap is None
     query, key, value = operands
     length = query.shape[1]
     value_width = value.shape[3]
@@ -77,18 +76,12 @@ def cudnn_attention_with(
         key = padded(gathered.key, 3, of_keys)
         value = padded(gathered.value, 3, of_values)
         gathered = gathered._replace(key=key, value=value)
-    needs_band = has_band_in_mask(form.cap is not None, form.band.is_causal)
-    mask = terms.mask
-    if needs_band and mask is None:
-        mask = Mask.of(jnp.ones((1, 1, 1, 1), bool))
-    size = None if mask is None else chunk_for_mask(length, form.band)
-    if mask is not None and size is not None and length % size:
+    size = None if terms.mask is None else chunk_for_mask(length, form.band)
+    if terms.mask is not None and size is not None and length % size:
         positions = jnp.arange(length + -length % size)
         operands = Operands(*(padded(x, 1, len(positions)) for x in operands))
-        mask = mask.showing_all_to(positions[None] >= length)  # for finite gradients
-    if mask is not None and needs_band:  # after the padding, which the band must hide too
-        mask = mask.within(form.band, operands.query.shape[1])
-    terms = terms._replace(mask=mask)
+        # An added query needs a key for finite gradients.
+        terms = terms._replace(mask=terms.mask.showing_all_to(positions[None] >= length))
     if size is None and gathered is None:
         attended = _in_one_call(form, operands, terms)
     else:
@@ -123,7 +116,7 @@ def _in_one_call(form: Form, operands: Operands, terms: Terms) -> jax.Array:
         mask = None if mask is None else extended(mask, True, False)
         bias = None if bias is None else extended(bias, 0, HIDDEN_BIAS)
         documents = documents and documents.padded(added_queries, added_keys)
-    is_plain = documents is None and sinks is None and form.cap is None and key.shape == value.shape
+    is_plain = documents is None and sinks is None and key.shape == value.shape
     if not is_plain:
         terms = Terms(None if mask is None else Mask.of(mask), documents, bias, sinks)
         operands = Operands(query, key, value)
@@ -140,18 +133,6 @@ def _in_one_call(form: Form, operands: Operands, terms: Terms) -> jax.Array:
         implementation="cudnn",
     )
     return attended[:, :num_queries]
-
-
-def as_cudnn_gets(call: Call, band: Band) -> Call:
-    """Returns a `call` with the mask and the chunks that `cudnn_attention_with` adds to it."""
-    has_mask = call.has_mask or has_band_in_mask(call.has_cap, call.is_causal)
-    has_chunks = call.has_chunks or (has_mask and chunk_for_mask(call.queries, band) is not None)
-    return call._replace(has_mask=has_mask, has_chunks=has_chunks)
-
-
-def has_band_in_mask(has_cap: bool, is_causal: bool) -> bool:
-    """Returns whether a mask has to state the causal band. cuDNN takes no band beside a cap."""
-    return has_cap and is_causal
 
 
 def chunk_for_mask(length: int, band: Band) -> int | None:
@@ -181,16 +162,10 @@ def takes_narrow_values(of_keys: int, of_values: int) -> bool:
     return of_keys <= widest_head(capability) or (of_keys, of_values) == (192, 128)  # DeepSeek's
 
 
-def takes_cap() -> bool:
-    """Returns whether cuDNN can cap the scores on the current GPUs."""
-    is_recent = jax_internals.has_score_mod() and jax_internals.cudnn_version() >= CAPPING_CUDNN
-    return is_recent and compute_capability() in (HOPPER, BLACKWELL)
-
-
 def takes_documents(call: Call) -> bool:
     """Returns whether cuDNN's packed layout is better for the documents of a `call` than a mask."""
     # The sort changes the distances in a document whose tokens are not contiguous.
-    is_expressible = not (call.has_window or call.has_cap or call.has_bias)
+    is_expressible = not (call.has_window or call.has_bias)
     # The workspace of deterministic gradients would have all scores for each document.
     is_supported = compute_capability() in (HOPPER, BLACKWELL) and not _is_deterministic()
     rows = _on_device(call.batch, "batch") * _on_device(call.heads, "heads")

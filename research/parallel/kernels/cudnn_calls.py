@@ -11,8 +11,7 @@ keeps their causal order. A loop then calls cuDNN with `MAX_DOCUMENTS` documents
     documents    7 7 2 7 2 5        sorted    2 2 5 7 7 7        starts 0, 2, 3 and lengths 2, 1, 3
 """
 
-from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -88,10 +87,7 @@ def _call(form: Form, operands: Operands, arguments: dict[str, jax.Array]) -> Tr
     """Returns the output, and the log normalizers [batch · documents, heads, queries]."""
     mask_type = ["PADDING"] if "q_offsets" in arguments else []
     options: dict[str, object] = {"scale": form.scale}
-    if form.cap is not None:
-        assert "mask" in arguments or not form.band.is_causal  # see `has_band_in_mask`
-        options["score_mod"] = _capping(form.cap)
-    elif form.band.is_causal:
+    if form.band.is_causal:
         mask_type.append("CAUSAL")
         options["sliding_window_length"] = form.band.window
     query, key, value = operands
@@ -119,16 +115,6 @@ def _backward(
         return pullback((gradient, jnp.zeros_like(results[1])))[0]
 
     return gradients(operands, arguments, results, gradient)
-
-
-@cache
-def _capping(cap: float) -> Callable[[jax.Array], jax.Array]:
-    """Returns the function of the scores that cuDNN compiles. It adds a mask only afterwards."""
-
-    def soft_cap(scores: jax.Array) -> jax.Array:
-        return jax.lax.tanh(scores * (1 / cap)) * cap
-
-    return soft_cap
 
 
 # Packed documents ---------------------------------------------------------------------------------

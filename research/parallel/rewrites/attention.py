@@ -58,7 +58,7 @@ from research.parallel.kernels.blockwise_attention import (
     num_spans,
     sees_any_key,
 )
-from research.parallel.kernels.cudnn_attention import as_cudnn_gets, takes_documents
+from research.parallel.kernels.cudnn_attention import chunk_for_mask, takes_documents
 from research.parallel.rewrites.attention_blocks import replace_by_blocks
 from research.parallel.rewrites.attention_masks import (
     LARGEST_SCORE,
@@ -392,8 +392,8 @@ def _fused_forms(match: _Match, is_long: bool) -> Iterator[tuple[Division | None
         best = divide(call, band, is_fused=True)
         for division in [best, best.by_heads()] if best and best.is_balanced else [best]:
             on_device = division.on_device() if division else call
-            if not is_tpu:
-                on_device = as_cudnn_gets(on_device, band)
+            if call.has_mask and chunk_for_mask(on_device.queries, band):
+                on_device = on_device._replace(has_chunks=True)
             # A short mask costs less than sorting the tokens.
             if not call.is_packed or is_tpu or (is_long and takes_documents(on_device)):
                 yield division, on_device

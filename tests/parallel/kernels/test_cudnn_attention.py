@@ -200,8 +200,7 @@ TRAITS = [
     {"is_packed": True, "is_causal": False, "value_width": 64},
     {"width": 192, "value_width": 128, "has_chunks": True},
     {"width": 96, "value_width": 64, "has_mask": True},
-    {"has_cap": True, "has_mask": True, "has_window": True, "has_chunks": True},
-    {"has_cap": True, "is_causal": False},
+    {"has_mask": True, "has_window": True, "has_chunks": True},
     {"has_sinks": True, "has_window": True, "width": 64},
 ]
 

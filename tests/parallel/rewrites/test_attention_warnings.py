@@ -143,7 +143,7 @@ CASES = {
     "float16": Case(Setup(dtype="float16"), "compute it in bfloat16", {"dtype": "bfloat16"}),
     "precision": Case(Setup(partial(attend, precision="highest")), "out `precision`", PLAIN),
     "sine": Case(Setup(partial(attend, before=jnp.sin)), "(sin): keep only", PLAIN),
-    "soft cap": Case(Setup(partial(attend, before=jnp.tanh), "a100"), "leave out the cap", PLAIN),
+    "soft cap": Case(Setup(partial(attend, before=jnp.tanh)), "leave out the cap", PLAIN),
     "dropout": Case(Setup(partial(attend, after=dropout)), "keep only a scale", PLAIN),
     "sinks of queries": Case(
         Setup(partial(with_sinks, queries=LONG)), "each head one sink", {"function": with_sinks}
@@ -244,10 +244,6 @@ FUSED = {
 def test_no_shape_of_heads_or_tokens_loses_the_kernel(name, capsys):
     assert is_fused(FUSED[name])
     assert not capsys.readouterr().err
-
-
-def test_an_h100_caps_the_scores_if_jax_can_tell_it_to():
-    assert is_fused(Setup(partial(attend, before=jnp.tanh))) == (jax.__version_info__ >= (0, 12))
 
 
 @pytest.mark.parametrize("change", [{"tokens": 1024}, {"device": "cpu"}, {"device": "t4"}], ids=str)

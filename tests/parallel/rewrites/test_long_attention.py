@@ -164,7 +164,8 @@ IN_CI = {
     ("cuDNN", "odd length", "8x1"),
     ("cuDNN", "packed sinks", "2x4"),
     ("cuDNN", "latent", "no context"),
-    ("cuDNN", "cap with a window and a mask", "2x4"),
+    ("cuDNN", "padding in a window", "2x4"),
+    ("blocks", "cap", "4x2"),
 }
 ALL = [
     (library, layer, groups)
@@ -172,6 +173,7 @@ ALL = [
     for layer in LAYERS
     for groups in GROUPS
     if (library, groups) != ("blocks", "no context")
+    if library == "blocks" or LAYERS[layer].cap is None
 ]
 
 
@@ -219,7 +221,6 @@ def without_last_key(ids):
     [
         Layer(without_last_key, window=2, tokens=15),  # the added queries' windows have no key
         pytest.param(LAYERS["packed in a window"], marks=pytest.mark.exhaustive),
-        pytest.param(Layer(cap=2.0, window=7), marks=pytest.mark.exhaustive),
         pytest.param(LAYERS["padding"], marks=pytest.mark.exhaustive),
     ],
 )
@@ -366,7 +367,7 @@ def test_examples_under_vmap_keep_their_gradients(monkeypatch):
 
 TRIALS = {
     "packed": {"is_packed": True, "has_chunks": True, "has_sinks": True},
-    "capped": {"has_mask": True, "has_window": True, "has_chunks": True, "has_cap": True},
+    "masked": {"has_mask": True, "has_window": True, "has_chunks": True},
 }
 
 
@@ -388,10 +389,6 @@ def test_splash_attention_passes_the_trial_of_each_form(window, monkeypatch):
     assert blockwise_attention.obstacle_to_splash(call) is None
 
 
-def without_cap(*arguments, score_mod=None, **options):
-    return cudnn_stand_in.attention(*arguments, **options)
-
-
 def with_binary_logarithm(*arguments, **options):
     return cudnn_stand_in.attention(*arguments, base=2, **options)
 
@@ -405,7 +402,6 @@ def with_one_document(query, key, value, mask_type, q_seqlen, kv_seqlen, **optio
 @pytest.mark.parametrize(
     ("kernel", "trait"),
     [
-        (without_cap, "has_cap"),
         (with_binary_logarithm, "has_sinks"),
         (with_binary_logarithm, "has_chunks"),
         (with_one_document, "is_packed"),
