@@ -62,7 +62,9 @@ def _follow(jaxpr: Jaxpr, arguments: list[set[int]], uses: Uses) -> list[set[int
         options = equation.params
         operands = read(equation.invars)
         numbers: set[int] = set().union(*operands)
-        if name in MOVES:
+        if name == "optimization_barrier":  # such as that of a layer's weights and its input
+            known.update(zip(equation.outvars, operands, strict=True))
+        elif name in MOVES:
             known.update(dict.fromkeys(equation.outvars, numbers))
         elif numbers and (bodies := bodies_of(equation, FOLLOWED)):
             for body in bodies:
